@@ -44,7 +44,7 @@ def _print_process(process: Mapping[str, Any], children: Mapping[int, list[Any]]
 def _print_tree(node: str, tree: Mapping[str, Any], *, environment: bool) -> None:
     facts = tree["platform"]
     click.echo(f"\nnode {node}: kernel {facts['kernel']}, criu {facts['criu']}")
-    if tree["communicators"]:
+    if tree.get("communicators"):
         click.echo(printable(f"NCCL's communicators: {tree['communicators']}"))
     click.echo("processes")
     children: dict[int, list[Any]] = {}

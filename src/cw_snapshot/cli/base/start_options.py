@@ -203,15 +203,14 @@ def _parse_lease(text: str, *, on_nodes: bool) -> timedelta:
         raise UsageError(what=f"--lease: {error}") from error
 
 
-def _gpu_note(request: StartRequest, *, on_nodes: bool) -> str:
+def _gpu_note(job: str, *, on_nodes: bool, keep: bool = False) -> str:
     if on_nodes:
         preload = "each node preloads libcwnccl.so if it can"
     elif why := why_no_preload():
         preload = f"no library is preloaded, so a job with NCCL can't be taken: {why}"
     else:
         preload = "libcwnccl.so is preloaded"
-    variables = for_snapshots(request.job, 0, caller_environment(), keep=wants_keeping(request.labels))
-    added = map("=".join, variables.items())
+    added = map("=".join, for_snapshots(job, 0, caller_environment(), keep=keep).items())
     return " ".join(["set for snapshots of the job's GPUs:", *added, f"({preload})"])
 
 
@@ -237,7 +236,7 @@ def print_start_notes(request: StartRequest, *, on_nodes: bool) -> None:
             "Policies will not know the job's label or time limit"
         )
     if request.gpu:
-        note(_gpu_note(request, on_nodes=on_nodes))
+        note(_gpu_note(request.job, on_nodes=on_nodes, keep=wants_keeping(request.labels)))
     lost = f"{request.stdin.file}, which the nodes may not have" if request.stdin.file else ""
     if lost := request.stdin.lost or (lost if on_nodes else ""):
         note(

@@ -18,7 +18,7 @@ from cw_snapshot.snapshot.native import program
 def test_what_the_program_sends_is_understood(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     options = ["--job-id=a", "--nnodes", "4", "--label", "k=v", "--gpu", "--grace", "2m", "--socket", "s"]
-    options += ["--stay", "--same-step", "--lease", "1m"]
+    options += ["--stay", "--same-step", "--lease", "1m", "--keep-communicators"]
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as agent:
         agent.bind("s")
         agent.listen()
@@ -30,7 +30,8 @@ def test_what_the_program_sends_is_understood(tmp_path, monkeypatch):
             connection.send(b"refused 9")
     assert standby.wait() == 9
     assert (request.kind, request.job, request.tree, request.trees) == ("begin", "a", 3, 4)
-    assert (request.labels, request.gpu, request.grace.seconds) == ({"k": "v"}, True, 120)
+    assert request.labels == {"k": "v", "keep-communicators": "on"}
+    assert (request.gpu, request.grace.seconds) == (True, 120)
     assert request.stay and request.same_step
     assert (request.require_proof, request.lease.seconds) == (True, 60)
     assert request.command == ["train", "--nnodes=9"]
