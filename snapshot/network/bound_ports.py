@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import socket
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
 from cw_snapshot.snapshot.findings import Finding, Severity
@@ -25,12 +25,14 @@ def findings(sockets: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
     bound = (s for s in sockets if s["kind"] == "udp" or (s["kind"] == "tcp" and s["state"] in _UNCONNECTED))
     wanted = {(s["kind"], s["local"]) for s in bound if not s["local"].endswith(":0")}
     # A connection is repaired onto its port whoever has that, and onto any IPv6 address (criu/sk-inet.c).
-    connected = {s["local"].rpartition(":")[0] for s in sockets if s["kind"] == "tcp" and s.get("remote")}
+    connections = [s for s in sockets if s["kind"] == "tcp" and s.get("remote")]
+    connected = {s["local"].rpartition(":")[0] for s in connections}
     wanted |= {("tcp", f"{address}:0") for address in connected if ":" not in address}
+    own = {(_port(s["local"]), _port(s["remote"])) for s in connections}
     for kind, local in sorted(wanted):
         address, _, port = local.rpartition(":")
         error = _try_bind(kind, address, int(port))
-        if error == errno.EADDRINUSE and not (kind == "tcp" and _only_lingering(int(port))):
+        if error == errno.EADDRINUSE and not (kind == "tcp" and _only_lingering(int(port), own)):
             yield Finding(
                 "port-in-use",
                 Severity.REFUSAL,
@@ -48,21 +50,33 @@ def findings(sockets: Sequence[Mapping[str, Any]]) -> Iterator[Finding]:
             )
 
 
-def free_port(address: str, port: int) -> None:
-    """Destroy finished connections if they alone keep a TCP port from being bound. Those of a server without
-    SO_REUSEADDR block its port for a minute.
+def _port(endpoint: str) -> int:
+    return int(endpoint.rpartition(":")[2])
+
+
+def free_port(address: str, port: int, own: Collection[tuple[int, int]]) -> None:
+    """Destroy closed connections if they alone keep a TCP port from being bound. Those of a server without
+    SO_REUSEADDR, such as NCCL, block its port for a minute or more.
+
+    :param own: the local and the remote port of each connection of the job.
     """
     if _try_bind("tcp", address, port) == errno.EADDRINUSE:
-        tcp_diag.destroy_closed(one[:4] for one in _only_lingering(port))
+        tcp_diag.destroy_closed(one[:4] for one in _only_lingering(port, own))
 
 
-def _only_lingering(port: int) -> list[tcp_diag.TcpSocket]:
-    """Return the sockets on a TCP port if only finished connections occupy it: all are closed, have delivered
-    everything, and can be destroyed. Otherwise return an empty list.
+def _only_lingering(port: int, own: Collection[tuple[int, int]]) -> list[tcp_diag.TcpSocket]:
+    """Return the sockets on a TCP port if all are closed and can be destroyed. Otherwise return an empty
+    list.
+
+    A socket must have delivered everything, unless it is the job's `own`. A killed job's sockets never finish
+    if their peer's node is dead, and the restore replaces them.
     """
     found = tcp_diag.sockets(*tcp_diag.TcpState, port=port) if port else []
-    finished = all(one.state in _FINISHED and not one.inode for one in found)
-    return found if finished and tcp_diag.can_destroy_time_wait() else []
+    delivering = (one for one in found if one.state not in _FINISHED)
+    needless = not any(one.inode for one in found) and all(
+        one.state in tcp_diag.DELIVERING and (port, one.remote_port) in own for one in delivering
+    )
+    return found if needless and tcp_diag.can_destroy_time_wait() else []
 
 
 def _try_bind(kind: str, address: str, port: int) -> int:

@@ -121,24 +121,31 @@ def lock(folder: Path, table: str = "") -> None:
     :param table: in a migration, the name of the nftables table to use (:func:`lock_for_migration`).
     :raises NetworkLockFailedError: the packets may still pass.
     """
-    for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
-        if (isk := entry.isk).proto == _TCP and not isk.dst_port and (bound := from_words(isk.src_addr)):
-            bound_ports.free_port(str(unmapped(bound)), isk.src_port)
+    locked = list(connections(folder))
     if table:
         lock_for_migration(table, folder)
-        _destroy_stale_sockets(connections(folder))
-        return
-    routes.remove_ended()
-    locked = list(connections(folder))
-    if not locked:
-        return
-    apply(rules(table_name(images.run_id(folder)), locked))
+    else:
+        routes.remove_ended()
+        if locked:
+            apply(rules(table_name(images.run_id(folder)), locked))
+    # Only after locking, so that no reset reaches a restored peer.
     _destroy_stale_sockets(locked)
+    _free_ports(folder, locked)
+    if table or not locked:
+        return
     # Only after locking, so that no packet gets them tracked again.
     try:
         conntrack.forget((c.local, c.local_port, c.remote, c.remote_port) for c in locked)
     except conntrack.ConntrackError as error:
         raise NetworkLockFailedError(why=error) from error
+
+
+def _free_ports(folder: Path, locked: Iterable[Connection]) -> None:
+    """Destroy the closed sockets that keep criu from binding the job's listeners."""
+    own = {(c.local_port, c.remote_port) for c in locked}
+    for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
+        if (isk := entry.isk).proto == _TCP and not isk.dst_port and (bound := from_words(isk.src_addr)):
+            bound_ports.free_port(str(unmapped(bound)), isk.src_port, own)
 
 
 def _destroy_stale_sockets(locked: Iterable[Connection]) -> None:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import os
 import socket
+from contextlib import suppress
 
 import pytest
 
+from cw_snapshot.snapshot.kernel.net import tcp_diag
 from cw_snapshot.snapshot.network import bound_ports
 
 
@@ -27,6 +29,28 @@ def test_a_port_in_use_and_free(family: socket.AddressFamily, address: str) -> N
     accepted.close()  # lingers
     client.close()
     assert list(bound_ports.findings(told(local))) == []
+
+
+def test_a_closed_connection_that_still_delivers_gives_way_only_to_its_own_job() -> None:
+    if os.geteuid() or not tcp_diag.can_destroy_time_wait():
+        pytest.skip("sockets can't be destroyed here")
+    with socket.socket() as server, socket.socket() as client:  # without SO_REUSEADDR, as NCCL listens
+        server.bind(("127.0.0.1", 0))
+        server.listen()
+        client.connect(server.getsockname())
+        port, remote_port = server.getsockname()[1], client.getsockname()[1]
+        with server.accept()[0] as accepted, suppress(BlockingIOError):
+            while True:
+                accepted.send(bytes(1 << 20), socket.MSG_DONTWAIT)
+        server.close()
+        local = f"127.0.0.1:{port}"
+        own = {"kind": "tcp", "state": "established", "local": local, "remote": f"127.0.0.1:{remote_port}"}
+
+        bound_ports.free_port("127.0.0.1", port, set())
+        assert [one.code for one in bound_ports.findings(told(local))] == ["port-in-use"]
+        assert list(bound_ports.findings([*told(local), own])) == []
+        bound_ports.free_port("127.0.0.1", port, {(port, remote_port)})
+        socket.create_server(("127.0.0.1", port)).close()
 
 
 def test_other_sockets_do_not_matter() -> None:
