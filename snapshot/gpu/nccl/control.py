@@ -80,15 +80,15 @@ def validate_status(answer: NcclStatus) -> NcclStatus:
             and ("steps" not in answer or _is_steps(answer["steps"]))
             and ("keep" not in answer or _is_keep(answer["keep"]))
             and all(_KEY.fullmatch(key) and type(count) is int for key, count in answer["counts"].items())
-            and all(
-                _ID.fullmatch(comm["id"])
-                and _UNIQUE_ID.fullmatch(comm.get("fresh") or "")
-                and type(comm["rank"]) is type(comm["size"]) is int
-                for comm in answer["comms"]
-            )
+            and all(map(_is_communicator, answer["comms"]))
         ):
             return {name: answer[name] for name in fields}
     raise ValueError("this version of cw-snapshot does not understand the answer of the job's libcwnccl.so")
+
+
+def _is_communicator(comm: Mapping[str, Any]) -> bool:
+    has_ids = _ID.fullmatch(comm["id"]) and _UNIQUE_ID.fullmatch(comm.get("fresh") or "")
+    return bool(has_ids) and type(comm["rank"]) is type(comm["size"]) is int
 
 
 def _is_steps(steps: Mapping[str, object]) -> bool:
