@@ -181,19 +181,22 @@ def _print_nodes_plan(plan: TakePlan) -> None:
         click.echo("findings      none")
 
 
-def gpu_lines(times: Mapping[str, float]) -> Iterator[str]:
+def gpu_lines(times: Mapping[str, float], *, kept: bool) -> Iterator[str]:
     """Yield a line with the time of each step in a GPU job's pause, such as quiescing NCCL and copying GPU
     memory to the host and back. Yield nothing if no GPU memory was copied.
+
+    :param kept: whether NCCL's communicators were kept.
     """
     if "held" in times:
+        up = "to resume NCCL" if kept else "to bring NCCL up"
         parts = {
             "cut": "to reach a common NCCL call",
-            "down": "to take NCCL down",
+            "down": "to finish the GPUs' work" if kept else "to take NCCL down",
             "locked": "to lock the GPUs",
             "held": "to copy GPU memory to the host",
             "shadowed": "frozen",
             "released": "to copy GPU memory back",
-            "went": "to bring NCCL up" if "released" in times else "to copy GPU memory back",
+            "went": up if "released" in times else "to copy GPU memory back",
         }
         marks = [(0.0, ""), *((times[name], part) for name, part in parts.items() if name in times)]
         yield ", ".join(f"{seconds_text(end - begin)} {part}" for (begin, _), (end, part) in pairwise(marks))
@@ -201,7 +204,9 @@ def gpu_lines(times: Mapping[str, float]) -> Iterator[str]:
 
 def print_report(report: TakeReport) -> None:
     if report.local:
-        print_tree_report(replace(report.local, snapshot=report.snapshot))
+        print_tree_report(
+            replace(report.local, snapshot=report.snapshot), kept=report.communicators == "kept"
+        )
     else:
         _print_cluster_report(report)
     if report.communicators:
@@ -214,18 +219,19 @@ def _print_cluster_report(report: TakeReport) -> None:
     pause = "was stopped" if report.pause_seconds is None else f"paused {seconds_text(report.pause_seconds)}"
     nodes = "1 node" if len(report.nodes) == 1 else f"{len(report.nodes)} nodes"
     click.echo(f"{report.snapshot}: job {report.job} on {nodes} {pause}")
-    for line in gpu_lines(max(report.node_times.values(), key=lambda times: times.get("went", 0.0))):
+    slowest = max(report.node_times.values(), key=lambda times: times.get("went", 0.0))
+    for line in gpu_lines(slowest, kept=report.communicators == "kept"):
         click.echo(f"  {line}")
     seen, stored = (size_text(report.pages[key]) for key in ("seen_bytes", "stored_bytes"))
     click.echo(f"  {seen} seen, {stored} stored; durable after {seconds_text(report.durable_seconds)}")
 
 
-def print_tree_report(report: TreeTakeReport) -> None:
+def print_tree_report(report: TreeTakeReport, *, kept: bool = False) -> None:
     if report.pause_seconds is None:
         click.echo(f"{report.snapshot}: job {report.job} was stopped after its snapshot was durable")
     else:
         click.echo(f"{report.snapshot}: job {report.job} paused {seconds_text(report.pause_seconds)}")
-    for line in gpu_lines(report.times):
+    for line in gpu_lines(report.times, kept=kept):
         click.echo(f"  {line}")
     stats = report.stats
     click.echo(
