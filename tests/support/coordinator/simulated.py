@@ -65,7 +65,10 @@ class SimulatedNodes:
         return replace(self.settings, state_dir=self.settings.state_dir / node)
 
     def address(self, node: str) -> str:
-        return "127.0.0.1:1"
+        return f"{self.host(node)}:1"
+
+    def host(self, node: str) -> str:
+        return "127.0.0.1"
 
     @contextmanager
     def connect(self, nodes: Sequence[str]) -> Iterator[dict[str, Any]]:

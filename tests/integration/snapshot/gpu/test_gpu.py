@@ -99,12 +99,13 @@ def test_a_driver_that_can_not_restore_is_refused_by_the_plan(monkeypatch: pytes
     ("version", "lacks"),
     [
         (12040, [*DriverFeature]),
-        (12080, [DriverFeature.OTHER_GPUS, DriverFeature.CUSTOM_STORAGE]),
-        (13000, [DriverFeature.CUSTOM_STORAGE]),
-        (13010, [DriverFeature.CUSTOM_STORAGE]),
+        (12080, [DriverFeature.OTHER_GPUS, DriverFeature.CUSTOM_STORAGE, DriverFeature.KEEPING]),
+        (13000, [DriverFeature.CUSTOM_STORAGE, DriverFeature.KEEPING]),
+        (13010, [DriverFeature.CUSTOM_STORAGE, DriverFeature.KEEPING]),
+        (13030, [DriverFeature.CUSTOM_STORAGE]),
         (13040, []),
     ],
-    ids=["driver550", "driver570", "driver580", "driver590", "driver615"],
+    ids=["driver550", "driver570", "driver580", "driver590", "driver610", "driver615"],
 )
 def test_what_a_driver_can_do(
     monkeypatch: pytest.MonkeyPatch, version: int, lacks: list[DriverFeature]

@@ -227,4 +227,4 @@ def test_arm64_needs_driver_595(monkeypatch: pytest.MonkeyPatch) -> None:
     assert CudaBackend.missing_support(DriverFeature.CHECKPOINTS)[1] == "install driver 595 or newer"
     monkeypatch.setenv("FAKE_CUDA_VERSION", "13020")
     lacks = [needs for needs in DriverFeature if CudaBackend.missing_support(needs)[0]]
-    assert lacks == [DriverFeature.CUSTOM_STORAGE]
+    assert lacks == [DriverFeature.CUSTOM_STORAGE, DriverFeature.KEEPING]
