@@ -33,7 +33,7 @@ from checkpoint_cases import (
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor, Partial, Shard
 
-from cw_snapshot.errors import CwError
+from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.maintenance.prune import PruneOptions, prune
 from cw_snapshot.tensors import publishing
@@ -312,3 +312,16 @@ def case_a_failure_that_nobody_collected_is_the_exit_status():
     assert json.loads(Path("statuses").read_text()) == expected, done.stderr
     assert done.stdout.count("handlers have run") == len(expected)  # the first process's, and not the child's
     assert done.stderr.count("the disk is full") == 4
+
+
+def case_a_step_that_raises_counts_as_a_step_for_every_writer_and_publisher():
+    """Or this rank would leave out a call that another rank makes, and that rank would wait for ever."""
+    first, second = _staging.Staging(), _staging.Staging()
+    optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=1)
+    first.failures.add(UsageError(what="the first has failed"))
+    with refused(UsageError.code, "the first"):
+        optimizer.step()
+    second.failures.add(UsageError(what="the second has failed"))
+    second.raise_before_next_copy(alone=False)
+    with refused(UsageError.code, "the second"):
+        optimizer.step()

@@ -174,7 +174,6 @@ class Staging:
         if copying := self._copying:
             copying.allow_changes()
         self._stepped = True
-        self.failures.raise_once()
 
     def _wait(self) -> None:
         if self._copying:
@@ -311,9 +310,14 @@ def _register_hooks() -> None:
     def before_step(optimizer: Any, *_: object) -> None:
         # A save from within a step's closure would not be waited for.
         _between_steps.discard(optimizer)
-        for reference in _stagings.copy():  # a collection may remove one
-            if staging := reference():
-                staging._before_step()
+        references = _stagings.copy()  # a collection may remove one
+        stagings = list(filter(None, (reference() for reference in references)))
+        # All must see the step before one raises. Another rank may not know of that failure yet, and the
+        # ranks would then disagree on whether their next save or version is left out.
+        for staging in stagings:
+            staging._before_step()
+        for staging in stagings:
+            staging.failures.raise_once()
 
     def after_step(optimizer: Any, *_: object) -> None:
         _between_steps.add(optimizer)
