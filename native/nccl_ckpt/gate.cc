@@ -1,7 +1,5 @@
 #include "gate.h"
 
-#include <algorithm>
-
 namespace cwsnap {
 namespace {
 
@@ -10,19 +8,27 @@ thread_local struct {
   bool in_unit;
 } thread;
 
-bool may_begin(const Process& self, Call::Kind kind) {
-  if (self.state != State::frozen) return self.state == State::running || self.loss_reported;
+// Apart from `may_begin`, which every call of the job runs, and which must stay small enough to be inlined.
+__attribute__((noinline)) bool may_begin_in_take(const Process& self, Call::Kind kind) {
+  if (self.state != State::frozen) return self.loss_reported;
   // The second comparison is between our own ranks, of which the coordinator sees only the foremost.
   if (kind == Call::uncounted || self.behind(self.targets) || self.behind(self.counts())) return true;
   return graphs::this_thread_captures();  // held here, it could never end its capture
 }
 
+bool may_begin(const Process& self, Call::Kind kind) {
+  return self.state == State::running || may_begin_in_take(self, kind);
+}
+
 bool rejected(Result result) { return result == kInvalidArgument || result == kInvalidUsage; }
 
 void close_unit(Process& self, bool launched) {
-  const auto mine = [](const Effect& effect) { return effect.thread == &thread; };
+  auto others_end = self.effects.begin();  // other threads' effects stay
   for (const Effect& effect : self.effects) {
-    if (!mine(effect)) continue;
+    if (effect.thread != &thread) {
+      *others_end++ = effect;
+      continue;
+    }
     CommRank* comm = effect.comm;
     if (effect.kind == Effect::counted && !launched) --*effect.counter;
     if (effect.kind == Effect::destroyed) self.drop(comm);
@@ -31,7 +37,7 @@ void close_unit(Process& self, bool launched) {
       if (!comm->gone) comm->poll();
     }
   }
-  self.effects.erase(std::remove_if(self.effects.begin(), self.effects.end(), mine), self.effects.end());
+  self.effects.erase(others_end, self.effects.end());
   thread.in_unit = false;
   --self.units;
   if (self.state == State::frozen) self.changed.notify_all();
