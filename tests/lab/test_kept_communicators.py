@@ -131,6 +131,14 @@ def test_migrations_to_a_new_and_to_a_former_node(job: NcclJob, net: str) -> Non
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("nodes")
+def test_a_communicator_that_bypasses_our_library_is_refused(job: NcclJob) -> None:
+    job.start("hidden", 2, "n1,n2")
+    job.take_fails(4, "does not know", "NCCL Service")
+    job.trains()
+
+
+@pytest.mark.slow
 def test_a_port_of_a_communicator_that_is_in_use_refuses_the_plan(job: NcclJob, nodes: Faulty) -> None:
     job.start("dp", 1, "n1,n2")
     listeners = Path(f"/proc/{job.rank(1)}/net/tcp").read_text()

@@ -260,7 +260,9 @@ class TreeCommunicators:
             raise NcclFailedError(
                 pid=min(late), why="the process made its first communicator or step during the take"
             )
-        if statuses and verify and not self.keeps:
+        if self.keeps:
+            self._verify(lambda tree: nccl_findings.before_release(tree, statuses), timedelta(), force=force)
+        elif statuses and verify:
             self._verify(nccl_findings.after_teardown, deadlines.NCCL_WATCHDOG, force=force)
         self.marks["down"] = time.monotonic()
 
@@ -274,9 +276,9 @@ class TreeCommunicators:
         self.check_down()
         if not self.keeps:
             return
-        statuses = self._await_down("release" if dumped else "release imports=0")
+        self._await_down("release" if dumped else "release imports=0")
         if dumped:
-            self._verify(lambda tree: nccl_findings.after_release(tree, statuses), timedelta(), force=force)
+            self._verify(nccl_findings.after_release, timedelta(), force=force)
         self.marks["down"] = time.monotonic()
 
     def _await_down(self, command: str) -> list[NcclStatus]:

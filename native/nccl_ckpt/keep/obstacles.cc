@@ -57,6 +57,8 @@ std::string obstacle() {
   if (!is_zero("NCCL_NVLS_ENABLE")) return "NCCL_NVLS_ENABLE is not 0, and multicast objects can't be kept";
   if (!is_zero("NCCL_GRAPH_REGISTER"))
     return "NCCL_GRAPH_REGISTER is not 0, and buffers that graphs register can't be kept";
+  if (is_zero("NCCL_SET_THREAD_NAME"))
+    return "NCCL_SET_THREAD_NAME is 0, so a take can't see whether it knows all communicators";
   if (verbs::in_use()) return "it uses NCCL's own InfiniBand transport, whose connections can't be reopened";
   if (const std::string why = net_plugin::obstacle(); !why.empty()) return why;
   return imports::obstacle();

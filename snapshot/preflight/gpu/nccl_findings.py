@@ -217,23 +217,31 @@ def after_teardown(tree: Tree) -> list[Finding]:
     return found
 
 
-def after_release(tree: Tree, statuses: Sequence[NcclStatus]) -> list[Finding]:
+def before_release(tree: Tree, statuses: Sequence[NcclStatus]) -> list[Finding]:
+    """Return a refusal for each process that has an NCCL communicator which our wrapper does not know. Its
+    calls are not held, so a take that keeps communicators would release imports beneath its kernels.
+    """
+    known = {status["pid"]: len(status["comms"]) for status in statuses}
+    found = []
+    for member in tree.living:
+        services = sum(name.startswith(_SERVICE_THREAD) for name in _thread_names(member.pid))
+        if services > known.get(member.pid, 0):
+            what = "the job has a communicator that libcwnccl.so does not know"
+            evidence = f"pid {member.pid} has {services} threads {_SERVICE_THREAD}"
+            found.append(Finding("nccl", Severity.REFUSAL, what, evidence, _BYPASS_FIX))
+    return found
+
+
+def after_release(tree: Tree) -> list[Finding]:
     """Check a tree whose NCCL communicators are kept for a take, after its ranks have released their imports
-    and connections. Return a refusal for each RDMA device that is still in use, for each communicator that
-    our wrapper does not know, and if criu would have too many TCP connections.
+    and connections. Return a refusal for each RDMA device that is still in use, and if criu would have too
+    many TCP connections.
     """
     facts = forks.wait_for_forked_children(tree)
     found = [f for f in socket_findings.findings(tree, facts) if f.code == _CONNECTIONS]
-    known = {status["pid"]: len(status["comms"]) for status in statuses}
     for one in facts:
         who = f"pid {one.member.pid} ({one.comm})"
         found += [finding for finding in _leftovers(one, who) if finding.code == _RDMA]
-        # Such a communicator's calls are not counted, so its kernels may still run.
-        services = sum(name.startswith(_SERVICE_THREAD) for name in _thread_names(one.member.pid))
-        if services > known.get(one.member.pid, 0):
-            what = "the job has a communicator that libcwnccl.so does not know"
-            evidence = f"{who} has {services} threads {_SERVICE_THREAD}"
-            found.append(Finding("nccl", Severity.REFUSAL, what, evidence, _BYPASS_FIX))
     return found
 
 
