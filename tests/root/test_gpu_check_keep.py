@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.admin.gpu_check.questions import CheckStep, KeepStep, answers
+from cw_snapshot.coordinator.admin.gpu_check.questions import CheckStep, KeepStepName, answers
 from tests.lab.conftest import MakeLab, make_lab  # noqa: F401
 from tests.support import real_nccl
 from tests.support.lab.nccl_rdma import connect, without_choice
@@ -16,7 +16,7 @@ __all__ = ["libraries", "machine"]  # fixtures
 
 pytestmark = pytest.mark.root
 
-ON_NODES = {KeepStep.NODES_PAUSES, KeepStep.NODES_GRAPH, KeepStep.GPU_DIRECT}
+ON_NODES = {KeepStepName.NODES_PAUSES, KeepStepName.NODES_GRAPH, KeepStepName.GPU_DIRECT}
 
 
 @pytest.fixture
@@ -33,20 +33,20 @@ def new_driver(machine: None, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.slow
 def test_an_older_driver_is_asked_nothing() -> None:
     skipped = judged(check("--only=keep"), "skipped")
-    assert skipped.keys() == set(KeepStep)
+    assert skipped.keys() == set(KeepStepName)
     assert all("install driver 610" in why for why in skipped.values())
 
 
 def test_each_failed_question_has_its_own_fix() -> None:
-    def fix(*failed: KeepStep) -> str:
+    def fix(*failed: KeepStepName) -> str:
         ((finding,),) = answers(
             ["keep"], [CheckStep(one.value, "FAILED", group="keep") for one in failed]
         ).values()
         return finding.fix
 
-    both = fix(KeepStep.SHM, KeepStep.GPU_DIRECT)
+    both = fix(KeepStepName.SHM, KeepStepName.GPU_DIRECT)
     assert "NCCL_SHM_DISABLE=1" in both and "NCCL_NET_GDR_LEVEL=LOC" in both
-    assert fix(KeepStep.SHM, KeepStep.CYCLES) == "start jobs without `--keep-communicators`"
+    assert fix(KeepStepName.SHM, KeepStepName.CYCLES) == "start jobs without `--keep-communicators`"
 
 
 @real_nccl.needed
@@ -56,11 +56,11 @@ def test_one_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FAKE_CUDA_VERSION", "13040")
     steps = check("--only=keep", "--cycles=3", "--limit=60")
     assert not judged(steps, "FAILED")
-    assert judged(steps, "skipped").keys() == {*ON_NODES, KeepStep.MULTICAST}
-    pauses = steps[KeepStep.PAUSES]["facts"]
+    assert judged(steps, "skipped").keys() == {*ON_NODES, KeepStepName.MULTICAST}
+    pauses = steps[KeepStepName.PAUSES]["facts"]
     assert [pauses[way]["communicators"] for way in ("kept", "recreated")] == ["kept", "recreated"]
-    assert len(steps[KeepStep.CYCLES]["facts"]["pause_seconds"]) == 3
-    for live in (KeepStep.HELD, KeepStep.MAPPED):
+    assert len(steps[KeepStepName.CYCLES]["facts"]["pause_seconds"]) == 3
+    for live in (KeepStepName.HELD, KeepStepName.MAPPED):
         assert steps[live]["facts"]["result"] == "the driver fails, as reported"
 
 
@@ -72,9 +72,9 @@ def test_a_take_that_destroys_after_all_does_not_pass(monkeypatch: pytest.Monkey
     monkeypatch.setenv("NCCL_GRAPH_REGISTER", "1")
     steps = check("--only=keep", "--cycles=1", "--limit=60")
     failed = judged(steps, "FAILED")
-    assert failed.keys() == {KeepStep.PAUSES, KeepStep.GRAPH, KeepStep.CYCLES}
+    assert failed.keys() == {KeepStepName.PAUSES, KeepStepName.GRAPH, KeepStepName.CYCLES}
     assert all("NCCL_GRAPH_REGISTER is not 0" in why for why in failed.values())
-    assert steps[KeepStep.P2P]["why"] == "needs two GPUs"
+    assert steps[KeepStepName.P2P]["why"] == "needs two GPUs"
 
 
 @real_nccl.needed

@@ -11,7 +11,7 @@ from dataclasses import replace
 from functools import partial
 
 from cw_snapshot.coordinator.admin.gpu_check import parts
-from cw_snapshot.coordinator.admin.gpu_check.questions import Facts, KeepStep
+from cw_snapshot.coordinator.admin.gpu_check.questions import Facts, KeepStepName
 from cw_snapshot.coordinator.admin.gpu_check.step_runner import (
     JOB,
     StepRunner,
@@ -52,26 +52,26 @@ class KeepSteps:
         in_shm = self._local("NCCL_P2P_DISABLE=1")
         # NCCL sends small sums with its protocol LL, whose buffers may be in host memory.
         over_rdma = self._on_nodes("rdma", "NCCL_PROTO=Simple")
-        steps: list[tuple[KeepStep, Callable[[Facts], object], str]] = [
-            (KeepStep.EXPORTED, partial(self._import_later, "exported"), driver),
-            (KeepStep.RELEASED, partial(self._import_later, "released"), driver),
-            (KeepStep.PAUSES, partial(self._compare_pauses, local), nccl),
-            (KeepStep.P2P, partial(self._keep_path, local, "via P2P/"), gpus),
-            (KeepStep.SHM, partial(self._keep_path, in_shm, "via SHM/"), gpus),
-            (KeepStep.GRAPH, partial(self._take_and_restore, _with_graph(local)), nccl),
-            (KeepStep.STORAGE, self._with_custom_storage, storage),
-            (KeepStep.CYCLES, self._cycles, nccl),
-            (KeepStep.NODES_PAUSES, partial(self._compare_pauses, self._on_nodes("tcp")), nodes),
+        steps: list[tuple[KeepStepName, Callable[[Facts], object], str]] = [
+            (KeepStepName.EXPORTED, partial(self._import_later, "exported"), driver),
+            (KeepStepName.RELEASED, partial(self._import_later, "released"), driver),
+            (KeepStepName.PAUSES, partial(self._compare_pauses, local), nccl),
+            (KeepStepName.P2P, partial(self._keep_path, local, "via P2P/"), gpus),
+            (KeepStepName.SHM, partial(self._keep_path, in_shm, "via SHM/"), gpus),
+            (KeepStepName.GRAPH, partial(self._take_and_restore, _with_graph(local)), nccl),
+            (KeepStepName.STORAGE, self._with_custom_storage, storage),
+            (KeepStepName.CYCLES, self._cycles, nccl),
+            (KeepStepName.NODES_PAUSES, partial(self._compare_pauses, self._on_nodes("tcp")), nodes),
             (
-                KeepStep.NODES_GRAPH,
+                KeepStepName.NODES_GRAPH,
                 partial(self._take_and_restore, _with_graph(self._on_nodes("tcp"))),
                 nodes,
             ),
-            (KeepStep.GPU_DIRECT, partial(self._keep_path, over_rdma, "/GDRDMA"), rdma),
+            (KeepStepName.GPU_DIRECT, partial(self._keep_path, over_rdma, "/GDRDMA"), rdma),
             # The driver is reported to fail in the last three, and a hang costs least here.
-            (KeepStep.MULTICAST, self._multicast, gpus),
-            (KeepStep.HELD, partial(self._live_import, "held"), driver),
-            (KeepStep.MAPPED, partial(self._live_import, "mapped"), driver),
+            (KeepStepName.MULTICAST, self._multicast, gpus),
+            (KeepStepName.HELD, partial(self._live_import, "held"), driver),
+            (KeepStepName.MAPPED, partial(self._live_import, "mapped"), driver),
         ]
         for step, work, lacks in steps:
             runner.do(step.value, work, lacks)

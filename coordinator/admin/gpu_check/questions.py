@@ -37,7 +37,7 @@ class GpuQuestion:
     """What to do instead if only steps of these names fail."""
 
 
-class KeepStep(StrEnum):
+class KeepStepName(StrEnum):
     """The steps of the group `keep`."""
 
     EXPORTED = "keep: memory that was exported"
@@ -59,18 +59,18 @@ class KeepStep(StrEnum):
 _NO_P2P = "if the shared memory files pass, give jobs that keep communicators NCCL_P2P_DISABLE=1"
 _NOT_NEEDED = "no take depends on that; restart the node if the driver hangs"
 _KEEP_FIXES: Mapping[str, str] = {
-    KeepStep.EXPORTED: _NO_P2P,
-    KeepStep.RELEASED: _NO_P2P,
-    KeepStep.P2P: _NO_P2P,
-    KeepStep.SHM: "give jobs that keep communicators NCCL_SHM_DISABLE=1",
-    KeepStep.GRAPH: "turn your framework's CUDA graphs off",
-    KeepStep.STORAGE: "leave `gpu_custom_storage` off for jobs that keep communicators",
-    KeepStep.NODES_PAUSES: "start jobs on several nodes without `--keep-communicators`",
-    KeepStep.NODES_GRAPH: "on several nodes, turn your framework's CUDA graphs off",
-    KeepStep.GPU_DIRECT: "give jobs that keep communicators NCCL_NET_GDR_LEVEL=LOC",
-    KeepStep.MULTICAST: _NOT_NEEDED,
-    KeepStep.HELD: _NOT_NEEDED,
-    KeepStep.MAPPED: _NOT_NEEDED,
+    KeepStepName.EXPORTED: _NO_P2P,
+    KeepStepName.RELEASED: _NO_P2P,
+    KeepStepName.P2P: _NO_P2P,
+    KeepStepName.SHM: "give jobs that keep communicators NCCL_SHM_DISABLE=1",
+    KeepStepName.GRAPH: "turn your framework's CUDA graphs off",
+    KeepStepName.STORAGE: "leave `gpu_custom_storage` off for jobs that keep communicators",
+    KeepStepName.NODES_PAUSES: "start jobs on several nodes without `--keep-communicators`",
+    KeepStepName.NODES_GRAPH: "on several nodes, turn your framework's CUDA graphs off",
+    KeepStepName.GPU_DIRECT: "give jobs that keep communicators NCCL_NET_GDR_LEVEL=LOC",
+    KeepStepName.MULTICAST: _NOT_NEEDED,
+    KeepStepName.HELD: _NOT_NEEDED,
+    KeepStepName.MAPPED: _NOT_NEEDED,
 }
 
 BEFORE = "machine"

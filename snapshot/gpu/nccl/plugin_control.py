@@ -148,13 +148,13 @@ def rdma_rails(pid: int) -> tuple[list[str], str] | None:
         raise PluginSilentError(pid=pid, why="the plugin's answer does not list its rails (NICs)") from None
 
 
-class PluginInterface(NamedTuple):
+class PluginNic(NamedTuple):
     name: str
     ipv6: bool
     alive: bool
 
 
-def interfaces(pid: int) -> list[PluginInterface]:
+def interfaces(pid: int) -> list[PluginNic]:
     """Return the network interfaces of our net plugin in a process; none if it does not use the plugin.
 
     :raises PluginSilentError: the plugin does not answer.
@@ -162,7 +162,7 @@ def interfaces(pid: int) -> list[PluginInterface]:
     answer = request(pid, "stats") or {"nics": []}
     try:
         return [
-            PluginInterface(str(nic["nic"]).replace("\0", ""), ":" in nic["address"], bool(nic["carrier"]))
+            PluginNic(str(nic["nic"]).replace("\0", ""), ":" in nic["address"], bool(nic["carrier"]))
             for nic in answer.get("control_nics", answer["nics"])
         ]
     except (KeyError, TypeError):
