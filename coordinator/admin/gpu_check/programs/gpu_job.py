@@ -30,7 +30,7 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.admin.gpu_check.programs.cuda_calls import PART, RANK, WORLD, Gpu, call, expect
 from cw_snapshot.coordinator.admin.gpu_check.programs.cuda_graph import CAPTURE_GLOBAL, CountingGraph
-from cw_snapshot.coordinator.admin.gpu_check.programs.import_states import ORDERS, ImportState
+from cw_snapshot.coordinator.admin.gpu_check.programs.import_states import ORDERS, ExportingProcess
 from cw_snapshot.coordinator.admin.gpu_check.programs.mapped_memory import ExpandableSegment, SharedSegment
 from cw_snapshot.coordinator.admin.gpu_check.programs.nvml_users import OwnMonitors, SmiLoop
 
@@ -255,7 +255,7 @@ def chosen_works(gpu: Gpu, options: argparse.Namespace) -> list[Callable[[int], 
     if options.share_until:
         works.append(SharedSegment(gpu, options.share_until).step)
     if options.import_state:
-        works.append(ImportState(gpu, options.import_state, options.map_at).step)
+        works.append(ExportingProcess(gpu, options.import_state, options.map_at).step)
     if options.monitor:
         works.append(OwnMonitors().step)
     if options.smi:

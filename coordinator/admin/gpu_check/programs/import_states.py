@@ -41,7 +41,7 @@ MESSAGE_BYTES = 9
 """An order, and the number of the step."""
 
 
-class ImportState:
+class ExportingProcess:
     """The exporting process.
 
     :param trigger: once this file exists, the importer maps the memory, and compares it at each step. The
