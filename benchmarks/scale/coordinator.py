@@ -30,6 +30,7 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.dedup.groups import GROUP_SIZE
 from cw_snapshot.coordinator.dataplane.dedup.member import GroupMember
 from cw_snapshot.coordinator.host.resource_limits import raise_descriptor_limit
+from cw_snapshot.coordinator.host.runtime import wait_for
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
@@ -37,7 +38,6 @@ from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.operations.take import take
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.node_requests import GroupRequest
-from cw_snapshot.coordinator.protocol.wire.event_loop import wait_for
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
 from cw_snapshot.snapshot.images.metadata.describe import SCHEMA
 from cw_snapshot.storage.backends.directory import DirectoryBackend

@@ -6,8 +6,7 @@ import asyncio
 import json
 import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
@@ -17,13 +16,14 @@ from typing import Any, TypeVar
 import grpc
 
 from cw_snapshot.coordinator.config.cluster_file import ClusterFile
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.jobs.logs import LogBlock
 from cw_snapshot.coordinator.protocol.messages.checks import check, type_arguments
 from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, QuestionT, Topic
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
-from cw_snapshot.coordinator.protocol.wire.event_loop import open_channel, wait_for
 from cw_snapshot.coordinator.records.requester import identify_requester, origin
 from cw_snapshot.errors import CwError, ExitCode
 
@@ -188,7 +188,7 @@ class AgentClient:
         chosen = dict([*service.KEEPALIVE, *options, ("grpc.enable_http_proxy", 0)])
         self._open = partial(_channel, address, options=[*chosen.items(), name])
         self._credentials, self._reload, self._called = credentials, reload, False
-        self._channels = [wait_for(self._open(credentials))]
+        self._channels = [runtime.wait_for(self._open(credentials))]
 
     @property
     def channel(self) -> grpc.aio.Channel:
@@ -288,17 +288,17 @@ class AgentClient:
         if self._called:
             self._follow_renewal()
         self._called = True
-        return wait_for(self.call_async(name, request, limit))
+        return runtime.wait_for(self.call_async(name, request, limit))
 
     def _follow_renewal(self) -> None:
         """If the connection is lost and our certificates were renewed, use a new channel from now on. The
         old one stays open, since other threads may be calling on it.
         """
         if self._reload and self.channel.get_state() is not grpc.ChannelConnectivity.READY:
-            with suppress(CwError):  # the call's own failure says more
+            with dropping(CwError):  # the call's own failure says more
                 if (credentials := self._reload()) is not self._credentials:
                     self._credentials = credentials
-                    self._channels.append(wait_for(self._open(credentials)))
+                    self._channels.append(runtime.wait_for(self._open(credentials)))
 
     async def call_async(self, name: str, request: Any, limit: timedelta) -> Any:
         """Call a unary method of the agent, and return its reply.
@@ -350,14 +350,14 @@ async def _channel(
     address: str, credentials: grpc.ChannelCredentials, options: Sequence[tuple[str, Any]]
 ) -> grpc.aio.Channel:
     """Open a channel to an agent. A coroutine, so that it runs on the event loop."""
-    return open_channel(address, credentials, options)
+    return runtime.open_channel(address, credentials, options)
 
 
 def close_all(clients: Iterable[AgentClient]) -> None:
     async def close() -> None:
         await asyncio.gather(*(client.close() for client in clients))
 
-    wait_for(close())
+    runtime.wait_for(close())
 
 
 _ASKED_AT_ONCE = 128
@@ -379,7 +379,7 @@ def ask_all(questions: Mapping[_K, Callable[[], _T]], *, only_reads: bool = Fals
         except CwError as error:
             return error
 
-    pool = ThreadPoolExecutor(_ASKED_AT_ONCE)
+    pool = runtime.thread_pool(_ASKED_AT_ONCE)
     try:
         return dict(zip(questions, pool.map(one, questions.values()), strict=True))
     finally:
@@ -400,7 +400,7 @@ def ask_at_once(calls: Mapping[_K, Awaitable[_T]]) -> dict[_K, _T | CwError]:
     async def every() -> list[_T | CwError]:
         return await asyncio.gather(*map(one, calls.values()))
 
-    return dict(zip(calls, wait_for(every()), strict=True))
+    return dict(zip(calls, runtime.wait_for(every()), strict=True))
 
 
 def ask_each(

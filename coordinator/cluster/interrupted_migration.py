@@ -4,14 +4,15 @@ job's record.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Collection, Mapping
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, ask_all
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.records.directory import BusyError
@@ -94,8 +95,8 @@ def _send_outcome(
     silent: list[str] = []
     dead = set(assume_dead)
     prepared = list(clients)
-    deadline = time.monotonic() + patience.total_seconds()
-    while prepared and time.monotonic() < deadline:
+    deadline = runtime.monotonic() + patience.total_seconds()
+    while prepared and runtime.monotonic() < deadline:
         answers = ask_all(
             {node: partial(clients[node].settle, migration.operation, outcome) for node in prepared}
         )
@@ -104,7 +105,7 @@ def _send_outcome(
         dead -= told.keys()
         prepared = [node for node, answer in told.items() if answer.parked]
         if prepared:
-            time.sleep(deadlines.OUTCOME_RETRY.total_seconds() / 4)
+            runtime.sleep(deadlines.OUTCOME_RETRY.total_seconds() / 4)
     return SettledMigration(outcome, silent + prepared, sorted(dead))
 
 
@@ -152,7 +153,7 @@ def current_record(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster) -> 
                 if jobs.open_migration(job.id) == migration:
                     settle(jobs, migration, cluster)
         except (BusyError, ClusterStoreUnreachableError):  # the record may lag behind the nodes
-            with suppress(CwError), cluster.connect([migration.decider]) as clients:
+            with dropping(CwError), cluster.connect([migration.decider]) as clients:
                 if (
                     clients[migration.decider].settle(migration.operation, None).verdict
                     == MigrationOutcome.WENT

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
@@ -23,6 +21,8 @@ from cw_snapshot.coordinator.cluster.fencing import trees_of_copy
 from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndecidedError, current_record
 from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.resource_limits import callers_limits
 from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, with_allocation_labels
 from cw_snapshot.coordinator.host.trusted_paths import warn_once
@@ -313,14 +313,14 @@ class RunningCheck:
     _ran: bool = True
 
     def __call__(self) -> bool:
-        if time.monotonic() - self._asked > _POLL_INTERVAL.total_seconds():
+        if runtime.monotonic() - self._asked > _POLL_INTERVAL.total_seconds():
             self._ran = self._ask()
-            self._asked = time.monotonic()
+            self._asked = runtime.monotonic()
         return self._ran
 
     def _ask(self) -> bool:
         """Ask the nodes whether the job runs. A job that is being recovered, or may be, counts as running."""
-        with suppress(CwError):
+        with dropping(CwError):
             job, trees = current_tree_states(self.jobs, self.jobs.find(self.job.id) or self.job, self.cluster)
             if any(not isinstance(t, CwError) and t.state != wire.JobFacts.RUNNING for t in trees.values()):
                 return not is_stable(self.jobs, job, trees, self.cluster)

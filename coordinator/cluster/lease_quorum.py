@@ -5,12 +5,14 @@ dead ones.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import Future, ThreadPoolExecutor, as_completed, wait
-from contextlib import ExitStack, contextmanager, suppress
+from concurrent.futures import Executor, Future
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.lease_witness import lease_state_of
 from cw_snapshot.coordinator.protocol.lease_rules import LeaseState, majority
 from cw_snapshot.coordinator.protocol.messages import topics
@@ -54,7 +56,7 @@ class Quorum:
     slower witnesses continue in the background until this object is closed.
     """
 
-    def __init__(self, job: str, cluster: Cluster, pool: ThreadPoolExecutor, held: ExitStack) -> None:
+    def __init__(self, job: str, cluster: Cluster, pool: Executor, held: ExitStack) -> None:
         self.job, self.cluster = job, cluster
         self._pool, self._held = pool, held
         self._clients: dict[tuple[str, str], AgentClient] = {}
@@ -90,7 +92,7 @@ class Quorum:
         """
         self.send(witnesses, question)
         replies, errors, needed = {}, [], majority(witnesses)
-        for call in as_completed(self._calls):
+        for call in runtime.as_completed(self._calls):
             try:
                 replies[self._calls[call]] = call.result()
             except CwError as error:
@@ -108,15 +110,15 @@ class Quorum:
         replies to it.
         """
         replies = {}
-        for call in wait(self._calls, limit.total_seconds()).done:
-            with suppress(CwError):
+        for call in runtime.completed_within(self._calls, limit.total_seconds()):
+            with dropping(CwError):
                 replies[self._calls[call]] = call.result()
         return replies
 
 
 @contextmanager
 def quorum_of(job: str, cluster: Cluster) -> Iterator[Quorum]:
-    pool = ThreadPoolExecutor(_THREADS, "witness")
+    pool = runtime.thread_pool(_THREADS, "witness")
     try:
         with ExitStack() as held:  # closing a channel cancels its calls
             yield Quorum(job, cluster, pool, held)

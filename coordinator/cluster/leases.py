@@ -6,10 +6,8 @@ and the lease is marked complete. Until then the lease proves nothing, and each 
 
 from __future__ import annotations
 
-import secrets
-import time
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
@@ -18,6 +16,8 @@ from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, answer
 from cw_snapshot.coordinator.cluster.lease_quorum import NoMajorityError, Quorum, WitnessReply, quorum_of
 from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.lease_guard_start import FIRST_GRANT_TIMEOUT
 from cw_snapshot.coordinator.protocol.lease_rules import (
     LONGEST_TERM,
@@ -126,7 +126,7 @@ def lease_status(job_id: str, cluster: Cluster) -> LeaseStatus | None:
     The lease may still be renewed, so this does not prove that a tree is dead. :func:`fence`, which stops the
     renewals, does.
     """
-    with suppress(NoMajorityError), quorum_of(job_id, cluster) as quorum:
+    with dropping(NoMajorityError), quorum_of(job_id, cluster) as quorum:
         replies = _read_quorum(quorum)
         if (lease := _newest(replies)) and not _is_void(lease, replies):
             return _status(lease, replies)
@@ -239,8 +239,8 @@ def acquire(
     gone = _ended_guards(quorum, replies, job.incarnation, restore, dead)
     seen = max(serial for one in replies.values() for serial in (one.book.fenced, *one.ages))
     # The date only helps to order leases whose witnesses differ; the random part, those of two commands.
-    serial = max(seen + 1, time.time_ns()) + secrets.randbelow(1 << 24)
-    seconds, key = term.total_seconds(), secrets.token_hex(32)
+    serial = max(seen + 1, runtime.time_ns()) + runtime.random().randrange(1 << 24)
+    seconds, key = term.total_seconds(), runtime.token_hex(32)
     lease = Lease(
         job.id, serial, job.incarnation, job.started, len(job.nodes), seconds, witnesses, key, bool(restore)
     )
@@ -256,7 +256,7 @@ def withdraw(quorum: Quorum, lease: Lease) -> None:
     """Tell the witnesses to drop the lease that a failed operation had acquired. It is no error if they do
     not answer.
     """
-    with suppress(NoMajorityError):
+    with dropping(NoMajorityError):
         quorum.ask(lease.witnesses, {"withdraw": lease.serial})
         quorum.wait_for_rest(_STRAGGLER_TIMEOUT)
 

@@ -7,15 +7,13 @@ proved dead. What no agent has pruned, this process prunes.
 
 from __future__ import annotations
 
-import secrets
-import threading
 from collections import Counter, deque
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol.messages.prune import PRUNE_FOLDER, FolderPruneQuestion
 from cw_snapshot.coordinator.protocol.wire import remote_errors
 from cw_snapshot.errors import CwError
@@ -42,7 +40,7 @@ class FolderPruneDispatcher:
         self._repository = repository
         self._url = url
         self._log = log
-        self._lock = threading.Lock()
+        self._lock = runtime.new_lock()
         self.folders_by_node = Counter[str]()
         """How many folders each agent has pruned in the last call."""
 
@@ -69,14 +67,12 @@ class FolderPruneDispatcher:
                     self.folders_by_node[client.node] += 1
 
         # Other nodes each time, so that no job always shares its nodes with the prune.
-        nodes = secrets.SystemRandom().sample(
-            list(self._cluster.nodes), min(len(left), len(self._cluster.nodes))
-        )
+        nodes = runtime.random().sample(list(self._cluster.nodes), min(len(left), len(self._cluster.nodes)))
         if nodes:
             self._log(
                 f"{'checking' if options.dry_run else 'pruning'} {len(left)} folders on {len(nodes)} nodes"
             )
-            pool = ThreadPoolExecutor(len(nodes), "prune")
+            pool = runtime.thread_pool(len(nodes), "prune")
             try:
                 with self._cluster.connect(nodes) as clients:
                     list(pool.map(serve, clients.values()))

@@ -17,7 +17,7 @@ job that has been given up.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes, vacant_nodes
@@ -27,6 +27,7 @@ from cw_snapshot.coordinator.cluster.loss.node_survey import (
     undecided_migration_nodes,
 )
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.store.interface import Hold, this_process
@@ -141,7 +142,7 @@ class NodeReplacement:
             raise self._too_few_named(dead, unfit)
         drained = []
         if len(usable) > len(dead):
-            with suppress(CwError):  # it only orders them
+            with dropping(CwError):  # it only orders them
                 drained = [node for node, state in self._scheduler.states(usable).items() if state.draining]
         return dead, sorted(usable, key=lambda node: (node in drained, node not in found.idle))
 

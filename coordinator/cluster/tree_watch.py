@@ -17,10 +17,10 @@ from contextlib import ExitStack
 import grpc
 
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NodeUnreachableError
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
-from cw_snapshot.coordinator.protocol.wire.event_loop import wait_for
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 
 
@@ -50,7 +50,7 @@ class TreeWatch:
         self._clients = self._open.enter_context(cluster.connect(job.nodes, service.QUICK_KEEPALIVE))
         self._tasks: list[asyncio.Task[None]] = []
         self._given_up = False
-        wait_for(self._start(states))
+        runtime.wait_for(self._start(states))
 
     @property
     def complete(self) -> bool:
@@ -62,7 +62,7 @@ class TreeWatch:
         return (job.incarnation, job.nodes) == (self._job.incarnation, self._job.nodes)
 
     def close(self) -> None:
-        wait_for(self._give_up())
+        runtime.wait_for(self._give_up())
         self._open.close()
 
     async def _start(self, states: Mapping[int, wire.JobFacts]) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
@@ -10,6 +9,7 @@ from typing import Any
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.jobs import current_tree_states, is_stable
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.errors import CwError, ExitCode
@@ -85,4 +85,4 @@ def wait(
         ended = sum(one.state != wire.JobFacts.RUNNING for one in facts.values()) == len(job.nodes)
         if ended and is_stable(jobs, job, trees, cluster):
             return EndedJob(job, facts)
-        time.sleep(poll.total_seconds())
+        runtime.sleep(poll.total_seconds())

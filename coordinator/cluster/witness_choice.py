@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import cache, partial
 from ipaddress import ip_network
@@ -17,6 +16,7 @@ from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.config.cluster_file import ClusterFile
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import slurm_allocation
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.store.interface import Document
 from cw_snapshot.coordinator.records.store.opening import open_store
@@ -53,7 +53,7 @@ def for_new_lease(
     @cache
     def zones() -> Mapping[str, str]:
         if not file.zones and settings.ask_slurm and slurm_allocation.JOB_LABEL in job.labels:
-            with suppress(CwError):  # names and networks will do
+            with dropping(CwError):  # names and networks will do
                 return slurm_client.switches()
         return file.zones
 

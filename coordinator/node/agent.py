@@ -8,10 +8,8 @@ import re
 import signal
 import socket
 import sys
-import threading
-import time
 from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from contextvars import ContextVar
 from dataclasses import asdict
 from datetime import timedelta
@@ -24,7 +22,8 @@ import grpc
 from cw_snapshot._certificates import COORDINATOR
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.page_workers.process import backend_modules
-from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.host import caller_context, runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.resource_limits import callers_limits
 from cw_snapshot.coordinator.node import topics
 from cw_snapshot.coordinator.node.jobs.inventory import running_jobs
@@ -160,7 +159,7 @@ class Agent:
         self._host = ""
         self._port: int | None = None
         self._sweeper = RedirectSweeper(settings.state_dir, self._sweep_addresses)
-        self._forgetting = threading.Lock()
+        self._forgetting = runtime.new_lock()
         self.moves = MigrationWatchdog(settings.state_dir, witness_of(node, settings.state_dir).renew)
 
     def start_services(self, address: str) -> None:
@@ -249,7 +248,7 @@ class Agent:
     def _raise_fence(self, job: str, epoch: int) -> int:
         """Raise a job's fence to `epoch`, unless that is 0, and return the fence."""
         if epoch:
-            with suppress(OSError):  # a full disk must not keep a job from being stopped
+            with dropping(OSError):  # a full disk must not keep a job from being stopped
                 self._fences.begin(check_name("job id", job), epoch)
         return self._fences.newest(job)
 
@@ -301,10 +300,10 @@ class Agent:
             CALLER.set(caller := self.authenticate("watch", context))
             with self.calls.counting("watch", caller):
                 while context.is_active():
-                    if (facts := self.job(request)) != sent or time.monotonic() >= due:
-                        sent, due = facts, time.monotonic() + service.WATCH_REPEAT.total_seconds()
+                    if (facts := self.job(request)) != sent or runtime.monotonic() >= due:
+                        sent, due = facts, runtime.monotonic() + service.WATCH_REPEAT.total_seconds()
                         yield facts
-                    time.sleep(_WATCH_INTERVAL.total_seconds())
+                    runtime.sleep(_WATCH_INTERVAL.total_seconds())
         except Exception as error:
             _fail_call(context, error)
 
@@ -448,8 +447,7 @@ class Agent:
             worker = self.workers.start(theirs, backend_modules(begin.repository))
         frames.send(wire.ToNode(reply=json.dumps(caller)))
         frames.send(first)
-        forwarding = threading.Thread(target=_forward, args=(messages, frames), daemon=True)
-        forwarding.start()
+        forwarding = runtime.start_thread(_forward, messages, frames, name="forward")
         said_no = False
         try:
             while (message := frames.receive(wire.FromNode())) is not None:
@@ -496,7 +494,7 @@ def _job_facts(view: JobView) -> wire.JobFacts:
 
 def _forward(messages: Iterator[wire.ToNode], frames: FramedSocket) -> None:
     """Relay messages from the coordinator to the worker. Return when the coordinator has stopped sending."""
-    with suppress(grpc.RpcError, OSError, Exception):
+    with dropping(grpc.RpcError, OSError, Exception):
         for message in messages:
             frames.send(message)
     frames.end()
@@ -504,7 +502,7 @@ def _forward(messages: Iterator[wire.ToNode], frames: FramedSocket) -> None:
 
 
 def _drain(messages: Iterator[wire.ToNode]) -> None:
-    with suppress(grpc.RpcError):
+    with dropping(grpc.RpcError):
         for _ in messages:
             pass
 

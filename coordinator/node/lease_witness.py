@@ -6,16 +6,15 @@ from __future__ import annotations
 
 import logging
 import os
-import threading
-import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from functools import cache
 from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol import lease_renewals
 from cw_snapshot.coordinator.protocol.lease_renewals import Renewal
 from cw_snapshot.coordinator.protocol.lease_rules import LONGEST_TERM, Lease, LeaseHolder, LeaseState
@@ -58,7 +57,7 @@ class LeaseWitness:
     def __init__(self, node: str, state_dir: Path) -> None:
         self._node = node
         self._folder = state_dir / "leases"
-        self._lock = threading.Lock()
+        self._lock = runtime.new_lock()
         self._jobs: dict[str, _WitnessedJob] = {}
         self._swept = lease_renewals.now()
         self._warned: set[str] = set()
@@ -172,10 +171,10 @@ class LeaseWitness:
             return
         before, self._swept = self._swept, lease_renewals.now()
         for name, job in list(self._jobs.items()):
-            with suppress(OSError):
+            with dropping(OSError):
                 if any(at > before for at in (*job.granted.values(), *job.admitted.values())):
                     os.utime(self._path(name))
-                elif time.time() - self._path(name).stat().st_mtime > _FORGET_SECONDS:
+                elif runtime.time() - self._path(name).stat().st_mtime > _FORGET_SECONDS:
                     self._path(name).unlink()
                     del self._jobs[name]
 

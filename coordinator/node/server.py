@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import resource
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Any
 
 import grpc
 
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.agent import CALLER, Agent
 from cw_snapshot.coordinator.node.monitoring import checkup
 from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
@@ -66,7 +66,7 @@ def serve(agent: Agent, address: str, identity: TlsIdentity, ready: Callable[[],
     """
     recover_dead_operations()
     server = grpc.server(
-        ThreadPoolExecutor(_THREADS, "call"),
+        runtime.thread_pool(_THREADS, "call"),
         handlers=[
             service.handler(agent, partial(_authenticated, agent), name)
             for name in (service.SERVICE, service.FOR_USERS)

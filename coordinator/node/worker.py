@@ -14,10 +14,8 @@ import os
 import queue
 import socket
 import sys
-import threading
-import time
 from collections.abc import Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache, partial
@@ -28,7 +26,8 @@ from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations,
 from cw_snapshot.coordinator.dataplane.cache.write_backend import WriteBehindBackend
 from cw_snapshot.coordinator.dataplane.dedup.member import GroupMember
 from cw_snapshot.coordinator.dataplane.request_limits import request_limits
-from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.host import caller_context, runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.resource_limits import (
     forbid_core_dumps,
     raise_descriptor_limit,
@@ -100,8 +99,8 @@ class OperationWorker:
     def __init__(self, frames: FramedSocket, barrier: BarrierParticipant) -> None:
         self._frames = frames
         self._barrier = barrier
-        self._inbox: queue.Queue[Incoming] = queue.Queue()
-        self._replies: queue.Queue[str] = queue.Queue()
+        self._inbox: runtime.Queue[Incoming] = runtime.new_queue()
+        self._replies: runtime.Queue[str] = runtime.new_queue()
         self._error: BaseException | None = None
         self._no_more = ""
         """Why the coordinator will command no more phases: it aborted, or is unreachable. Empty until then.
@@ -142,7 +141,7 @@ class OperationWorker:
         """
         if self._no_more:
             raise NodeGaveUpError(why=self._no_more)
-        if (now := time.monotonic()) < self._progress_due and not 0 < done == total:
+        if (now := runtime.monotonic()) < self._progress_due and not 0 < done == total:
             return
         self._progress_due = now + deadlines.PROGRESS.total_seconds()
         told = wire.Progress(phase=Phase.PAGES, done_bytes=done, total_bytes=total)
@@ -176,7 +175,7 @@ class OperationWorker:
             elif kind == "claims_port" and self._group:
                 self._group.connect(message.claims_port)
             elif kind == "others_advance":
-                self._others_advanced = time.monotonic()
+                self._others_advanced = runtime.monotonic()
             elif kind == "command":
                 try:
                     phase = Phase(message.command.phase)
@@ -205,7 +204,7 @@ class OperationWorker:
 
     def run(self, participant: Participant) -> None:
         """Run phases as the coordinator commands, until the operation is over."""
-        threading.Thread(target=self.listen, args=(participant,), name="agent", daemon=True).start()
+        runtime.start_thread(self.listen, participant, name="agent")
         while True:
             try:
                 message = self._inbox.get(timeout=self._seconds_left(participant))
@@ -243,7 +242,7 @@ class OperationWorker:
         if participant.stopped_since is None:
             return None
         since = max(participant.stopped_since, self._others_advanced)
-        return max(0.0, since + participant.pause_limit - time.monotonic())
+        return max(0.0, since + participant.pause_limit - runtime.monotonic())
 
     def _react(self, participant: Participant, *reactions: Reaction | None) -> None:
         result: JsonObject = {}
@@ -388,7 +387,7 @@ def _load_criu_messages() -> None:
     """Import the protobuf classes of the bundled criu, for all workers. The spawner notices when their files
     are replaced. Any other criu is left for each worker to find, because a bundle may be installed later.
     """
-    with suppress(CwError, OSError, ImportError):  # the worker that needs them reports why
+    with dropping(CwError, OSError, ImportError):  # the worker that needs them reports why
         if binary.bundled_criu(bundle_dir()):
             binary.rpc()
             images.load_restore_messages()

@@ -6,14 +6,14 @@ from __future__ import annotations
 
 import asyncio
 import json
-import queue
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import Any
 
 import grpc
 
 from cw_snapshot.coordinator.cluster.agents import AgentClient
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages.checks import BadMessageError, check
 from cw_snapshot.coordinator.protocol.messages.migration import (
@@ -34,7 +34,6 @@ from cw_snapshot.coordinator.protocol.transport import (
 )
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
-from cw_snapshot.coordinator.protocol.wire.event_loop import event_loop, wait_for
 from cw_snapshot.coordinator.protocol.wire.node_requests import answer_of
 from cw_snapshot.coordinator.protocol.wire.phase_types import check_result
 from cw_snapshot.errors import CwError, InternalError
@@ -53,7 +52,7 @@ class AgentTransport(Transport):
     def __init__(
         self, clients: Mapping[str, AgentClient], begins: Mapping[str, wire.Begin], broker: ChunkBroker
     ) -> None:
-        self.inbox: queue.Queue[InboxMessage] = queue.Queue()
+        self.inbox: runtime.Queue[InboxMessage] = runtime.new_queue()
         self.epoch = next(iter(begins.values())).epoch
         self._broker = broker
         self._begins = begins
@@ -64,7 +63,7 @@ class AgentTransport(Transport):
         self._rest_of_group = {
             name: [names[tree] for tree in begin.take.group.trees[1:]] for name, begin in begins.items()
         }
-        wait_for(self._start(clients, begins))
+        runtime.wait_for(self._start(clients, begins))
 
     def attach_inputs(self, inputs: Mapping[str, PhaseInput]) -> None:
         """Keep a JSON message for each of these participants, to be sent along with the command for the next
@@ -98,7 +97,7 @@ class AgentTransport(Transport):
         self._send(None)
 
     def _send(self, message: wire.ToNode | None, instead: Mapping[str, wire.ToNode] | None = None) -> None:
-        event_loop().call_soon_threadsafe(self._put, message, instead or {})
+        runtime.event_loop().call_soon_threadsafe(self._put, message, instead or {})
 
     def _put(self, message: wire.ToNode | None, instead: Mapping[str, wire.ToNode]) -> None:
         for participant, outbox in self._outboxes.items():
@@ -112,7 +111,7 @@ class AgentTransport(Transport):
                 self._tasks.add(asyncio.create_task(work))  # a loop has only weak references to its tasks
 
     async def _write_stream(self, call: Any, participant: str) -> None:
-        with suppress(grpc.RpcError, asyncio.InvalidStateError):  # the listener learns it too
+        with dropping(grpc.RpcError, asyncio.InvalidStateError):  # the listener learns it too
             while (message := await self._outboxes[participant].get()) is not None:
                 await call.write(message)
             await call.done_writing()

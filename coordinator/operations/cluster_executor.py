@@ -5,10 +5,8 @@ agent.
 from __future__ import annotations
 
 import json
-import secrets
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, replace
 from datetime import timedelta
 from functools import partial
@@ -33,6 +31,8 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.cache.repository import CachedRepository
 from cw_snapshot.coordinator.dataplane.manifests import metadata_of_trees
 from cw_snapshot.coordinator.diagnostics.cluster_checks import repository_findings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError
 from cw_snapshot.coordinator.operations import failures, incarnations
 from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
@@ -311,7 +311,7 @@ class ClusterExecutor(Executor):
 
     def group_request(self, trees: Sequence[int]) -> GroupRequest:
         host = self.cluster.host(self.nodes[trees[0]])
-        return GroupRequest(tuple(trees), host, secrets.token_bytes(32))
+        return GroupRequest(tuple(trees), host, runtime.token_bytes(32))
 
     def supports_nccl(self, job: str) -> bool:
         return all(facts.protocol >= NCCL_PROTOCOL for facts in self.connect(job, self.nodes).values())
@@ -357,15 +357,15 @@ class ClusterExecutor(Executor):
         failures.raise_if_harmed(done, snapshot)
 
     def set_up_mirror(self, job: str) -> list[str]:
-        with suppress(CwError, OSError):  # without a record, no mirror is known
+        with dropping(CwError, OSError):  # without a record, no mirror is known
             return mirrors.try_to_set_up(self.job(job), self.cluster)
         return []
 
     def mark_stopped(self, job: str) -> list[str]:
         jobs = self.store.cluster
-        with suppress(CwError):
+        with dropping(CwError):
             mirrors.close(self.job(job), self.nodes, self.cluster, for_good=True)
-        with suppress(HoldLostError):  # the snapshot is durable all the same
+        with dropping(HoldLostError):  # the snapshot is durable all the same
             if jobs.mark_stop_requested(self.job(job)).stop_asked or not jobs.shared:
                 return []
         return [
@@ -415,7 +415,7 @@ class ClusterExecutor(Executor):
         name, needed = self.op.id, [node for node in where if node not in request.assume_dead]
         try:
             check(needed, cluster.only(needed), epoch=jobs.epoch(job))
-            with ThreadPoolExecutor(1) as aside:
+            with runtime.thread_pool(1) as aside:
                 # All other nodes may be dead, and that takes time to find out.
                 awake = aside.submit(check, needed, cluster, request.assume_dead, name)
 

@@ -6,15 +6,16 @@ records and locks protect the job, and how much can be said about a failure.
 
 from __future__ import annotations
 
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Protocol
 
 from cw_snapshot.coordinator.config.open_repository import repository_name
 from cw_snapshot.coordinator.config.settings import GPU_PAUSE_LIMIT, Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.signals import interruptible
 from cw_snapshot.coordinator.operations import connections
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult
@@ -113,7 +114,7 @@ class Executor(ABC):
         :param details: fields to write into the operation's record; None for a dry run, which is neither
             locked nor recorded.
         """
-        self.op, self.begun, self._progress = None, time.monotonic(), progress
+        self.op, self.begun, self._progress = None, runtime.monotonic(), progress
         with ExitStack() as self._held:
             if details is not None:
                 self._held.enter_context(self._lock(job, kind))
@@ -129,7 +130,7 @@ class Executor(ABC):
 
     def _owner(self, job: str, details: Mapping[str, Any]) -> str:
         """Return the owner of a running job, who may see the operation's record."""
-        with suppress(CwError):
+        with dropping(CwError):
             if self.in_cluster:
                 return owner_of(known) if (known := self.store.cluster.find(job)) else ROOT
             record = self.store.find(job).record

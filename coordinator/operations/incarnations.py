@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster.jobs import nodes_that_may_run
 from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, with_allocation_labels
 from cw_snapshot.coordinator.node.lease_guard_start import ContainerLeaseError
 from cw_snapshot.coordinator.operations.containers import container_fields
@@ -92,7 +93,7 @@ def provisional_record(
         yield
     except RestoreInDoubtError as error:
         if due:  # should those nodes return with their trees, the others' end would look like the job's own
-            with suppress(OSError, ClusterStoreUnreachableError, HoldLostError):
+            with dropping(OSError, ClusterStoreUnreachableError, HoldLostError):
                 jobs.update(record, leaving=error.nodes)
         raise
     except BaseException:

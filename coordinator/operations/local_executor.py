@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import platform
-import queue
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
@@ -12,6 +11,7 @@ from typing import TYPE_CHECKING, cast
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.cache.agent_cache import AgentCache
 from cw_snapshot.coordinator.dataplane.manifests import metadata_of_trees
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.resource_limits import refuse_low_limits
 from cw_snapshot.coordinator.host.signals import defer_signals
 from cw_snapshot.coordinator.node.participants import participant_for
@@ -75,7 +75,7 @@ class LocalTransport(Transport):
     epoch = 0
 
     def __init__(self, name: str, participant: Participant) -> None:
-        self.inbox = queue.Queue()
+        self.inbox = runtime.new_queue()
         self.participant = participant
         self.error: BaseException | None = None
         """The exception that the participant raised; None if it has not failed. If undoing the operation

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import gc
 import queue
-import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
 from itertools import pairwise
 from typing import cast
 
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError, defer_signals, raise_if_interrupted
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import ENDINGS, RESTORE, Barrier, BarrierOutcome, Phase
@@ -92,7 +92,7 @@ class PhaseDriver:
         self._bytes_done: dict[str, int] = {}
         self._most_bytes = 0
         """The largest total that a participant has reported."""
-        self._told_waiting = time.monotonic()
+        self._told_waiting = runtime.monotonic()
         self.result = OperationResult(barrier)
 
     def run_to_end(
@@ -147,7 +147,7 @@ class PhaseDriver:
             self._transport.send_phase(following)
 
     def _run(self, before: Callable[[Phase], None]) -> None:
-        begun = time.monotonic()
+        begun = runtime.monotonic()
         phase: Phase | None = self._barrier.begin()
         while phase is not None:
             if phase in ENDINGS:
@@ -161,7 +161,7 @@ class PhaseDriver:
             following = self._await(phase)
             if phase is Phase.GO:
                 gc.enable()
-            self.result.times[phase.value] = round(time.monotonic() - begun, 6)
+            self.result.times[phase.value] = round(runtime.monotonic() - begun, 6)
             phase = following
 
     def _await(self, phase: Phase) -> Phase | None:
@@ -170,9 +170,9 @@ class PhaseDriver:
         The phase does not time out while answers keep arriving, or while it moves bytes outside a pause.
         """
         limit = self._limits[phase]
-        self._deadline = time.monotonic() + limit.total_seconds()
+        self._deadline = runtime.monotonic() + limit.total_seconds()
         while True:
-            left = self._deadline - time.monotonic()
+            left = self._deadline - runtime.monotonic()
             try:
                 arrived = self._transport.inbox.get(timeout=max(0.0, left))
             except queue.Empty:
@@ -194,7 +194,7 @@ class PhaseDriver:
             self._round[node] = what.report
             if self._round_handler is not None and len(self._round) == len(self._barrier.nodes):
                 asked, self._round = self._round, {}
-                self._transport.reply(self._round_handler(asked, time.monotonic()))
+                self._transport.reply(self._round_handler(asked, runtime.monotonic()))
             return None
         if isinstance(what, StreamEnded):
             self._open.discard(node)
@@ -211,10 +211,10 @@ class PhaseDriver:
         return self._barrier.vote(what.vote)
 
     def _extend_deadline(self, at_least: timedelta) -> None:
-        self._deadline = max(self._deadline, time.monotonic() + at_least.total_seconds())
+        self._deadline = max(self._deadline, runtime.monotonic() + at_least.total_seconds())
 
     def _note_progress(self, node: str, progress: BytesDone) -> None:
-        phase, now = self._barrier.phase, time.monotonic()
+        phase, now = self._barrier.phase, runtime.monotonic()
         self._most_bytes = max(self._most_bytes, progress.total)
         if phase not in deadlines.RENEWED_BY_PROGRESS or self._bytes_done.get(node) == progress.done:
             return
@@ -235,10 +235,10 @@ class PhaseDriver:
         """
         done = self._barrier.outcome is BarrierOutcome.DONE
         self._transport.close()
-        self._deadline = time.monotonic() + (limit + deadlines.freeing(self._most_bytes)).total_seconds()
+        self._deadline = runtime.monotonic() + (limit + deadlines.freeing(self._most_bytes)).total_seconds()
         while self._open:
             try:
-                arrived = self._transport.inbox.get(timeout=max(0.0, self._deadline - time.monotonic()))
+                arrived = self._transport.inbox.get(timeout=max(0.0, self._deadline - runtime.monotonic()))
             except queue.Empty:
                 break
             if isinstance(arrived.what, StreamEnded):

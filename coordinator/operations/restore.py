@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from pathlib import Path
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.signals import defer_signals
 from cw_snapshot.coordinator.operations.containers import check_targets, container_fields
 from cw_snapshot.coordinator.operations.executor import Executor, ProgressSink, RestorePlacement
@@ -161,7 +161,7 @@ def _run_phases(
     def before(phase: Phase) -> None:
         executor.before_phase(phase)
         if phase in (Phase.PLAN, Phase.FETCH, Phase.GO):
-            with suppress(ClusterStoreUnreachableError):  # an outage must not keep the job down
+            with dropping(ClusterStoreUnreachableError):  # an outage must not keep the job down
                 executor.check_holds()
         if phase is Phase.FETCH:
             placed.confirm()
@@ -184,7 +184,7 @@ def _keep_start_findings(request: RestoreRequest, executor: Executor, report: Re
         )
     report.start_findings = start_findings.to_record(report.job, found, strict=False)
     if found and executor.in_cluster and executor.op:
-        with suppress(OSError, CwError):  # no reason to fail a restore whose job runs
+        with dropping(OSError, CwError):  # no reason to fail a restore whose job runs
             if job := executor.store.cluster.find(report.job):
                 executor.store.cluster.update(job, start_findings=report.start_findings)
 

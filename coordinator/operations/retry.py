@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TypeVar
 
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import BarrierOutcome
@@ -85,4 +85,4 @@ def with_retries(run: Callable[[Attempt], _T]) -> _T:
                     error.evidence.append(f"this was attempt {len(earlier) + 1}, after {codes}")
                 raise
             earlier.append({"code": cause.code, "message": cause.message})
-        time.sleep(len(earlier) * deadlines.RETRY.total_seconds())
+        runtime.sleep(len(earlier) * deadlines.RETRY.total_seconds())

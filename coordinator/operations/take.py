@@ -2,15 +2,14 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from datetime import UTC, datetime
 from functools import cache, partial
 from typing import Any
 
 from cw_snapshot.coordinator.dataplane.dedup.groups import GROUP_SIZE, choose_groups
 from cw_snapshot.coordinator.diagnostics.clock_skew import notes_of_take
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError, defer_signals
 from cw_snapshot.coordinator.node.phases.take_errors import (
     CommitTooLargeError,
@@ -186,7 +185,7 @@ def _take(
             assert caches is not None and executor.op is not None
             executor.stage("replicate")
             if caches.replicate(pending(), index, driver.result.results(take_messages.PAGES)):
-                report.recoverable_seconds = round(time.monotonic() - executor.begun, 3)
+                report.recoverable_seconds = round(runtime.monotonic() - executor.begun, 3)
                 executor.op.recoverable(pending().snapshot, report.recoverable_seconds)
                 caches.drop_older()
         if phase is Phase.SHADOW:
@@ -196,7 +195,7 @@ def _take(
                 report.warn("tcp-unaccepted", f"not in the snapshot: {lost}")
         executor.before_phase(phase)
         if phase is Phase.STOP:
-            report.paused_at = round(time.time(), 3)
+            report.paused_at = round(runtime.time(), 3)
 
     def conclude(_done: OperationResult) -> bool:
         if executor.in_cluster:
@@ -208,7 +207,7 @@ def _take(
         relied_on = checks if on_nodes else index
         report.snapshot = _commit(repository, relied_on, pending(), keep_id=caches is not None)
         defer_signals()
-        report.durable_seconds = round(time.monotonic() - executor.begun, 3)
+        report.durable_seconds = round(runtime.monotonic() - executor.begun, 3)
         return not restore_obstacles(report.findings)
 
     done = driver.run_to_end(before, conclude, deadlines.undo_limit(gpu=request.gpu))
@@ -296,7 +295,7 @@ def _build_commit(
     groups: Sequence[Sequence[int]],
 ) -> Commit:
     incarnation, summary = executor.commit_summary(report)
-    stored, now = list(report.node_facts.values()), datetime.now(UTC)
+    stored, now = list(report.node_facts.values()), runtime.now()
     if "container" in stored[0]:
         summary = {**summary, "owner": stored[0]["owner"], "containers": [s["container"] for s in stored]}
     samples = [one.pop("sample", "") for one in stored]  # not for the report

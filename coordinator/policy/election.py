@@ -13,12 +13,13 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from hashlib import sha256
-from uuid import uuid4
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import rules_of
 from cw_snapshot.coordinator.policy.jobs.documents import (
@@ -80,7 +81,7 @@ class Election:
         """The saved state of the jobs on several nodes and of prunes; None unless this runner serves them. It
         is a new object in each term.
         """
-        with suppress(CwError):  # the first round reports it
+        with dropping(CwError):  # the first round reports it
             self._open()
 
     @property
@@ -113,7 +114,7 @@ class Election:
         """Find out who leads, and become the leader if nobody does. Blocks, and never raises."""
         try:
             if store := self._open():
-                with suppress(StoreConflictError):  # the next round tells who has won
+                with dropping(StoreConflictError):  # the next round tells who has won
                     self._elect(store)
                 if self.status.away:
                     self._log("the cluster store is back")
@@ -140,7 +141,7 @@ class Election:
         if holder != self._who:
             self.close()
         if holder is None:
-            with suppress(BusyError), ExitStack() as hold:
+            with dropping(BusyError), ExitStack() as hold:
                 hold.enter_context(store.hold(HOLD, self._who))
                 self._hold = hold.pop_all()
         if self._hold:
@@ -151,14 +152,14 @@ class Election:
     def _lead(self, store: ClusterStore, document: Document, version: str | None) -> None:
         documents = self.documents
         if not (isinstance(documents, SharedPolicyState) and document.get("term") == documents.term):
-            documents, self._cleaned = SharedPolicyState(store, uuid4().hex), False
+            documents, self._cleaned = SharedPolicyState(store, runtime.token_hex(16)), False
         wanted = {"schema": SCHEMA, "term": documents.term, "who": self._who, "policy": self._policy}
         if wanted != document:
             store.put(KEY, wanted, version)
         documents.away = None
         if documents is not self.documents:
             self.documents = documents
-            with suppress(OSError):
+            with dropping(OSError):
                 write_json(self._term_file, {"term": documents.term})
         elif not self._cleaned:  # not in the first round: a job may be waiting for its recovery
             documents.delete_old()
@@ -169,7 +170,7 @@ class Election:
 
     def _follow(self, leader: str, document: Document) -> None:
         self.documents = None
-        with suppress(OSError):
+        with dropping(OSError):
             self._term_file.unlink(missing_ok=True)
         if leader and leader != self.status.leader:
             self._log(f"another runner leads ({leader}): this runner serves only the jobs of its own machine")
@@ -186,7 +187,7 @@ class Election:
         if self.documents is self._local:
             self.documents = None
         elif self.documents is None and self._store:
-            with suppress(StateDamagedError, KeyError, TypeError):
+            with dropping(StateDamagedError, KeyError, TypeError):
                 self.documents = SharedPolicyState(self._store, str(read_json(self._term_file)["term"]))
         if isinstance(self.documents, SharedPolicyState) and isinstance(error, ClusterStoreUnreachableError):
             self.documents.away = error

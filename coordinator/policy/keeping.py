@@ -11,12 +11,12 @@ import json
 import os
 import sys
 from collections.abc import Sequence
-from contextlib import suppress
-from datetime import UTC, datetime
 from typing import Any
 
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.config.settings import load_settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps
 from cw_snapshot.coordinator.policy.config.model import RetentionConfig
 from cw_snapshot.coordinator.policy.config.rules import retention_policy
@@ -34,7 +34,7 @@ def retention_decisions(
     repository: Repository, job: str, policy: RetentionPolicy, owner: str = ""
 ) -> list[RetentionDecision]:
     """Decide for each snapshot of a job whether retention keeps it, oldest first. Deletes nothing."""
-    return judge(snapshots_of(repository, job, owner), policy, datetime.now(UTC))
+    return judge(snapshots_of(repository, job, owner), policy, runtime.now())
 
 
 def apply_retention(
@@ -45,7 +45,7 @@ def apply_retention(
         decision.ref for decision in retention_decisions(repository, job, policy, owner) if not decision.stays
     ]
     for ref in gone:
-        with suppress(SnapshotNotFoundError):  # already deleted
+        with dropping(SnapshotNotFoundError):  # already deleted
             repository.delete_snapshot(ref)
     return gone
 

@@ -11,14 +11,15 @@ import asyncio
 import fcntl
 import os
 import signal
-import time
 from collections.abc import Callable, Coroutine, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.parser import read_policy
 from cw_snapshot.coordinator.policy.config.rules import (
@@ -215,7 +216,7 @@ class PolicyRunner:
         try:
             while not self._ending:
                 self._woken.clear()
-                wanted = self._reload or self._outdated or time.monotonic() >= self._next_poll
+                wanted = self._reload or self._outdated or runtime.monotonic() >= self._next_poll
                 if wanted and not self._polling:
                     self._polling, self._outdated = True, False
                     self._spawn(self._poll())  # nodes may answer slowly; due work does not wait for them
@@ -276,14 +277,14 @@ class PolicyRunner:
         """Reload the policy file if it has changed, list the running jobs, and set the time of the
         next poll.
         """
-        begun = time.process_time() - self.deps.background_cpu()
+        begun = runtime.process_time() - self.deps.background_cpu()
         try:
             await self._poll_once()
         finally:
-            spent = (time.process_time() - self.deps.background_cpu() - begun) * _POLL_CPU_DIVISOR
+            spent = (runtime.process_time() - self.deps.background_cpu() - begun) * _POLL_CPU_DIVISOR
             if self.deps.healer and self.deps.healer.active:  # its CPU time was counted too
                 spent = min(spent, 3 * self.deps.poll_interval.total_seconds())
-            self._next_poll = time.monotonic() + max(self.deps.poll_interval.total_seconds(), spent)
+            self._next_poll = runtime.monotonic() + max(self.deps.poll_interval.total_seconds(), spent)
             self._polling = False
             if self._noticed:
                 self.notice()
@@ -507,7 +508,7 @@ class PolicyRunner:
             if last_run := table.last_runs.get(job):
                 job_state.last_runs[task] = last_run
         try:
-            with suppress(ClusterStoreUnreachableError):  # the election logs it
+            with dropping(ClusterStoreUnreachableError):  # the election logs it
                 self._saved_in[job].save(job, job_state, now)
         except NotLeaderError:
             return False
@@ -521,8 +522,8 @@ class PolicyRunner:
         wakes = [t for table in self._tables.values() if (t := table.next_wakeup()) is not None]
         waits = [ticks - now.ticks for ticks in wakes]
         if not self._polling:
-            waits.append(self._next_poll - time.monotonic())
-        with suppress(TimeoutError):
+            waits.append(self._next_poll - runtime.monotonic())
+        with dropping(TimeoutError):
             await asyncio.wait_for(self._woken.wait(), max(0.0, min(waits)) if waits else None)
 
 

@@ -10,11 +10,11 @@ import os
 import signal
 import sys
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.errors import ExitCode
 
@@ -142,7 +142,7 @@ async def run(
 
 
 async def _wait_for(event: asyncio.Event, limit: timedelta) -> bool:
-    with suppress(TimeoutError):
+    with dropping(TimeoutError):
         await asyncio.wait_for(event.wait(), limit.total_seconds())
     return event.is_set()
 
@@ -150,14 +150,14 @@ async def _wait_for(event: asyncio.Event, limit: timedelta) -> bool:
 async def _terminate(group: int, output: _OutputCollector, patience: timedelta) -> None:
     """Send SIGTERM to a subprocess's process group, and SIGKILL if it has not ended within `patience`."""
     for number, limit in ((signal.SIGTERM, patience), (signal.SIGKILL, deadlines.GO)):
-        with suppress(ProcessLookupError):
+        with dropping(ProcessLookupError):
             os.killpg(group, number)
         if await _wait_for(output.silent, limit):
             return
 
 
 def _document(out: bytes) -> Mapping[str, Any]:
-    with suppress(ValueError):
+    with dropping(ValueError):
         document = json.loads(out)
         if isinstance(document, dict):
             return document

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -17,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.policy import subprocesses
 from cw_snapshot.coordinator.policy.config.model import HookCommand, RetentionConfig
@@ -176,7 +176,7 @@ class CommandTaskExecutor(TaskExecutor):
             words.append("--stop")
         if rules.gpu:
             words.append("--gpu")
-        begun = time.time()
+        begun = runtime.time()
         ended = await self.run_command(words, rules, urgent=noticed)
         if ended.code < 0:  # killed, perhaps with its guard
             await asyncio.to_thread(recover_dead_operations)
@@ -249,7 +249,7 @@ class CommandTaskExecutor(TaskExecutor):
         if run.task == PolicyTask.VERIFY.value:
             # Pick different chunks each time, so that all are read eventually.
             sample = rules.verify.sample if rules.verify else 1.0
-            words += ["--sample", str(sample), "--seed", str(int(time.time())), "--mark"]
+            words += ["--sample", str(sample), "--seed", str(int(runtime.time())), "--mark"]
         elif rules.drill is not None:
             words += ["--for", f"{rules.drill.run_for.total_seconds():f}"]
         ended = await subprocesses.run(words, self._environment, _MAINTENANCE_TIMEOUT)
@@ -258,11 +258,11 @@ class CommandTaskExecutor(TaskExecutor):
         snapshot = str(ended.document.get("snapshot", ""))
         if ended.code == ExitCode.OK:
             if run.task == PolicyTask.VERIFY.value:
-                stats.verified_at = time.time()
+                stats.verified_at = runtime.time()
                 if snapshot and not stats.newest:  # a newer one was found damaged
                     stats.newest, stats.newest_at = snapshot, snapshot_time(snapshot).timestamp()
             else:
-                stats.drilled_at = time.time()
+                stats.drilled_at = runtime.time()
             self._log(f"{run.job}: {run.task} of {snapshot} succeeded")
             await self._report_success(run)
             return RunOutcome.GOOD

@@ -9,16 +9,16 @@ from __future__ import annotations
 import errno
 import json
 import os
-import secrets
 import socket
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, suppress
-from datetime import UTC, datetime
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.trusted_paths import warn_once
 from cw_snapshot.coordinator.records.requester import identify_requester, origin
 from cw_snapshot.errors import CwError
@@ -48,7 +48,7 @@ def action(settings: Settings, name: str, **what: Any) -> Iterator[dict[str, Any
 
     :param what: fields for both lines: `job`, `snapshot`, ...; `who` if this process serves several callers.
     """
-    fields = {"action": name, "id": secrets.token_hex(8), **what}
+    fields = {"action": name, "id": runtime.token_hex(8), **what}
     _write(settings, "begin", fields)
     try:
         yield fields
@@ -100,7 +100,7 @@ def _truncate(value: Any) -> Any:
 def _write(settings: Settings, event: str, fields: Mapping[str, Any]) -> None:
     if os.getuid() != 0 and settings.audit_file is None:  # a user's own repository: the trail is root's
         return
-    now = datetime.now(UTC).isoformat(timespec="milliseconds")
+    now = runtime.now().isoformat(timespec="milliseconds")
     head = {"schema": "cw-snapshot/audit/1", "time": now, "event": event, "pid": os.getpid()}
     entry = _truncate({**head, "who": origin() | identify_requester(), **fields})
     line = json.dumps(entry).encode()
@@ -115,7 +115,7 @@ def _write(settings: Settings, event: str, fields: Mapping[str, Any]) -> None:
 
 
 def _send(path: str, line: bytes, kind: int = socket.SOCK_DGRAM) -> None:
-    with socket.socket(socket.AF_UNIX, kind) as syslog, suppress(FileNotFoundError):  # there may be none
+    with socket.socket(socket.AF_UNIX, kind) as syslog, dropping(FileNotFoundError):  # there may be none
         syslog.settimeout(0 if path in _stuck else _SYSLOG_SECONDS)
         try:
             syslog.connect(path)

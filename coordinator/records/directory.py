@@ -5,13 +5,14 @@ from __future__ import annotations
 import fcntl
 import json
 import os
-import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import fields
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
 
@@ -111,7 +112,7 @@ def write_json(path: Path, document: Any, *, durable: bool = True) -> None:
                 os.fsync(file.fileno())
         temporary.replace(path)
     except BaseException as error:
-        with suppress(OSError):
+        with dropping(OSError):
             temporary.unlink()
         if isinstance(error, OSError) and error.filename is None:
             error.filename = str(path)  # write(2) and fsync(2) know only a descriptor
@@ -200,7 +201,7 @@ def lock_holder(fd: int) -> list[str]:
     """
     file = os.fstat(fd)
     wanted = f"{os.major(file.st_dev):02x}:{os.minor(file.st_dev):02x}:{file.st_ino}"
-    with suppress(OSError):
+    with dropping(OSError):
         for line in Path("/proc/locks").read_text().splitlines():
             _, kind, _, _, pid, where, *_ = line.replace("-> ", "").split()
             if kind == "FLOCK" and where == wanted:
@@ -216,12 +217,12 @@ def _lock(fd: int) -> None:
     Waits only for shared locks, which `lock_is_held` takes for an instant.
     """
     for _ in range(_LOCK_TRIES):
-        with suppress(BlockingIOError):
+        with dropping(BlockingIOError):
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return
         fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
         fcntl.flock(fd, fcntl.LOCK_UN)
-        time.sleep(_POLL_SECONDS)
+        runtime.sleep(_POLL_SECONDS)
     raise BlockingIOError
 
 
@@ -239,7 +240,7 @@ def _wait_for_check(lock: Path) -> None:
             with flocked(check_lock_path(lock), fcntl.LOCK_SH | fcntl.LOCK_NB, os.O_RDWR):
                 return
         except BlockingIOError:
-            time.sleep(_POLL_SECONDS)
+            runtime.sleep(_POLL_SECONDS)
         except OSError:  # the job was never checked
             return
 

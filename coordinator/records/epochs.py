@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import threading
-import time
-from contextlib import suppress
 from pathlib import Path
 
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.directory import make_private_dir, read_json, write_json
 from cw_snapshot.errors import CwError
 
@@ -22,7 +21,7 @@ class Epochs:
 
     def __init__(self, path: Path) -> None:
         self._path = path
-        self._lock = threading.Lock()
+        self._lock = runtime.new_lock()
 
     def newest(self, job: str) -> int:
         """Return the number (epoch) of the job's newest operation, or 0 if it has had none."""
@@ -43,7 +42,7 @@ class Epochs:
         :param seen: the newest epoch the nodes know, perhaps from another coordinator or before a clock
             correction.
         """
-        epoch = max(self.newest(job) + 1, seen + 1, time.time_ns() // 1_000_000)
+        epoch = max(self.newest(job) + 1, seen + 1, runtime.time_ns() // 1_000_000)
         self.begin(job, epoch)
         return epoch
 
@@ -63,7 +62,7 @@ class Epochs:
         """Drop the oldest jobs from the file of operation numbers, if an older release, which kept every job,
         has let it grow too large.
         """
-        with self._lock, suppress(OSError, CwError):
+        with self._lock, dropping(OSError, CwError):
             if len(known := read_json(self._path) or {}) > _MAX_JOBS + 1:
                 write_json(self._path, _newest(known))
 

@@ -7,9 +7,9 @@ writes a new term into a document, and the leader's writes and commands check th
 from __future__ import annotations
 
 import os
-from contextlib import suppress
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.store.interface import ClusterStore, ClusterStoreUnreachableError
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.errors import CwError, ExitCode
@@ -54,5 +54,5 @@ def require_term(store: ClusterStore) -> None:
 def require_leader(settings: Settings) -> None:
     """The same for a command that holds no job. It passes while the store is away."""
     if TERM in os.environ:
-        with suppress(ClusterStoreUnreachableError):
+        with dropping(ClusterStoreUnreachableError):
             require_term(open_store(settings))

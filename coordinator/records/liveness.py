@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import fcntl
 import os
-from contextlib import suppress
 from pathlib import Path
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.procfs import own_pid_namespace
 
@@ -23,7 +23,7 @@ that the job runs. It lies beside the file with the job's exit status.
 
 def pid_namespace_of(pid: int) -> int:
     """Return the inode of a process's pid namespace, or 0 if the process has just exited."""
-    with suppress(procfs.ProcessGoneError, PermissionError):
+    with dropping(procfs.ProcessGoneError, PermissionError):
         return procfs.namespace(pid, "pid")
     return 0
 
@@ -94,7 +94,7 @@ def _is_open_for_writing(path: Path) -> bool:
     """Return whether any process on this machine has the file open for writing, which prevents a read lease
     (fcntl(2), F_SETLEASE).
     """
-    with suppress(OSError):
+    with dropping(OSError):
         fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         try:
             fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_RDLCK)

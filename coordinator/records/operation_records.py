@@ -6,13 +6,12 @@ Format: docs/internals/operations.md.
 from __future__ import annotations
 
 import platform
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.host import caller_context, runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.directory import StateDamagedError, read_json
 from cw_snapshot.coordinator.records.liveness import is_our_pid_namespace, process_alive
 from cw_snapshot.coordinator.records.owners import of_uid
@@ -177,7 +176,7 @@ def read_recoverable(folder: Path) -> dict[str, Any]:
 
 
 def _read(path: Path) -> dict[str, Any]:
-    with suppress(StateDamagedError):
+    with dropping(StateDamagedError):
         document = read_json(path)
         if isinstance(document, dict):
             return document
@@ -231,7 +230,7 @@ def stopping_snapshot(state_dir: Path, job: str, since: str) -> str | None:
         if record["job"] != job or record["begun"] < since:
             continue
         while status_of(record) == RUNNING:
-            time.sleep(_POLL_SECONDS)
+            runtime.sleep(_POLL_SECONDS)
             record = read_record(folder)
         ends_it = record.get("options", {}).get("stop")
         return record.get("result", {}).get("snapshot") or None if ends_it else None

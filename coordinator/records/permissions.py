@@ -7,10 +7,10 @@ import os
 import stat
 import tempfile
 from collections.abc import Iterator
-from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import Path
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.trusted_paths import UntrustedPathError, check_parents, warn_once
 from cw_snapshot.snapshot.kernel.access.trusted_paths import is_foreign
 
@@ -49,7 +49,7 @@ def _our_uid_in(folder: int) -> int | None:
     """Return the uid that owns files we create in a folder: a file server may map root to another
     (exports(5)).
     """
-    with suppress(OSError), tempfile.TemporaryFile(dir=f"/proc/self/fd/{folder}") as probe:
+    with dropping(OSError), tempfile.TemporaryFile(dir=f"/proc/self/fd/{folder}") as probe:
         return os.fstat(probe.fileno()).st_uid
     return None
 
@@ -66,7 +66,7 @@ def _restrict_access(path: Path, fd: int, seen: os.stat_result) -> None:
         raise UntrustedPathError(path=path, why=why)
     folders = list(_accessible_folders(path, names & _KNOWN_ENTRIES, seen.st_uid))
     if not shared:
-        with suppress(OSError):  # a read-only file system, or one without modes
+        with dropping(OSError):  # a read-only file system, or one without modes
             os.fchmod(fd, 0o700)
     if os.fstat(fd).st_mode & _WRITABLE:
         raise UntrustedPathError(
@@ -75,7 +75,7 @@ def _restrict_access(path: Path, fd: int, seen: os.stat_result) -> None:
     try:
         if folders or mode & _WRITABLE:  # again: somebody may have added a file before the chmod
             for folder in _accessible_folders(path, set(os.listdir(fd)) & _KNOWN_ENTRIES, seen.st_uid):
-                with suppress(OSError):
+                with dropping(OSError):
                     folder.chmod(0o700)
     except UntrustedPathError:
         os.fchmod(fd, mode)  # so that the next command also checks and refuses
@@ -92,7 +92,7 @@ def _accessible_folders(folder: Path, names: set[str], owner: int) -> Iterator[P
     """
     for name in sorted(names):
         path = folder / name
-        with suppress(FileNotFoundError):  # other commands work here too
+        with dropping(FileNotFoundError):  # other commands work here too
             seen = path.lstat()
             jobs_own = name == "output.log" and stat.S_ISREG(seen.st_mode)
             if is_foreign(seen) and seen.st_uid != owner and not jobs_own:

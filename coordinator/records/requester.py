@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 import pwd
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.operation_records import host
 
 VIA = "CW_SNAPSHOT_VIA"
@@ -63,7 +63,7 @@ def login_of(pid: int) -> dict[str, int]:
     """Return the login uid and session of a process, which su and sudo don't change
     (pam_loginuid(8)), or {}.
     """
-    with suppress(OSError, ValueError):
+    with dropping(OSError, ValueError):
         uid, session = (int(Path(f"/proc/{pid}/{name}").read_text()) for name in ("loginuid", "sessionid"))
         if uid != 0xFFFFFFFF:
             return {"login_uid": uid, "session": session}

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import asdict
 from datetime import datetime
 
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.manifests import metadata_of_trees
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.operation_records import outage_seconds
 from cw_snapshot.coordinator.records.recovery_history import PastRecovery, SameStepCosts, add_recoveries
@@ -27,7 +27,7 @@ def record_recovery(
     :param durable: a snapshot of the job in the repository, which tells the number of its GPUs.
     :param waited: for how many seconds a policy had seen the job down when the recovery began.
     """
-    now = time.time()
+    now = runtime.time()
     down = outage_seconds(asdict(report), waited) or 0.0
     started = datetime.fromisoformat(job.first_started or job.started).timestamp()
     recovery = PastRecovery(

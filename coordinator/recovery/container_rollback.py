@@ -6,7 +6,6 @@ the job, as after any start of its containers. So it does not matter who is kill
 
 from __future__ import annotations
 
-import time
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -21,6 +20,7 @@ from cw_snapshot.coordinator.cluster.loss.evidence import ask_kubernetes, marked
 from cw_snapshot.coordinator.cluster.loss.proofs import JobKind, SilentNode
 from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.signals import causing_signal, raise_if_interrupted
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import same_step, topics
@@ -272,18 +272,18 @@ class ContainerRollback:
         self.mark_survivors(before)
         hosts = {one.node for one in before.seen if one.runs}
         patience = deadlines.rescue_begin_seconds(len(self.cluster.nodes))
-        begun = active = time.monotonic()
+        begun = active = runtime.monotonic()
         while True:
             found = self.survey(without=before.silent)
             running = [one.incarnation for one in found.seen if one.runs]
             if max(running, default=0) > before.loss.incarnation or not (running or hosts - {*found.awake}):
                 return
-            if found.rescuing and time.monotonic() - begun < RESCUE_LIMIT.total_seconds():
-                active = time.monotonic()
-            elif time.monotonic() - active > patience:
+            if found.rescuing and runtime.monotonic() - begun < RESCUE_LIMIT.total_seconds():
+                active = runtime.monotonic()
+            elif runtime.monotonic() - active > patience:
                 break
             raise_if_interrupted()
-            time.sleep(deadlines.RETRY.total_seconds())
+            runtime.sleep(deadlines.RETRY.total_seconds())
         try:
             self.plan(found)
         except CwError as error:
@@ -301,17 +301,17 @@ class ContainerRollback:
         """
         assert before.loss is not None
         ended = before.loss.incarnation if ended is None else ended
-        deadline = time.monotonic() + deadlines.ROLLBACK.total_seconds()
-        while time.monotonic() < deadline:
+        deadline = runtime.monotonic() + deadlines.ROLLBACK.total_seconds()
+        while runtime.monotonic() < deadline:
             found = self.survey(without=before.silent)
             new = {one.tree: one for one in found.seen if one.incarnation > ended}
             if self.is_restoring(found):
-                deadline = time.monotonic() + deadlines.ROLLBACK.total_seconds()
+                deadline = runtime.monotonic() + deadlines.ROLLBACK.total_seconds()
             elif len(new) == self.trees and found.seen == self.survey(without=before.silent).seen:
                 return [new[tree] for tree in range(self.trees)]
             elif found.loss is None and not found.errors:  # a node that is silent may still have a container
                 break
-            time.sleep(deadlines.RETRY.total_seconds())
+            runtime.sleep(deadlines.RETRY.total_seconds())
         raise RollbackFailedError(job=self.job, node=first_node)
 
     def await_replay(
@@ -322,15 +322,15 @@ class ContainerRollback:
 
         :raises CwError: tree 0's node has not answered for too long.
         """
-        heard = time.monotonic()
+        heard = runtime.monotonic()
         while True:
             try:
                 with self.cluster.connect([node := trees[0].node]) as clients:
                     outcome = clients[node].ask(same_step.OUTCOME, JobQuestion(job=self.job))
                 report = outcome["report"] and outcome["report"] | outcome.get("traffic", {})
-                heard = time.monotonic()
+                heard = runtime.monotonic()
             except CwError as error:
-                if causing_signal(error) or time.monotonic() - heard > deadlines.ROLLBACK.total_seconds():
+                if causing_signal(error) or runtime.monotonic() - heard > deadlines.ROLLBACK.total_seconds():
                     error.evidence.append(
                         "the job was restored, and the outcome of its same-step replay is not known"
                     )
@@ -338,7 +338,7 @@ class ContainerRollback:
                 report = None
             if report is None:
                 raise_if_interrupted()
-                time.sleep(deadlines.RETRY.total_seconds())
+                runtime.sleep(deadlines.RETRY.total_seconds())
                 continue
             loss = replace(self, declared=None).survey(without=before.silent).loss
             if loss is None or (loss.incarnation == trees[0].incarnation and loss.order is None):

@@ -5,9 +5,7 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 
@@ -28,6 +26,8 @@ from cw_snapshot.coordinator.cluster.loss.proofs import Proof, SilentNode
 from cw_snapshot.coordinator.cluster.loss.trees import is_outdated, reconstruct_job
 from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.lease_rules import majority
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
@@ -65,7 +65,7 @@ class NodeLossReport:
     survey: NodeSurvey
     loss: JobAssessment
     lease: leases.LeaseStatus | None = None
-    at: float = field(default_factory=time.time)
+    at: float = field(default_factory=runtime.time)
     causes: dict[str, str] = field(default_factory=dict)
     """A key of `wording.LOSS_CAUSES` for each node that lacks its tree."""
 
@@ -111,10 +111,10 @@ class FailureDetector:
 
         :raises DeathUnprovenError: that has not happened within `limit`.
         """
-        begun = time.monotonic()
+        begun = runtime.monotonic()
         last_logged = ""
         while True:
-            found = self._probe_nodes(time.monotonic() - begun)
+            found = self._probe_nodes(runtime.monotonic() - begun)
             if not (unproven := found.loss.unproven):
                 return found
             nodes = ", ".join(unproven)
@@ -123,14 +123,14 @@ class FailureDetector:
             why = f"the scheduler does not say that the node is off, and {_why_no_lease_proof(found)}"
             if typos:
                 why += f"; the cluster has no node {', '.join(typos)}"
-            if time.monotonic() - begun >= limit.total_seconds():
+            if runtime.monotonic() - begun >= limit.total_seconds():
                 errors = [error.message for node, error in found.survey.errors.items() if node in unproven]
                 raise DeathUnprovenError(job=self.job, nodes=nodes, options=options, evidence=[*errors, why])
             line = f"waiting for {nodes}: {why}. If the node is off, add {options}"
             if line != last_logged:
                 self.log(line)
             last_logged = line
-            time.sleep(max(0, found.survey.at + deadlines.NETWORK.total_seconds() - time.time()))
+            runtime.sleep(max(0, found.survey.at + deadlines.NETWORK.total_seconds() - runtime.time()))
 
     def _probe_nodes(self, waited: float) -> NodeLossReport:
         """Survey the job once.
@@ -168,7 +168,7 @@ class FailureDetector:
         """Return the job's record, the nodes that are marked off, and the answers of all others."""
         while True:
             if job := self.jobs.find(self.job):
-                with suppress(MigrationUndecidedError):
+                with dropping(MigrationUndecidedError):
                     job = current_record(self.jobs, job, self.cluster)
             before = self.jobs.find(self.job)
             off = self._nodes_off(job) if job else set()

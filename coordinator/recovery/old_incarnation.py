@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
@@ -15,6 +13,8 @@ from cw_snapshot.coordinator.cluster.fencing import fence_nodes
 from cw_snapshot.coordinator.cluster.loss.node_survey import NodeSurvey, survey_nodes
 from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord
 from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.recovery.failure_detector import NodeLossReport
 from cw_snapshot.errors import CwError
@@ -58,9 +58,9 @@ class OldIncarnation:
         )
         if found.dead_by_lease:
             seconds_left = end_lease().left
-            return time.monotonic() + max(seconds_left[tree] for tree in found.trees_out_of_reach)
+            return runtime.monotonic() + max(seconds_left[tree] for tree in found.trees_out_of_reach)
         if found.lease:
-            with suppress(CwError):  # only in case a node was wrongly assumed dead
+            with dropping(CwError):  # only in case a node was wrongly assumed dead
                 end_lease()
         return 0.0
 

@@ -5,9 +5,8 @@ place of the lost nodes.
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
 
@@ -20,6 +19,8 @@ from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord, stale_trees
 from cw_snapshot.coordinator.cluster.spares import NodeReplacement, NoSpareError, require_no_other_job
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.witness_health import WitnessHealth, witnesses_of
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.signals import (
     InterruptedBySignalError,
     interruptible,
@@ -180,7 +181,7 @@ class Recovery:
         details: dict[str, object] = {"owner": owner_of(job), "snapshot": commit.snapshot}
         details["lost_nodes"] = self._report.lost_nodes
         if (outage := self._request.outage) and outage[0] == job.started:
-            self._waited = round(max(0.0, time.time() - outage[1]), 1)
+            self._waited = round(max(0.0, runtime.time() - outage[1]), 1)
             details["waited_seconds"] = self._waited
         self._lost_job = job
         self._recording.enter_context(interruptible())
@@ -355,7 +356,7 @@ class Recovery:
         if job := replay.hand_over_recorded(self._jobs):
             replay.await_proof(job, self._has_loss)
         if skipped := bool(replay.report.skipped_steps):
-            self._timer.time_replay(replay.report, replay.installed_at or time.time())
+            self._timer.time_replay(replay.report, replay.installed_at or runtime.time())
         return skipped
 
     @contextmanager
@@ -434,7 +435,7 @@ class Recovery:
         self._note_trees(job, nodes, nodes)
         self._timer.time_redone(job, commit)
         if report.same_step and report.same_step.skipped_steps:
-            self._timer.time_replay(report.same_step, time.time())
+            self._timer.time_replay(report.same_step, runtime.time())
         report.level = levels.get(report.snapshot, "durable")
 
     # -- ending the old incarnation -----------------------------------------------------
@@ -455,8 +456,8 @@ class Recovery:
         safe_at = self._old.fence(found)
         self._old.kill(running)
         if running:
-            self._timer.time_stop(found.job, time.time())
-        time.sleep(max(0.0, safe_at - time.monotonic()))
+            self._timer.time_stop(found.job, runtime.time())
+        runtime.sleep(max(0.0, safe_at - runtime.monotonic()))
         self._timer.lap("stop")
 
     # -- beginning the new one ----------------------------------------------------------
@@ -528,7 +529,7 @@ class Recovery:
             lease=found.lease.term if found.lease else None,
             within=self._report.operation,
         )
-        deadline = time.monotonic() + deadlines.GIVE_UP.total_seconds()
+        deadline = runtime.monotonic() + deadlines.GIVE_UP.total_seconds()
         chosen = _preferred_nodes(found.job, commit, nodes)
         while True:
             try:
@@ -542,10 +543,10 @@ class Recovery:
                 elif error.code in ("no-majority", "too-few-witnesses") and request.lease != timedelta():
                     self._report.notes.append(f"the job has no lease any more: {error.message}")
                     request = replace(request, lease=timedelta())
-                elif error.code != "busy" or time.monotonic() > deadline:
+                elif error.code != "busy" or runtime.monotonic() > deadline:
                     raise
             self._abort_operations()  # a new take may have begun, or a node is still undoing one
-            time.sleep(deadlines.HURRIED_ABORT.total_seconds())
+            runtime.sleep(deadlines.HURRIED_ABORT.total_seconds())
 
     def _note_lost_lease(self, before: ClusterJob) -> None:
         """If the job had a lease and has none now, keep a warning in its record, which `ps` shows."""
@@ -553,7 +554,7 @@ class Recovery:
             what = "it has run without its lease since a recovery, so a silent node can't be proven dead"
             fix = "bring the witnesses back; a policy with `lease` then gives the job a new lease"
             lost = Finding(leases.NO_LEASE, Severity.WARNING, what, "too few witnesses answered", fix)
-            with suppress(OSError, CwError):  # the report says it too
+            with dropping(OSError, CwError):  # the report says it too
                 if (now := self._jobs.find(self._job)) and not now.lease:
                     self._jobs.update(now, start_findings=[*now.start_findings, lost.to_json()])
 

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import re
-import time
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.operations.reports import RestoreReport
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
@@ -66,7 +66,7 @@ class RecoveryTimer:
     def __init__(self, report: RecoverReport, cluster: Cluster, pattern: re.Pattern[str]) -> None:
         self.report = report
         self._cluster, self._pattern = cluster, pattern
-        self._died = self._lapped = time.time()
+        self._died = self._lapped = runtime.time()
         self._last: step_numbers.LastStep | None = None
         self._worked_until = 0.0
         """When a surviving tree is known to have made a step, which may be long after the death."""
@@ -84,7 +84,7 @@ class RecoveryTimer:
 
     def lap(self, phase: str) -> None:
         """Record the duration of the phase that has just ended."""
-        before, self._lapped = self._lapped, time.time()
+        before, self._lapped = self._lapped, runtime.time()
         self.report.phase_seconds[phase] = round(self._lapped - before, 3)
 
     def time_death(self, found: NodeLossReport) -> None:
@@ -133,7 +133,7 @@ class RecoveryTimer:
             return
         kept_until = summary_of(commit).get("take", {}).get("paused_at") or commit.created.timestamp()
         # The job was whole in that pause, although its lease may have been renewed last before it.
-        self._died = min(max(self._died, kept_until), time.time())
+        self._died = min(max(self._died, kept_until), runtime.time())
         if commit.snapshot == job.restored_from and "unfinished" not in self.report.causes.values():
             kept_until = datetime.fromisoformat(job.started).timestamp()
         until = max(self._died, self._worked_until)
@@ -144,7 +144,7 @@ class RecoveryTimer:
 
     def time_running(self) -> None:
         self.lap("restore")
-        self.report.death_to_running_seconds = round(time.time() - self._died, 3)
+        self.report.death_to_running_seconds = round(runtime.time() - self._died, 3)
 
     def time_replay(self, replay: SameStepReport, installed_at: float) -> None:
         """Count only the computed steps as done again. The log can't tell: skipped steps print too."""
@@ -168,4 +168,4 @@ class RecoveryTimer:
         )
         if first is not None:
             self.report.redone_steps = max(0, last.number - first + 1)
-            self.report.death_to_first_step_seconds = round(time.time() - self._died, 3)
+            self.report.death_to_first_step_seconds = round(runtime.time() - self._died, 3)

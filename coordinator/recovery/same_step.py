@@ -7,18 +7,16 @@ Restored ranks compute a few steps until they learn what to skip.
 
 from __future__ import annotations
 
-import secrets
-import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
-from threading import Thread
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_each
 from cw_snapshot.coordinator.cluster.hook_states import hook_states, note_refusal
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.signals import causing_signal, raise_if_interrupted
 from cw_snapshot.coordinator.node.same_step.plan_excerpts import excerpt_of
 from cw_snapshot.coordinator.protocol.messages import same_step as asked
@@ -100,8 +98,8 @@ class SameStepRecovery:
         self._ranks: dict[str, list[int]] = defaultdict(list)
         """Those of each node after the restore. A node may have several containers of the job."""
         self._ports: dict[str, int] = {}
-        self._key = secrets.token_hex(32)
-        self._early: Future[None] = Future()
+        self._key = runtime.token_hex(32)
+        self._early: Future[None] | None = None
         self._refusal = ""
         """Why the replay that this rollback follows was refused."""
         self._taken_at = 0
@@ -135,7 +133,7 @@ class SameStepRecovery:
         :param survivors: the node and number of each tree that runs.
         :param restore_bytes: see :func:`restore_bytes_of`.
         """
-        number = secrets.randbits(48) + 1
+        number = runtime.random().getrandbits(48) + 1
         trees: dict[str, list[int]] = {}
         for node, tree in survivors:
             trees.setdefault(node, []).append(tree)
@@ -231,13 +229,10 @@ class SameStepRecovery:
             likely[node] |= self._holders.second_copies(node, ranks[tree - 1])
 
         def copy() -> None:
-            try:
-                with suppress(CwError):
-                    self._fetch(likely)
-            finally:
-                self._early.set_result(None)
+            with dropping(CwError):  # `hand_over` gets what is lacking
+                self._fetch(likely)
 
-        Thread(target=copy, name="rescue", daemon=True).start()
+        self._early = runtime.in_background(copy)
 
     def _fetch(self, sources: Mapping[str, Mapping[str, Sequence[str]]]) -> None:
         """Have each node get its files from the nodes that are named for them."""
@@ -280,7 +275,8 @@ class SameStepRecovery:
         """Give the plan to the restored job, which computes its steps until then. No take may be running."""
         if (kept := self._kept) is None:
             return
-        self._early.result()
+        if self._early is not None:
+            self._early.result()
         try:
             states = self._restored_states(job)
             if not all(one["runs"] for one in states.values()):
@@ -317,7 +313,7 @@ class SameStepRecovery:
         phases = {phase for state in states for phase in state["phases"]}
         running = [state["runs"] for state in states]
         if phases <= {"proving", "proven"}:
-            self.installed_at = self.installed_at or time.time()
+            self.installed_at = self.installed_at or runtime.time()
         if phases <= {"proven", "computed"}:
             return True
         if self.installed_at:
@@ -333,16 +329,16 @@ class SameStepRecovery:
         :raises ReplayBrokenError: the job does not go on.
         """
         step = -1
-        deadline = time.monotonic() + _STALL.total_seconds()
+        deadline = runtime.monotonic() + _STALL.total_seconds()
         pause = 0.0
         while self._kept:
             raise_if_interrupted()
-            time.sleep(pause)
+            runtime.sleep(pause)
             pause = _POLL_SECONDS + len(job.nodes) / _QUESTIONS_PER_SECOND
             try:
                 states = list(self._restored_states(job).values())
             except CwError as error:
-                if is_lost() or time.monotonic() > deadline:
+                if is_lost() or runtime.monotonic() > deadline:
                     raise ReplayBrokenError(error.message) from error
                 continue
             if self._is_proven(states):
@@ -351,8 +347,8 @@ class SameStepRecovery:
             slowest = min(state["step"] for state in states)
             if slowest != step:
                 step = slowest
-                deadline = time.monotonic() + _STALL.total_seconds()
-            elif time.monotonic() > deadline:
+                deadline = runtime.monotonic() + _STALL.total_seconds()
+            elif runtime.monotonic() > deadline:
                 self.report.reason = (
                     f"the replay has stalled at step {step} and is not verified; see the job's log"
                 )

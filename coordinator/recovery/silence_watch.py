@@ -16,16 +16,16 @@ from __future__ import annotations
 
 import logging
 import os
-import threading
-import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field, replace
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from pathlib import Path
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import OlderCopiesQuestion, OlderCopy
 from cw_snapshot.coordinator.records.directory import (
@@ -78,7 +78,7 @@ def assuming_dead(state_dir: Path, job: str, owner: str, nodes: Sequence[str]) -
     if not nodes:
         yield
         return
-    path = make_private_dir(_folder(state_dir)) / f"{job}.{time.time_ns()}.json"
+    path = make_private_dir(_folder(state_dir)) / f"{job}.{runtime.time_ns()}.json"
     starter = [os.getpid(), procfs.read_stat(os.getpid()).starttime]
     assumed = AssumedDeaths(job, owner, list(nodes), now_text(), starter, procfs.boot_id())
     write_json(path, asdict(assumed))
@@ -87,7 +87,7 @@ def assuming_dead(state_dir: Path, job: str, owner: str, nodes: Sequence[str]) -
     except BaseException:
         path.unlink(missing_ok=True)
         raise
-    with suppress(OSError):  # the end of this process has the same effect
+    with dropping(OSError):  # the end of this process has the same effect
         write_json(path, asdict(replace(assumed, starter=[])))
 
 
@@ -97,7 +97,7 @@ def start_watch(settings: Settings, node: str) -> None:
     def watch() -> None:
         logged = ""
         while True:
-            time.sleep(_ROUND.total_seconds())
+            runtime.sleep(_ROUND.total_seconds())
             try:
                 ask_silent_nodes(settings, node)
             except Exception as error:
@@ -105,7 +105,7 @@ def start_watch(settings: Settings, node: str) -> None:
                     _log.warning("warning: nodes that were counted as dead can't be asked: %s", error)
                 logged = str(error)
 
-    threading.Thread(target=watch, name="silent nodes", daemon=True).start()
+    runtime.start_thread(watch, name="silent nodes")
 
 
 def ask_silent_nodes(settings: Settings, node: str) -> None:
@@ -131,7 +131,7 @@ def ask_silent_nodes(settings: Settings, node: str) -> None:
             if assumed.job in ended[heard]:
                 _report(assumed, heard, newer)
         left = [silent for silent in assumed.nodes if silent not in ended]
-        expired = not newer and datetime.now(UTC) - datetime.fromisoformat(assumed.began) > _KEPT_FOR
+        expired = not newer and runtime.now() - datetime.fromisoformat(assumed.began) > _KEPT_FOR
         if expired or not left:
             path.unlink()
         elif left != assumed.nodes:
@@ -141,7 +141,7 @@ def ask_silent_nodes(settings: Settings, node: str) -> None:
 def _pending(state_dir: Path) -> dict[Path, AssumedDeaths]:
     found = {}
     for path in _folder(state_dir).glob("*.json"):
-        with suppress(StateDamagedError):  # one damaged file must not keep other jobs running twice
+        with dropping(StateDamagedError):  # one damaged file must not keep other jobs running twice
             if (assumed := read_typed(path, AssumedDeaths)) and not assumed.is_starting:
                 found[path] = assumed
     # A start that has failed just now has deleted its file before its process ended.

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.errors import CwError
 
@@ -53,7 +53,7 @@ def last_step(
     :param survivors: the node of each surviving tree, by tree number.
     """
     for tree in sorted({min(survivors), max(survivors)}) if survivors else ():
-        with suppress(CwError), cluster.connect([survivors[tree]]) as clients:
+        with dropping(CwError), cluster.connect([survivors[tree]]) as clients:
             tail = clients[survivors[tree]].log(job, tree, 0, _TAIL).data
             if found := steps_in(tail, pattern):
                 last_line = re.split(rb"[\r\n]", tail.rstrip())[-1]
@@ -74,14 +74,14 @@ def first_step(
     """Wait for the first training step number that a tree prints after `offset` bytes of its log, and return
     it. Return None if none comes within `limit`.
     """
-    deadline = time.monotonic() + limit.total_seconds()
-    with suppress(CwError), cluster.connect([node]) as clients:
-        while time.monotonic() < deadline:
+    deadline = runtime.monotonic() + limit.total_seconds()
+    with dropping(CwError), cluster.connect([node]) as clients:
+        while runtime.monotonic() < deadline:
             block = clients[node].log(job, tree, offset, None)
             if found := steps_in(block.data, pattern):
                 return found[0]
             if block.ended:
                 break
             offset += block.data.rfind(b"\n") + 1
-            time.sleep(deadlines.POLL.total_seconds())
+            runtime.sleep(deadlines.POLL.total_seconds())
     return None

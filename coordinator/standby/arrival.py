@@ -6,10 +6,10 @@ again.
 
 from __future__ import annotations
 
-import time
-from contextlib import suppress
 from datetime import timedelta
 
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.jobs import standbys
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
@@ -37,13 +37,13 @@ class ArrivalWatch:
 
     def wait(self, seconds: float, interval: timedelta = deadlines.POLL) -> bool:
         """Wait up to `seconds` for a tree. If there is one, tell the standby and return True."""
-        caller, deadline = self._caller, time.monotonic() + seconds
+        caller, deadline = self._caller, runtime.monotonic() + seconds
         while (view := caller.own_tree()) is None:
             if not self._expected and caller.tree_is_arriving():
                 self.expect()
-            if (left := deadline - time.monotonic()) <= 0:
+            if (left := deadline - runtime.monotonic()) <= 0:
                 return False
-            time.sleep(min(left, interval.total_seconds()))
+            runtime.sleep(min(left, interval.total_seconds()))
         caller.warn(view.record.start_findings)
         how = f"goes on from {view.record.restored_from}"
         if standbys.has_migrated(view.record):
@@ -57,7 +57,7 @@ class ArrivalWatch:
     def _join_hosts(self) -> None:
         """Enter this node among the hosts of a pod's job. Tree 0's standby removes them at the job's end."""
         caller = self._caller
-        with suppress(CwError):  # the job's next pod then asks the nodes
+        with dropping(CwError):  # the job's next pod then asks the nodes
             if caller.container.namespace and (hosts := PodHosts.read(caller.settings, caller.job)):
                 writer = f"{caller.node}/{caller.key}" if caller.tree == 0 else hosts.standby
                 hosts.replace([*hosts.nodes, caller.node], writer)

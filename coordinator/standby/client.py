@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
 from cw_snapshot.coordinator.config.settings import Settings, with_container_strictness
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, with_allocation_labels
 from cw_snapshot.coordinator.node.jobs import start_checks
 from cw_snapshot.coordinator.node.jobs.containers import container_of, target_of
@@ -40,7 +40,7 @@ from cw_snapshot.snapshot.kernel import procfs
 
 def send(connection: socket.socket, message: str) -> None:
     """Send a message to a standby. Errors are ignored: one that is gone or not reading must not block us."""
-    with suppress(OSError):
+    with dropping(OSError):
         connection.send(message.encode(errors="replace")[:MAX_MESSAGE_BYTES])
 
 
@@ -184,7 +184,7 @@ class StandbyClient:
         return sorted(found, key=lambda one: one[2].record.incarnation, reverse=True)
 
     def _own_record(self, store: JobStore) -> JobView | None:
-        with suppress(JobNotFoundError):
+        with dropping(JobNotFoundError):
             view = store.find(self.job)
             if (view.record.standby, view.record.boot) == (self.key, procfs.boot_id()):
                 return view

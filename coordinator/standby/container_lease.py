@@ -12,9 +12,8 @@ tree. A job of one container has no record, so its witnesses are always the clus
 
 from __future__ import annotations
 
-import time
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
 
@@ -23,6 +22,8 @@ from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.lease_quorum import Quorum, quorum_of
 from cw_snapshot.coordinator.cluster.leases import LeaseStatus
 from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.lease_rules import Lease
 from cw_snapshot.coordinator.records.jobs import running_findings
@@ -82,7 +83,7 @@ def wait_for_end(caller: StandbyClient, lease: LeaseStatus, silent: Collection[s
     cluster = _with_jobs_witnesses(caller)
     proven = [node for node in silent if lease.has_run_out_on(node, cluster)]
     left_on = leases.fence(caller.job, lease.incarnation, cluster, lease.started).left_on
-    time.sleep(max((left_on.get(node, 0.0) for node in proven), default=0.0))
+    runtime.sleep(max((left_on.get(node, 0.0) for node in proven), default=0.0))
 
 
 @contextmanager
@@ -110,7 +111,7 @@ def leased_start(caller: StandbyClient, job: ClusterJob, silent: Sequence[str]) 
                 leases.withdraw(quorum, lease)
             raise
         if _start_guards(caller, quorum, lease, job) and not caller.alone:
-            with suppress(CwError, OSError):  # the job runs
+            with dropping(CwError, OSError):  # the job runs
                 caller.records.cluster.update(job, lease=lease.term, witnesses=job.witnesses)
 
 
@@ -119,7 +120,7 @@ def _start_guards(caller: StandbyClient, quorum: Quorum, lease: Lease, job: Clus
 
     :raises LeaseHeldError: a rival has the lease, and our tree was killed.
     """
-    deadline = time.monotonic() + _GUARD_PATIENCE.total_seconds()
+    deadline = runtime.monotonic() + _GUARD_PATIENCE.total_seconds()
     while (own := caller.own_tree()) and own.runs:
         try:
             leases.start_guards(quorum, lease, job, new=False, for_standby=True)
@@ -128,11 +129,11 @@ def _start_guards(caller: StandbyClient, quorum: Quorum, lease: Lease, job: Clus
             stop(caller.store, caller.job, timedelta())
             raise
         except CwError as error:
-            if time.monotonic() > deadline:
+            if runtime.monotonic() > deadline:
                 what = "it runs without its lease, so a silent node needs another proof of death"
                 fix = "mend the cause; the job's next start or restore gets a lease"
                 finding = Finding(leases.NO_LEASE, Severity.WARNING, what, error.message, fix)
                 running_findings.add(own.record, finding)
                 return False
-        time.sleep(deadlines.RETRY.total_seconds())
+        runtime.sleep(deadlines.RETRY.total_seconds())
     return False

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import re
-from contextlib import suppress
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.jobs.ids import is_named_for, owner_by_prefix
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.runtimes.bundles import program_of
@@ -35,7 +35,7 @@ def slurm_job_of(pid: int) -> str | None:
     `slurmstepd: [JOB.STEP]`.
     """
     for above in procfs.ancestors(pid):
-        with suppress(OSError, procfs.ProcessGoneError):
+        with dropping(OSError, procfs.ProcessGoneError):
             # Debian's is slurmstepd-wlm.
             if program_of(above).startswith("slurmstepd") and procfs.status(above)["Uid"].split()[0] == "0":
                 title = re.match(

@@ -9,14 +9,11 @@ from __future__ import annotations
 
 import itertools
 import os
-import random
 import re
 import select
 import signal
-import threading
-import time
 from collections.abc import Callable, Collection, Sequence
-from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
@@ -24,6 +21,8 @@ from typing import TYPE_CHECKING
 from cw_snapshot.coordinator.cluster.loss.silence import SilentNodes
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.dataplane.cache.agent_cache import AgentCache
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.node.same_step.injection import with_hooks, zone_variables
 from cw_snapshot.coordinator.operations.executor import NoProgress
@@ -98,8 +97,8 @@ def handle_begin(caller: StandbyClient) -> None:
 
     :raises CwError: the job could be neither restored nor started.
     """
-    deadline = time.monotonic() + caller.request.wait.total_seconds()
-    threading.Thread(target=_interrupt_on_hangup, args=(caller,), daemon=True).start()
+    deadline = runtime.monotonic() + caller.request.wait.total_seconds()
+    runtime.start_thread(_interrupt_on_hangup, caller, name="interrupt on hangup")
     _admit_patiently(caller, deadline)
     caller.standbys.pop_answer(caller.key)  # left for an attendant that died
     wait = _wait_as_spare if caller.request.spare else _wait_for_decision if caller.tree else _coordinate
@@ -124,11 +123,11 @@ def _admit_patiently(caller: StandbyClient, deadline: float) -> None:
             admit(caller)
             return
         except ClusterStoreUnreachableError as error:
-            if time.monotonic() > deadline:
+            if runtime.monotonic() > deadline:
                 raise
             if not tries:
                 caller.log(f"waiting: {error}")
-        time.sleep(deadlines.SILENCE.total_seconds())
+        runtime.sleep(deadlines.SILENCE.total_seconds())
 
 
 def _interrupt_on_hangup(caller: StandbyClient) -> None:
@@ -145,7 +144,7 @@ def _wait_for_decision(caller: StandbyClient, arrival: ArrivalWatch, deadline: f
         "over this rank"
     )
     while (answer := caller.standbys.pop_answer(caller.key)) is None:
-        late = time.monotonic() > deadline and not caller.is_busy()
+        late = runtime.monotonic() > deadline and not caller.is_busy()
         if arrival.wait(deadlines.POLL.total_seconds()):
             return
         if late:
@@ -163,11 +162,11 @@ def _wait_for_decision(caller: StandbyClient, arrival: ArrivalWatch, deadline: f
 
 
 def _coordinate(caller: StandbyClient, arrival: ArrivalWatch, deadline: float) -> None:
-    attempts, begun, pause = _Attempts(caller), time.monotonic(), 0.0
+    attempts, begun, pause = _Attempts(caller), runtime.monotonic(), 0.0
     while not arrival.wait(pause):
         if "error" in (answer := caller.standbys.pop_answer(caller.key) or {}):
             raise RemoteError(answer["error"], caller.node)
-        if attempts.succeeds(last=lambda: time.monotonic() > deadline and not arrival.is_under_way()):
+        if attempts.succeeds(last=lambda: runtime.monotonic() > deadline and not arrival.is_under_way()):
             return
         pause = _pause(begun)
 
@@ -198,7 +197,7 @@ def _wait_as_spare(caller: StandbyClient, arrival: ArrivalWatch, deadline: float
 
 def _pause(since: float) -> float:
     # At random, so that two rivals don't step back for each other for ever.
-    return deadlines.container_poll_seconds(time.monotonic() - since) * random.uniform(0.5, 1.5)  # noqa: S311
+    return deadlines.container_poll_seconds(runtime.monotonic() - since) * runtime.random().uniform(0.5, 1.5)
 
 
 class _Attempts:
@@ -230,7 +229,7 @@ class _Attempts:
             if error.code in ("job-runs", "cluster-job-runs"):
                 self._down_since = None
             if error.retry != Retry.LATER or last():
-                with suppress(CwError):
+                with dropping(CwError):
                     _send_decision(caller, [*standbys, *spares], error=error_document(error))
                 raise
             nodes = error.evidence if error.code in ("nodes-may-run-job", "pod-node-silent") else []
@@ -248,7 +247,7 @@ class _Attempts:
         caller.records.refuse_if_running(caller.job)
         in_pod = caller.container.namespace and caller.node
         hosts = PodHosts.read(caller.settings, caller.job) if in_pod else None
-        self._down_since = self._down_since or time.monotonic()
+        self._down_since = self._down_since or runtime.monotonic()
         self._unproven = []
         if caller.settings.cluster is None:
             standbys, spares = self._choose(first, waiting, [])
@@ -307,7 +306,7 @@ class _Attempts:
         container on a living node may be about to ask again.
         """
         caller = self._caller
-        if self._down_since and time.monotonic() - self._down_since >= self._silence.patience:
+        if self._down_since and runtime.monotonic() - self._down_since >= self._silence.patience:
             return range(caller.request.trees)
         known = caller.records.cluster.find(caller.job) if dead else None
         return {tree for tree, node in enumerate(known.nodes if known else ()) if node in dead}
@@ -426,7 +425,7 @@ def _resume_or_start(
         raise stay.NoRollbackError(job=job, why=done.why)
     if not done.snapshot and not done.failed and _uses_spare(caller, standbys):
         raise SpareCannotStartError(job=job, evidence=[done.why])
-    with suppress(CwError):  # a job may end before its spares have seen it run
+    with dropping(CwError):  # a job may end before its spares have seen it run
         _send_decision(caller, [standbys[0], *spares], nodes=sorted(set(nodes)))
     if done.snapshot:
         caller.report_restore(str(done.snapshot))

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 import socket
-import time
-from contextlib import suppress
 from pathlib import Path
 
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.directory import write_json
 from cw_snapshot.coordinator.records.jobs.local import JobRecord
@@ -34,7 +34,7 @@ def handle_ended(caller: StandbyClient) -> None:
     if view.record.init == caller.peer.pid:  # otherwise its cw-init has done this
         number = os.WTERMSIG(wait_status)
         code = 128 + number if number else os.WEXITSTATUS(wait_status)
-        write_json(status, {"exit_code": code, "signal": number, "ended": int(time.time())})
+        write_json(status, {"exit_code": code, "signal": number, "ended": int(runtime.time())})
     if status.with_name(SAVED).exists():
         caller.log(f"{caller.job} was saved and ended; start the container again to resume it")
         send(caller.connection, f"exit {ExitCode.AGAIN:d}")
@@ -52,7 +52,7 @@ def handle_ended(caller: StandbyClient) -> None:
             send(caller.connection, "none")
     if caller.container.namespace and caller.tree == 0 and caller.settings.cluster:
         caller.connection.shutdown(socket.SHUT_WR)  # the container need not wait for the store
-        with suppress(CwError):  # the job's next pod then asks the nodes
+        with dropping(CwError):  # the job's next pod then asks the nodes
             _release_hosts(caller)
 
 
@@ -69,7 +69,7 @@ def _stays(caller: StandbyClient, record: JobRecord) -> bool:
 def _wait_until_unused(caller: StandbyClient) -> None:
     """Keep the container while a take reads its shadows, or a migration cleans up in its network."""
     while caller.is_busy():
-        time.sleep(deadlines.POLL.total_seconds())
+        runtime.sleep(deadlines.POLL.total_seconds())
 
 
 def _release_hosts(caller: StandbyClient) -> None:
@@ -81,12 +81,12 @@ def _release_hosts(caller: StandbyClient) -> None:
     hosts = PodHosts.read(caller.settings, caller.job)
     if hosts is None or hosts.standby != f"{caller.node}/{caller.key}":
         return
-    left, deadline = set[str](), time.monotonic() + deadlines.GONE.total_seconds()
+    left, deadline = set[str](), runtime.monotonic() + deadlines.GONE.total_seconds()
     if not caller.alone:
         from cw_snapshot.coordinator.standby.peers import still_occupied  # gRPC is slow to import
 
         left = still_occupied(caller, hosts.nodes)
-        while left and time.monotonic() < deadline:
-            time.sleep(deadlines.SILENCE.total_seconds())
+        while left and runtime.monotonic() < deadline:
+            runtime.sleep(deadlines.SILENCE.total_seconds())
             left = still_occupied(caller, sorted(left))
     hosts.replace(left, hosts.standby)

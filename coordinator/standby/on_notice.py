@@ -8,11 +8,11 @@ saves the job, and after an abort the standby exits with 128 plus the signal.
 from __future__ import annotations
 
 import signal
-import time
-from contextlib import suppress
 from datetime import timedelta
 
 from cw_snapshot.coordinator.config.open_repository import open_repository
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.operations.executor_choice import executor_for
 from cw_snapshot.coordinator.operations.requests import TakeRequest
@@ -51,13 +51,13 @@ def _wait_for_arrival(caller: StandbyClient, left: timedelta) -> timedelta:
     """Wait for a migration or restore into this container, and return how long that took. Only a migration's
     last step brings the job's record. A spare learns its tree's number here.
     """
-    begun = time.monotonic()
+    begun = runtime.monotonic()
     while True:
-        waited = timedelta(seconds=time.monotonic() - begun)
+        waited = timedelta(seconds=runtime.monotonic() - begun)
         busy = caller.is_busy()  # read first: a tree that has arrived by then is found
         if (caller.own_tree() and not caller.is_prepared()) or not busy or waited > left:
             return waited
-        time.sleep(deadlines.POLL.total_seconds())
+        runtime.sleep(deadlines.POLL.total_seconds())
 
 
 def _runs(caller: StandbyClient) -> bool:
@@ -76,7 +76,7 @@ def _take(caller: StandbyClient) -> None:
     try:
         report = take(request, executor, open_repository(settings), NoProgress())
     except BusyError:
-        with suppress(CwError):  # a migration may outlast the grace period
+        with dropping(CwError):  # a migration may outlast the grace period
             request_abort_of_migrations(settings, caller.job)
         raise
     for finding in merge_similar(report.findings):
@@ -91,14 +91,14 @@ def _wait_for_coordinator(caller: StandbyClient, left: timedelta) -> None:
     stopped this tree or the grace period is over. Any of the job's containers may get a notice, but only tree
     0's standby starts a take.
     """
-    deadline, passed = time.monotonic() + left.total_seconds(), _forward_notice(caller, first=True)
+    deadline, passed = runtime.monotonic() + left.total_seconds(), _forward_notice(caller, first=True)
     while _runs(caller):
         # A signal must not end a tree whose take is under way.
-        if time.monotonic() > deadline and not caller.is_busy():
+        if runtime.monotonic() > deadline and not caller.is_busy():
             why = "the log of rank 0's container says why" if passed else "rank 0's container was not reached"
             caller.log(f"the job was not saved within --grace; {why}")
             return
-        time.sleep((deadlines.POLL if passed else _PASS_AGAIN).total_seconds())
+        runtime.sleep((deadlines.POLL if passed else _PASS_AGAIN).total_seconds())
         passed = passed or not _runs(caller) or _forward_notice(caller, first=False)
 
 

@@ -9,11 +9,10 @@ standby has written that document, the agent only adds its job's nodes. A record
 
 from __future__ import annotations
 
-import threading
-import time
 from datetime import timedelta
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.trusted_paths import warn_once
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
@@ -30,7 +29,7 @@ def adopt_running_pods(settings: Settings, node: str) -> None:
     """
 
     def keep_trying() -> None:
-        time.sleep(_AGAIN.total_seconds())
+        runtime.sleep(_AGAIN.total_seconds())
         adopt_running_pods(settings, node)
 
     try:
@@ -42,7 +41,7 @@ def adopt_running_pods(settings: Settings, node: str) -> None:
                 if record.standby and record.owner.startswith("kubernetes:"):
                     _adopt(settings, node, folder, record, alone=alone)
     except (ClusterStoreUnreachableError, StoreConflictError, BusyError):
-        threading.Thread(target=keep_trying, name="pod adoption", daemon=True).start()
+        runtime.start_thread(keep_trying, name="pod adoption")
 
 
 def _adopt(settings: Settings, node: str, folder: JobStore, tree: JobRecord, *, alone: bool) -> None:

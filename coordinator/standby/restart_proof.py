@@ -5,9 +5,7 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
@@ -19,6 +17,8 @@ from cw_snapshot.coordinator.cluster.loss.evidence import ask_kubernetes, marked
 from cw_snapshot.coordinator.cluster.loss.proofs import JobKind, SilentNode
 from cw_snapshot.coordinator.cluster.loss.silence import SilentNodes
 from cw_snapshot.coordinator.config.open_repository import open_repository
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
 from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.standby.client import StandbyClient
@@ -74,7 +74,7 @@ class RestartProof:
 
         signs = self._probe(survey.silent)
         hosts = self._recorded_hosts() if ProbeResult.REFUSES in signs.values() else ()
-        long_silent = silence.long_silent(signs, hosts, time.monotonic())
+        long_silent = silence.long_silent(signs, hosts, runtime.monotonic())
         probed = {
             node: replace(
                 survey.silent[node],
@@ -147,6 +147,6 @@ class RestartProof:
         hosts = set(known.may_run_on if known else ())
         repository = open_repository(caller.settings)
         for ref in repository.list_snapshots(caller.job)[-1:]:
-            with suppress(IntegrityError, SnapshotNotFoundError):
+            with dropping(IntegrityError, SnapshotNotFoundError):
                 hosts.update(tree.node for tree in repository.read_commit(ref).nodes)
         return hosts

@@ -7,9 +7,9 @@ has rescued them. `recover` does that only if this standby doesn't.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import asdict
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.rollback_marks import save_replay_outcome
 from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback
@@ -66,7 +66,7 @@ class StandbyReplay:
         except ReplayBrokenError as error:
             recovery.report.reason = str(error)
             if isinstance(error, ReplayRefusedError):
-                with suppress(CwError):  # the rank that has refused ends by itself, and then stays
+                with dropping(CwError):  # the rank that has refused ends by itself, and then stays
                     self._rollback.end_survivors(self._rollback.survey(), no_replay=str(error))
         self._save(leading=False)
 

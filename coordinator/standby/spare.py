@@ -6,15 +6,15 @@ nodes only when that one no longer says yes.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Collection, Mapping
-from contextlib import suppress
 from dataclasses import replace
 from enum import Enum, auto
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_each
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes, describe_nodes_patiently
 from cw_snapshot.coordinator.cluster.standbys import OtherSlurmJobError, standbys_in
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.containers import CONTAINER, ContainerQuestion
@@ -72,7 +72,7 @@ class SpareWatch:
     def __init__(self, caller: StandbyClient, deadline: float) -> None:
         self._caller, self._deadline = caller, deadline
         self._sight, self._hosts = ObservedJobState.ABSENT, list[str]()
-        self.since = time.monotonic()
+        self.since = runtime.monotonic()
         """Since when the job has been as it was last seen, on the monotonic clock."""
         self._saw(caller.standbys.hosts(caller.key))
 
@@ -90,13 +90,13 @@ class SpareWatch:
             raise RemoteError(answer["error"], "container 0")
         self._saw(answer.get("nodes", []))
         if (sight := self._ask()) is not self._sight:
-            self._sight, self.since = sight, time.monotonic()
-        lasted = time.monotonic() - self.since
+            self._sight, self.since = sight, runtime.monotonic()
+        lasted = runtime.monotonic() - self.since
         if sight is ObservedJobState.SILENT and lasted > caller.request.wait.total_seconds():
             raise NodesMayRunJobError(job=caller.job, evidence=[f"{n}: no answer" for n in self._hosts[:8]])
         if sight is not ObservedJobState.ABSENT:
             return sight
-        if not self._hosts and time.monotonic() > self._deadline:
+        if not self._hosts and runtime.monotonic() > self._deadline:
             why = ["the job has not begun within --wait, and this container is only a spare"]
             raise ContainersIncompleteError(job=caller.job, trees=caller.request.trees, evidence=why)
         patience = min(deadlines.GONE, caller.request.wait / 4).total_seconds()
@@ -126,7 +126,7 @@ class SpareWatch:
         if not (other := caller.standby.target.labels.get(JOB_LABEL)):
             return
         labels: Mapping[str, str] = {}
-        with suppress(CwError):
+        with dropping(CwError):
             if caller.records.cluster.shared:
                 labels = known.labels if (known := caller.records.cluster.find(caller.job)) else {}
             else:

@@ -9,16 +9,16 @@ whose container has left, ends the job.
 from __future__ import annotations
 
 import itertools
-import threading
-import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.leases import LeaseStatus
 from cw_snapshot.coordinator.cluster.loss.assessment import JobAssessment
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.same_step.answers import replay_refusal
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
@@ -78,16 +78,16 @@ def reason_to_stay(caller: StandbyClient, record: JobRecord) -> str:
         return "" if caller.node in order.get("broken", ()) else "it was ended for a recovery"
     if wants_same_step(record.labels) and (why := replay_refusal(caller.settings, caller.job, caller.tree)):
         return f"its replay has failed: {why}"
-    begun = time.monotonic()
+    begun = runtime.monotonic()
     while True:
-        waited = timedelta(seconds=time.monotonic() - begun)  # read first: the last look must begin late
+        waited = timedelta(seconds=runtime.monotonic() - begun)  # read first: the last look must begin late
         try:
             found = _rollback(caller).survey()
         except CwError as error:
             caller.log(f"the job's other nodes can't be asked: {error.message}")
             return ""
         if caller.node in found.errors and waited < deadlines.GIVE_UP:  # our own agent is slow
-            time.sleep(deadlines.RETRY.total_seconds())
+            runtime.sleep(deadlines.RETRY.total_seconds())
             continue
         if (loss := found.loss) is None or loss.ended or found.stopped:
             return ""
@@ -97,7 +97,7 @@ def reason_to_stay(caller: StandbyClient, record: JobRecord) -> str:
             return _why(loss)
         if waited > deadlines.SILENCE:
             return ""
-        time.sleep(deadlines.RETRY.total_seconds())
+        runtime.sleep(deadlines.RETRY.total_seconds())
 
 
 def _place(caller: StandbyClient) -> tuple[str, str]:
@@ -107,7 +107,7 @@ def _place(caller: StandbyClient) -> tuple[str, str]:
 @contextmanager
 def watch_for_loss(caller: StandbyClient) -> Iterator[None]:
     """While a standby waits, have the job's surviving trees killed once it can be rolled back."""
-    over = threading.Event()
+    over = runtime.new_event()
 
     def watch() -> None:
         logged, nodes = "", 0
@@ -124,7 +124,7 @@ def watch_for_loss(caller: StandbyClient) -> Iterator[None]:
             if over.wait(deadlines.loss_poll_seconds(looks, nodes, sharing)):
                 return
 
-    threading.Thread(target=watch, name="loss", daemon=True).start()
+    runtime.start_thread(watch, name="loss")
     try:
         yield
     finally:
@@ -176,7 +176,7 @@ def _end_survivors(caller: StandbyClient, rollback: ContainerRollback, found: Co
             no_replay = rollback.rescue_survivors(now, newest)
         caller.log(f"ending the surviving ranks of {job} for a rollback: {_why(found.loss)}")
         rollback.end_survivors(now, no_replay)
-    with suppress(CwError):  # they would wait long for the lost tree, or for the store
+    with dropping(CwError):  # they would wait long for the lost tree, or for the store
         abort_takes_and_migrations(settings.state_dir, job, deadlines.HURRIED_ABORT)
         abort_remote_takes_and_migrations(settings, job, deadlines.HURRIED_ABORT)
 

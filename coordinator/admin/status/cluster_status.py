@@ -4,9 +4,7 @@ and the metrics. They all ask through this module, so that they agree. Changes n
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor, as_completed
 from functools import partial
 
 from cw_snapshot.coordinator.admin.status.outages import (
@@ -27,6 +25,7 @@ from cw_snapshot.coordinator.cluster.loss.assessment import assess
 from cw_snapshot.coordinator.cluster.loss.node_survey import listed_state, survey_of_answers
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.witness_health import witness_warnings
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
@@ -61,8 +60,8 @@ def survey(
                 nodes[name].jobs.append(job.id)
     yield from nodes.values()
     yield from listing.problems if store_usable else ()  # the page says once that it is away
-    with ThreadPoolExecutor(JOBS_AT_ONCE) as pool:
-        for asked in as_completed([pool.submit(_job_or_error, job, cluster, nodes) for job in jobs]):
+    with runtime.thread_pool(JOBS_AT_ONCE) as pool:
+        for asked in runtime.as_completed([pool.submit(_job_or_error, job, cluster, nodes) for job in jobs]):
             yield asked.result()
     awake = [node.name for node in nodes.values() if node.answers]
     yield from witness_warnings([job for job in jobs if job.id in running], cluster, awake)
@@ -177,5 +176,5 @@ def _last_renewal(job: ClusterJob, cluster: Cluster, lost: Sequence[int]) -> flo
     """Return when the witnesses last heard of all `lost` trees, which times their death."""
     lease = leases.lease_status(job.id, cluster) if lost and job.lease else None
     if lease and lease.incarnation == job.incarnation and lease.silent_for:
-        return time.time() - max(lease.silent_for[tree] for tree in lost)
+        return runtime.time() - max(lease.silent_for[tree] for tree in lost)
     return None

@@ -5,8 +5,6 @@ A job's metrics can't tell of a dead node that has no job, or of a cluster that 
 
 from __future__ import annotations
 
-import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
 
@@ -17,6 +15,7 @@ from cw_snapshot.coordinator.admin.status.outages import NodeOverview
 from cw_snapshot.coordinator.admin.status.remote_status import describe_error
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.schedulers.membership import Membership
 
 INTERVAL = timedelta(seconds=30)
@@ -56,27 +55,27 @@ class NodeMetrics:
         """Return the newest metrics. Never waits for a node."""
         if not (self._wanted() and self._families):
             return []
-        is_old = time.monotonic() - self._renewed_at > _OLDEST.total_seconds()
+        is_old = runtime.monotonic() - self._renewed_at > _OLDEST.total_seconds()
         return [_checked(False)] if is_old else self._families
 
     def start(self) -> None:
         """From now on, renew the metrics in a thread."""
-        threading.Thread(target=self._follow, name="nodes", daemon=True).start()
+        runtime.start_thread(self._follow, name="nodes")
 
     def _follow(self) -> None:
         while True:
             if self._wanted():
                 self.renew()
-                time.sleep(INTERVAL.total_seconds())
+                runtime.sleep(INTERVAL.total_seconds())
             else:
                 self._families = []  # they would be old when this runner leads again
-                time.sleep(INTERVAL.total_seconds() / 10)
+                runtime.sleep(INTERVAL.total_seconds() / 10)
 
     def renew(self) -> None:
         """Ask the nodes. If that fails, the metrics say so, and tell nothing of nodes or spares."""
         try:
             nodes = self._read()
-            self._renewed_at = time.monotonic()
+            self._renewed_at = runtime.monotonic()
         except Exception as error:  # the next round may work
             problem = f"the nodes can't be asked for their metrics: {describe_error(error)}"
             if problem != self._problem:

@@ -6,9 +6,8 @@ from __future__ import annotations
 
 import os
 import shlex
-import time
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -35,6 +34,8 @@ from cw_snapshot.coordinator.admin.status.risk import (
 from cw_snapshot.coordinator.config.open_repository import repository_name
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.fabric.monitor import is_always_on, read_verdict
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.redaction import Redactor
 from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
 from cw_snapshot.coordinator.policy.jobs.documents import (
@@ -208,7 +209,7 @@ class _OverviewReader:
         return f"no schedule is known here; the agent on {job.nodes[0]} keeps it" if job.nodes else ""
 
     def assess(self) -> StatusOverview:
-        now, risks, outages = time.time(), [], []
+        now, risks, outages = runtime.time(), [], []
         for job in self._jobs.values():
             risk = Risk(job, RiskLevel.RISK, ["its records are damaged"])
             with self._noting_errors(f"job {job.id}"):
@@ -299,7 +300,7 @@ class _OverviewReader:
             if view.runs:
                 found = running_findings.of_tree(view.record)
                 job.running_findings = running_findings.since_start(found, record.start_findings)
-            with suppress(OSError):
+            with dropping(OSError):
                 job.last_seen = Path(record.status if failed else record.log).lstat().st_mtime
         job.started, job.incarnation = _seconds(record.started), int(record.incarnation)
         job.restored_from, self._owners[job.id] = str(record.restored_from), owner_of(record)

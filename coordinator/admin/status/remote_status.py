@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import multiprocessing
 import signal
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from typing import TypeVar
 
 from cw_snapshot.coordinator.admin.status.risk import TimelineEvent
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
@@ -55,11 +54,11 @@ def collect_with_timeout(limit: timedelta, items: Callable[[], Iterator[T]]) -> 
             theirs.send(describe_error(error))
 
     child, found = context.Process(target=send), list[T]()
-    deadline = time.monotonic() + limit.total_seconds()
+    deadline = runtime.monotonic() + limit.total_seconds()
     child.start()
     theirs.close()
     try:
-        while (left := deadline - time.monotonic()) > 0:
+        while (left := deadline - runtime.monotonic()) > 0:
             if ours.poll(min(left, 3600)):  # poll(2) counts milliseconds in an int
                 if isinstance(got := ours.recv(), str):
                     return found, got
@@ -110,13 +109,11 @@ def recent_snapshots(
             return read(job, len(refs[job]))
         events = [
             _event(c, "damaged" if c.ref in damaged else "marked bad" if c.ref in bad else "ok")
-            for c in in_order(
-                [*own, *(placeholder_commit(ref, commits) for ref in damaged)], datetime.now(UTC)
-            )
+            for c in in_order([*own, *(placeholder_commit(ref, commits) for ref in damaged)], runtime.now())
         ]
         return job, events, list(damaged.values())
 
-    with ThreadPoolExecutor(JOBS_AT_ONCE) as pool:
+    with runtime.thread_pool(JOBS_AT_ONCE) as pool:
         yield from pool.map(read, refs)
 
 

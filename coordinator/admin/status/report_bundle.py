@@ -10,7 +10,6 @@ import io
 import json
 import os
 import tarfile
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from importlib.metadata import version
@@ -20,6 +19,7 @@ from typing import Any
 from cw_snapshot.coordinator.admin.status.tree_document import tree_documents
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.redaction import HIDDEN, Redactor
 from cw_snapshot.coordinator.host.trusted_paths import refuse_foreign_links
 from cw_snapshot.coordinator.node.phases.cleanup import find_leftovers
@@ -81,7 +81,7 @@ class ReportBundle:
             for name, text in self.members.items():
                 data = text.encode(errors="backslashreplace")  # names that are not UTF-8
                 info = tarfile.TarInfo(f"{self.name}/{name}")
-                info.size, info.mode, info.mtime = len(data), 0o600, int(time.time())
+                info.size, info.mode, info.mtime = len(data), 0o600, int(runtime.time())
                 tar.addfile(info, io.BytesIO(data))
         return out.getvalue()
 

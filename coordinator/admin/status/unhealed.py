@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from dataclasses import replace
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.caller_context import ordinary_uid
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.jobs.documents import (
     HEALING,
     SCHEDULES,
@@ -52,6 +52,6 @@ def unhealed_jobs(
 
 
 def _saved(documents: PolicyStateStorage, folder: str, part: str, job: str) -> list[tuple[str, Obstacle]]:
-    with suppress(StateDamagedError, LookupError, TypeError):  # no runner of this release has written it
+    with dropping(StateDamagedError, LookupError, TypeError):  # no runner of this release has written it
         return [(job, Obstacle(**one)) for one in documents.read(folder, job)[part]["obstacles"]]
     return []

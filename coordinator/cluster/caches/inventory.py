@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from base64 import b64encode
 from collections.abc import Collection, Iterable, Mapping
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import timedelta
 
@@ -12,6 +11,7 @@ from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of
 from cw_snapshot.coordinator.dataplane.cache.pins import CachePin
 from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations
 from cw_snapshot.coordinator.dataplane.cache.shares import HeldShare
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import (
@@ -46,7 +46,7 @@ def ask_caches(
 
     # Closing the channels cancels the calls, so it comes before the pool waits for its threads.
     # All at once, because a node may copy for minutes.
-    with ThreadPoolExecutor(len(questions) or 1) as pool, cluster.connect(list(questions)) as clients:
+    with runtime.thread_pool(len(questions) or 1) as pool, cluster.connect(list(questions)) as clients:
         return dict(zip(questions, pool.map(one, questions), strict=True))
 
 

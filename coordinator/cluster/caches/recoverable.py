@@ -8,17 +8,15 @@ come from the cached snapshot.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
 from importlib import import_module
 from typing import Literal, TypeVar
 
-from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, is_too_old
 from cw_snapshot.coordinator.cluster.caches.inventory import SHORT_TIMEOUT, CacheInventory, PinnedSnapshot
 from cw_snapshot.coordinator.cluster.caches.snapshots import in_order_with_cached, is_visible
@@ -28,6 +26,8 @@ from cw_snapshot.coordinator.dataplane.cache.node_cache import DURABLE, PARTNER,
 from cw_snapshot.coordinator.dataplane.cache.pins import config_and_keys
 from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations, NearestFirstBackend
 from cw_snapshot.coordinator.dataplane.cache.repository import CachedRepository
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import REQUEST_THREADS, Backend
 from cw_snapshot.storage.backends.urls import open_backend
@@ -116,8 +116,10 @@ def _list_store(url: str, job: str) -> _StoreListing:
         return set(filter(is_snapshot_id, (o.name.rpartition("/")[2] for o in store.list(f"{prefix}{job}/"))))
 
     store = open_backend(url)
-    small = in_daemon_thread(partial(config_and_keys, store))
-    snapshots, bad = (in_daemon_thread(partial(ids, prefix)) for prefix in (layout.SNAPSHOTS, layout.BAD))
+    small = runtime.in_background(partial(config_and_keys, store))
+    snapshots, bad = (
+        runtime.in_background(partial(ids, prefix)) for prefix in (layout.SNAPSHOTS, layout.BAD)
+    )
     if store.head(layout.CONFIG) is None:
         raise RepositoryNotFoundError(store=store.location)
     return _StoreListing(store, small.result(), snapshots.result(), bad.result())
@@ -153,7 +155,10 @@ class _SnapshotSearch:
         self._url, self._job, self._patience = repository_url(settings), job, patience
         if self._url.startswith("s3://"):
             import_module("cw_snapshot.storage.backends.s3")  # slow, but not the store's fault
-        self._begun, listing = time.monotonic(), in_daemon_thread(partial(_list_store, self._url, job))
+        self._begun, listing = (
+            runtime.monotonic(),
+            runtime.in_background(partial(_list_store, self._url, job)),
+        )
         inventory = CacheInventory(cluster, alive, job, SHORT_TIMEOUT)
         lacking = inventory.errors and not any(map(inventory.is_complete, inventory.pinned.values()))
         if lacking and listing.exception():  # only a slow agent's cache can help now
@@ -186,7 +191,7 @@ class _SnapshotSearch:
             return answer.result()
         limit = max(self._patience, _NEWER_SNAPSHOT_TIMEOUT if newer else timedelta()).total_seconds()
         try:
-            return answer.result(max(0, self._begun + limit - time.monotonic()))
+            return answer.result(max(0, self._begun + limit - runtime.monotonic()))
         except _STORE_FAILED as error:
             why = getattr(error, "message", f"no answer within {limit:g} s").rstrip(".")
             more = ", although the repository has a newer snapshot" if newer else ""
@@ -263,10 +268,10 @@ class _SnapshotSearch:
 
     def _store_has(self, sizes: Mapping[str, int]) -> bool:
         if listing := self._listing:
-            answer = in_daemon_thread(
+            answer = runtime.in_background(
                 lambda: all(listing.store.head(name) == size for name, size in sizes.items())
             )
-            with suppress(*_STORE_FAILED):
+            with dropping(*_STORE_FAILED):
                 return answer.result(_NEWER_SNAPSHOT_TIMEOUT.total_seconds())
         return False
 
@@ -283,8 +288,11 @@ class _SnapshotSearch:
         older = {snapshot for commit in cached for snapshot in commit.before}
         newer = any(ref.snapshot not in older for ref in refs)
         stored = Repository(listing.store, self.opened.config)
-        self._begun = time.monotonic()
-        read = self._from_store(in_daemon_thread(partial(_read_all, stored, refs)), cached, newer=newer) or {}
+        self._begun = runtime.monotonic()
+        read = (
+            self._from_store(runtime.in_background(partial(_read_all, stored, refs)), cached, newer=newer)
+            or {}
+        )
         commits |= {ref.snapshot: found for ref, found in read.items() if isinstance(found, Commit)}
         known = list(commits.values())
         for ref, found in read.items():
@@ -315,13 +323,13 @@ def _read_all(
     def read(some: Sequence[SnapshotRef]) -> None:
         for ref in some:
             try:
-                with suppress(SnapshotNotFoundError):
+                with dropping(SnapshotNotFoundError):
                     found[ref] = repository.read_commit(ref)
             except IntegrityError as error:
                 found[ref] = error
 
     for reader in [
-        in_daemon_thread(partial(read, refs[at::REQUEST_THREADS])) for at in range(REQUEST_THREADS)
+        runtime.in_background(partial(read, refs[at::REQUEST_THREADS])) for at in range(REQUEST_THREADS)
     ]:
         reader.result()
     return found

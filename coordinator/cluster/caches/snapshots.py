@@ -6,14 +6,13 @@ Where no cache is in use, this asks no node and does not import gRPC.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from contextlib import suppress
 from dataclasses import replace
-from datetime import UTC, datetime
 from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.cache.node_cache import DURABLE
-from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.host import caller_context, runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol.messages.topics import CacheSettle
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.owners import of_uid, owner_of_commit
@@ -32,7 +31,7 @@ def mark_caches_in_use(settings: Settings) -> None:
     """Record in the state directory that the agents cache snapshots, so that later commands on this machine,
     such as `list` and `rm`, also ask the agents for cached snapshots.
     """
-    with suppress(OSError):
+    with dropping(OSError):
         (settings.state_dir / _IN_USE).touch(0o600)
 
 
@@ -63,9 +62,7 @@ def in_order_with_cached(durable: Sequence[Commit], cached_commits: Sequence[Com
         return replace(commit, before=(*commit.before, *earlier))
 
     given = {commit.ref: commit for commit in (*durable, *cached_commits)}
-    return [
-        given[commit.ref] for commit in in_order([*map(placed, durable), *cached_commits], datetime.now(UTC))
-    ]
+    return [given[commit.ref] for commit in in_order([*map(placed, durable), *cached_commits], runtime.now())]
 
 
 class CachedSnapshots:
@@ -102,7 +99,7 @@ class CachedSnapshots:
         for one in self._pinned:
             assert self._inventory is not None
             if not (DURABLE in one.flags or one.pin.ref in durable) and self._inventory.is_complete(one):
-                with suppress(IntegrityError):  # of another repository
+                with dropping(IntegrityError):  # of another repository
                     found.append(one.pin.pending_commit(repository.cipher))
         bad = bad_snapshots(repository) if found else ()
         return [pending for pending in found if is_visible(pending) and pending.ref not in bad]
@@ -150,7 +147,7 @@ class CachedSnapshots:
         def meant(one: PinnedSnapshot) -> bool:
             if not one.pin.has_commit:  # nothing says whose it is, and a later take removes it
                 return False
-            with suppress(IntegrityError):
+            with dropping(IntegrityError):
                 return one.pin.ref in refs and is_visible(one.pin.pending_commit(repository.cipher))
             return False
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError, ask_each
 from cw_snapshot.coordinator.cluster.loss.assessment import JobAssessment, JobSurvey, assess
 from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord, current_trees
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion
@@ -52,7 +52,7 @@ def survey_nodes(job: str, cluster: Cluster, nodes: Iterable[str]) -> NodeSurvey
     """Ask nodes for their records of a job's trees. A node that does not answer within `deadlines.SILENCE`
     counts as unreachable.
     """
-    at = time.time()
+    at = runtime.time()
     with cluster.connect([node for node in nodes if node in cluster.nodes]) as clients:
         answers = ask_each(
             topics.TREES, {n: (c, JobQuestion(job=job)) for n, c in clients.items()}, deadlines.SILENCE

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, TreesAnswer, TreeStateJson
 from cw_snapshot.coordinator.records.jobs.local import JobStore, JobView, tree_stores
 
@@ -33,8 +33,8 @@ def running_jobs(state_dir: Path) -> Iterator[str]:
 
 def _tree_state(tree: int, view: JobView) -> TreeStateJson:
     record, quiet_for = view.record, None
-    with suppress(OSError):
-        quiet_for = time.time() - Path(record.log).stat().st_mtime
+    with dropping(OSError):
+        quiet_for = runtime.time() - Path(record.log).stat().st_mtime
     return {
         "tree": tree,
         "incarnation": record.incarnation,

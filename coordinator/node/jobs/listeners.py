@@ -4,9 +4,8 @@ longer has it (docs/internals/routes.md).
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol.messages.topics import ListenersAnswer, ListenersQuestion
 from cw_snapshot.coordinator.records.jobs.local import tree_store, tree_stores
 from cw_snapshot.coordinator.records.jobs.termination import wait_for_remaining_processes
@@ -28,7 +27,7 @@ def answer(_node: str, settings: Settings, question: ListenersQuestion) -> Liste
     else:
         root = tree_store(settings.state_dir, tree).running(job).root_pid
         for member in trees.find(root).living:
-            with suppress(procfs.ProcessGoneError):
+            with dropping(procfs.ProcessGoneError):
                 held.update(one.target for one in procfs.descriptors(member.pid))
         with network_of(root):  # a container may have its own
             found = tcp_diag.sockets(tcp_diag.TcpState.LISTEN)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 from typing import BinaryIO
 
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.records.jobs.local import JobStore
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.job_log import truncation
@@ -156,7 +156,7 @@ def follow(
                 idle = False
                 yield name, block.data
         if idle:
-            time.sleep(poll.total_seconds())
+            runtime.sleep(poll.total_seconds())
 
 
 class LinePrefixer:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from datetime import timedelta
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol.messages.topics import OlderCopiesAnswer, OlderCopiesQuestion, OlderCopy
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.local import JobStore, tree_stores
@@ -38,7 +38,7 @@ def _end_if_older(node: str, settings: Settings, store: JobStore, copy: OlderCop
     if not view.runs:
         return replaced_by(view.record) == successor  # our first answer may have been lost
     with audit.action(settings, "stop", job=job, nodes=[node], owner=copy["owner"]):
-        with suppress(OSError):  # a full disk must not keep two copies running
+        with dropping(OSError):  # a full disk must not keep two copies running
             mark_replaced(view.record, successor)
         stop(store, job, timedelta())
     return True

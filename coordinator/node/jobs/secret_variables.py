@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
+
+from cw_snapshot.coordinator.host import runtime
 
 NET_KEY = "CWSNAP_NET_KEY"
 _OF_THE_STORE = ("AWS_*", "BOTO_CONFIG")
@@ -49,4 +50,4 @@ def with_net_key(environment: Mapping[str, str]) -> dict[str, str]:
     """
     if environment.get("CWSNAP_NET_KEY_FILE"):
         return dict(environment)
-    return {NET_KEY: secrets.token_hex(32), **environment}
+    return {NET_KEY: runtime.token_hex(32), **environment}

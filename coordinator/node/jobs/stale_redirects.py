@@ -5,11 +5,10 @@ That table redirects the connections of every process on the node.
 from __future__ import annotations
 
 import logging
-import threading
-import time
 from collections.abc import Callable
 from pathlib import Path
 
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.jobs.inventory import running_jobs
 
 _ROUND_SECONDS = 2.0
@@ -25,17 +24,17 @@ class RedirectSweeper:
 
     def __init__(self, state_dir: Path, sweep: Callable[[], None]) -> None:
         self._state_dir, self._sweep = state_dir, sweep
-        self._lock = threading.Lock()
-        self._seen = {"": time.monotonic()}
+        self._lock = runtime.new_lock()
+        self._seen = {"": runtime.monotonic()}
         """When each job was last known to be here."""
 
     def start(self) -> None:
-        threading.Thread(target=self._run, name="redirects", daemon=True).start()
+        runtime.start_thread(self._run, name="redirects")
 
     def note(self, job: str) -> None:
         """Note that an operation on a job has ended here. Its tree may have lived for less than a round."""
         with self._lock:
-            self._seen[job] = time.monotonic()
+            self._seen[job] = runtime.monotonic()
 
     def check(self, now: float) -> None:
         """Sweep if a job has been gone for long enough. After an error, the next call tries again."""
@@ -51,9 +50,9 @@ class RedirectSweeper:
     def _run(self) -> None:
         said = ""
         while True:
-            time.sleep(_ROUND_SECONDS)
+            runtime.sleep(_ROUND_SECONDS)
             try:
-                self.check(time.monotonic())
+                self.check(runtime.monotonic())
             except Exception as error:
                 if said != (said := str(error)):
                     _log.warning("warning: the redirections of ended jobs can't be removed: %s", error)

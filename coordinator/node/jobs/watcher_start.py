@@ -6,12 +6,12 @@ import math
 import os
 import subprocess
 import sys
-import threading
 from collections.abc import Mapping
-from contextlib import suppress
 from pathlib import Path
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.jobs.secret_variables import without_store_keys
 from cw_snapshot.coordinator.records.jobs import running_findings
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobStore, tree_stores
@@ -38,7 +38,7 @@ def first_check_seconds(environment: Mapping[str, str], *, gpu: bool = False) ->
 
     :param gpu: the job is known to use GPUs, whatever its environment says.
     """
-    with suppress(KeyError, ValueError):
+    with dropping(KeyError, ValueError):
         asked = float(environment[FIRST_CHECK_VARIABLE])
         if not math.isnan(asked):
             return min(max(asked, _SHORTEST), _LONGEST) if asked > 0 else 0.0
@@ -59,7 +59,7 @@ def start_watcher(
     :param settings: None if this process has them in its environment.
     :param environment: the job's; None to read that of its root process.
     """
-    with suppress(OSError, CwError):  # the job has ended
+    with dropping(OSError, CwError):  # the job has ended
         if environment is None:
             environment = _environment_of(record.root_pid)
         default = {name: value for name, value in os.environ.items() if name == FIRST_CHECK_VARIABLE}
@@ -84,11 +84,11 @@ def start_missing_watchers(settings: Settings) -> None:
 
     It works in the background, because reading the environment of a hung job may hang.
     """
-    threading.Thread(target=_start_all, args=(settings,), name="watchers", daemon=True).start()
+    runtime.start_thread(_start_all, settings, name="watchers")
 
 
 def _start_all(settings: Settings) -> None:
-    with suppress(OSError, CwError):
+    with dropping(OSError, CwError):
         for store in (JobStore(settings.state_dir), *tree_stores(settings.state_dir).values()):
             for view in store.all_running():
                 if view.state is JobState.RUNNING:

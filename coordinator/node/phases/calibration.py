@@ -7,11 +7,11 @@ intervals at first, so one from a busy moment is soon replaced.
 
 from __future__ import annotations
 
-import time
 from dataclasses import asdict, dataclass, fields, replace
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.records.directory import (
     StateDamagedError,
     make_private_dir,
@@ -51,7 +51,8 @@ def current_calibration(state_dir: Path) -> Calibration:
     failed prediction must not fail a take.
     """
     path = state_dir / "machine.json"
-    boot, now = procfs.boot_id(), time.clock_gettime(time.CLOCK_BOOTTIME)
+    boot = procfs.boot_id()
+    now = runtime.boottime()
     try:
         known = _saved(read_json(path), boot)
     except StateDamagedError:

@@ -10,10 +10,10 @@ import os
 import signal
 import subprocess
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.orphans import looks_like_shadow
 from cw_snapshot.snapshot.kernel.work_folder import abandoned_folders, folders_in_use
@@ -103,7 +103,7 @@ def _abandoned(shadow: int) -> bool:
 
 
 def _kill(pid: int) -> None:
-    with suppress(ProcessLookupError):
+    with dropping(ProcessLookupError):
         process = os.pidfd_open(pid)  # the pid may be reused meanwhile
         try:
             if _abandoned(pid):

@@ -4,12 +4,13 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from datetime import timedelta
 from typing import cast
 
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.phases.refusals import remaining_refusals
 from cw_snapshot.coordinator.node.phases.step_ends import TreeStepEnd
 from cw_snapshot.coordinator.protocol import deadlines
@@ -126,7 +127,7 @@ class TreeCommunicators:
         self._lease = deadlines.nccl_lease(limit)
         self._alone = confer is None
         rounds = QuiesceRounds(QuiesceSearch(*deadlines.quiesce_limits(limit)), step_wait)
-        self._confer = confer or (lambda report: rounds({"": report}, time.monotonic())[""])
+        self._confer = confer or (lambda report: rounds({"": report}, runtime.monotonic())[""])
         self.ranks = NcclRanks(())
         """The ranks whose NCCL calls we hold back."""
         self.marks: dict[str, float] = {}
@@ -197,7 +198,7 @@ class TreeCommunicators:
         return bool(tree and CudaBackend.find(gather(tree)))
 
     def _freeze(self) -> list[NcclStatus]:
-        self.ranks, self.marks = self._find_ranks(), {"frozen": time.monotonic()}
+        self.ranks, self.marks = self._find_ranks(), {"frozen": runtime.monotonic()}
         statuses = self.ranks.send(f"freeze {_ms(self._lease)}")
         self._keep_frozen()
         return statuses
@@ -227,11 +228,11 @@ class TreeCommunicators:
                 break
             if reply["step"] == "retry":
                 self.ranks.send("thaw")
-                time.sleep(deadlines.QUIESCE_RETRY.total_seconds())
+                runtime.sleep(deadlines.QUIESCE_RETRY.total_seconds())
                 statuses = self._freeze()
             elif reply["step"] == "target" or reply["step"] == "prepare":
                 self.ranks.send(reply["step"], reply["values"])
-                time.sleep(POLL_SECONDS)
+                runtime.sleep(POLL_SECONDS)
                 statuses = self.ranks.send("status")
             else:
                 raise ValueError(f"the coordinator sent the unexpected step {reply['step']!r}")
@@ -246,7 +247,7 @@ class TreeCommunicators:
             raise PreflightRefusedError(found)
         self._up_limit = deadlines.nccl_up(self._limit, gpu_bytes)
         _expect(self.ranks.send(f"arm {_ms(self._up_limit)}", reply["values"]), "armed")
-        self.marks["cut"] = time.monotonic()
+        self.marks["cut"] = runtime.monotonic()
         return [*found, *self._step_end.trim(self.ranks, self._limit)]
 
     def down(self, *, verify: bool = True, force: bool = False) -> None:
@@ -264,7 +265,7 @@ class TreeCommunicators:
             self._verify(lambda tree: nccl_findings.before_release(tree, statuses), timedelta(), force=force)
         elif statuses and verify:
             self._verify(nccl_findings.after_teardown, deadlines.NCCL_WATCHDOG, force=force)
-        self.marks["down"] = time.monotonic()
+        self.marks["down"] = runtime.monotonic()
 
     def release(self, *, dumped: bool = True, force: bool = False) -> None:
         """Have ranks that keep their communicators close our net plugin's connections, and release their
@@ -279,7 +280,7 @@ class TreeCommunicators:
         self._await_down("release" if dumped else "release imports=0")
         if dumped:
             self._verify(nccl_findings.after_release, timedelta(), force=force)
-        self.marks["down"] = time.monotonic()
+        self.marks["down"] = runtime.monotonic()
 
     def _await_down(self, command: str) -> list[NcclStatus]:
         for _ in polls(self._limit):
@@ -292,7 +293,7 @@ class TreeCommunicators:
     def _verify(self, check: Callable[[Tree], list[Finding]], first_wait: timedelta, *, force: bool) -> None:
         # Threads take a moment to exit.
         for wait in (first_wait, deadlines.NCCL_WATCHDOG, deadlines.NCCL_WATCHDOG):
-            time.sleep(wait.total_seconds())
+            runtime.sleep(wait.total_seconds())
             tree = self._find_tree()
             if not (bad := remaining_refusals(check(tree) if tree else [], force=force)):
                 return
@@ -352,7 +353,7 @@ class TreeCommunicators:
         self._renewing.close()
         lost, self._lost = self._lost, None
         if lost is not None:
-            with suppress(CwError):
+            with dropping(CwError):
                 if tree := self._find_tree():
                     trees.kill(tree.members)
             lost.evidence += self._cause

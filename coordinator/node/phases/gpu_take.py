@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import time
-
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.phases.participant import OperationContext
 from cw_snapshot.coordinator.node.phases.take import TakeParticipant
 from cw_snapshot.coordinator.protocol import deadlines
@@ -66,7 +65,7 @@ class GpuTakeParticipant(TakeParticipant):
         return {"record": self._preflight_result["record"]}
 
     def _lock(self) -> None:
-        self.stopped_since, self.pause_limit = time.monotonic(), deadlines.GPU.total_seconds()
+        self.stopped_since, self.pause_limit = runtime.monotonic(), deadlines.GPU.total_seconds()
         self._with_gpus.lock()
 
     def _hold(self) -> None:
@@ -84,7 +83,7 @@ class GpuTakeParticipant(TakeParticipant):
         if not self._request.stop:
             self._with_gpus.restore()
             # Its threads still wait for the other nodes.
-            self.stopped_since, self.pause_limit = time.monotonic(), deadlines.GPU.total_seconds()
+            self.stopped_since, self.pause_limit = runtime.monotonic(), deadlines.GPU.total_seconds()
         return {}
 
     def _release(self) -> PauseEndResult:

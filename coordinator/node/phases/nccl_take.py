@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import time
-
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.phases.communicators import NcclLostError, TreeCommunicators
 from cw_snapshot.coordinator.node.phases.gpu_take import GpuTakeParticipant
 from cw_snapshot.coordinator.node.phases.participant import OperationContext
@@ -66,7 +65,7 @@ class NcclTakeParticipant(GpuTakeParticipant):
 
     def _lock(self) -> None:
         self._nccl.release(force=self._request.force)
-        self._locking = time.monotonic()
+        self._locking = runtime.monotonic()
         super()._lock()
 
     def _hold(self) -> None:
@@ -88,7 +87,7 @@ class NcclTakeParticipant(GpuTakeParticipant):
         times = {name: at and at + self._locking - marks["frozen"] for name, at in report.times.items()}
         times |= {name: marks[name] - marks["frozen"] for name in ("cut", "down")}
         if not self._request.stop:
-            self._pause_end = time.monotonic()
+            self._pause_end = runtime.monotonic()
             times |= {"released": times["went"], "went": self._pause_end - marks["frozen"]}
             report.pause_seconds = round(times["went"], 6)
         report.times = {name: round(at, 6) for name, at in times.items()}

@@ -5,7 +5,6 @@ participant runs it.
 from __future__ import annotations
 
 import os
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -13,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceReply, QuiesceReport
@@ -49,7 +49,7 @@ class OperationContext:
     """A callback that shows the user the name of the step that the operation begins, such as `pages`. It is
     never called while the job is paused.
     """
-    begun: float = field(default_factory=time.monotonic)
+    begun: float = field(default_factory=runtime.monotonic)
     confer: Callable[[QuiesceReport], QuiesceReply] | None = None
     """Sends this participant's report in one round of the search for a quiesce point, and returns the
     coordinator's reply; raises if none will come. None if there is no agent.

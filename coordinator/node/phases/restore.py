@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -16,7 +14,8 @@ from cw_snapshot.coordinator.dataplane.manifests import open_tree
 from cw_snapshot.coordinator.dataplane.page_workers.parallel_restore import ParallelRestore
 from cw_snapshot.coordinator.dataplane.prefetch_threads import prefetch_threads
 from cw_snapshot.coordinator.dataplane.request_limits import restore_memory
-from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.host import caller_context, runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, step_daemon, with_allocation_labels
 from cw_snapshot.coordinator.node.jobs import start_checks
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
@@ -274,7 +273,7 @@ class RestoreParticipant(Participant):
                 node.launched.init,
                 self._log,
             )
-        self.stopped_since = time.monotonic()
+        self.stopped_since = runtime.monotonic()
 
     def _pages(self) -> RestorePagesResult:
         node, _ = self._restoring
@@ -286,14 +285,14 @@ class RestoreParticipant(Participant):
             written = total
             self._context.progress(done, total)
 
-        with ThreadPoolExecutor(1, "unlock") as aside:  # nft mostly waits for the kernel
+        with runtime.thread_pool(1, "unlock") as aside:  # nft mostly waits for the kernel
             unlocked = aside.submit(node.unlock)  # every tree has its sockets
             self._parallel.restore_pages(node.sinks(), progress, self._prefetcher)
         unlocked.result()
         node.fill()
         if self._guarding:
             self._guarding.confirm()
-        self.stopped_since = time.monotonic()  # time spent writing pages does not count
+        self.stopped_since = runtime.monotonic()  # time spent writing pages does not count
         result: RestorePagesResult = {"poured_bytes": written}
         if self._context.source_bytes:
             more = self._parallel.source_bytes
@@ -338,7 +337,7 @@ class RestoreParticipant(Participant):
     def _save_record(self) -> None:
         node, reader = self._restoring
         assert node.launched is not None and self._own is not None
-        with suppress(JobNotFoundError):
+        with dropping(JobNotFoundError):
             self._before = self._store.find(self._request.job).record
         first = reader.metadata["processes"][0]
         record = new_record(
@@ -398,7 +397,7 @@ class RestoreParticipant(Participant):
         return {"notes": node.notes, "log": record.log, "init": record.init}
 
     def _nccl_up(self, record: JobRecord) -> None:
-        with suppress(procfs.ProcessGoneError, trees.TreeGoneError):  # it may end at once
+        with dropping(procfs.ProcessGoneError, trees.TreeGoneError):  # it may end at once
             ranks = NcclRanks(member.pid for member in trees.find(record.root_pid).living)
             if new := self._request.addresses:
                 try:
@@ -430,7 +429,7 @@ class RestoreParticipant(Participant):
                 error.evidence += [f"stays so: {note}" for note in self._node.notes]
             self._node.abort()
         if self._translated:
-            with suppress(procfs.ProcessGoneError), self._network():
+            with dropping(procfs.ProcessGoneError), self._network():
                 old_addresses.remove(self._table)
         if self._saved is not None and self._before is not None:
             self._store.save(self._before)

@@ -4,11 +4,11 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from datetime import timedelta
 from typing import cast
 
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceReply, QuiesceReport, RankStatus
 from cw_snapshot.coordinator.protocol.nic_choice import BUSY_REPORT
 from cw_snapshot.snapshot.findings import BETWEEN_STEPS, WITHIN_STEP, Finding, Severity
@@ -42,13 +42,13 @@ class TreeStepEnd:
         statuses, asked = ranks.send("status"), False
         seen: dict[tuple[int, int], float] = {}
         while True:
-            now = time.monotonic()
+            now = runtime.monotonic()
             seen = {key: seen.get(key, now) for key in _standing(statuses)}
             told = [cast(RankStatus, {**one, "settings": {}}) for one in statuses]
             reply = confer({**BUSY_REPORT, "seeking": {"wanted": self._wanted, "ranks": told}})
             if reply["step"] != "seek":
                 break
-            time.sleep(POLL_SECONDS)
+            runtime.sleep(POLL_SECONDS)
             statuses, asked = ranks.send(f"seek {lease_ms}", reply["values"]), True
         self._why = reply["why"] if reply["step"] == "sought" else ["the command is older than its agents"]
         if not self._why:

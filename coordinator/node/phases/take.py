@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import asdict, replace
 from datetime import timedelta
 from typing import cast
 
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.mirror.ranks import detach_ranks, kept_detached
 from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.node.phases.participant import OperationContext, Participant
@@ -179,7 +179,7 @@ class TakeParticipant(Participant):
         """Run preflight on the running tree, and predict the pause and cost of taking it. The job is not
         stopped.
         """
-        begun, request, report = time.monotonic(), self._request, self.report
+        begun, request, report = runtime.monotonic(), self._request, self.report
         with kept_detached(self._context.store, self._record, plan_only=request.plan_only):
             node, facts, findings = self._run_preflight(predictor.rates.gpu_seconds_per_byte)
         tree = node.tree
@@ -199,7 +199,7 @@ class TakeParticipant(Participant):
             predicted,
         )
         report.processes = len(tree.living)
-        report.preflight_seconds = time.monotonic() - begun
+        report.preflight_seconds = runtime.monotonic() - begun
         if not request.plan_only and (bad := remaining_refusals(report.findings, force=request.force)):
             raise PreflightRefusedError(bad)
         return node, predicted
@@ -342,7 +342,7 @@ class TakeParticipant(Participant):
         is part of the phase SHADOW, so the other nodes wait, and every deadline of the pause applies.
         """
         assert self._upload is not None
-        node, begun = self._tree_take, time.monotonic()
+        node, begun = self._tree_take, runtime.monotonic()
         if not self._why_longer():
             node.notes.append(GROWN)
         try:
@@ -353,7 +353,7 @@ class TakeParticipant(Participant):
             error.evidence += self._why_longer()
             raise
         node.times.mark("shadowed")
-        self._stored_in_pause = time.monotonic() - begun
+        self._stored_in_pause = runtime.monotonic() - begun
 
     def _go(self) -> PauseEndResult:
         if not self._request.stop:
@@ -362,7 +362,7 @@ class TakeParticipant(Participant):
 
     def _pause_over(self) -> PauseEndResult:
         node = self._tree_take
-        self.stopped_since, self._pause_end = None, time.monotonic()
+        self.stopped_since, self._pause_end = None, runtime.monotonic()
         self.report.pause_seconds = None if self._request.stop else round(node.times.went, 6)
         self.report.times = node.times.to_json()
         return {"times": self.report.times, "notes": list(map(str, node.notes))}
@@ -374,7 +374,7 @@ class TakeParticipant(Participant):
         assert writer is not None and self._upload is not None
         report.without_shadow, report.criu = list(node.without_shadow), node.plugin_stats
         self._context.stage("pages")
-        begun, reported = time.monotonic(), len(node.notes)
+        begun, reported = runtime.monotonic(), len(node.notes)
         if group := self._context.group:
             group.wait_until_connected()
         manifest = self._upload.finish()
@@ -392,7 +392,7 @@ class TakeParticipant(Participant):
             "findings": [finding.to_json() for finding in node.notes[reported:]],
             "stats": cast(WriteStatsJson, asdict(report.stats)),
             "extra_memory_bytes": report.extra_memory_bytes,
-            "seconds": round(time.monotonic() - begun, 3),
+            "seconds": round(runtime.monotonic() - begun, 3),
         }
         if manifest.folders is not None:
             result["folders"] = sorted(manifest.folders)
@@ -412,7 +412,7 @@ class TakeParticipant(Participant):
         return {"unmarked_after": self._writer.unmarked_after(), "packs_exist": self._writer.packs_exist()}
 
     def _note_time(self) -> None:
-        now = time.monotonic()
+        now = runtime.monotonic()
         self.report.store_seconds, self.report.durable_seconds = (
             now - self._pause_end + self._stored_in_pause,
             now - self._context.begun,

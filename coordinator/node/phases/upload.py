@@ -5,15 +5,15 @@ into memory.
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.page_workers.parallel_writer import ParallelWriter
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.thread_priority import background_session, normal_priority, yield_to_job
 from cw_snapshot.coordinator.node.phases.take_errors import ShadowsDoNotFitError
 from cw_snapshot.coordinator.protocol import deadlines
@@ -142,7 +142,7 @@ class TreeUpload:
 
     def __init__(self, node: TreeTake, writer: ParallelWriter, threads: int, tree: int) -> None:
         self._node, self._writer, self._tree = node, writer, tree
-        self._pool = ThreadPoolExecutor(threads, "read", initializer=yield_to_job)
+        self._pool = runtime.thread_pool(threads, "read", initializer=yield_to_job)
         self._reads: list[Future[None]] = []
         self.total = 0
         """The bytes of memory and files that this take has queued for storing so far; the total for the
@@ -161,10 +161,10 @@ class TreeUpload:
             while (held := self._node.held_bytes()) is not None and not budget.fits(held):
                 for read in filter(Future.done, self._reads):
                     read.result()
-                if time.monotonic() > deadline:
+                if runtime.monotonic() > deadline:
                     evidence = [f"{held >> 20} of {self.total >> 20} MiB were still to be read"]
                     raise ShadowsDoNotFitError(evidence=evidence)
-                time.sleep(deadlines.POLL.total_seconds())
+                runtime.sleep(deadlines.POLL.total_seconds())
 
     def finish(self) -> ManifestRef:
         """Store the tree's remaining pages and files, and then its manifest. Return the manifest's digest and

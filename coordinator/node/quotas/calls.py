@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
-from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.host import caller_context, runtime
 from cw_snapshot.coordinator.node.quotas.slots import SlotCounter, SlotLimit
 from cw_snapshot.coordinator.records.owners import ROOT, of_uid
 
@@ -24,7 +23,7 @@ class CallLimiter:
     """Limits how many calls of each owner an agent serves at once. Thread-safe."""
 
     def __init__(self) -> None:
-        self._slots, self._lock = SlotCounter(), threading.Lock()
+        self._slots, self._lock = SlotCounter(), runtime.new_lock()
 
     @contextmanager
     def counting(self, call: str, caller: Mapping[str, Any]) -> Iterator[None]:

@@ -13,13 +13,14 @@ import os
 import selectors
 import socket
 import subprocess
-import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.quotas.slots import RateLimiter, SlotCounter, SlotLimit
 from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.errors import LimitError
@@ -133,9 +134,9 @@ class ConnectionServer:
         self._events.register(listener, selectors.EVENT_READ, partial(self._accept, listener))
         while True:
             deadline = next(iter(self._silent.values()), None)
-            for key, _ in self._events.select(None if deadline is None else deadline - time.monotonic()):
+            for key, _ in self._events.select(None if deadline is None else deadline - runtime.monotonic()):
                 key.data()
-            while self._silent and self._silent[oldest := next(iter(self._silent))] <= time.monotonic():
+            while self._silent and self._silent[oldest := next(iter(self._silent))] <= runtime.monotonic():
                 self._stop_listening(oldest)
                 self._close(oldest, request_timeout_error())
 
@@ -143,14 +144,14 @@ class ConnectionServer:
         try:
             client, _ = listener.accept()
         except OSError:  # out of descriptors or memory
-            time.sleep(0.1)
+            runtime.sleep(0.1)
             return
         one, limits = _ClientConnection(client, ""), self._limits
         try:
             pid, uid, _ = self._identify(client)
             one.caller = caller_of(pid, uid)
             if limits.rate:
-                limits.rate.count(one.caller, time.monotonic())
+                limits.rate.count(one.caller, runtime.monotonic())
             if limits.container and pid:
                 self._acquire(one, limits.container, f"{uid} {procfs.namespace(pid, 'pid')} {_cgroups(pid)}")
             self._acquire(one, QUEUED, one.caller)
@@ -160,7 +161,7 @@ class ConnectionServer:
         except (OSError, procfs.ProcessGoneError):
             self._close(one)
         else:
-            self._silent[one] = time.monotonic() + REQUEST_SECONDS
+            self._silent[one] = runtime.monotonic() + REQUEST_SECONDS
 
     def _on_readable(self, one: _ClientConnection) -> None:
         self._stop_listening(one)
@@ -207,7 +208,7 @@ class ConnectionServer:
         if channel.fileno() < 0:  # its process has ended in the same round
             return
         self._forget(channel.fileno())
-        with suppress(OSError, ValueError):
+        with dropping(OSError, ValueError):
             kind, owner = json.loads(channel.recv(_MESSAGE))
             refusal = None
             try:
@@ -236,11 +237,11 @@ class ConnectionServer:
         self._forget(one.client.fileno())
 
     def _forget(self, fd: int) -> None:
-        with suppress(KeyError):
+        with dropping(KeyError):
             self._events.unregister(fd)
 
     def _close(self, one: _ClientConnection, why: LimitError | None = None) -> None:
-        with suppress(OSError):
+        with dropping(OSError):
             for packet in self._limits.refusal(why) if why else ():
                 one.client.send(packet, socket.MSG_DONTWAIT)
         one.client.close()

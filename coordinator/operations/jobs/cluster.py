@@ -4,9 +4,8 @@ gRPC, which is slow.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache, cached_property, partial
@@ -16,6 +15,8 @@ from cw_snapshot.coordinator.cluster import jobs, mirrors, wait
 from cw_snapshot.coordinator.cluster.agents import Cluster, ask_all
 from cw_snapshot.coordinator.cluster.fencing import doubt_about_copy, fence_nodes
 from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndecidedError, current_record
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, caller_environment
 from cw_snapshot.coordinator.operations.jobs.handle import JobEnvironment, JobExit, JobHandle, JobReport
 from cw_snapshot.coordinator.operations.jobs.local import LocalJobHandle
@@ -106,10 +107,10 @@ class ClusterJobHandle(JobHandle):
         """Wait until the agents that accept connections but are too slow to answer do answer. Their nodes are
         alive, so the job's trees may still run there although the scheduler has requeued it.
         """
-        deadline, logged = time.monotonic() + deadlines.SLOW_NODE.total_seconds(), ""
+        deadline, logged = runtime.monotonic() + deadlines.SLOW_NODE.total_seconds(), ""
         while slow := jobs.describe_nodes_patiently(self.id, self._cluster)[1]:
             evidence = [f"{node}: {ProbeResult.LISTENS.value}" for node in slow]
-            if time.monotonic() > deadline:
+            if runtime.monotonic() > deadline:
                 raise NodesMayRunJobError(job=self.id, evidence=evidence)
             if logged != (logged := f"waiting, since {self.id} may still run on {'; '.join(evidence)}"):
                 self.environment.log(logged)
@@ -152,7 +153,7 @@ class ClusterJobHandle(JobHandle):
         try:
             if (known := self._records.find(self.id)) is not None:
                 if self._records.shared:
-                    with suppress(MigrationUndecidedError):
+                    with dropping(MigrationUndecidedError):
                         known = current_record(self._records, known, self._cluster)
                 epoch = self._fence(known)
                 known = self._records.mark_stop_requested(known)
@@ -187,7 +188,7 @@ class ClusterJobHandle(JobHandle):
         command is at work, which must not keep the job from being stopped.
         """
         if self._records.shared:
-            with suppress(BusyError), self._records.lock(self.id):
+            with dropping(BusyError), self._records.lock(self.id):
                 if self._records.find(self.id) == known:
                     limit = jobs.OPTIONAL_NODE_TIMEOUT
                     return fence_nodes(self._records, self.id, self._cluster, known.may_run_on, limit)
@@ -200,7 +201,7 @@ class ClusterJobHandle(JobHandle):
         state_dir = self.environment.settings.state_dir
         self._records.mark_stop_requested(self._record())
         if restoring := running_restore(state_dir, self.id):
-            with suppress(CwError):  # it has just ended
+            with dropping(CwError):  # it has just ended
                 abort(operations_dir(state_dir) / restoring)
             # The first mark may have gone to the record that the restore was about to replace.
             self._records.mark_stop_requested(self._record())

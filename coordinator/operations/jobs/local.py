@@ -5,11 +5,12 @@ from __future__ import annotations
 import os
 import signal
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.operations.jobs.handle import LOCAL_NODE, JobExit, JobHandle, JobReport
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs import termination
@@ -96,7 +97,7 @@ class LocalJobHandle(JobHandle):
 
     def terminate(self) -> None:
         audited = audit.action(self.environment.settings, "stop", job=self.id)
-        with suppress(CwError, ProcessLookupError), audited:  # it has just ended
+        with dropping(CwError, ProcessLookupError), audited:  # it has just ended
             os.kill(self.environment.store.running(self.id).init, signal.SIGTERM)
 
     def wait(self) -> JobExit:

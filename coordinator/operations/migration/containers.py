@@ -5,7 +5,6 @@ containers' networks, and keep the job's records with it. See docs/internals/mig
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from dataclasses import asdict, replace
 from typing import Any
 
@@ -17,6 +16,7 @@ from cw_snapshot.coordinator.cluster.standbys import (
     standbys_in,
     waiting_standbys,
 )
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL
 from cw_snapshot.coordinator.node.phases.refusals import ContainerMigrationError
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
@@ -267,7 +267,7 @@ class ContainerMoves:
         before, new = set(self._job.nodes), {one.node for one in self.into.values()}
         left = {self._job.nodes[tree] for tree in self.into} if committed else new - before
         first = self.into.get(0) if committed else None
-        with suppress(CwError):
+        with dropping(CwError):
             self._change_hosts(left, {"standby": f"{first.node}/{first.target.key}"} if first else {})
 
     def _change_hosts(self, without: Iterable[str], fields: Mapping[str, Any]) -> None:

@@ -4,7 +4,6 @@ it on them.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
@@ -13,6 +12,7 @@ from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
 from cw_snapshot.coordinator.cluster.loss.node_survey import survey_nodes
 from cw_snapshot.coordinator.cluster.spares import NodeReplacement, NoSpareError, require_no_other_job
 from cw_snapshot.coordinator.config.open_repository import open_repository
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.connections import LateOutsideConnectionError
 from cw_snapshot.coordinator.operations.executor import ProgressSink
@@ -173,7 +173,7 @@ def _restart(
     on_spares = on([spares.get(node, node) for node in job.nodes])
     on_spares.check_holds = site.check_holds
     site.check_holds()
-    begun = time.monotonic()
+    begun = runtime.monotonic()
     jobs.update(job, leaving=list(spares))  # should we die after the take, `recover` knows that it must go on
     try:
         taken = take(saving, on(job.nodes), repository, progress)
@@ -199,7 +199,7 @@ def _restart(
         trees=[tree for tree in restored.trees if tree["from"] != tree["to"]],
         findings=taken.findings,
         notes=[*taken.notes, *restored.notes],
-        pause_seconds=round(time.monotonic() - begun, 3),
+        pause_seconds=round(runtime.monotonic() - begun, 3),
         snapshot=taken.snapshot,
         communicators=taken.communicators,
     )

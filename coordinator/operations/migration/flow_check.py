@@ -6,13 +6,12 @@ that stops such flows, as Calico's eBPF mode does, would end the job after the c
 
 from __future__ import annotations
 
-import random
-import time
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, ask_all
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.containers import (
     CONTAINER_FLOW,
@@ -63,8 +62,7 @@ def check_container_flows(
     free = [port for port in _PORTS if port not in used] or _PORTS
     with cluster.connect([sender.node for sender, _ in ways]) as clients:
         probes = {
-            way: partial(_probe, job, clients, *way, random.choices(free, k=2))  # noqa: S311
-            for way in ways
+            way: partial(_probe, job, clients, *way, runtime.random().choices(free, k=2)) for way in ways
         }
         answers = ask_all(probes, only_reads=True)
     found, unknown = [], set()
@@ -82,7 +80,7 @@ def _probe(
     job: str, clients: Mapping[str, AgentClient], sender: FlowEnd, receiver: FlowEnd, ports: Sequence[int]
 ) -> ContainerFlowAnswer:
     ends = {sender: (sender.address, ports[0]), receiver: (receiver.address, ports[1])}
-    began = time.monotonic()
+    began = runtime.monotonic()
     for own, peer in ((receiver, sender), (sender, receiver)):
         question = ContainerFlowQuestion(
             job=job, tree=own.tree, standby=own.standby, own=ends[own], peer=ends[peer], sends=own is sender
@@ -90,6 +88,6 @@ def _probe(
         answer = clients[own.node].ask(CONTAINER_FLOW, question, deadlines.FLOW_HELD)
         if answer["problem"]:
             return answer
-    if answer["stopped"] and time.monotonic() - began >= deadlines.FLOW_HELD.total_seconds():
+    if answer["stopped"] and runtime.monotonic() - began >= deadlines.FLOW_HELD.total_seconds():
         return {"problem": "the agents were too slow", "stopped": ""}  # the receiver may have closed its end
     return answer

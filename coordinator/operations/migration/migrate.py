@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
@@ -11,6 +10,7 @@ from typing import Any, NoReturn
 from cw_snapshot.coordinator.cluster import leases, mirrors
 from cw_snapshot.coordinator.cluster.interrupted_migration import SettledMigration, current_record, settle
 from cw_snapshot.coordinator.cluster.jobs import job_addresses, tree_states
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.signals import defer_signals
 from cw_snapshot.coordinator.node.phases.refusals import MigrationRefusedError, remaining_refusals
 from cw_snapshot.coordinator.operations import connections, failures, terminals
@@ -212,7 +212,7 @@ class _Migration:
 
     def _node_requests(self, facts: Mapping[str, wire.NodeFacts]) -> list[NodeMigrationRequest]:
         decider = DecidingNode(
-            self._decider, self._executor.cluster.address(self._decider), secrets.token_hex(32)
+            self._decider, self._executor.cluster.address(self._decider), runtime.token_hex(32)
         )
         node_request = partial(
             NodeMigrationRequest,
@@ -233,7 +233,7 @@ class _Migration:
                 MigrationRole.SOURCE,
                 link_host=host,
                 more_link_hosts=tuple(more),
-                link_key=secrets.token_bytes(32),
+                link_key=runtime.token_bytes(32),
             )
             node_requests.append(
                 replace(

@@ -7,13 +7,13 @@ whoever gets that lock may finish or undo what is marked there.
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_each
 from cw_snapshot.coordinator.cluster.interrupted_migration import settle
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.signals import defer_signals, interruptible
 from cw_snapshot.coordinator.node.phases.refusals import MigrationRefusedError
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
@@ -183,7 +183,7 @@ class _PodMigration:
 
         The job is not locked while we wait, so that an eviction can still save it.
         """
-        settings, begun = self._site.settings, time.monotonic()
+        settings, begun = self._site.settings, runtime.monotonic()
         assert settings.cluster is not None
         while True:
             cluster = Cluster.load(settings.cluster)  # an autoscaler may add the node
@@ -195,11 +195,11 @@ class _PodMigration:
                 try:
                     return migrate(self._request, site, progress), found
                 except BusyError:  # a cordon may have triggered a take too
-                    if time.monotonic() - begun > settings.spare_timeout.total_seconds():
+                    if runtime.monotonic() - begun > settings.spare_timeout.total_seconds():
                         raise
-            elif time.monotonic() - begun > (seconds := settings.spare_timeout.total_seconds()):
+            elif runtime.monotonic() - begun > (seconds := settings.spare_timeout.total_seconds()):
                 raise NoNewPodError(job=self._job.id, seconds=seconds, evidence=waiting)
-            time.sleep(deadlines.container_poll_seconds(time.monotonic() - begun))
+            runtime.sleep(deadlines.container_poll_seconds(runtime.monotonic() - begun))
 
     def _new_pod(self, old: ReleasedPod, cluster: Cluster) -> Any:
         """Return the pod whose standby waits for a tree, or a string that says why there is none yet.

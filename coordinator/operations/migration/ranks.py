@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, ask_each
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.topics import RANKS, RanksQuestion
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
@@ -31,7 +31,7 @@ def await_ranks(
     :param ranks: for each tree to ask about, how many ranks it had before the migration.
     :param alone: the job has one container.
     """
-    found, waiting, deadline = UnconfirmedRanks(), dict(ranks), time.monotonic() + limit.total_seconds()
+    found, waiting, deadline = UnconfirmedRanks(), dict(ranks), runtime.monotonic() + limit.total_seconds()
     with cluster.connect([job.nodes[tree] for tree in ranks]) as clients:
         while waiting and not found.lost:
             questions = {
@@ -42,12 +42,12 @@ def await_ranks(
                 where = f"tree {tree} on {job.nodes[tree]}"
                 if isinstance(answer, CwError):
                     found.unknown[tree] = f"{where}: {answer.message}"
-                elif answer["state"] == "waiting" and time.monotonic() < deadline:
+                elif answer["state"] == "waiting" and runtime.monotonic() < deadline:
                     continue
                 elif answer["state"] != "up":
                     kind = found.lost if answer["state"] == "lost" else found.unknown
                     kind[tree] = f"{where}: {'; '.join(answer['evidence'])}"
                 del waiting[tree]
             if waiting:
-                time.sleep(deadlines.OUTCOME_RETRY.total_seconds())
+                runtime.sleep(deadlines.OUTCOME_RETRY.total_seconds())
     return found

@@ -12,12 +12,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import JobRules, RunningJob, assign_rules, rules_of
 from cw_snapshot.coordinator.policy.election import Election
@@ -107,10 +107,10 @@ class Healer:
         try:
             while True:
                 self._woken.clear()
-                with suppress(Exception):  # the runner reports that jobs can't be listed
+                with dropping(Exception):  # the runner reports that jobs can't be listed
                     if self._follow_election():
                         await self._update_supervisors()
-                with suppress(TimeoutError):
+                with dropping(TimeoutError):
                     async with asyncio.timeout(_LIST_INTERVAL.total_seconds()):
                         await self._woken.wait()
         finally:
@@ -190,7 +190,7 @@ class Healer:
         """
         state_store, now = self._shared.state_store, self._shared.now()
         for job in jobs:
-            with suppress(StateDamagedError, NoStateDirError, OSError):  # reported if the job is healed again
+            with dropping(StateDamagedError, NoStateDirError, OSError):  # reported if the job is healed again
                 if (state := state_store.load(job, now)) != _unsupervised(state):
                     state_store.save(job, _unsupervised(state), now)
 
@@ -267,7 +267,7 @@ async def _repeat(
             if new and why and (supervisor.whole or supervisor.state.watched is not None):
                 supervisor.announce_error(why, blocker, ())
             await asyncio.sleep(_AFTER_ERROR.total_seconds())
-        with suppress(TimeoutError):
+        with dropping(TimeoutError):
             await asyncio.wait_for(wake.wait(), _POLL_INTERVAL.total_seconds())
 
 

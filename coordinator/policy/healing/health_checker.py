@@ -5,9 +5,8 @@ and may raise `CwError`.
 from __future__ import annotations
 
 import signal
-import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
@@ -29,6 +28,8 @@ from cw_snapshot.coordinator.cluster.tree_watch import TreeWatch
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.links.stragglers import Straggler, StragglerMonitor
 from cw_snapshot.coordinator.diagnostics.witness_health import WitnessHealth, answering, witnesses_of
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.monitoring import nic_usage
 from cw_snapshot.coordinator.node.monitoring.nic_usage import NicUse
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig
@@ -144,7 +145,7 @@ class HealthChecker:
 
     def mark_unfinished(self, job: ClusterJob) -> None:
         """Note in a failed job's record that a migration has left it so. `recover` then restores it."""
-        with suppress(BusyError), self._jobs.lock(job.id):
+        with dropping(BusyError), self._jobs.lock(job.id):
             self._jobs.update(job, leaving=job.nodes[:1])
 
     def is_locked(self, job: str) -> bool:
@@ -303,7 +304,7 @@ class HealthChecker:
             }
             return SensorReadings.model_validate(client.ask(topics.HEALTH, question))
 
-        self._read_at.update(dict.fromkeys(nodes, time.monotonic()))
+        self._read_at.update(dict.fromkeys(nodes, runtime.monotonic()))
         with self._cluster().connect(nodes) as clients:
             return ask_all({node: partial(read, client) for node, client in clients.items()})
 
@@ -311,7 +312,7 @@ class HealthChecker:
         """Have the agents of spare nodes read their NIC and GPU error counters, unless they did so recently.
         When a spare is needed, its recent errors can be told only by comparing with an earlier reading.
         """
-        old = time.monotonic() - rules.window.total_seconds() / _SPARE_READINGS
+        old = runtime.monotonic() - rules.window.total_seconds() / _SPARE_READINGS
         nodes = [node for node in self.nodes() if node in named or not named]
         self._read_sensors([node for node in nodes if self._read_at.get(node, old) <= old], rules)
 

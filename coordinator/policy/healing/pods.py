@@ -6,10 +6,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from datetime import timedelta
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.jobs.pods import PodTracker
 from cw_snapshot.coordinator.records.store.opening import kubernetes_api
@@ -46,7 +46,7 @@ class PodHealing:
             return
 
         def post() -> None:
-            with suppress(CwError):
+            with dropping(CwError):
                 api, pod = kubernetes_api(self._settings), known.labels.get(POD_LABEL, "")
                 post_event(api, known.namespace, pod, EventReason.CANNOT_HEAL, text)
 
@@ -56,7 +56,7 @@ class PodHealing:
         """Until cancelled, settle the pods and nodes that dead commands have left, whatever the policies."""
         while self._settings.cluster is not None:
             if leads():
-                with suppress(CwError):  # the server is away, or the rights to migrate pods are not installed
+                with dropping(CwError):  # the server is away, or the rights to migrate pods are not installed
                     await asyncio.to_thread(self._settle_abandoned)
             await asyncio.sleep(_SWEEP_INTERVAL.total_seconds())
 

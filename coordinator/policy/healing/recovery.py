@@ -9,12 +9,13 @@ A recovery by hand is reported like the runner's own.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from dataclasses import asdict, replace
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.config.model import RecoverConfig
 from cw_snapshot.coordinator.policy.healing import decisions
 from cw_snapshot.coordinator.policy.healing.decisions import Blocker, HealingState
@@ -459,7 +460,7 @@ class AutoRecovery:
             for tree, node in enumerate(job.nodes)
         ]
         parts = _routes(report.trees)
-        with suppress(CwError, ValueError):
+        with dropping(CwError, ValueError):
             began, back = (datetime.fromisoformat(at).timestamp() for at in (outage.started, job.started))
             kept_until = max(began, snapshot_time(job.restored_from).timestamp())
             redone, down = (round(max(0.0, s), 1) for s in (outage.since - kept_until, back - outage.since))

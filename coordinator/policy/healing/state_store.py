@@ -4,7 +4,6 @@ docs/internals/policy.md.
 
 from __future__ import annotations
 
-from contextlib import suppress
 from dataclasses import asdict
 from functools import cache
 from pathlib import Path
@@ -12,6 +11,7 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.healing.decisions import HealingState
 from cw_snapshot.coordinator.policy.jobs.documents import HEALING, PolicyStateStorage, documents_in
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
@@ -40,7 +40,7 @@ class HealingStateStore:
         """Load the histories of all jobs. A damaged one is left out; `load` reports it."""
         found = {}
         for job, document in self.documents.read_all(HEALING).items():
-            with suppress(StateDamagedError):
+            with dropping(StateDamagedError):
                 found[job] = self._parse(job, document, now)
         return found
 

@@ -6,13 +6,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from concurrent.futures import Executor
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from cw_snapshot.coordinator.diagnostics.fabric.monitor import FabricMonitor
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig
 from cw_snapshot.coordinator.policy.config.rules import JobRules
 from cw_snapshot.coordinator.policy.healing import decisions
@@ -93,7 +95,7 @@ class HealingContext:
     )
     """By the witnesses that jobs' records name: when the newest check of them began, and its result."""
     choosing: asyncio.Lock = field(default_factory=asyncio.Lock)
-    threads: ThreadPoolExecutor = field(default_factory=lambda: ThreadPoolExecutor(_THREADS, "heal"))
+    threads: Executor = field(default_factory=lambda: runtime.thread_pool(_THREADS, "heal"))
 
 
 @dataclass(slots=True)
@@ -275,7 +277,7 @@ class JobSupervisor:
         """
         for note in report.get("notes", ()):
             self.log(f"note: {note}")
-        with suppress(CwError):  # the next poll sees that the job runs
+        with dropping(CwError):  # the next poll sees that the job runs
             if job := self.checker.find_job(self.job):
                 state = self.note_healed(state, job)
         more = {"evidence": list(evidence), command: report}

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
 from datetime import datetime
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.slurm_allocation import AllocationEndTimes
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors, sanitize_job
@@ -46,7 +46,7 @@ class RecentRecords:
 
     def active(self, jobs: ClusterJobStore) -> list[ClusterJob]:
         """Return the records of the jobs in the store's index. A job that is new there is read at once."""
-        names, now = jobs.listed(), time.monotonic()
+        names, now = jobs.listed(), runtime.monotonic()
         self._read = {n: one for n, one in self._read.items() if n in names and now - one[0] < _RECORD_AGE}
         self._read |= {job.id: (now, job) for job in read_records(names - set(self._read), jobs.find) if job}
         return [job for _, job in self._read.values()]

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path, PurePosixPath
 from typing import Any
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.directory import (
     StateDamagedError,
     make_private_dir,
@@ -84,14 +85,14 @@ class LocalPolicyState(PolicyStateStorage):
     def read_all(self, folder: str) -> dict[str, Any]:
         found = {}
         for path in (self._state_dir / folder).glob("*.json"):
-            with suppress(StateDamagedError):
+            with dropping(StateDamagedError):
                 found[path.stem] = read_json(path)
         return found
 
     def delete_old(self) -> None:
-        with suppress(OSError):
+        with dropping(OSError):
             for path in (self._state_dir / SCHEDULES).iterdir():
-                if time.time() - path.stat().st_mtime > _KEPT.total_seconds():
+                if runtime.time() - path.stat().st_mtime > _KEPT.total_seconds():
                     path.unlink()
 
     def place(self, folder: str, job: str) -> str:
@@ -138,7 +139,7 @@ class SharedPolicyState(PolicyStateStorage):
                 except StateDamagedError as error:
                     version = str(error.fields["version"])
                 check_term(self._store, self.term)
-                with suppress(StoreConflictError):
+                with dropping(StoreConflictError):
                     self._store.put(key, document, version)
                     return
 
@@ -149,15 +150,15 @@ class SharedPolicyState(PolicyStateStorage):
     def delete_old(self) -> None:
         with self._reaching():
             for key, found in (self._store.list(SCHEDULES) | self._store.list(HEALING)).items():
-                with suppress(StoreConflictError, KeyError, TypeError):
-                    if time.time() - found.document["wall"] > _KEPT.total_seconds():
+                with dropping(StoreConflictError, KeyError, TypeError):
+                    if runtime.time() - found.document["wall"] > _KEPT.total_seconds():
                         self._store.put(key, None, found.version)
 
     def place(self, folder: str, job: str) -> str:
         return f"{folder}/{job}.json in {self._store.name}"
 
     def confirm(self) -> None:
-        with suppress(ClusterStoreUnreachableError), self._reaching():
+        with dropping(ClusterStoreUnreachableError), self._reaching():
             check_term(self._store, self.term)
 
 
@@ -171,7 +172,7 @@ def noted_outage(settings: Settings, job: str) -> tuple[str, float] | None:
     """Return the `started` and `since` of the outage that a runner has noted for a job, if that can be read.
     It spares a recovery the import of pydantic.
     """
-    with suppress(CwError, LookupError, TypeError, ValueError):
+    with dropping(CwError, LookupError, TypeError, ValueError):
         outage = cluster_documents(settings).read(HEALING, job)["chart"]["outage"]
         return str(outage["started"]), float(outage["since"])
     return None

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from datetime import datetime
 from pathlib import Path
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records import operation_records as records
 
 
@@ -33,7 +33,7 @@ class RecoverableTakes:
         names = {path.name for path in self._folder.glob("*-take-*") if not records.is_node_part(path.name)}
         self._read &= names
         for name in names - self._read:
-            with suppress(Exception):  # a damaged record may have any shape; the page names it
+            with dropping(Exception):  # a damaged record may have any shape; the page names it
                 self._read_take(name)
         return self._newest
 

@@ -6,10 +6,10 @@ The runner saves its policies' selectors with its state, where `run` and the age
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.jobs.documents import PolicyStateStorage, cluster_documents
 from cw_snapshot.coordinator.records.directory import StateDamagedError
 from cw_snapshot.errors import CwError
@@ -34,7 +34,7 @@ def save_selectors(documents: PolicyStateStorage, document: PolicyDocument) -> N
         for one in document.policies
     ]
     new = {"policies": policies} if any(one["on"] for one in policies) else {}
-    with suppress(StateDamagedError):
+    with dropping(StateDamagedError):
         if new == (documents.read(_FOLDER, _NAME) or {}):
             return
     documents.write(_FOLDER, _NAME, new)
@@ -57,7 +57,7 @@ def mirror_policy(settings: Settings, job: str, labels: Mapping[str, str], names
 def _policy_with_hook(
     settings: Settings, job: str, labels: Mapping[str, str], namespace: str
 ) -> Mapping[str, Any]:
-    with suppress(CwError, LookupError, TypeError, ValueError):
+    with dropping(CwError, LookupError, TypeError, ValueError):
         for policy in cluster_documents(settings).read(_FOLDER, _NAME)["policies"]:
             from cw_snapshot.coordinator.policy.config.model import JobSelector
             from cw_snapshot.coordinator.policy.config.rules import RunningJob, selects

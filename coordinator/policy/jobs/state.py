@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
-from contextlib import suppress
 from dataclasses import asdict, dataclass, field, fields
 from enum import Enum
 from functools import cache
@@ -18,6 +17,7 @@ from typing import Any
 
 from pydantic import ConfigDict, TypeAdapter
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.config.rules import TakeTimes
 from cw_snapshot.coordinator.policy.jobs.documents import SCHEDULES, PolicyStateStorage, documents_in
 from cw_snapshot.coordinator.policy.jobs.obstacles import Obstacle
@@ -217,7 +217,7 @@ class StateStore:
             in progress was interrupted, and becomes due again.
         """
         damage = StateDamagedError, KeyError, TypeError, ValueError, AttributeError, OverflowError
-        with suppress(ClusterStoreUnreachableError, *damage):
+        with dropping(ClusterStoreUnreachableError, *damage):
             return self._parse(self.documents.read(SCHEDULES, job), now, runs=runs)
         return PolicyJobState()
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import time
 from typing import NamedTuple
+
+from cw_snapshot.coordinator.host import runtime
 
 
 class Instant(NamedTuple):
@@ -16,7 +17,7 @@ class Instant(NamedTuple):
 
     @classmethod
     def now(cls) -> Instant:
-        return cls(time.time(), time.clock_gettime(time.CLOCK_BOOTTIME))
+        return cls(runtime.time(), runtime.boottime())
 
     def ticks_at(self, wall: float) -> float:
         """Convert a wall-clock time to monotonic time, assuming that nobody sets the clock."""

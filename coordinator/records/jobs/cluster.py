@@ -7,7 +7,7 @@ nodes.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, field, fields, replace
 from datetime import timedelta
 from functools import partial
@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.host.caller_context import ordinary_uid
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.trusted_paths import warn_once
 from cw_snapshot.coordinator.records.directory import BusyError, parse_record, parse_typed
 from cw_snapshot.coordinator.records.jobs.local import (
@@ -173,7 +174,7 @@ def unimported_warning(state_dir: Path) -> str:
 
 def _open_and_warn(settings: Settings) -> ClusterStore:
     store = open_store(settings)
-    with suppress(CwError, OSError):
+    with dropping(CwError, OSError):
         if store.shared and ordinary_uid() is None and (warning := unimported_warning(settings.state_dir)):
             warn_once(warning)
     return store
@@ -271,8 +272,8 @@ class ClusterJobStore:
 
         A write error is ignored: neither a full disk nor an outage must keep a job from being stopped.
         """
-        with suppress(OSError, ClusterStoreUnreachableError):
-            job = self.update(job, stop_asked=True)
+        with dropping(OSError, ClusterStoreUnreachableError):
+            return self.update(job, stop_asked=True)
         return job
 
     def mark_stopped(self, job: ClusterJob) -> None:
@@ -287,7 +288,7 @@ class ClusterJobStore:
         would make the job's next failure look like an unfinished move.
         """
         if not self.is_changing(job.id):
-            with suppress(BusyError, OSError, ClusterStoreUnreachableError), self.lock(job.id):
+            with dropping(BusyError, OSError, ClusterStoreUnreachableError), self.lock(job.id):
                 self.update(job, leaving=[])
 
     def roll_back(self, job: str, before: ClusterJob | None) -> None:
@@ -296,7 +297,7 @@ class ClusterJobStore:
 
         If the store is away or another command has the job, the record stays, as if this process had died.
         """
-        with suppress(ClusterStoreUnreachableError, HoldLostError):
+        with dropping(ClusterStoreUnreachableError, HoldLostError):
             self._change(
                 job,
                 lambda now: replace(before, stop_asked=True) if before and now and now.stop_asked else before,
@@ -514,7 +515,7 @@ class JobRecords(JobStore):
             if self.knows(job):
                 return None
             raise
-        with suppress(JobNotFoundError):
+        with dropping(JobNotFoundError):
             if known is not None and self.find(job).record.started > known.started:
                 return None
         return known

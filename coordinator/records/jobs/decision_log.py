@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import os
 import shutil
-import time
-from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.records.directory import make_private_dir, read_json, sync_folder, write_json
 from cw_snapshot.coordinator.records.jobs.local import check_name
@@ -40,8 +40,8 @@ class DecisionLog:
         :param key: the key that signs the messages about the outcome, if this node decides it; else None.
         """
         for old in make_private_dir(self._migrations).iterdir():
-            with suppress(FileNotFoundError):
-                if time.time() - old.stat().st_mtime > _KEPT.total_seconds():
+            with dropping(FileNotFoundError):
+                if runtime.time() - old.stat().st_mtime > _KEPT.total_seconds():
                     shutil.rmtree(old)
         folder = make_private_dir(self._folder(operation))
         if key is not None:
@@ -52,7 +52,7 @@ class DecisionLog:
         """Return the key that signs the messages about a migration's outcome, or None unless this node
         decides that outcome.
         """
-        with suppress(CwError):
+        with dropping(CwError):
             key: str | None = read_json(self._folder(operation) / "key.json")
             return key
         return None
@@ -71,7 +71,7 @@ class DecisionLog:
         record also kills the paused trees that were waiting for it.
         """
         folder = make_private_dir(self._folder(operation))
-        with suppress(FileExistsError):
+        with dropping(FileExistsError):
             (folder / "verdict").symlink_to(outcome)
         if (folder / "key.json").exists():
             sync_folder(folder)

@@ -7,8 +7,8 @@ from __future__ import annotations
 import hashlib
 import pwd
 import re
-from contextlib import suppress
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.errors import CwError, ExitCode
 
@@ -30,7 +30,7 @@ def id_prefixes(uid: int) -> list[str]:
     """Return the prefixes, without their dot, that a user's job ids and snapshot names may have: user name
     and uid.
     """
-    with suppress(KeyError):
+    with dropping(KeyError):
         # With a dot in it, one user's name could begin with another's.
         if re.fullmatch(r"[A-Za-z][\w-]*", name := pwd.getpwuid(uid).pw_name, re.ASCII):
             return [name, str(uid)]
@@ -40,7 +40,7 @@ def id_prefixes(uid: int) -> list[str]:
 def owner_by_prefix(job: str) -> str | None:
     """Return the owner `uid:N` of the local user whose name or uid is the id's prefix, or None."""
     prefix, dot, _ = job.partition(".")
-    with suppress(KeyError, OverflowError):
+    with dropping(KeyError, OverflowError):
         if dot:
             return of_uid((pwd.getpwuid(int(prefix)) if prefix.isdigit() else pwd.getpwnam(prefix)).pw_uid)
     return None

@@ -5,13 +5,13 @@ from __future__ import annotations
 import re
 import shutil
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import asdict, dataclass, field
-from datetime import UTC, datetime
 from enum import Enum
 from pathlib import Path
 from typing import Any, TypeVar
 
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.directory import (
     StateDamagedError,
     make_private_dir,
@@ -192,7 +192,7 @@ class JobView:
 
 
 def now_text() -> str:
-    return datetime.now(UTC).isoformat(timespec="seconds")
+    return runtime.now().isoformat(timespec="seconds")
 
 
 class JobStore:
@@ -244,7 +244,7 @@ class JobStore:
 
         :raises JobRunsError, JobOutOfSightError, PartOfJobError: it runs.
         """
-        with suppress(JobNotFoundError):
+        with dropping(JobNotFoundError):
             view = self.find(job)
             view.require_visible()
             if view.state is JobState.RUNNING:
@@ -315,7 +315,7 @@ class JobStore:
         has used.
         """
         incarnation = least
-        with suppress(JobNotFoundError):
+        with dropping(JobNotFoundError):
             incarnation = max(least, self.find(job).record.incarnation + 1)
         while (self.folder(job) / str(incarnation)).exists():
             incarnation += 1
@@ -424,7 +424,7 @@ def view_of(record: JobRecord) -> JobView:
 
 def discard_incarnation(folder: Path) -> None:
     """Remove the folder of an incarnation that never ran."""
-    with suppress(OSError):
+    with dropping(OSError):
         for name in ("status.json", RUNNING_LOCK, ARRIVING):
             (folder / name).unlink(missing_ok=True)
         folder.rmdir()

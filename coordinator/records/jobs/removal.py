@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import shutil
-import threading
-import time
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from datetime import timedelta
 from pathlib import Path
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.host import caller_context, runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.trusted_paths import warn_once
 from cw_snapshot.coordinator.protocol.messages.topics import RemoveAnswer, RemoveQuestion
 from cw_snapshot.coordinator.records import audit
@@ -98,7 +97,7 @@ def _clear(store: JobStore, record: JobRecord, uid: int | None) -> None:
     store.forget(record.id)
     for rest in [entry for entry in folder.iterdir() if not entry.is_dir()]:
         rest.unlink(missing_ok=True)
-    with suppress(OSError):
+    with dropping(OSError):
         folder.rmdir()
 
 
@@ -106,7 +105,7 @@ def _belongs_to_other_user(incarnation: Path, uid: int) -> bool:
     """Return whether the log in an incarnation's folder belongs to a user other than `uid`. That can happen
     if root has given the job id to a new owner, who must not delete the previous owner's logs.
     """
-    with suppress(FileNotFoundError):
+    with dropping(FileNotFoundError):
         return (incarnation / "output.log").lstat().st_uid != uid
     return False
 
@@ -117,7 +116,7 @@ def _end_of(record: JobRecord) -> float:
     """
     times = [0.0]
     for path in (record.status, record.log, Path(record.status).parent):
-        with suppress(OSError):
+        with dropping(OSError):
             times.append(Path(path).stat().st_mtime)
     return max(times)
 
@@ -142,7 +141,7 @@ def expire(settings: Settings, before: float) -> Iterator[None]:
     who = {"via": "keep_ended_jobs_for"}
     for store in _stores(settings.state_dir):
         for job in store.names():
-            with suppress(CwError, OSError):  # in use or damaged: the next sweep tries again
+            with dropping(CwError, OSError):  # in use or damaged: the next sweep tries again
                 if not (view := store.find(job)).runs and _end_of(view.record) < before:
                     with audit.action(settings, "remove", job=job, owner=owner_of(view.record), who=who):
                         remove(settings.state_dir, job, None, before)
@@ -150,7 +149,7 @@ def expire(settings: Settings, before: float) -> Iterator[None]:
     jobs = ClusterJobStore.of(settings)
     period = min(settings.keep_ended_jobs_for or timedelta(), _SWEEP_EVERY) / 2
     for job in jobs.names() if jobs.claim_sweep(period) else ():
-        with suppress(CwError, OSError):
+        with dropping(CwError, OSError):
             if jobs.stopped_before(job, before):
                 with audit.action(settings, "remove", job=job, who=who), jobs.lock(job):
                     if jobs.stopped_before(job, before):
@@ -165,14 +164,14 @@ def expire_in_background(settings: Settings) -> None:
 
     def sweep(age: timedelta) -> None:
         while True:
-            began = time.thread_time()
+            began = runtime.thread_time()
             try:
-                for _ in expire(settings, time.time() - age.total_seconds()):
-                    time.sleep((time.thread_time() - began) * _SWEEP_PARTS)
-                    began = time.thread_time()
+                for _ in expire(settings, runtime.time() - age.total_seconds()):
+                    runtime.sleep((runtime.thread_time() - began) * _SWEEP_PARTS)
+                    began = runtime.thread_time()
             except (OSError, ValueError, CwError) as error:
                 warn_once(f"ended jobs could not be listed: {error}")
-            time.sleep(max(1, min(age, _SWEEP_EVERY).total_seconds()))
+            runtime.sleep(max(1, min(age, _SWEEP_EVERY).total_seconds()))
 
     if age := settings.keep_ended_jobs_for:
-        threading.Thread(target=sweep, args=(age,), name="expire", daemon=True).start()
+        runtime.start_thread(sweep, age, name="expire")

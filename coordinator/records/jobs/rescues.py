@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import hashlib
 import shutil
-from contextlib import suppress
 from pathlib import Path
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.jobs.local import check_name
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel.work_folder import private_base_folder
@@ -32,7 +32,7 @@ def make_memory_folder(rescue: Path) -> Path:
     name = hashlib.sha256(bytes(rescue.absolute())).hexdigest()[:32]  # the nodes of a lab share /dev/shm
     folder = private_base_folder() / f"{_PREFIX}{name}"
     folder.mkdir(mode=0o700, exist_ok=True)
-    with suppress(FileExistsError):
+    with dropping(FileExistsError):
         (folder / _OWNER).symlink_to(rescue.absolute())
     return folder
 
@@ -46,7 +46,7 @@ def remove_rescues(state_dir: Path, job: str) -> None:
 
 def free_orphaned_memory() -> None:
     """Delete the folders in memory whose rescues have been deleted."""
-    with suppress(CwError, OSError):
+    with dropping(CwError, OSError):
         for folder in private_base_folder().glob(f"{_PREFIX}*"):
             if (folder / _OWNER).is_symlink() and not (folder / _OWNER).exists():
                 shutil.rmtree(folder, ignore_errors=True)

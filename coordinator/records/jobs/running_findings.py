@@ -6,10 +6,10 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.directory import StateDamagedError, read_json, write_json
 from cw_snapshot.coordinator.records.jobs.local import JobRecord
 from cw_snapshot.coordinator.records.jobs.start_findings import from_record
@@ -25,7 +25,7 @@ def read_history(record: JobRecord) -> CheckHistory:
     """Return what the checks of a tree have found. A damaged file counts as none: it must not hide the job,
     and the next checks replace it.
     """
-    with suppress(*_DAMAGE):
+    with dropping(*_DAMAGE):
         if kept := read_json(Path(record.status).with_name(_FILE)):
             return CheckHistory(tuple(from_record(kept["shown"])), tuple(from_record(kept["last"])))
     return CheckHistory()
@@ -44,7 +44,7 @@ def add(record: JobRecord, finding: Finding) -> None:
 
 
 def _added(record: JobRecord) -> list[Finding]:
-    with suppress(*_DAMAGE):
+    with dropping(*_DAMAGE):
         return from_record(read_json(Path(record.status).with_name(_AGENTS_FILE)) or ())
     return []
 
@@ -72,7 +72,7 @@ def of_nodes(nodes: Sequence[str], answers: Mapping[int, str]) -> list[Finding]:
     """
     found: list[Finding] = []
     for tree, text in sorted(answers.items()):
-        with suppress(*_DAMAGE):
+        with dropping(*_DAMAGE):
             found += from_record(json.loads(text or "[]"), nodes[tree])
     return sorted(merge_similar(found), key=lambda one: -one.severity)
 

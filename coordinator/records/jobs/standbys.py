@@ -6,11 +6,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL
 from cw_snapshot.coordinator.records.directory import make_private_dir, read_json, write_json
 from cw_snapshot.coordinator.records.jobs.local import ARRIVING, JobRecord, check_name
@@ -44,7 +45,7 @@ def mark_saved(record: JobRecord) -> None:
     with status 75, which tells Kubernetes that the job was saved and has not failed.
     """
     if record.standby:
-        with suppress(OSError):  # a full disk only costs the exit status
+        with dropping(OSError):  # a full disk only costs the exit status
             Path(record.status).with_name(SAVED).touch()
 
 
@@ -75,7 +76,7 @@ def job_incarnation(record: JobRecord) -> int:
 
 def mark_arrived(record: JobRecord) -> None:
     """Note that the migration that has brought this tree is committed. May be repeated."""
-    with suppress(FileNotFoundError):
+    with dropping(FileNotFoundError):
         Path(record.status).with_name(ARRIVING).rename(Path(record.status).with_name(_ARRIVED))
 
 
@@ -199,7 +200,7 @@ class StandbyRegistry:
             if not _process_alive(old):
                 old.unlink(missing_ok=True)
         path = self._path(init, "job")
-        with suppress(FileExistsError):
+        with dropping(FileExistsError):
             path.symlink_to(job)  # atomic, with its content
         return str(path.readlink())
 
@@ -257,7 +258,7 @@ class StandbyRegistry:
         exits with 0. The note outlasts the tree's record, which a move back to this node replaces.
         """
         if key:
-            with suppress(OSError):  # a full disk only costs the exit status
+            with dropping(OSError):  # a full disk only costs the exit status
                 write_json(self._folder / f"{check_name('standby', key)}.moved", node, durable=False)
 
     def moved_to(self, key: str) -> str | None:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 import signal
-import time
-from contextlib import suppress
 from datetime import timedelta
 
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobStore, JobView, view_of
 from cw_snapshot.coordinator.records.liveness import process_alive
@@ -32,11 +32,11 @@ class JobNotStoppedError(CwError):
 
 def wait(store: JobStore, job: str, limit: timedelta | None = None) -> JobView:
     """Wait up to `limit` for a job to end. Returns its state."""
-    deadline = None if limit is None else time.monotonic() + limit.total_seconds()
+    deadline = None if limit is None else runtime.monotonic() + limit.total_seconds()
     while (view := store.find(job)).runs:
-        if deadline is not None and time.monotonic() > deadline:
+        if deadline is not None and runtime.monotonic() > deadline:
             break
-        time.sleep(_POLL_SECONDS)
+        runtime.sleep(_POLL_SECONDS)
     return view
 
 
@@ -55,7 +55,7 @@ def stop(store: JobStore, job: str, grace: timedelta) -> JobView:
         return view
     record = view.record
     if grace:  # or a handler could begin a checkpoint, or exit with 0 as if the job had finished
-        with suppress(ProcessLookupError, procfs.ProcessGoneError):
+        with dropping(ProcessLookupError, procfs.ProcessGoneError):
             # A standby might take SIGTERM for a notice.
             os.kill(record.root_pid if record.standby else record.init, signal.SIGTERM)
         view = wait(store, job, grace)
@@ -78,14 +78,14 @@ def wait_for_remaining_processes(store: JobStore, job: str) -> None:
     """
     if not store.knows(job) or (view := store.find(job)).state is not JobState.ENDED or view.record.standby:
         return
-    deadline = time.monotonic() + deadlines.DISCARD.total_seconds()
-    while _has_remaining_processes(view.record) and time.monotonic() < deadline:
-        time.sleep(_POLL_SECONDS)
+    deadline = runtime.monotonic() + deadlines.DISCARD.total_seconds()
+    while _has_remaining_processes(view.record) and runtime.monotonic() < deadline:
+        runtime.sleep(_POLL_SECONDS)
 
 
 def _has_remaining_processes(record: JobRecord) -> bool:
     while process_alive(record.init, record.init_starttime, record.boot, record.space):
-        with suppress(procfs.ProcessGoneError):  # its children are cw-init's now: look again
+        with dropping(procfs.ProcessGoneError):  # its children are cw-init's now: look again
             return not all(map(looks_like_shadow, procfs.children(record.init)))
     return False
 
@@ -94,7 +94,7 @@ def kill_root(record: JobRecord) -> None:
     """Send SIGKILL to the job's root process. cw-init then writes the exit status and kills the other
     processes.
     """
-    with suppress(ProcessLookupError, procfs.ProcessGoneError):
+    with dropping(ProcessLookupError, procfs.ProcessGoneError):
         os.kill(record.root_pid, signal.SIGKILL)
 
 
@@ -104,7 +104,7 @@ def killed_on_purpose(record: JobRecord) -> bool:
 
     Waits up to two seconds for cw-init to write that status.
     """
-    deadline = time.monotonic() + _STATUS_SECONDS
-    while (view := view_of(record)).state is JobState.RUNNING and time.monotonic() < deadline:
-        time.sleep(_POLL_SECONDS)
+    deadline = runtime.monotonic() + _STATUS_SECONDS
+    while (view := view_of(record)).state is JobState.RUNNING and runtime.monotonic() < deadline:
+        runtime.sleep(_POLL_SECONDS)
     return view.state is not JobState.ENDED or view.signal in (signal.SIGKILL, signal.SIGTERM)

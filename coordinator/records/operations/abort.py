@@ -12,14 +12,15 @@ from __future__ import annotations
 import os
 import select
 import signal
-import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.signals import recovery_signals
 from cw_snapshot.coordinator.records.liveness import process_alive
 from cw_snapshot.coordinator.records.operation_records import (
@@ -210,28 +211,28 @@ def _wait_remote(operation: RemoteOperation) -> dict[str, Any]:
     """Poll the store until another machine's operation has ended. A short outage of the store is waited out,
     and afterwards the command gets time to hold its key again.
     """
-    answered, trusted_from = time.monotonic(), 0.0
+    answered, trusted_from = runtime.monotonic(), 0.0
     while True:
         try:
-            record, answered = _read_remote(operation), time.monotonic()
+            record, answered = _read_remote(operation), runtime.monotonic()
         except ClusterStoreUnreachableError:
-            if time.monotonic() > answered + _SILENCE.total_seconds():
+            if runtime.monotonic() > answered + _SILENCE.total_seconds():
                 raise
-            trusted_from = time.monotonic() + _SILENCE.total_seconds()
+            trusted_from = runtime.monotonic() + _SILENCE.total_seconds()
         else:
             if record["outcome"] != RUNNING:
                 return record
             if record["standing"] == DIED and answered > trusted_from:
                 phase = f"; it was last seen in phase {record['phase']}" if record["phase"] else ""
                 raise OperationSilentError(operation=operation.name, host=record["who"]["host"], phase=phase)
-        time.sleep(_STORE_POLL.total_seconds())
+        runtime.sleep(_STORE_POLL.total_seconds())
 
 
 def _abort_here(folder: Path) -> dict[str, Any]:
     with _open_command(folder) as (command, runs):
         if not runs:
             raise OperationEndedError(operation=folder.name, outcome=describe_outcome(read_record(folder)))
-        with suppress(ProcessLookupError):  # it is already exiting
+        with dropping(ProcessLookupError):  # it is already exiting
             signal.pidfd_send_signal(command, signal.SIGTERM)
         _await(folder, command)
     return _final_record(folder)
@@ -246,10 +247,10 @@ def abort_remote_takes_and_migrations(settings: Settings, job: str, patience: ti
     remote = [name for name in running if name not in own]
     for name in remote:
         shared.request_abort(name, patience)
-    deadline = time.monotonic() + (patience + _SILENCE).total_seconds()
+    deadline = runtime.monotonic() + (patience + _SILENCE).total_seconds()
     for name in remote:
-        while status_of(shared.find(name) or {}) == RUNNING and time.monotonic() < deadline:
-            time.sleep(_STORE_POLL.total_seconds())
+        while status_of(shared.find(name) or {}) == RUNNING and runtime.monotonic() < deadline:
+            runtime.sleep(_STORE_POLL.total_seconds())
     return remote
 
 
@@ -266,7 +267,7 @@ def abort_takes_and_migrations(state_dir: Path, job: str, patience: timedelta) -
         record = {} if is_node_part(folder.name) else read_record(folder)
         if _is_running_take_or_migration(record, job):
             ended.append(folder.name)
-            with suppress(OperationDiedError, ProcessLookupError), _open_command(folder) as (command, runs):
+            with dropping(OperationDiedError, ProcessLookupError), _open_command(folder) as (command, runs):
                 steps = recovery_signals(record["command"]["pid"], patience.total_seconds())
                 for number, seconds in steps if runs else ():
                     signal.pidfd_send_signal(command, number)
@@ -301,8 +302,8 @@ def _await(folder: Path, command: int) -> None:
     ended: float | None = None
     while not gone.poll(_POLL.total_seconds() * 1e3):
         if ended is None and status_of(read_record(folder)) != RUNNING:
-            ended = time.monotonic()
-        if ended is not None and time.monotonic() > ended + _EXIT_TIMEOUT.total_seconds():
+            ended = runtime.monotonic()
+        if ended is not None and runtime.monotonic() > ended + _EXIT_TIMEOUT.total_seconds():
             return
 
 

@@ -6,14 +6,14 @@ from __future__ import annotations
 
 import re
 import shutil
-import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import NamedTuple
 
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records import operation_records as records
 from cw_snapshot.coordinator.records.directory import StateDamagedError, read_json, write_json
 
@@ -94,14 +94,14 @@ def delete_old_records(state_dir: Path, most: int, longest: timedelta) -> None:
         if record:
             return records.status_of(record) in (records.RUNNING, records.ELSEWHERE)
         try:
-            return time.time() - (folder / name).stat().st_mtime < _STARTUP_GRACE.total_seconds()
+            return runtime.time() - (folder / name).stat().st_mtime < _STARTUP_GRACE.total_seconds()
         except OSError:
             return False
 
-    with suppress(OSError):
+    with dropping(OSError):
         names = [path.name for path in folder.iterdir()]
         newest = newest_of_jobs(_entries(state_dir, names)) if len(names) > most else ()
-        for name in expired_records(names, datetime.now(UTC), most, longest, runs, newest):
+        for name in expired_records(names, runtime.now(), most, longest, runs, newest):
             shutil.rmtree(folder / name, ignore_errors=True)
 
 
@@ -116,7 +116,7 @@ def _entries(state_dir: Path, names: Sequence[str]) -> dict[str, OperationSummar
     fields never change, and whatever it lacks is read from the record again.
     """
     known: dict[str, OperationSummary] = {}
-    with suppress(StateDamagedError, AttributeError, TypeError, ValueError):
+    with dropping(StateDamagedError, AttributeError, TypeError, ValueError):
         rows = read_json(state_dir / _INDEX).items()
         known = {
             name: OperationSummary(str(who), str(job), bool(made), int(at))
@@ -124,14 +124,14 @@ def _entries(state_dir: Path, names: Sequence[str]) -> dict[str, OperationSummar
         }
     entries = {name: entry for name in names if (entry := known.get(name) or _entry(state_dir, name))}
     if entries != known:
-        with suppress(OSError):  # a full disk must not keep us from making room
+        with dropping(OSError):  # a full disk must not keep us from making room
             write_json(state_dir / _INDEX, entries, durable=False)
     return entries
 
 
 def _entry(state_dir: Path, name: str) -> OperationSummary | None:
     folder = records.operations_dir(state_dir) / name
-    with suppress(OSError, KeyError, TypeError, AttributeError):  # just starting, deleted or damaged
+    with dropping(OSError, KeyError, TypeError, AttributeError):  # just starting, deleted or damaged
         record = records.read_record(folder)
         if records.status_of(record) not in (records.RUNNING, records.ELSEWHERE):
             made = record["kind"] == "take" and bool(records.snapshot_of(folder, record))

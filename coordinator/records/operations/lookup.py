@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records import operation_records as records
 from cw_snapshot.coordinator.records.jobs.local import InvalidNameError, JobNotFoundError, JobStore
 from cw_snapshot.coordinator.records.operations.publisher import publish_outcomes
@@ -55,7 +55,7 @@ def locate(settings: Settings, wanted: str) -> Path | RemoteOperation:
 
     :raises OperationNotFoundError, SeveralOwnersError, ClusterStoreUnreachableError:
     """
-    with suppress(records.OperationNotFoundError):
+    with dropping(records.OperationNotFoundError):
         folder = records.find_operation(settings.state_dir, wanted)
         runs = records.status_of(records.read_record(folder)) == records.RUNNING
         if folder.name == wanted or (runs and not records.is_node_part(folder.name)):
@@ -74,7 +74,7 @@ def locate(settings: Settings, wanted: str) -> Path | RemoteOperation:
 
 
 def _runs_here(settings: Settings, job: str | None) -> bool:
-    with suppress(JobNotFoundError, InvalidNameError):
+    with dropping(JobNotFoundError, InvalidNameError):
         return bool(job and settings.cluster and JobStore(settings.state_dir).find(job).runs)
     return False
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import os
-import threading
-from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.jobs.local import now_text
 
 EVERY = timedelta(seconds=1)
@@ -28,10 +28,10 @@ class ProgressFile:
     def __init__(self, path: Path, every: timedelta = EVERY) -> None:
         self._path = path
         self._every = every.total_seconds()
-        self._lock = threading.Lock()
-        self._changed = threading.Event()
-        self._closed = threading.Event()
-        self._thread: threading.Thread | None = None
+        self._lock = runtime.new_lock()
+        self._changed = runtime.new_event()
+        self._closed = runtime.new_event()
+        self._thread: runtime.Thread | None = None
         self._first = True
         self._nodes: dict[str, dict[str, int]] = {}
         self._begun = ""
@@ -57,9 +57,8 @@ class ProgressFile:
 
     def _schedule_write(self) -> None:
         if self._thread is None and not self._closed.is_set():
-            self._thread = threading.Thread(target=self._run, name="progress", daemon=True)
-            with suppress(RuntimeError):  # no more threads
-                self._thread.start()
+            with dropping(RuntimeError):  # no more threads
+                self._thread = runtime.start_thread(self._run, name="progress")
         self._changed.set()
 
     def _run(self) -> None:
@@ -87,7 +86,7 @@ class ProgressFile:
                 json.dump(document, file, indent=1)
             temporary.replace(self._path)
         except OSError:  # a full disk must not fail a take
-            with suppress(OSError):
+            with dropping(OSError):
                 temporary.unlink(missing_ok=True)
 
     def close(self, *, remove: bool) -> None:
@@ -97,8 +96,8 @@ class ProgressFile:
         """
         self._closed.set()
         self._changed.set()
-        if self._thread is not None and self._thread.ident is not None:
+        if self._thread is not None:
             self._thread.join()
         if remove:
-            with suppress(OSError):
+            with dropping(OSError):
                 self._path.unlink(missing_ok=True)

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import os
 import signal
-import threading
-import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.signals import recovery_signals
 from cw_snapshot.coordinator.protocol.barrier import PAUSING
 from cw_snapshot.coordinator.records.operation_records import (
@@ -47,7 +47,7 @@ def published(settings: Settings, operation: str, phase: Callable[[], str]) -> I
     :param phase: returns its present phase. No call begins early in a phase that has the job paused.
     """
     publisher = None
-    with suppress(CwError, OSError, RuntimeError):  # RuntimeError: no more threads
+    with dropping(CwError, OSError, RuntimeError):  # RuntimeError: no more threads
         if shared := SharedOperations.of(settings):
             publisher = _Publisher(shared, settings, operation, phase)
     try:
@@ -61,7 +61,7 @@ def publish_outcomes(shared: SharedOperations, state_dir: Path) -> None:
     """Publish the outcomes of this machine's operations that ended while the store was away, or whose
     commands died.
     """
-    with suppress(OSError):
+    with dropping(OSError):
         for marker in sorted((state_dir / _UNPUBLISHED).iterdir()):
             folder = operations_dir(state_dir) / marker.name
             if read_record(folder):
@@ -89,42 +89,41 @@ class _Publisher:
         self._saved_at = 0.0
         self._unanswered_since: float | None = None
         self._aborted = False
-        self._ended = threading.Event()
-        self._signalling = threading.Lock()
+        self._ended = runtime.new_event()
+        self._signalling = runtime.new_lock()
         self._marker = state_dir / _UNPUBLISHED / operation
-        with suppress(OSError):
+        with dropping(OSError):
             self._marker.parent.mkdir(mode=0o700, exist_ok=True)
             self._marker.touch(mode=0o600)
-        self._thread = threading.Thread(target=self._run, name="publisher", daemon=True)
-        self._thread.start()
+        self._thread = runtime.start_thread(self._run, name="publisher")
 
     def close(self) -> None:
         """Publish the outcome, unless the store is away. Afterwards no signal is sent."""
         with self._signalling:
             self._ended.set()
-        since = self._unanswered_since or time.monotonic()
-        self._thread.join(max(0.0, since + _PATIENCE_SECONDS - time.monotonic()))
+        since = self._unanswered_since or runtime.monotonic()
+        self._thread.join(max(0.0, since + _PATIENCE_SECONDS - runtime.monotonic()))
 
     def _in_short_pause(self) -> bool:
         """Return whether the job may be paused, in a phase that has just begun. A longer one must hear an
         abort: the pages of containers and GPUs travel in the pause, which can outlast a pod's grace period.
         """
-        phase, now = self._phase(), time.monotonic()
+        phase, now = self._phase(), runtime.monotonic()
         if phase != self._seen[0]:
             self._seen = phase, now
         return self._pauses and phase in (*PAUSING, "pause") and now - self._seen[1] < self._quiet
 
     @contextmanager
     def _asking(self) -> Iterator[None]:
-        self._unanswered_since = self._unanswered_since or time.monotonic()
+        self._unanswered_since = self._unanswered_since or runtime.monotonic()
         yield
         self._unanswered_since = None
 
     def _run(self) -> None:
         # Whatever is wrong with the store, the operation goes on.
-        with suppress(Exception), self._held:
+        with dropping(Exception), self._held:
             while not self._ended.is_set():
-                with suppress(Exception):
+                with dropping(Exception):
                     for step in (self._keep_hold, self._publish, self._obey):
                         if not (self._ended.is_set() or self._in_short_pause()):
                             step()
@@ -139,7 +138,7 @@ class _Publisher:
 
     def _keep_hold(self) -> None:
         if self._hold:
-            with suppress(HoldLostError):
+            with dropping(HoldLostError):
                 self._hold.check()
                 return
         with self._asking():
@@ -150,7 +149,7 @@ class _Publisher:
     def _publish(self) -> None:
         if self._hold is None:  # readers would take the command for dead
             return
-        now, document = time.monotonic(), shorten(summary(self._folder))
+        now, document = runtime.monotonic(), shorten(summary(self._folder))
         changed = {key for key, value in document.items() if value != self._saved.get(key)}
         if changed - {"progress"} or (changed and now - self._saved_at > _PROGRESS_SECONDS):
             with self._asking():

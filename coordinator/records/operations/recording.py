@@ -7,17 +7,17 @@ from __future__ import annotations
 
 import errno
 import os
-import secrets
 import shutil
 import stat
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, BinaryIO
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.directory import NoStateDirError, make_private_dir, write_json
 from cw_snapshot.coordinator.records.jobs.local import now_text
@@ -71,7 +71,7 @@ class Operation:
 
     def recoverable(self, snapshot: str, seconds: float) -> None:
         """Publish that a take has become recoverable. Never raises."""
-        with suppress(OSError):
+        with dropping(OSError):
             document = {"snapshot": snapshot, "seconds": seconds, "at": now_text()}
             write_json(self.folder / RECOVERABLE, document, durable=False)
 
@@ -111,7 +111,7 @@ def open_log(path: Path) -> BinaryIO:
 
 def new_operation_id(kind: str) -> str:
     """Return the id of a new operation: the time, the kind and a random suffix."""
-    return f"{datetime.now(UTC):%Y%m%dT%H%M%SZ}-{kind}-{secrets.token_hex(4)}"
+    return f"{runtime.now():%Y%m%dT%H%M%SZ}-{kind}-{runtime.token_hex(4)}"
 
 
 @contextmanager

@@ -6,14 +6,14 @@ date. Format: docs/internals/operations.md.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Mapping
-from contextlib import AbstractContextManager, suppress
-from datetime import UTC, datetime, timedelta
+from contextlib import AbstractContextManager
+from datetime import timedelta
 from typing import Any
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.host import caller_context, runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.operation_records import DIED, RUNNING
 from cw_snapshot.coordinator.records.operations.expiry import (
     OperationSummary,
@@ -100,7 +100,7 @@ class SharedOperations:
 
     def save(self, document: Document) -> None:
         """Write a summary that :func:`shorten` has made."""
-        stamped = {"schema": SCHEMA, "written": time.time_ns(), **document}
+        stamped = {"schema": SCHEMA, "written": runtime.time_ns(), **document}
         self._store.update(f"operations/{document['id']}.json", lambda _: stamped)
 
     def request_abort(self, operation: str, kill_after: timedelta | None = None) -> None:
@@ -128,7 +128,7 @@ class SharedOperations:
         }
         old = expired_records(
             list(known),
-            datetime.now(UTC),
+            runtime.now(),
             KEPT,
             _KEPT_FOR,
             lambda name: (self._checked(known[name]) or {}).get("standing") == RUNNING,
@@ -138,7 +138,7 @@ class SharedOperations:
         doomed = [key for key in listed if key not in running] + [f"operations/{name}.json" for name in old]
         listed |= documents
         for key in listed.keys() & doomed:
-            with suppress(StoreConflictError):  # another machine was faster
+            with dropping(StoreConflictError):  # another machine was faster
                 self._store.put(key, None, listed[key].version)
 
 

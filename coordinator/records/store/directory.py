@@ -5,13 +5,13 @@ from __future__ import annotations
 import fcntl
 import json
 import os
-import threading
-import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from hashlib import blake2b
 from pathlib import Path
 
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.directory import (
     BusyError,
     StateDamagedError,
@@ -101,14 +101,14 @@ class DirectoryStore(ClusterStore):
                 held.enter_context(job_lock(path, path.stem))
             except BusyError as error:
                 raise busy_error(key, _noted_holder(path) or error.holder) from error
-            with suppress(OSError):  # a full disk must not keep a job from being stopped
+            with dropping(OSError):  # a full disk must not keep a job from being stopped
                 if who or path.stat().st_size:
                     path.write_text(who, errors="replace")
             yield _FileLock()
 
     def holder(self, key: str) -> str | None:
         path = self.state_dir / check_key(key, document=False)
-        with suppress(OSError), path.open("r+b") as file:
+        with dropping(OSError), path.open("r+b") as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
@@ -128,16 +128,16 @@ class DirectoryStore(ClusterStore):
     @contextmanager
     def _writing(self, folder: Path) -> Iterator[None]:
         """Keep other writers out of a folder, for a comparison and a rename."""
-        deadline = time.monotonic() + _LOCK_SECONDS
+        deadline = runtime.monotonic() + _LOCK_SECONDS
         with ExitStack() as held:
             while True:
-                with suppress(BlockingIOError):
+                with dropping(BlockingIOError):
                     held.enter_context(flocked(folder, fcntl.LOCK_EX | fcntl.LOCK_NB))
                     break
-                if time.monotonic() > deadline:
+                if runtime.monotonic() > deadline:
                     why = f"a stopped process has locked {folder}; `lslocks` shows which"
                     raise ClusterStoreUnreachableError(store=self.name, why=why)
-                time.sleep(_POLL_SECONDS)
+                runtime.sleep(_POLL_SECONDS)
             yield
 
 
@@ -156,7 +156,7 @@ def _read(path: Path) -> bytes | None:
 
 def _noted_holder(path: Path) -> str:
     """Return what the holder of a lock file has said about itself, or ""."""
-    with suppress(OSError):
+    with dropping(OSError):
         return path.read_text(errors="replace")
     return ""
 
@@ -164,7 +164,7 @@ def _noted_holder(path: Path) -> str:
 @contextmanager
 def _synced_copy(path: Path, data: bytes) -> Iterator[Path]:
     """Write the next content of a file beside it. That is slow, so the folder is not yet locked."""
-    temporary = path.with_name(f".{path.name}.{os.getpid()}-{threading.get_native_id()}.tmp")
+    temporary = path.with_name(f".{path.name}.{os.getpid()}-{runtime.token_hex(4)}.tmp")
     try:
         with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
             file.write(data)
@@ -175,5 +175,5 @@ def _synced_copy(path: Path, data: bytes) -> Iterator[Path]:
         error.filename = error.filename or str(path)  # write(2) and fsync(2) know only a descriptor
         raise
     finally:
-        with suppress(OSError):
+        with dropping(OSError):
             temporary.unlink()

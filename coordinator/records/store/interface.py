@@ -12,12 +12,13 @@ import re
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from itertools import takewhile
 from pathlib import PurePosixPath
 from typing import Any, Protocol
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.trusted_paths import warn_once
 from cw_snapshot.coordinator.records.directory import BusyError, StateDamagedError
 from cw_snapshot.errors import CwError, ExitCode, InternalError, LimitError
@@ -189,7 +190,7 @@ class ClusterStore(ABC):
             old = found.document if found else None
             if (new := change(old)) == old:
                 return new
-            with suppress(StoreConflictError):
+            with dropping(StoreConflictError):
                 self.put(key, new, found.version if found else None)
                 return new
 

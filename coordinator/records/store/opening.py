@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import os
-import threading
-from contextlib import suppress
-from functools import cache, lru_cache
+from functools import cache, lru_cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -16,6 +14,8 @@ from cw_snapshot.coordinator.config.cluster_file import (
     KubernetesConfig,
 )
 from cw_snapshot.coordinator.config.input_files import CLUSTER
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.trusted_paths import UntrustedPathError
 from cw_snapshot.coordinator.records.store.directory import DirectoryStore
 from cw_snapshot.coordinator.records.store.interface import ClusterStore
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 
 SHARED_MARK = "uses-cluster-store"
 """An empty file in a state directory whose cluster file has named a shared store."""
-_opening = threading.Lock()
+_opening = runtime.new_lock()
 
 
 def open_store(settings: Settings) -> ClusterStore:
@@ -52,9 +52,9 @@ def open_store(settings: Settings) -> ClusterStore:
             config = None
         if config is None:
             return DirectoryStore(settings.state_dir)
-        with suppress(OSError):
+        with dropping(OSError):
             mark.touch(mode=0o600, exist_ok=False)
-        return _shared_store(config)
+        return runtime.shared_store(partial(_shared_store, config))
 
 
 def kubernetes_api(settings: Settings) -> KubernetesApi | None:
@@ -66,7 +66,7 @@ def kubernetes_api(settings: Settings) -> KubernetesApi | None:
 
 def _stamp(path: Path) -> tuple[int, ...]:
     """Return what changes when a file does."""
-    with suppress(OSError):
+    with dropping(OSError):
         seen = path.stat()
         return seen.st_ino, seen.st_size, seen.st_mtime_ns, seen.st_ctime_ns
     return ()
@@ -78,7 +78,7 @@ def _store_config(path: Path, _version: tuple[int, ...]) -> EtcdConfig | Kuberne
 
 
 def _mentions_store(path: Path) -> bool:
-    with suppress(OSError):
+    with dropping(OSError):
         return path.is_file() and b'"store"' in CLUSTER.read(path)
     return False
 

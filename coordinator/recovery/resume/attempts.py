@@ -11,10 +11,10 @@ files or the machine do not fit, or the store is unreachable, nothing is started
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.jobs.ids import is_named_for
 from cw_snapshot.coordinator.recovery.fallback import RESUME, restore_newest
 from cw_snapshot.errors import CwError, ExitCode
@@ -151,7 +151,7 @@ class _Failures:
         entry = {"snapshot": ref.snapshot, "code": error.code, "message": error.message, "marked": False}
         self.entries.append(entry)
         if error.blames == Blame.SNAPSHOT:
-            with suppress(CwError):  # a full store, for example: an older one may be good all the same
+            with dropping(CwError):  # a full store, for example: an older one may be good all the same
                 mark_bad(self.repository, ref)
                 entry["marked"] = True
                 quarantine_packs(self.repository, [error])
@@ -166,7 +166,7 @@ class _Failures:
     def mark_suspects(self, restored: str) -> None:
         """Mark the snapshots whose restore has failed, now that an older one has shown the node to work."""
         for ref, entry in self._suspects.items():
-            with suppress(CwError):  # the job runs, whatever becomes of the mark
+            with dropping(CwError):  # the job runs, whatever becomes of the mark
                 mark_bad(self.repository, ref)
                 entry["marked"] = True
                 self.log(

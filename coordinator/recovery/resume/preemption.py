@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import signal
-import threading
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import TypeVar
 
 from cw_snapshot.coordinator.config.settings import parse_duration
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.signals import causing_signal
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.errors import CwError, ExitCode, UsageError
@@ -66,7 +65,7 @@ class PreemptionNotice:
     number: signal.Signals
     grace: timedelta
     log: Callable[[str], None]
-    _came: threading.Event = field(default_factory=threading.Event)
+    _came: runtime.Event = field(default_factory=runtime.new_event)
 
     @classmethod
     def parse(cls, name: str, grace: str, log: Callable[[str], None]) -> PreemptionNotice:
@@ -97,13 +96,13 @@ class PreemptionNotice:
         :param expected: after how many seconds a snapshot would be durable.
         """
         fitted: bool | None = None
-        forecast, distance = time.monotonic(), _FIRST_FORECAST
+        forecast, distance = runtime.monotonic(), _FIRST_FORECAST
         while True:
-            if time.monotonic() >= forecast:
+            if runtime.monotonic() >= forecast:
                 fits, text = grace_forecast(expected(), self.grace)
                 if fits != fitted:
                     self.log(text)
-                fitted, forecast = fits, time.monotonic() + distance.total_seconds()
+                fitted, forecast = fits, runtime.monotonic() + distance.total_seconds()
                 distance = min(2 * distance, _FORECAST)
             if self._came.wait(_POLL_INTERVAL.total_seconds()):
                 return True
@@ -116,7 +115,7 @@ class PreemptionNotice:
 
         :raises CwError: why the last take did not succeed.
         """
-        begun, last_logged = time.monotonic(), ""
+        begun, last_logged = runtime.monotonic(), ""
         while True:
             try:
                 return take()
@@ -128,9 +127,9 @@ class PreemptionNotice:
                     and error.code not in ("job-ended", "not-ended")
                     and not causing_signal(error)
                 )
-                if not helps or time.monotonic() - begun >= self.grace.total_seconds():
+                if not helps or runtime.monotonic() - begun >= self.grace.total_seconds():
                     raise
                 if error.message != last_logged:
                     self.log(f"{error.message} Trying again until the notice period ends")
                 last_logged = error.message
-                time.sleep((_POLL_INTERVAL if busy else _NEXT_TRY).total_seconds())
+                runtime.sleep((_POLL_INTERVAL if busy else _NEXT_TRY).total_seconds())

@@ -13,6 +13,7 @@ import click
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.errors import CwError, ExitCode
 
 if TYPE_CHECKING:
@@ -57,8 +58,6 @@ def run_command(
     \b
     cw-snapshot policy run /etc/cw-snapshot/policy.yaml
     """
-    import asyncio
-
     from cw_snapshot.cli.policy_page import PageServer
     from cw_snapshot.coordinator.diagnostics.fabric.monitor import (
         RUNNER_INTERVAL,
@@ -146,7 +145,7 @@ def run_command(
         if settings.cluster and (metrics or metrics_file):
             # Only the leader: in Kubernetes every node has a runner, and each reading asks all nodes.
             fabric.follow(RUNNER_INTERVAL, lambda: election.leads)
-        asyncio.run(work())
+        runtime.run_main(work())
 
 
 def _expiries(settings: Settings) -> Callable[[], dict[tuple[str, str], float]]:

@@ -8,11 +8,11 @@ tree's lock applies the outcome, and every step may be repeated.
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any, cast
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.jobs.migrating_containers import MIGRATED_RECORD
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.node.phases.migration import gpu_resume
@@ -145,7 +145,7 @@ class PreparedState:
             self.go()
             self.complete()
             return
-        with suppress(OSError):  # a full disk must not keep the job paused
+        with dropping(OSError):  # a full disk must not keep the job paused
             self._decisions.write(self.record.operation, outcome)
         if self._role is MigrationRole.DESTINATION:
             self._discard()
@@ -182,7 +182,7 @@ class PreparedState:
             self._routes.switch(cast(RouteChanges, self.record.routes))
         elif self._standby:
             StandbyRegistry(self._state_dir).mark_moved(self._standby, self.record.container.get("to", ""))
-            with suppress(CwError, OSError):
+            with dropping(CwError, OSError):
                 mark_left(self._store.find(self.record.job).record)
         if self._role is MigrationRole.DESTINATION:
             self.tree.unlock()
@@ -202,7 +202,7 @@ class PreparedState:
             self._keep_record(ClusterJob(**job))
         self._path.unlink(missing_ok=True)
         if self._role is MigrationRole.DESTINATION:
-            with suppress(CwError):
+            with dropping(CwError):
                 start_watcher(self._store, self._store.running(self.record.job), gpu=bool(self.record.gpu))
         # Last, since a large table takes seconds, and the agent kills a slow worker while its file exists.
         if self._role is not MigrationRole.SOURCE:

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import suppress
 from datetime import timedelta
 from typing import TypedDict
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.gpu.backend import GpuLostError
 from cw_snapshot.snapshot.gpu.nccl.control import NcclRanks, describe_statuses, polls
@@ -29,7 +29,7 @@ class GpuRecord(TypedDict):
 
 def living_tree(paused: PausedTree) -> Tree | None:
     """Return the tree as it is now; None if its root process has ended."""
-    with suppress(trees.TreeGoneError):
+    with dropping(trees.TreeGoneError):
         if not (root := paused.processes[0]).is_dying():
             return trees.find(root.pid)
     return None
@@ -43,7 +43,7 @@ def resume_gpus(paused: PausedTree, release: Callable[[], None] | None = None) -
     :raises CwError: it can't be done yet, as while others use the GPUs' memory; try again.
     """
     if release is not None:
-        with suppress(CwError):
+        with dropping(CwError):
             release()
             return None
     if tree := living_tree(paused):
@@ -64,7 +64,7 @@ def resume_ranks(paused: PausedTree, moved: GpuRecord | None) -> None:
     ranks = NcclRanks(member.pid for member in (tree.living if tree else ()))
     for status in ranks.try_send("renew") if moved else ():
         if moved and status["state"] == "down":  # a repetition finds it further on
-            with suppress(CwError):  # it then fails to come up, and says why
+            with dropping(CwError):  # it then fails to come up, and says why
                 NcclRanks([status["pid"]]).readdress(moved["own"], moved["peers"], {})
     ranks.try_send("resume")
 

@@ -6,13 +6,12 @@ from __future__ import annotations
 
 import gc
 import os
-import threading
-import time
 from abc import abstractmethod
 from contextlib import ExitStack
 from dataclasses import asdict
 from typing import Protocol, cast
 
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.node.phases.communicators import TreeCommunicators
 from cw_snapshot.coordinator.node.phases.migration.commit import (
@@ -108,9 +107,7 @@ class MigrationParticipant(Participant):
         self._state: PreparedState | None = None
         self._guard_dismissed = False
         self.pause_limit = context.settings.pause_limit.total_seconds()
-        too_slow = MigrationTooSlowError(seconds=self.pause_limit, job=request.job)
-        self._alarm = threading.Timer(self.pause_limit, self._fail_waits, [too_slow])
-        self._alarm.daemon = True
+        self._alarm: runtime.Timer | None = None
         self._paused_at = 0.0
         self._most_gpu_bytes = 0
         self._nccl = TreeCommunicators(
@@ -208,8 +205,9 @@ class MigrationParticipant(Participant):
 
     def _begin_pause(self) -> None:
         gc.disable()  # this process ends soon
-        self.stopped_since = self._paused_at = time.monotonic()
-        self._alarm.start()
+        self.stopped_since = self._paused_at = runtime.monotonic()
+        too_slow = MigrationTooSlowError(seconds=self.pause_limit, job=self._request.job)
+        self._alarm = runtime.start_timer(self.pause_limit, lambda: self._fail_waits(too_slow))
 
     def _cut(self) -> CutResult:
         self._reach_decider()
@@ -240,7 +238,7 @@ class MigrationParticipant(Participant):
 
     def _up(self) -> PauseResult:
         self._await_ranks()
-        return {"pause_seconds": round(time.monotonic() - self._paused_at, 6)}
+        return {"pause_seconds": round(runtime.monotonic() - self._paused_at, 6)}
 
     def _await_ranks(self) -> None:
         """Wait until the ranks that run here have their communicators again.
@@ -290,7 +288,7 @@ class MigrationParticipant(Participant):
     def _go(self) -> PauseResult:
         assert self.stopped_since is not None
         self._prepared.go()
-        paused, self.stopped_since = time.monotonic() - self.stopped_since, None
+        paused, self.stopped_since = runtime.monotonic() - self.stopped_since, None
         return {"pause_seconds": round(paused, 6)}
 
     def _complete(self) -> MigrationCompleteResult:
@@ -303,7 +301,8 @@ class MigrationParticipant(Participant):
 
     def _end(self) -> None:
         self.stopped_since = None
-        self._alarm.cancel()
+        if self._alarm is not None:
+            self._alarm.cancel()
         self.interrupt("it is over")
         if self._part is not None:
             self._part.end()
@@ -333,6 +332,6 @@ class MigrationParticipant(Participant):
 
     def settle(self) -> None:
         while not self._prepared.try_to_resolve():
-            time.sleep(deadlines.OUTCOME_RETRY.total_seconds() / 4)
+            runtime.sleep(deadlines.OUTCOME_RETRY.total_seconds() / 4)
         self._end()
         self._await_ranks()

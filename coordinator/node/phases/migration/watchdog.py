@@ -9,14 +9,14 @@ import logging
 import os
 import signal
 import socket
-import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol import deadlines, lease_renewals, migration_outcome, port_probe
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.records.directory import BusyError, job_lock, read_json, read_record
@@ -53,7 +53,7 @@ class MigrationWatchdog:
         self._renew = renew
         self._state_dir = state_dir
         self._decisions = DecisionLog(state_dir)
-        self._wake = threading.Event()
+        self._wake = runtime.new_event()
         self._said: set[str] = set()
         self._applying: set[Path] = set()
 
@@ -63,18 +63,18 @@ class MigrationWatchdog:
 
         :param address: HOST:PORT of the agent.
         """
-        threading.Thread(target=self._watch, name="migrations", daemon=True).start()
+        runtime.start_thread(self._watch, name="migrations")
         try:
             link, resolved = migration_outcome.datagram_socket(address)
             link.bind(resolved)
-            with suppress(OSError):  # only root may exceed net.core.rmem_max
+            with dropping(OSError):  # only root may exceed net.core.rmem_max
                 link.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER)
         except OSError as error:
             self._warn_once(
                 f"warning: can't answer questions about migrations and leases on UDP {address}: {error}"
             )
         else:
-            threading.Thread(target=self._answer, args=(link,), name="datagrams", daemon=True).start()
+            runtime.start_thread(self._answer, link, name="datagrams")
 
     def wake(self) -> None:
         """Have the watchdog's thread look at once for migrations whose worker has died, instead of at its
@@ -117,7 +117,7 @@ class MigrationWatchdog:
     def answer_waiting(self, link: socket.socket) -> None:
         """Wait for a datagram, and answer it together with all others that have arrived."""
         renewals: list[tuple[bytes, Any]] = []
-        with suppress(BlockingIOError):
+        with dropping(BlockingIOError):
             for count in range(_MOST_DATAGRAMS):
                 question, asker = link.recvfrom(lease_renewals.MAX_BYTES, socket.MSG_DONTWAIT if count else 0)
                 if question.startswith(lease_renewals.ASK):
@@ -184,13 +184,13 @@ class MigrationWatchdog:
             known = self._decisions.outcome(document["operation"])
             patience = deadlines.DISCARD if known and document["role"] == "source" else deadlines.NETWORK
             for_gpus = document["gpu"]["seconds"] if known and document.get("gpu") else 0
-            if time.monotonic() > document["due"] + patience.total_seconds() + for_gpus:
+            if runtime.monotonic() > document["due"] + patience.total_seconds() + for_gpus:
                 os.kill(document["worker"]["pid"], signal.SIGKILL)  # it may hang; we can do the rest
         elif not document.get("gpu"):
             self._apply(path, document["job"])
         elif path not in self._applying:  # GPUs may need minutes, for which no other tree must wait
             self._applying.add(path)
-            threading.Thread(target=self._apply_apart, args=(path, document["job"]), daemon=True).start()
+            runtime.start_thread(self._apply_apart, path, document["job"], name="apply apart")
 
     def _apply_apart(self, path: Path, job: str) -> None:
         try:
@@ -208,7 +208,7 @@ class MigrationWatchdog:
         from cw_snapshot.coordinator.node.phases.migration.gpu_resume import kill_if_lost
 
         resolved = False
-        with suppress(BusyError), job_lock(path.with_name("lock"), job):
+        with dropping(BusyError), job_lock(path.with_name("lock"), job):
             if not (record := read_record(path, PreparedRecord)):
                 return
             state = PreparedState(record, self._state_dir)
@@ -238,10 +238,10 @@ def _remove_leftover_files(footprint: Path) -> None:
     died before it was ready to commit. The file `footprint` lists the changes.
     """
     job = footprint.parent.name
-    with suppress(BusyError, FileNotFoundError), job_lock(footprint.with_name("lock"), job):
+    with dropping(BusyError, FileNotFoundError), job_lock(footprint.with_name("lock"), job):
         from cw_snapshot.snapshot.migration.paused_tree import PausedTree  # most agents never need it
 
-        with suppress(ValueError):  # half written when the node crashed
+        with dropping(ValueError):  # half written when the node crashed
             left = PausedTree.from_json(json.loads(footprint.read_text()))
             record = read_json(footprint.with_name("job.json"))
             superseded = record and record["init"] != left.init  # a later tree may use these files

@@ -5,13 +5,13 @@ exist around an upgrade or after a rollback.
 from __future__ import annotations
 
 import os
-import threading
-import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import lru_cache
 from pathlib import Path
 
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.directory import NoStateDirError
 from cw_snapshot.coordinator.records.jobs.index.entries import RECENT, JobIndex
 from cw_snapshot.snapshot.kernel import procfs
@@ -24,7 +24,7 @@ _SLACK_NANOSECONDS = 2 * 10**9
 """The tolerance, in nanoseconds, when checking whether a job's record has changed since the index of running
 jobs was last complete. Some file systems round file times.
 """
-_searching = threading.Lock()
+_searching = runtime.new_lock()
 """The lock held while all job records are scanned to fill the index, so that an agent's threads share one
 scan.
 """
@@ -48,7 +48,7 @@ def backfill_index(
         times = written()
         found = {job for job in times if not is_over(job)}
         if index.add_missing(found):
-            with suppress(OSError, NoStateDirError):
+            with dropping(OSError, NoStateDirError):
                 index.mark_complete(stamp)
                 index.note_ended(sorted(times.keys() - found, key=times.__getitem__)[-RECENT:])
         return found
@@ -64,7 +64,7 @@ def change_times(folder: Path, suffix: str = "", since: int | None = None) -> di
     with os.scandir(folder) as entries:
         for entry in entries:
             if entry.name.endswith(suffix):
-                with suppress(FileNotFoundError):
+                with dropping(FileNotFoundError):
                     at = entry.stat().st_ctime_ns
                     if since is None or at >= since - _SLACK_NANOSECONDS:
                         found[entry.name.removesuffix(suffix)] = at
@@ -89,7 +89,7 @@ def indexed_change(index: JobIndex, folder: Path) -> Iterator[None]:
     was_current = (stamp := index.stamp) is not None and stamp == modification_time(folder)
     yield
     if was_current and (now := modification_time(folder)) and now != stamp:
-        with suppress(OSError):  # that costs one search
+        with dropping(OSError):  # that costs one search
             index.mark_complete(now)
 
 
@@ -100,10 +100,10 @@ def jobs_with_processes(jobs: Path) -> set[str]:
     Any user can start a process that looks like a cw-init, so this proves nothing: it only says which records
     are worth reading.
     """
-    found = set(_inits(int(time.monotonic() / _PROCESSES_SECONDS)).get(os.path.realpath(jobs), ()))
+    found = set(_inits(int(runtime.monotonic() / _PROCESSES_SECONDS)).get(os.path.realpath(jobs), ()))
     state_dir = jobs.parents[2] if jobs.parent.parent.name == "trees" else jobs.parent
     for link in (state_dir / "standbys" / procfs.boot_id()).glob("*.job"):  # see `StandbyRegistry.bind`
-        with suppress(OSError):
+        with dropping(OSError):
             found.add(os.readlink(link))
     return found
 
@@ -116,7 +116,7 @@ def _inits(_period: int) -> dict[str, set[str]]:
     found: dict[str, set[str]] = {}
     for pid in filter(str.isdigit, os.listdir(procfs.PROC)):
         # The name first: reading a command line waits for the process's memory.
-        with suppress(OSError), open(f"{procfs.PROC}/{pid}/comm", "rb", buffering=0) as name:  # noqa: PTH123
+        with dropping(OSError), open(f"{procfs.PROC}/{pid}/comm", "rb", buffering=0) as name:  # noqa: PTH123
             if name.read(16) == b"cw-init\n":
                 words = os.fsdecode((procfs.PROC / pid / "cmdline").read_bytes()).split("\0")
                 if status := next((word for word in words if word.startswith("--status=")), None):

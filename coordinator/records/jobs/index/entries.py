@@ -11,10 +11,12 @@ from __future__ import annotations
 import fcntl
 import os
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
 
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.directory import NoStateDirError, make_private_dir, sync_folder
 from cw_snapshot.coordinator.records.liveness import lock_is_held
 
@@ -50,7 +52,7 @@ class JobIndex:
         """Mark a job as possibly running, with an index file that stays locked so that nobody removes it.
         Write the job's record within this context.
         """
-        with self._file(f"{job}@{os.urandom(8).hex()}"):
+        with self._file(f"{job}@{runtime.token_hex(8)}"):
             if self._durable:
                 sync_folder(self._folder)
             yield
@@ -76,7 +78,7 @@ class JobIndex:
         settled = [name for name in entries if lock_is_held(self._folder / name) is False]
         if not is_over():
             return False
-        with suppress(OSError):
+        with dropping(OSError):
             for name in settled:
                 (self._folder / name).unlink(missing_ok=True)
             self.note_ended([job])
@@ -97,7 +99,7 @@ class JobIndex:
         only a few. Some of the ids may no longer have a job record.
         """
         names = {*self.entries(), *_names(self._folder / ".ended")}
-        with suppress(FileNotFoundError), os.scandir(self._records) as records:
+        with dropping(FileNotFoundError), os.scandir(self._records) as records:
             if len(few := list(islice(records, RECENT + 1))) <= RECENT:
                 names.update(entry.name.removesuffix(".json") for entry in few)
         return names
@@ -126,7 +128,7 @@ class JobIndex:
         if not self._folder.is_dir():
             for folder in (self._folder.parent, self._folder):
                 sync_folder(make_private_dir(folder).parent)
-        draft = self._folder / f".{os.urandom(8).hex()}.tmp"
+        draft = self._folder / f".{runtime.token_hex(8)}.tmp"
         fd = os.open(draft, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(fd, fcntl.LOCK_EX)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import os
-import random
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.jobs.index import backfill
 from cw_snapshot.coordinator.records.jobs.index.entries import JobIndex
 
@@ -59,10 +59,10 @@ class NodeJobIndex(JobIndex):
         entries = self.entries()
         for name in {
             job,
-            *random.sample(list(entries), min(_CHECKED_PER_START, len(entries))),
+            *runtime.random().sample(list(entries), min(_CHECKED_PER_START, len(entries))),
         } & entries.keys():
             self.drop_if_ended(name, entries[name])
         if self.stamp is None:
-            with suppress(OSError), os.scandir(self._jobs) as folders:
+            with dropping(OSError), os.scandir(self._jobs) as folders:
                 if all(folder.name == job for folder in folders):
                     self.mark_complete()

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.jobs.index import backfill
 from cw_snapshot.coordinator.records.jobs.index.entries import JobIndex
 from cw_snapshot.coordinator.records.jobs.storage.documents import (
@@ -44,7 +45,7 @@ class DirectoryJobDocuments(JobDocuments):
             old = found.document if found else None
             if (new := change(old)) is old:
                 return
-            with suppress(StoreConflictError), ExitStack() as around:
+            with dropping(StoreConflictError), ExitStack() as around:
                 if kind == "record" and new and not new.get("stopped"):
                     around.enter_context(self._index.adding(job))
                 with self._own_change():

@@ -7,12 +7,13 @@ reader that misses a part reads the entry again.
 from __future__ import annotations
 
 import copy
-import time
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.directory import StateDamagedError
 from cw_snapshot.coordinator.records.jobs.storage.documents import FOLDER
 from cw_snapshot.coordinator.records.jobs.storage.last_read import LastReadCopies
@@ -48,12 +49,12 @@ class JobEntries:
             yield self.store
         except ClusterStoreUnreachableError as error:
             if not self._recent_failure():
-                self._failure = time.monotonic(), copy.copy(error)
+                self._failure = runtime.monotonic(), copy.copy(error)
             raise
 
     def _recent_failure(self) -> ClusterStoreUnreachableError | None:
         failure = self._failure
-        return failure[1] if failure and time.monotonic() < failure[0] + _RETRY_SECONDS else None
+        return failure[1] if failure and runtime.monotonic() < failure[0] + _RETRY_SECONDS else None
 
     def place(self, job: str) -> str:
         return f"{_key(job)} in {self.store.name}"
@@ -89,15 +90,15 @@ class JobEntries:
                 tidy = entry is None or new.parts.keys() != old.parts.keys()
                 stored = store.list(_parts_folder(job)) if tidy else {}
                 for name in new.parts.keys() - old.parts.keys():
-                    with suppress(StoreConflictError):  # only our own write can have this name
+                    with dropping(StoreConflictError):  # only our own write can have this name
                         store.put(_part_key(job, name), {"zstd": new.parts[name]}, None)
-                with suppress(StoreConflictError):
+                with dropping(StoreConflictError):
                     store.put(_key(job), new.document or None, version)
                     break
         self._remember(job, new)
-        with suppress(ClusterStoreUnreachableError), self.reaching() as store:
+        with dropping(ClusterStoreUnreachableError), self.reaching() as store:
             for key in stored.keys() - {_part_key(job, name) for name in new.parts}:
-                with suppress(StoreConflictError):
+                with dropping(StoreConflictError):
                     store.put(key, None, stored[key].version)
 
     def _read(self, job: str) -> tuple[PackedEntry, str | None]:

@@ -5,19 +5,19 @@ They are never written back. No method fails: a full disk must not fail a comman
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Collection
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.directory import make_private_dir, read_json, write_json
 from cw_snapshot.coordinator.records.jobs.storage.packing import PackedEntry, unpack
 from cw_snapshot.coordinator.records.store.interface import Document
 from cw_snapshot.errors import CwError
 
 LAST_READ = "last-read"
-_writing = threading.Lock()
+_writing = runtime.new_lock()
 """`write_json` has one temporary name for all threads of a process."""
 
 
@@ -38,7 +38,7 @@ class LastReadCopies:
 
     def load(self, job: str, before: PackedEntry) -> PackedEntry | None:
         """Return the copy of a job's entry; None if there is none, or it is damaged."""
-        with suppress(CwError, KeyError, TypeError, ValueError):
+        with dropping(CwError, KeyError, TypeError, ValueError):
             copy = read_json(self.folder / f"{job}.json")
             if copy["store"] == self._store:
                 return unpack(copy["document"], copy["parts"].__getitem__, before)
@@ -63,17 +63,17 @@ class LastReadCopies:
 
     def migration(self, job: str, operation: object) -> Document | None:
         """Return what :meth:`save_migration` has kept of an operation."""
-        with suppress(CwError):
+        with dropping(CwError):
             kept = read_json(self.folder / f"{job}.move")
             if isinstance(kept, dict) and kept.get("operation") == operation:
                 return kept
         return None
 
     def _write(self, name: str, document: Any) -> None:
-        with _writing, suppress(OSError, CwError):
+        with _writing, dropping(OSError, CwError):
             write_json(make_private_dir(self.folder) / name, document, durable=False)
 
     def _delete(self, job: str) -> None:
-        with suppress(OSError):
+        with dropping(OSError):
             for suffix in ("move", "json"):
                 (self.folder / f"{job}.{suffix}").unlink(missing_ok=True)

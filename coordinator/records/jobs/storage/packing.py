@@ -8,13 +8,13 @@ never returns, and the part can be deleted without a lock.
 from __future__ import annotations
 
 import json
-import os
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Any
 
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.records.jobs.storage.documents import DocumentKind
 from cw_snapshot.coordinator.records.store.interface import Document
 
@@ -107,7 +107,7 @@ def _split(text: str) -> dict[str, str]:
 
     data = zstandard.compress(text.encode())
     pieces = (data[at : at + _PART_BYTES] for at in range(0, len(data), _PART_BYTES))
-    return {f"{_digest(piece)}-{os.urandom(8).hex()}": b64encode(piece).decode() for piece in pieces}
+    return {f"{_digest(piece)}-{runtime.token_hex(8)}": b64encode(piece).decode() for piece in pieces}
 
 
 def _join(parts: Mapping[str, str]) -> Any:

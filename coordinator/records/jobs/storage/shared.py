@@ -13,16 +13,15 @@ ended.
 
 from __future__ import annotations
 
-import os
-import threading
-import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from functools import cache
 from pathlib import Path, PurePosixPath
 
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.directory import job_lock
 from cw_snapshot.coordinator.records.jobs.storage.documents import (
     FOLDER,
@@ -105,7 +104,7 @@ class SharedJobDocuments(JobDocuments):
                 to_list.add(job)
             documents = {name: one for name, one in {**entry.documents, kind: new}.items() if one}
             return replace(
-                entry, documents=documents, changed=time.time() if kind == "record" else entry.changed
+                entry, documents=documents, changed=runtime.time() if kind == "record" else entry.changed
             )
 
         self._write(job, changed)
@@ -119,16 +118,16 @@ class SharedJobDocuments(JobDocuments):
             return migration if is_open and old != migration else old
 
         def send() -> None:
-            with suppress(CwError):  # it is written again with the outcome
+            with dropping(CwError):  # it is written again with the outcome
                 self.update(job, "migration", revised)
 
         self._entries.copies.save_migration(job, migration)
-        threading.Thread(target=send, name="migration", daemon=True).start()
+        runtime.start_thread(send, name="migration")
 
     def forget(self, job: str) -> None:
         self._write(job, lambda entry: replace(entry, documents={}))  # the rest goes with the last hold
         self.unlist(job, lambda: not self._read(job).documents)
-        with suppress(CwError), self._entries.reaching() as store:
+        with dropping(CwError), self._entries.reaching() as store:
             store.update(f"{REBUILT_MARKS}/{job}.json", lambda _: None)
 
     def changed_at(self, job: str) -> float:
@@ -152,10 +151,10 @@ class SharedJobDocuments(JobDocuments):
 
     def claim_sweep(self, period: timedelta) -> bool:
         """Every agent and runner asks, and one in each period is enough."""
-        with suppress(ClusterStoreUnreachableError, StoreConflictError), self._entries.reaching() as store:
+        with dropping(ClusterStoreUnreachableError, StoreConflictError), self._entries.reaching() as store:
             last = store.get(_SWEEP)
-            if last is None or abs(time.time() - last.document.get("at", 0)) >= period.total_seconds():
-                store.put(_SWEEP, {"at": time.time()}, last.version if last else None)
+            if last is None or abs(runtime.time() - last.document.get("at", 0)) >= period.total_seconds():
+                store.put(_SWEEP, {"at": runtime.time()}, last.version if last else None)
                 return True
         return False
 
@@ -163,7 +162,7 @@ class SharedJobDocuments(JobDocuments):
 
     @contextmanager
     def hold(self, job: str, kind: HoldKind) -> Iterator[None]:
-        token = os.urandom(8).hex()
+        token = runtime.token_hex(8)
 
         def taken(entry: JobEntry) -> JobEntry:
             holders = {**entry.holders, kind: token}
@@ -195,7 +194,7 @@ class SharedJobDocuments(JobDocuments):
             return replace(entry, holders=others) if is_needed else None
 
         if (known := self._entries.last_read(job)) and "record" not in known.documents:
-            with suppress(CwError):
+            with dropping(CwError):
                 self._entries.update(job, released)
         if not any(name == job for name, _ in list(self._tokens)):
             self._epochs.pop(job, None)
@@ -211,7 +210,7 @@ class SharedJobDocuments(JobDocuments):
             yield
 
     def is_held(self, job: str, kind: HoldKind) -> bool:
-        with suppress(ClusterStoreUnreachableError), self._entries.reaching() as store:
+        with dropping(ClusterStoreUnreachableError), self._entries.reaching() as store:
             return store.holder(_hold_key(job, kind)) is not None
         return True
 
@@ -229,7 +228,7 @@ class SharedJobDocuments(JobDocuments):
         def raised(entry: JobEntry) -> JobEntry:
             nonlocal epoch
             # The time keeps it above the epochs of a removed job, and of the time before the store.
-            epoch = max(entry.epoch + 1, above + 1, time.time_ns() // 1_000_000)
+            epoch = max(entry.epoch + 1, above + 1, runtime.time_ns() // 1_000_000)
             return replace(change(entry), epoch=epoch)
 
         self._write(job, raised)
@@ -260,15 +259,15 @@ class SharedJobDocuments(JobDocuments):
     def _list(self, job: str) -> None:
         """Give a job's key in the index a new version, so that a reader who is about to drop it fails."""
         with self._entries.reaching() as store:
-            store.update(f"{_INDEX}/{job}.json", lambda _: {"write": os.urandom(8).hex()})
+            store.update(f"{_INDEX}/{job}.json", lambda _: {"write": runtime.token_hex(8)})
 
     def list_again(self, jobs: Iterable[str]) -> None:
-        with suppress(CwError):
+        with dropping(CwError):
             for job in jobs:
                 self._list(job)
 
     def unlist(self, job: str, is_over: Callable[[], bool]) -> None:
-        with suppress(CwError), self._entries.reaching() as store:
+        with dropping(CwError), self._entries.reaching() as store:
             found = store.get(key := f"{_INDEX}/{job}.json")
             is_starting = (job, "lock") not in self._tokens and self.is_held(job, "lock")
             if found and not is_starting and is_over() and not self.outage(job):

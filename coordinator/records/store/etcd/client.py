@@ -21,8 +21,8 @@ import grpc
 from google.protobuf.message import Message
 
 from cw_snapshot.coordinator.config.cluster_file import EtcdConfig
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
-from cw_snapshot.coordinator.protocol.wire.event_loop import open_channel, wait_for
 from cw_snapshot.coordinator.records.store.interface import (
     ClusterStoreDeniedError,
     ClusterStoreFullError,
@@ -94,7 +94,7 @@ class EtcdClient:
             work.close()
             raise InternalError(what="a forked process uses its parent's connection to etcd")
         self._pid = os.getpid()
-        return wait_for(work)
+        return runtime.wait_for(work)
 
     def start(self, work: Coroutine[Any, Any, _T]) -> asyncio.Task[_T]:
         """Start a task that nobody need wait for."""
@@ -242,7 +242,7 @@ class EtcdClient:
         if endpoint in self._channels and self._channels[endpoint][1] is not credentials:  # renewed
             self._disconnect(endpoint)
         if endpoint not in self._channels:
-            self._channels[endpoint] = open_channel(endpoint, credentials, _OPTIONS), credentials
+            self._channels[endpoint] = runtime.open_channel(endpoint, credentials, _OPTIONS), credentials
         return self._channels[endpoint][0]
 
     def _disconnect(self, endpoint: str) -> None:

@@ -6,12 +6,13 @@ import asyncio
 import http.client
 import re
 from collections.abc import Mapping
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import dataclass, field, replace
 from typing import TypeVar
 
 from google.protobuf.message import Message
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.store.etcd import etcd_subset_pb2 as api
 from cw_snapshot.coordinator.records.store.etcd.client import (
     DEADLINE_SECONDS,
@@ -145,7 +146,7 @@ class _Probe:
 
     async def optional(self, method: str, answer: type[_M]) -> _M | None:
         """Ask what some versions of etcd tell only their root user."""
-        with suppress(ClusterStoreDeniedError):
+        with dropping(ClusterStoreDeniedError):
             return await self.ask(method, api.Empty(), answer)
         return None
 
@@ -192,7 +193,7 @@ class _Probe:
 
 def _metrics(client: EtcdClient, endpoint: str) -> dict[str, float]:
     """Read a member's metrics, which alone have its quota; {} if they can't be had."""
-    with suppress(OSError, ValueError, http.client.HTTPException):
+    with dropping(OSError, ValueError, http.client.HTTPException):
         context = client.tls_context()
         with closing(
             http.client.HTTPSConnection(endpoint, timeout=DEADLINE_SECONDS, context=context)

@@ -6,8 +6,8 @@ import asyncio
 import json
 import secrets
 import time
-from contextlib import suppress
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.store.etcd import etcd_subset_pb2 as api
 from cw_snapshot.coordinator.records.store.etcd.client import EtcdClient, refused_with
 from cw_snapshot.coordinator.records.store.etcd.keys import EtcdKeys
@@ -38,7 +38,7 @@ class EtcdLease:
 
     async def renew(self) -> None:
         began = time.monotonic()
-        with suppress(ClusterStoreUnreachableError):  # etcd extends all leases when it has a leader again
+        with dropping(ClusterStoreUnreachableError):  # etcd extends all leases when it has a leader again
             answer = await self._client.call("Lease/LeaseKeepAlive", api.LeaseId(id=self.id), api.Renewal)
             self.ended |= answer.message.seconds <= 0
         self.asked = began
@@ -140,13 +140,13 @@ class EtcdHolds:
     async def _withdraw_later(self, hold: EtcdHold) -> None:
         while hold.value in self._abandoned:
             await asyncio.sleep(RENEW_SECONDS)
-            with suppress(ClusterStoreUnreachableError):
+            with dropping(ClusterStoreUnreachableError):
                 await self._keys.withdraw(hold.key, hold.value)
                 self._abandoned.discard(hold.value)
 
 
 def holder_of(entry: api.Entry) -> str:
     """Return who has written a hold's key."""
-    with suppress(ValueError, TypeError, KeyError):
+    with dropping(ValueError, TypeError, KeyError):
         return str(json.loads(entry.value)["who"])
     return f"a program other than cw-snapshot has written {entry.key.decode(errors='replace')}"

@@ -13,10 +13,11 @@ import secrets
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.store.interface import (
     ClusterStoreUnreachableError,
     Hold,
@@ -150,7 +151,7 @@ class KubernetesHolds:
 
     def _keep_alive(self, session: _LeaseSession) -> None:
         while not session.ended.wait(_RENEWAL.total_seconds()):
-            with suppress(ClusterStoreUnreachableError):
+            with dropping(ClusterStoreUnreachableError):
                 self._renew(session)
                 self._release_late(session)
 
@@ -227,6 +228,6 @@ def _renewal() -> dict[str, str]:
 
 
 def _seems_fresh(session: KubernetesObject) -> bool:
-    with suppress(KeyError, TypeError, ValueError):
+    with dropping(KeyError, TypeError, ValueError):
         return abs(datetime.now(UTC) - datetime.fromisoformat(session.content["renewTime"])) < _FRESH
     return False

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.node import worker as worker_module
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.phases.participant import Participant
 from cw_snapshot.coordinator.node.worker import OperationWorker, settings_for
 from cw_snapshot.coordinator.protocol.barrier import RESTORE, TAKE, BarrierParticipant, Phase
@@ -79,7 +79,7 @@ def test_harm_in_the_undoing_is_told() -> None:
 
 def test_progress_is_sent_once_a_second(monkeypatch: pytest.MonkeyPatch) -> None:
     clock = SimpleNamespace(monotonic=iter(n / 1000 for n in range(3500)).__next__)
-    monkeypatch.setattr(worker_module, "time", clock)
+    monkeypatch.setattr(runtime, "monotonic", clock.monotonic)
     ours, theirs = socket.socketpair()
     with ours, theirs:
         theirs.settimeout(0)  # more messages than fit are dropped
@@ -92,7 +92,7 @@ def test_progress_is_sent_once_a_second(monkeypatch: pytest.MonkeyPatch) -> None
 
 
 def test_a_restored_tree_waits_anew_when_others_advance(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker_module, "time", SimpleNamespace(monotonic=lambda: 50.0))
+    monkeypatch.setattr(runtime, "monotonic", lambda: 50.0)
     waiting = Unlucky()
     waiting.stopped_since = 0.0
     ours, theirs = socket.socketpair()

@@ -10,12 +10,11 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import timedelta
 from itertools import pairwise
-from types import SimpleNamespace
 
 import pytest
 
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError, interruptible
-from cw_snapshot.coordinator.operations import phase_driver
 from cw_snapshot.coordinator.operations.phase_driver import PhaseDriver
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import RESTORE, TAKE, Barrier, BarrierOutcome, Phase
@@ -187,7 +186,7 @@ class SlowLinks(Links):
 
     def outcome(self, phases: tuple[Phase, ...], monkeypatch: pytest.MonkeyPatch) -> BarrierOutcome | None:
         """Run the operation with a limit of one and a half intervals for each phase."""
-        monkeypatch.setattr(phase_driver, "time", SimpleNamespace(monotonic=lambda: self.now))
+        monkeypatch.setattr(runtime, "monotonic", lambda: self.now)
         barrier = Barrier(EPOCH, NODES, phases)
         limits = dict.fromkeys(phases, timedelta(seconds=1.5 * self._interval))
         PhaseDriver(barrier, self, limits, lambda *_: None).run()  # type: ignore[arg-type]

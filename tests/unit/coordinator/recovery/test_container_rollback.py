@@ -13,8 +13,8 @@ from cw_snapshot.coordinator.cluster.agents import NodeUnreachableError
 from cw_snapshot.coordinator.cluster.loss.assessment import JobSurvey
 from cw_snapshot.coordinator.cluster.loss.proofs import JobKind
 from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.records.jobs.standbys import Standby, StandbyRegistry, TargetContainer
-from cw_snapshot.coordinator.recovery import container_rollback
 from cw_snapshot.coordinator.recovery.container_rollback import (
     ContainerRollback,
     ContainerSurvey,
@@ -54,7 +54,8 @@ class Nodes:
         self.now, self.done, self.answers = 0, [], lambda _: BEFORE
         self.rollback = ContainerRollback("a", "", 2, MagicMock(), MagicMock(), MagicMock())
         clock = SimpleNamespace(monotonic=lambda: self.now, sleep=self._sleep)
-        monkeypatch.setattr(container_rollback, "time", clock)
+        monkeypatch.setattr(runtime, "monotonic", clock.monotonic)
+        monkeypatch.setattr(runtime, "sleep", clock.sleep)
         monkeypatch.setattr(ContainerRollback, "survey", lambda *_, **__: self.answers(self.now))
         monkeypatch.setattr(ContainerRollback, "_require_proof", lambda *_: None)
         monkeypatch.setattr(ContainerRollback, "is_restoring", lambda *_: False)

@@ -10,7 +10,7 @@ import grpc
 import pytest
 
 from cw_snapshot.coordinator.cluster.agents import AgentClient, NodeUnreachableError
-from cw_snapshot.coordinator.protocol.wire.event_loop import wait_for
+from cw_snapshot.coordinator.host.runtime import wait_for
 
 
 def test_a_proxy_in_the_environment_is_not_used(monkeypatch: pytest.MonkeyPatch) -> None:
