@@ -12,6 +12,10 @@ NO_SPARE = ("no-spare", "no-spares", "slurm-refused", "node-out-of-service")
 NO_CONTAINER, CANNOT_STAY = "no-replacement-container", "containers-cannot-stay"
 NO_PROOF = ("death-unproven", "no-majority")
 NO_REPOSITORY = ("store", "store-unreachable", "repository-not-found")
+STORE_FAULTS = ("cluster-store-unreachable", "cluster-store-conflict", "hold-lost")
+"""The error codes with which the cluster's store ends a recovery at any point. They cost no try, but the job
+may have been touched.
+"""
 _GIVEN_UP = ("out-of-tries", "not-watched")
 
 

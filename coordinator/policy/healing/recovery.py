@@ -27,9 +27,10 @@ from cw_snapshot.coordinator.policy.healing.outages import (
     NO_PROOF,
     NO_REPOSITORY,
     NO_SPARE,
+    STORE_FAULTS,
     Outage,
 )
-from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor, blocker_from_error
+from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
 from cw_snapshot.coordinator.policy.healing.witnesses import WitnessWatch
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
@@ -48,12 +49,6 @@ _TRANSIENT_REFUSALS = (
 """The error codes with which `cw-snapshot recover` refuses without touching the job, for a cause that may go
 away. Such refusals don't count towards the policy's limit on recovery attempts.
 """
-_STORE_FAULTS = ("cluster-store-unreachable", "cluster-store-conflict", "hold-lost")
-"""The error codes with which the cluster's store ends a recovery at any point. They cost no try either, but
-the job may have been touched.
-"""
-_REARM_INTERVAL = 60.0
-"""Seconds after which a job's lease is registered with the witnesses again, to reach those that were down."""
 _PROOF_TIMEOUT = 30.0
 """For how many seconds, on top of the term of the job's lease, an automatic recovery waits for proof that an
 unreachable node is dead. It then gives up for now and sends an alert.
@@ -78,7 +73,7 @@ class AutoRecovery:
     def __init__(self, supervisor: JobSupervisor) -> None:
         self._supervisor = supervisor
         self._job: ClusterJob | None = None
-        self._alive_at = self._poll_at = self._arm_at = self._check_at = 0.0
+        self._alive_at = self._poll_at = self._check_at = 0.0
         self._clear_at = 0.0
         """When the job's state was last known, or an operation was changing it."""
         self._faults: list[HealthIssue] = []
@@ -109,7 +104,7 @@ class AutoRecovery:
         if job != self._job:
             self._job = job
             self._alive_at = self._clear_at = supervisor.ticks
-            self._poll_at = self._arm_at = 0.0
+            self._poll_at = 0.0
             self._unread_since = self._unproven = self._cannot_stay = None
             supervisor.nodes = job.nodes if job else ()
         return job
@@ -295,26 +290,8 @@ class AutoRecovery:
         return rules
 
     async def arm_lease(self) -> None:
-        """Give the job the lease that its policy asks for, and register it with the witnesses again from time
-        to time. Also check the witnesses. This has its own loop, because a dead witness makes it slow.
-        """
+        """Keep the job's lease. This has its own loop, because a dead witness makes it slow."""
         await self._witnesses.poll(self._job)
-        supervisor, job, rules = self._supervisor, self._job, self._supervisor.rules.recover
-        if not (job and rules and rules.lease and supervisor.whole) or supervisor.ticks < self._arm_at:
-            return
-        self._arm_at = supervisor.ticks + _REARM_INTERVAL
-        try:
-            if not job.lease:
-                await supervisor.in_thread(supervisor.shared.state_store.documents.confirm)
-            await supervisor.in_thread(supervisor.checker.arm_lease, job, rules.lease)
-        except CwError as error:
-            self._arm_at = supervisor.ticks + _RETRY_INTERVAL
-            if error.code not in ("busy", *_STORE_FAULTS):
-                supervisor.alert(
-                    "lease", "its lease can't be armed", blocker_from_error(error), error.evidence
-                )
-        else:
-            supervisor.log_once("lease", "its lease is armed")
 
     @property
     def _broken(self) -> list[str]:
@@ -423,14 +400,14 @@ class AutoRecovery:
             self._unproven = supervisor.ticks, blocker
         elif ended.error == CANNOT_STAY:
             self._cannot_stay = blocker
-        waits = ended.error in (*_TRANSIENT_REFUSALS, *_STORE_FAULTS)
+        waits = ended.error in (*_TRANSIENT_REFUSALS, *STORE_FAULTS)
         if not recovered and (ended.code == 0 or ended.error == "busy" or waits):
             supervisor.save_state(
                 replace(
                     supervisor.state,
                     tries=before.tries,
                     tried_at=before.tried_at,
-                    recovering=before.recovering or ended.error in _STORE_FAULTS,
+                    recovering=before.recovering or ended.error in STORE_FAULTS,
                     attempt=before.attempt,
                 )
             )

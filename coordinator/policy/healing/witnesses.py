@@ -1,4 +1,4 @@
-"""Watches the witnesses of a job's lease, so that the runner warns before their deaths end the job."""
+"""Gives a job its lease, and watches the witnesses, so that the runner warns before their deaths end it."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
+from cw_snapshot.coordinator.policy.healing.outages import STORE_FAULTS
+from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor, blocker_from_error
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.errors import CwError
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.witness_health import WitnessHealth
@@ -17,6 +19,9 @@ _INTERVAL = 5.0
 """Seconds between two checks of one list of witnesses, however many jobs have it; less for a short lease."""
 _NOTICED_WITHIN = 30.0
 """Seconds within which the runner notices that a lease has ended a job."""
+_REARM_INTERVAL = 60.0
+"""Seconds after which a job's lease is registered with the witnesses again, to reach those that were down."""
+_RETRY_INTERVAL = 5.0
 
 
 class WitnessWatch:
@@ -24,11 +29,41 @@ class WitnessWatch:
 
     def __init__(self, supervisor: JobSupervisor) -> None:
         self._supervisor = supervisor
+        self._job: ClusterJob | None = None
+        self._arm_at = 0.0
         self._warned = False
         self._outage: tuple[int, float, WitnessHealth] | None = None
         """The incarnation whose witnesses were last seen without a majority, when, and their state."""
 
     async def poll(self, job: ClusterJob | None) -> None:
+        """Check the witnesses, and give the job the lease that its policy asks for."""
+        if job != self._job:
+            self._job = job
+            self._arm_at = 0.0
+        await self._watch(job)
+        if job:
+            await self._arm(job)
+
+    async def _arm(self, job: ClusterJob) -> None:
+        supervisor = self._supervisor
+        rules = supervisor.rules.recover
+        if not (rules and rules.lease and supervisor.whole) or supervisor.ticks < self._arm_at:
+            return
+        self._arm_at = supervisor.ticks + _REARM_INTERVAL
+        try:
+            if not job.lease:
+                await supervisor.in_thread(supervisor.shared.state_store.documents.confirm)
+            await supervisor.in_thread(supervisor.checker.arm_lease, job, rules.lease)
+        except CwError as error:
+            self._arm_at = supervisor.ticks + _RETRY_INTERVAL
+            if error.code not in ("busy", *STORE_FAULTS):
+                supervisor.alert(
+                    "lease", "its lease can't be armed", blocker_from_error(error), error.evidence
+                )
+        else:
+            supervisor.log_once("lease", "its lease is armed")
+
+    async def _watch(self, job: ClusterJob | None) -> None:
         supervisor = self._supervisor
         if job is None or not job.lease:
             supervisor.witness_margin = None
