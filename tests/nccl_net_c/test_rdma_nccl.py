@@ -56,7 +56,7 @@ def topology() -> str:
         "</pci>"
         for gpu in range(GPUS)
     ]
-    return f'<system version="1"><cpu numaid="0">{"".join(switches)}</cpu></system>'
+    return f'<system version="1"><cpu numaid="0" {real_nccl.PROCESSOR}>{"".join(switches)}</cpu></system>'
 
 
 @pytest.fixture(scope="module")

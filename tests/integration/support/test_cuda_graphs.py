@@ -57,6 +57,16 @@ def test_captures_keep_the_rules_of_the_headers(tmp_path: Path) -> None:
     assert (done.returncode, done.stdout) == (0, "")
 
 
+def test_nccl_sees_the_same_machine_on_every_host(tmp_path: Path) -> None:
+    job = real_nccl.build(tmp_path)["job"]
+    topology = tmp_path / "topology.xml"
+    variables = {"NCCL_TOPO_DUMP_FILE": str(topology)}
+    with running([job, "graphs", tmp_path, "2"], variables, tmp_path / "log"):
+        eventually("NCCL writes", lambda: topology.exists() and "</system>" in topology.read_text())
+    [processor] = [line for line in topology.read_text().splitlines() if "<cpu" in line]
+    assert real_nccl.PROCESSOR in processor and "affinity" not in processor
+
+
 @pytest.mark.parametrize(
     ("program", "transport"),
     [

@@ -2,7 +2,8 @@
 
 Debian's archive of NCCL is linked, without its device code, to a stand-in for CUDA's public API. NCCL's own
 host code bootstraps, loads plugins and moves bytes. A thread does what the kernels would do (kernel.cc). That
-shows nothing about the driver, GPUDirect, NVLS or speed.
+shows nothing about the driver, GPUDirect, NVLS or speed. NCCL sees neither the host's processor nor
+its PCI tree (host_topology.cc).
 
 `python -m tests.support.real_nccl` downloads the archive and CUDA's headers into a cache that clones share.
 
@@ -18,6 +19,7 @@ from __future__ import annotations
 
 import fcntl
 import hashlib
+import json
 import os
 import platform
 import re
@@ -47,6 +49,10 @@ VARIABLES = {
     "NCCL_LL128_BUFFSIZE": str(1 << 16),
 }
 """A job on this NCCL needs them."""
+PROCESSOR = 'arch="x86_64" vendor="AuthenticAMD" familyid="175" modelid="255"'
+"""What NCCL sees on every host (host_topology.cc), and what a test's own topology file must state. With AMD's
+processors NCCL uses P2P between two GPUs that share no PCI switch. The model is made up.
+"""
 SHM_TAG = "".join(string.ascii_letters[os.getpid() // 52**place % 52] for place in range(4))
 """This process's pid, as FAKE_NCCL_SHM_TAG."""
 CUDA_HEADERS = ("nvidia-cuda-runtime==13.0.96", "nvidia-cuda-crt==13.0.88")
@@ -124,11 +130,12 @@ def _link(folder: Path) -> None:
     archive = _UNPACKED / "libnccl_static.a"
     public = re.findall(r" [TW] (nccl[A-Za-z]+)$", output("nm", archive), re.MULTILINE)
     compile_cc(
-        [HERE / "device_code.cc", HERE / "shm_names.cc", HERE / "ib_table.cc"],
+        [HERE / f"{name}.cc" for name in ("device_code", "shm_names", "ib_table", "host_topology")],
         folder / "libnccl.so.2",
         *(*shared, "-fvisibility=hidden", "-s", str(cuda), str(archive)),
         *(f"-Wl,-u,{name}" for name in public),
-        "-Wl,--wrap=mkstemp",
+        "-Wl,--wrap=mkstemp,--wrap=fopen,--wrap=realpath",
+        f"-DPROCESSOR={json.dumps(PROCESSOR)}",
         # Debian 12's ld, if it may relax, turns a push of a GOT entry into a call: any profiler then crashes.
         "-Wl,--no-relax,--no-undefined,-soname,libnccl.so.2,-rpath,$ORIGIN",
     )
