@@ -5,6 +5,10 @@ It sends the tree no signal. It traces cw-init with PTRACE_O_EXITKILL, so the ke
 guard dies (ptrace(2)); and a kernel timer sends the guard SIGKILL at the deadline. A timer or F_SETSIG can't
 aim at cw-init itself: the init of a pid namespace ignores their SIGKILL (kernel/signal.c, sig_task_ignored).
 
+A moment before the deadline the guard gives up by itself, and first sees to it that the tree will leave no
+socket. That can't be done later, since a closed socket has no owner. Nor earlier: it changes how the job's
+connections close.
+
 For a tree without a cw-init it traces the container's pid 1, and detaches when the tree ends.
 
 This module imports little, because a restore waits for the guard to start. It imports all of that at the top,
@@ -30,12 +34,16 @@ from typing import Any
 from cw_snapshot.coordinator.protocol import lease_renewals
 from cw_snapshot.coordinator.protocol.lease_renewals import Renewal, now
 from cw_snapshot.coordinator.protocol.lease_rules import Lease
+from cw_snapshot.snapshot.kernel.net import abortive_close
 
 _PTRACE_CONT, _PTRACE_SEIZE, _PTRACE_O_EXITKILL = 7, 0x4206, 1 << 20
 _PTRACE_DETACH, _PTRACE_INTERRUPT = 17, 0x4207
 _PR_SET_NAME, _TIMER_ABSTIME, _SIGEV_SIGNAL = 15, 1, 0
 _ROUNDS_A_TERM, _LONGEST_ROUND, _FIRST_ROUNDS = 10, 1.0, 0.1
 _RESOLVE_SECONDS = 10
+_LEAD_SHARE = 1 / 40
+_LONGEST_LEAD = 0.25
+"""How long before the deadline the guard gives up: this share of the term, and at most so many seconds."""
 _DEADLINE = struct.Struct("d")
 _libc = ctypes.CDLL("librt.so.1", use_errno=True)  # has timer_create before glibc 2.34, and leads to libc
 
@@ -83,9 +91,9 @@ class _LeaseRenewer:
                     self._links[witness] = link, address
             time.sleep(_RESOLVE_SECONDS)
 
-    def step(self, interval: float, wake: int) -> float:
-        """Ask the witnesses to renew the lease if that is due, and wait for one to grant it or until the
-        descriptor `wake` is readable. Return the lease's deadline.
+    def step(self, interval: float, wake: int, until: float) -> float:
+        """Ask the witnesses to renew the lease if that is due, and wait for one to grant it. The wait also
+        ends when the descriptor `wake` is readable, and at the time `until`. Return the lease's deadline.
         """
         lease, links = self._lease, dict(self._links)
         if now() >= self._due:
@@ -94,7 +102,7 @@ class _LeaseRenewer:
                 request = self._request._replace(witness=witness, sent=now())
                 with suppress(OSError):
                     link.sendto(request.signed(lease_renewals.ASK, lease.key), address)
-        _readable([wake, *(link.fileno() for link, _ in links.values())], self._due - now())
+        _readable([wake, *(link.fileno() for link, _ in links.values())], min(self._due, until) - now())
         for link, _ in links.values():
             with suppress(OSError):
                 grant = lease_renewals.verify_renewal(
@@ -150,12 +158,12 @@ def _reply(text: str) -> None:
 def _guard(lease: Lease, task: dict[str, Any], shared: mmap.mmap) -> None:
     """Run the lease guard: get the witnesses' first grant, attach to the tree's cw-init with ptrace so that
     the tree dies with this process, and keep renewing the lease. Return when the tree has ended, or if the
-    grant or the attach failed.
+    grant or the attach failed. Die when the lease runs out.
     """
     renewer, kill_timer = _LeaseRenewer(lease, task["tree"], task["node"], task["mark"]), _KillTimer()
     init, pidfd, give_up = task["init"], task["pidfd"], now() + task["patience"]
     while True:
-        deadline = renewer.step(_FIRST_ROUNDS, pidfd)
+        deadline = renewer.step(_FIRST_ROUNDS, pidfd, give_up)
         if _readable([pidfd]):
             return _reply("the tree has ended")
         if deadline > now() + lease.term / 2:
@@ -170,13 +178,18 @@ def _guard(lease: Lease, task: dict[str, Any], shared: mmap.mmap) -> None:
         return _reply(f"cw-init (pid {init}) can't be traced: {error}")
     shared[:] = _DEADLINE.pack(deadline)
     _reply("ready")
+    lead = min(lease.term * _LEAD_SHARE, _LONGEST_LEAD)
     while not _has_ended(init):
         if _readable([pidfd]):
             shared[:] = _DEADLINE.pack(0)  # the lease has not ended this tree
             return _detach(init)
-        deadline = renewer.step(min(lease.term / _ROUNDS_A_TERM, _LONGEST_ROUND), pidfd)
+        deadline = renewer.step(min(lease.term / _ROUNDS_A_TERM, _LONGEST_ROUND), pidfd, deadline - lead)
         kill_timer.set(deadline)
         shared[:] = _DEADLINE.pack(deadline)
+        if now() >= deadline - lead and not _readable([pidfd]):
+            shared[:] = _DEADLINE.pack(now())  # the job's log then blames the lease, and not the guard
+            abortive_close.prepare([init, *abortive_close.descendants(init)])
+            os.kill(os.getpid(), signal.SIGKILL)
     return None
 
 

@@ -19,6 +19,7 @@ from pathlib import Path
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot.kernel import freezer, orphans, procfs
+from cw_snapshot.snapshot.kernel.net import abortive_close
 from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 
 _POLL = 0.0001
@@ -332,9 +333,10 @@ def resume(members: Iterable[TreeProcess], stopped_before: frozenset[int] = froz
 
 def kill(members: Iterable[TreeProcess]) -> None:
     """Send SIGKILL to a tree's processes in the order of `members`, which must list parents first, so that no
-    parent can restart a killed child.
+    parent can restart a killed child. Their connections are reset, so that no socket outlives them.
     """
-    for member in members:
-        if not member.zombie:
-            with suppress(ProcessLookupError):
-                os.kill(member.pid, signal.SIGKILL)
+    pids = [member.pid for member in members if not member.zombie]
+    abortive_close.prepare(pids)
+    for pid in pids:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)

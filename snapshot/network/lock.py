@@ -133,7 +133,6 @@ def lock(folder: Path, table: str = "") -> None:
     _free_ports(folder, locked)
     if table or not locked:
         return
-    _destroy_stale_peers(locked)
     # Only after locking, so that no packet gets them tracked again.
     try:
         conntrack.forget((c.local, c.local_port, c.remote, c.remote_port) for c in locked)
@@ -155,16 +154,6 @@ def _destroy_stale_sockets(locked: Iterable[Connection]) -> None:
     node before. If one can't be destroyed, criu reports the clash.
     """
     tcp_diag.destroy_closed((c.local, c.local_port, c.remote, c.remote_port) for c in locked)
-
-
-def _destroy_stale_peers(locked: Iterable[Connection]) -> None:
-    """Destroy closed sockets that were the other ends of connections that are about to be restored. A
-    recovery leaves such sockets if it gives a dead node's tree to the node of a survivor. They wait for the
-    dead node for minutes, and each take would be aborted for them (`tcp/in_transit.py`).
-    """
-    other_ends = {(c.remote_port, c.local_port) for c in locked}
-    closed = tcp_diag.sockets(*tcp_diag.DELIVERING)
-    tcp_diag.destroy_closed(one[:4] for one in closed if (one.local_port, one.remote_port) in other_ends)
 
 
 def unlock(folder: Path) -> None:

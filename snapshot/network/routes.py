@@ -110,6 +110,7 @@ class TreeRoutes:
                     (known.get(w) or _as_socket_sees(w), w.remote, routes["moves"][w.remote]) for w in wires
                 )
                 _store(folder, replace(record, fenced=tuple(fenced)))
+                _destroy_closed_twins(wire.to(routes["moves"][wire.remote]) for wire in wires)
 
     def switch(self, routes: RouteChanges) -> None:
         """Send this tree's packets for migrated trees to their new nodes from now on. This applies to new
@@ -267,6 +268,17 @@ def switched(record: RouteRecord, routes: RouteChanges) -> RouteRecord:
 def _forget(flows: Iterable[Flow]) -> None:
     """Delete the conntrack entries of those flows that are TCP connections."""
     conntrack.forget(real_addresses.conntrack_ends(flow) for flow in flows if flow.kind == "tcp")
+
+
+def _destroy_closed_twins(wires: Iterable[Flow]) -> None:
+    """Destroy the closed sockets that have the ends which a tree's connections will have on the wire.
+
+    An earlier incarnation may have left one for the node to which the peer now migrates. It repeats its FIN,
+    and the migrated peer would accept that.
+    """
+    wanted = {real_addresses.conntrack_ends(wire) for wire in wires if wire.kind == "tcp"}
+    closed = tcp_diag.sockets(*tcp_diag.DELIVERING)
+    tcp_diag.destroy_closed(sock[:4] for sock in closed if sock[:4] in wanted)
 
 
 def _as_socket_sees(wire: Flow) -> Flow:

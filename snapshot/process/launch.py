@@ -26,6 +26,7 @@ from cw_snapshot.snapshot.files.job_log import disk_reserve
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.access import trusted_paths
 from cw_snapshot.snapshot.kernel.architecture import ARM
+from cw_snapshot.snapshot.kernel.net import abortive_close
 from cw_snapshot.snapshot.native import (
     as_user_library,
     inside_library,
@@ -328,7 +329,8 @@ def _until(pid: int | None) -> list[str]:
 
 
 def kill_tree(launched: LaunchedTree) -> None:
-    """Kill a tree immediately by killing its cw-init."""
+    """Kill a tree immediately by killing its cw-init. No socket outlives it."""
+    abortive_close.prepare(abortive_close.descendants(launched.init))
     with suppress(ProcessLookupError):
         os.kill(launched.init, signal.SIGKILL)
 

@@ -220,7 +220,8 @@ class Rerouting:
         queued = [one for one in ends if one.queued and not one.empty]
         in_transit.refuse(one for one in queued if one.within_node or one.remote in ours)
         if ends:  # the trees that stay check for themselves
-            in_transit.refuse(in_transit.awaited(ends, _receiving_ports(sockets)))
+            moving = {flow.local for described in sockets.values() for flow, _ in _flows(described)}
+            in_transit.refuse(in_transit.awaited(in_transit.sent_to(ends, moving), _receiving_ports(sockets)))
         outside = [flow for flows in self._inputs(sockets).outside.values() for flow in flows]
         if outside and resets_idle:
             idle = _idle(sockets)

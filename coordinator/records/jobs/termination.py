@@ -13,6 +13,7 @@ from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobS
 from cw_snapshot.coordinator.records.liveness import process_alive
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.net import abortive_close
 from cw_snapshot.snapshot.kernel.orphans import looks_like_shadow
 
 _POLL_SECONDS = 0.05
@@ -92,10 +93,12 @@ def _has_remaining_processes(record: JobRecord) -> bool:
 
 def kill_root(record: JobRecord) -> None:
     """Send SIGKILL to the job's root process. cw-init then writes the exit status and kills the other
-    processes.
+    processes. Their connections are reset, so that no socket outlives them.
     """
     with dropping(ProcessLookupError, procfs.ProcessGoneError):
-        os.kill(record.root_pid, signal.SIGKILL)
+        root = record.root_pid
+        abortive_close.prepare(abortive_close.descendants(record.init))
+        os.kill(root, signal.SIGKILL)
 
 
 def killed_on_purpose(record: JobRecord) -> bool:

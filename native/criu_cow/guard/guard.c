@@ -290,7 +290,8 @@ static int repair_restore(struct cw_operation *op)
 		return OK;
 	if (cw_is(op->root.pid, op->root.starttime)) {
 		struct cw_pids tree = { 0 };
-		if (op->lock_table[0] && !cw_tree(op->root.pid, &tree))
+		/* A socket in repair mode is freed at its close, and sends nothing (net/ipv4/tcp.c, __tcp_close). */
+		if (!cw_tree(op->root.pid, &tree))
 			cw_set_tcp_repair(&tree);
 		cw_pids_free(&tree);
 		printf("ended the half-made tree below %d\n", op->root.pid);

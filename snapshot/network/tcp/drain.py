@@ -116,12 +116,13 @@ class AcceptQueueDrain:
                 )  # until the other trees are locked too, they may connect
             found = in_transit.find(listeners)
             self._receivers = in_transit.receiving(sockets)
-            self.refuse_awaited(found)
             if found:
-                wire = real_addresses.AddressResolver(root_pid)
-                found = [one._replace(remote=_real_remote(wire, one)) for one in found]
+                found = _on_the_wire(found, folder, root_pid)
         words = {tuple(isk.src_addr) for isk in sockets if isk.dst_port}
-        self.facts = {"unheld": found, "addresses": [str(unmapped(a)) for a in map(from_words, words) if a]}
+        addresses = [str(unmapped(a)) for a in map(from_words, words) if a]
+        # A tree that is alone may reach itself through somebody else's NAT, so there the ports decide.
+        self.refuse_awaited(found if self._alone else in_transit.sent_to(found, addresses))
+        self.facts = {"unheld": found, "addresses": addresses}
 
     def refuse_awaited(self, ends: Iterable[InTransitEnd]) -> None:
         """Abort if this tree expects data from one of these TCP connection ends, which another tree's dump
@@ -194,7 +195,24 @@ def _socket_inodes(tree: Tree) -> Iterator[int]:
                         yield int(target[8:-1])
 
 
-def _real_remote(wire: real_addresses.AddressResolver, one: InTransitEnd) -> str:
+def _on_the_wire(ends: Collection[InTransitEnd], folder: Path, root_pid: int) -> list[InTransitEnd]:
+    """Give connection ends the remote address to which their packets really go. Leave out those that an
+    earlier incarnation has left of a connection in the images in `folder`.
+    """
+    wire = real_addresses.AddressResolver(root_pid)
+    ports = {(end.local_port, end.remote_port) for end in ends}
+    same_ports = [
+        Flow("tcp", str(held.local), held.local_port, str(held.remote), held.remote_port)
+        for held in lock.connections(folder)
+        if (held.local_port, held.remote_port) in ports
+    ]
+    return in_transit.without_stale(
+        (end._replace(remote=_real_remote(wire, Flow("tcp", *end[:4]))) for end in ends),
+        {flow.to(_real_remote(wire, flow)) for flow in same_ports},
+    )
+
+
+def _real_remote(wire: real_addresses.AddressResolver, flow: Flow) -> str:
     with suppress(real_addresses.UntraceableConnectionError):  # it may be anybody's
-        return wire.remote(Flow("tcp", one.local, one.local_port, one.remote, one.remote_port))
-    return one.remote
+        return wire.remote(flow)
+    return flow.remote

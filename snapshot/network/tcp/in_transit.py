@@ -18,9 +18,10 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot.kernel.net import tcp_diag
 from cw_snapshot.snapshot.kernel.net.tcp_diag import DELIVERING, TcpSocket, TcpState
+from cw_snapshot.snapshot.network.translation.route_records import Flow
 
 PortPair = tuple[int, int]
-"""The local and the remote port of a connection. They identify it well enough, and unlike its addresses they
+"""The local and the remote port of a connection. Unlike its addresses, they
 are the same before and after our address translation.
 """
 
@@ -131,6 +132,22 @@ def receiving(sockets: Iterable[Any]) -> set[PortPair]:
     its other end.
     """
     return {(isk.src_port, isk.dst_port) for isk in sockets if isk.state in tcp_diag.RECEIVING}
+
+
+def without_stale(unheld: Iterable[InTransitEnd], held: Collection[Flow]) -> list[InTransitEnd]:
+    """Leave out the closed ends that have the addresses and ports of a connection that a tree holds. The peer
+    belongs to that connection. The closed socket was left by an earlier incarnation.
+
+    Both arguments have the remote addresses to which packets really go.
+    """
+    return [end for end in unheld if end.queued or Flow("tcp", *end[:4]) not in held]
+
+
+def sent_to(unheld: Iterable[InTransitEnd], addresses: Collection[str]) -> list[InTransitEnd]:
+    """Leave out the closed ends that deliver to none of these addresses. Ports alone would mislead: a
+    restored connection has those of the socket that an earlier incarnation has left for a dead node.
+    """
+    return [end for end in unheld if end.queued or end.remote in addresses]
 
 
 def awaited(unheld: Iterable[InTransitEnd], receivers: Collection[PortPair]) -> Iterator[InTransitEnd]:

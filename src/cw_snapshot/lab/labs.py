@@ -33,6 +33,7 @@ from cw_snapshot.lab.topology import (
     free_block,
 )
 from cw_snapshot.lab.topology import network as block_network
+from cw_snapshot.snapshot.kernel.net import abortive_close
 from cw_snapshot.snapshot.native import tool
 
 FOLDER = Path("/run/cw-snapshot/labs")
@@ -157,7 +158,7 @@ class Lab:
 
     def kill(self, node: str, *, confirmed: bool = True) -> None:
         """Simulate a node's power loss: drop its network traffic, kill its processes, and delete its
-        nftables tables and what its agent keeps in memory.
+        sockets, its nftables tables and what its agent keeps in memory.
 
         :param confirmed: also report the node as fenced (confirmed dead), as a scheduler would.
         """
@@ -165,7 +166,9 @@ class Lab:
         agents.killed_mark(self.folder, member).touch()
         self.isolate(node)  # first: a dead node sends no FIN
         namespaces.stop_processes(member.namespace)
+        abortive_close.prepare(namespaces.processes([member.namespace]))
         namespaces.kill_processes([member.namespace], _KILL_TIMEOUT)
+        namespaces.destroy_closed_sockets(member.namespace)
         with suppress(namespaces.IpFailedError):  # without nft it has none
             namespaces.run([*namespaces.command_prefix(member.namespace), tool("nft"), "flush ruleset"])
         if confirmed:

@@ -12,6 +12,8 @@ from datetime import timedelta
 from pathlib import Path
 
 from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.kernel.namespaces import in_namespace
+from cw_snapshot.snapshot.kernel.net import tcp_diag
 from cw_snapshot.snapshot.native import tool
 
 FOLDER = Path("/run/netns")
@@ -137,6 +139,12 @@ def stop_processes(name: str) -> None:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGSTOP)
         stopped |= fresh
+
+
+def destroy_closed_sockets(name: str) -> None:
+    """Destroy the TCP sockets of a network namespace that no process holds, as a power loss does."""
+    with in_namespace("net", FOLDER / name):
+        tcp_diag.destroy_closed(sock[:4] for sock in tcp_diag.sockets(*tcp_diag.TcpState) if not sock.inode)
 
 
 def kill_processes(names: Sequence[str], patience: timedelta, unnamed: Collection[int] = ()) -> None:

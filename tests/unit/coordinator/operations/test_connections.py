@@ -6,8 +6,9 @@ import pytest
 
 from cw_snapshot.coordinator.operations import connections
 from cw_snapshot.coordinator.operations.migration.rerouting import Rerouting
-from cw_snapshot.snapshot.network.tcp import resets
+from cw_snapshot.snapshot.network.tcp import in_transit, resets
 from cw_snapshot.snapshot.network.tcp.in_transit import ConnectionInTransitError, InTransitEnd
+from cw_snapshot.snapshot.network.translation.route_records import Flow
 from tests.support.coordinator.rerouting import JOB, NODES, tcp
 
 QUEUED = InTransitEnd("10.0.0.2", 80, "10.0.0.1", 5, queued=True, complete=False, empty=False)
@@ -32,6 +33,19 @@ def test_a_move_loses_nothing_within_the_job() -> None:
         with pytest.raises(ConnectionInTransitError):
             move.refuse_lost({1: [server]}, [end])
     assert move.refuse_lost({1: [server | {"state": "8"}]}, [CLOSED]) == [], "the FIN has arrived"
+
+
+def test_a_socket_that_was_left_for_a_dead_node_is_no_peer() -> None:
+    move = Rerouting(JOB, {"n2": "n3"}, NODES)
+    assert (
+        move.refuse_lost({1: [tcp("10.0.0.2:80", "10.0.0.1:5")]}, [CLOSED._replace(remote="10.0.0.9")]) == []
+    )
+
+
+def test_a_closed_socket_with_the_ends_of_a_held_one_is_no_peer() -> None:
+    other_client = CLOSED._replace(remote="10.0.0.9")
+    held = {Flow("tcp", *CLOSED[:4]), Flow("tcp", *QUEUED[:4])}
+    assert in_transit.without_stale([CLOSED, other_client, QUEUED], held) == [other_client, QUEUED]
 
 
 def test_a_move_names_and_resets_what_leads_outside() -> None:

@@ -1,0 +1,81 @@
+"""Makes the TCP connections of processes that we are about to kill vanish with them.
+
+The kernel closes a killed process's connections in the orderly way. If the peer's node is dead, such a socket
+stays for minutes and repeats its FIN. A restored connection has the same ports and sequence numbers, so it
+may accept that FIN. With SO_LINGER and a time of 0, the last close sends one reset and frees the socket
+(net/ipv4/tcp.c, __tcp_close). That needs no SOCK_DESTROY, and reaches only what those processes hold.
+
+The lease guard imports this module, so it imports little, and reads /proc without `procfs`.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+
+from cw_snapshot._system.libc import pidfd_getfd
+
+_NO_LINGER = struct.pack("ii", 1, 0)
+
+
+def prepare(pids: Iterable[int]) -> None:
+    """Make each connection that these processes hold end with a reset when it is closed. Call it just before
+    they are killed.
+
+    It never raises, because the kill must follow in any case. A socket that we can't reach is closed in the
+    orderly way.
+    """
+    prepared: set[str] = set()
+    for pid in pids:
+        with suppress(OSError):
+            _prepare_process(pid, prepared)
+
+
+def descendants(pid: int) -> Iterator[int]:
+    """Yield the processes below a process, parents first."""
+    parents = [pid]
+    while parents:
+        for child in _children(parents.pop()):
+            parents.append(child)
+            yield child
+
+
+def _children(pid: int) -> list[int]:
+    children: list[int] = []
+    with suppress(OSError):
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            path = f"/proc/{pid}/task/{thread}/children"
+            with suppress(OSError), open(path, "rb") as listing:  # noqa: PTH123 (pathlib is slow to import)
+                children += map(int, listing.read().split())
+    return children
+
+
+def _prepare_process(pid: int, prepared: set[str]) -> None:
+    """:param prepared: the sockets that are done. Forked workers share those of their parent."""
+    process = os.pidfd_open(pid)
+    try:
+        for fd in os.listdir(f"/proc/{pid}/fd"):
+            with suppress(OSError):  # it was closed meanwhile
+                target = os.readlink(f"/proc/{pid}/fd/{fd}")
+                if target.startswith("socket:[") and target not in prepared:
+                    _prepare_socket(pidfd_getfd(process, int(fd)))
+                    prepared.add(target)
+    finally:
+        os.close(process)
+
+
+def _prepare_socket(copy: int) -> None:
+    """Set the option through our copy of a descriptor, and close the copy. Only TCP heeds the option."""
+    try:
+        # With this flag Python leaves O_NONBLOCK alone, which the job shares.
+        borrowed = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, 0, copy)
+    except OSError:
+        os.close(copy)
+        raise
+    with borrowed:
+        # A listener may be shared with a service manager, whose later connections would inherit the option.
+        if not borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+            borrowed.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
