@@ -158,5 +158,5 @@ def current_record(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster) -> 
                     clients[migration.decider].settle(migration.operation, None).verdict
                     == MigrationOutcome.WENT
                 ):
-                    return migration.job_after
+                    return job.after_migration(migration.job_after)
     return jobs.find(job.id) or job

@@ -19,6 +19,8 @@ from cw_snapshot.coordinator.cluster.agents import (
 )
 from cw_snapshot.coordinator.cluster.fencing import trees_of_copy
 from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndecidedError, current_record
+from cw_snapshot.coordinator.cluster.loss.assessment import assess
+from cw_snapshot.coordinator.cluster.loss.node_survey import survey_of_answers
 from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
@@ -261,11 +263,23 @@ def note_if_ended(
     jobs: ClusterJobStore, job: ClusterJob, trees: Mapping[int, wire.JobFacts | CwError], cluster: Cluster
 ) -> None:
     """Remove a job from the state directory's list of running jobs if the tree states that its nodes have
-    reported show that none of its trees runs.
+    reported show that none of its trees runs. If all have ended by themselves, record that too.
     """
     down = not any(isinstance(t, CwError) or t.state == wire.JobFacts.RUNNING for t in trees.values())
     if down and is_stable(jobs, job, trees, cluster):
-        jobs.mark_inactive(job)
+        jobs.mark_inactive(record_end(jobs, job, trees))
+
+
+def record_end(
+    jobs: ClusterJobStore, job: ClusterJob, trees: Mapping[int, wire.JobFacts | CwError]
+) -> ClusterJob:
+    """Record that a job need not run any more, if these answers show the end of every tree. Return its
+    record. The caller must have checked that no command is changing the job.
+    """
+    state = assess(survey_of_answers(job, trees))
+    if not state.is_over or len(state.ended) < len(job.nodes):
+        return job
+    return jobs.mark_ended(job, max(state.exit_codes.values(), default=0))
 
 
 def findings_of(job: ClusterJob, trees: Mapping[int, wire.JobFacts | CwError]) -> list[Finding]:
@@ -464,6 +478,8 @@ def start(
                 user=request.user or "",
                 labels=with_allocation_labels(request.labels, environment),
                 ends=allocation_end(environment),
+                kind="processes",
+                should_run=True,
             )
             try:
                 mirrors.set_up(record, cluster)

@@ -119,16 +119,18 @@ class LeaseStatus:
         return covers_all_trees and all(name != node and name in cluster.nodes for name in live)
 
 
-def lease_status(job_id: str, cluster: Cluster) -> LeaseStatus | None:
+def lease_status(job_id: str, cluster: Cluster, incarnation: int | None = None) -> LeaseStatus | None:
     """Ask the witnesses how long each tree has left on the job's newest lease. Return None if the job has no
     lease, or no majority answers.
 
     The lease may still be renewed, so this does not prove that a tree is dead. :func:`fence`, which stops the
     renewals, does.
+
+    :param incarnation: only its leases count.
     """
     with dropping(NoMajorityError), quorum_of(job_id, cluster) as quorum:
         replies = _read_quorum(quorum)
-        if (lease := _newest(replies)) and not _is_void(lease, replies):
+        if (lease := _newest(replies, incarnation)) and not _is_void(lease, replies):
             return _status(lease, replies)
     return None
 

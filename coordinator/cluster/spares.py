@@ -63,7 +63,9 @@ def spare_candidates(
     others = _jobs_on(idle, jobs, job)
     reasons |= _reserved(idle, jobs, others)
     named = {node for other in others for node in other.nodes}
-    waiting = [o for o in others if not o.stop_asked and (o.leaving or not awake.issuperset(o.nodes))]
+    waiting = [
+        o for o in others if o.should_run is not False and (o.leaving or not awake.issuperset(o.nodes))
+    ]
     awaited = {node for other in waiting for node in other.nodes}
     return {n: reasons[n] for n in sorted(reasons, key=lambda n: (n in awaited, n in left, n in named))}
 

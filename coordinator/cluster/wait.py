@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import Any
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
-from cw_snapshot.coordinator.cluster.jobs import current_tree_states, is_stable
+from cw_snapshot.coordinator.cluster.jobs import current_tree_states, is_stable, record_end
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
@@ -84,5 +84,5 @@ def wait(
                 tell(f"{answer.message}; waiting for it")
         ended = sum(one.state != wire.JobFacts.RUNNING for one in facts.values()) == len(job.nodes)
         if ended and is_stable(jobs, job, trees, cluster):
-            return EndedJob(job, facts)
+            return EndedJob(record_end(jobs, job, trees), facts)
         runtime.sleep(poll.total_seconds())

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from dataclasses import asdict, replace
 from datetime import timedelta
 from functools import partial
@@ -46,8 +46,8 @@ from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequ
 from cw_snapshot.coordinator.protocol.barrier import BarrierOutcome, Phase
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.records import (
-    ClusterJobJson,
     FindingJson,
+    JobFields,
     WriteStatsJson,
     lease_json,
 )
@@ -341,7 +341,7 @@ class ClusterExecutor(Executor):
                 "pages": cast(WriteStatsJson, report.pages),
             },
             "processes": report.processes,
-            "cluster_job": cast(ClusterJobJson, asdict(job)),
+            "cluster_job": cast(JobFields, asdict(replace(job, stopping=False))),
             "interfaces": self.interfaces,
             "management": self._addresses(management=True),
             **summary_of_records([facts["record"] for facts in report.node_facts.values()]),
@@ -360,6 +360,12 @@ class ClusterExecutor(Executor):
         with dropping(CwError, OSError):  # without a record, no mirror is known
             return mirrors.try_to_set_up(self.job(job), self.cluster)
         return []
+
+    def mark_stopping(self, job: str, *, stopping: bool) -> None:
+        with dropping(CwError, OSError):  # neither an outage nor a full disk may keep a job from stopping
+            record = self.job(job)
+            if record.stopping != stopping and not self.store.cluster.outage(job):
+                self.store.cluster.update(record, stopping=stopping)
 
     def mark_stopped(self, job: str) -> list[str]:
         jobs = self.store.cluster
@@ -426,7 +432,7 @@ class ClusterExecutor(Executor):
                     jobs.confirm(job)
                     if term:
                         living = awake.result().nodes
-                        leased.enter_context(self._leased(self.job(job), name, request.assume_dead, living))
+                        self._acquire_lease(self.job(job), name, request.assume_dead, living, withdrawals)
                     else:
                         still_held = partial(jobs.confirm, job) if jobs.shared else None
                         leases.void_leases(job, awake.result(), still_held)
@@ -437,33 +443,37 @@ class ClusterExecutor(Executor):
                     self._place(request, commit, repository), incarnation=incarnation, confirm=confirm
                 )
                 record = incarnations.new_record(request, commit, placed, term)
-                recorded = incarnations.provisional_record(jobs, record, known, due=bool(request.replaces))
-                with recorded, ExitStack() as leased:
+                withdrawals: list[Callable[[], None]] = []
+                due = bool(request.replaces)
+                with incarnations.provisional_record(jobs, record, known, withdrawals, due=due):
                     yield placed
         except InterruptedBySignalError as error:
             raise failures.RestoreAbortedError(cause=error.message) from error
 
-    @contextmanager
-    def _leased(
-        self, job: ClusterJob, operation: str, dead: Sequence[str], awake: Collection[str]
-    ) -> Iterator[None]:
-        """Get a lease for a restore, and send it to the participants with the next phase."""
+    def _acquire_lease(
+        self,
+        job: ClusterJob,
+        operation: str,
+        dead: Sequence[str],
+        awake: Collection[str],
+        withdrawals: list[Callable[[], None]],
+    ) -> None:
+        """Get a lease for a restore, and send it to the participants with the next phase.
+
+        :param withdrawals: gets the function that withdraws the lease.
+        """
         assert self._transport is not None
         self.refuse_old_agents(job.nodes, leases.PROTOCOL)
-        if witnesses := for_new_lease(job, self.cluster, self.settings, lambda: awake):
-            job = self.store.cluster.update(job, witnesses=witnesses)
-        with quorum_of(job.id, with_witnesses_of(job, self.cluster)) as quorum:
-            lease = leases.acquire(quorum, job, timedelta(seconds=job.lease), restore=operation, dead=dead)
-            participants = zip(participant_names(job.nodes), job.nodes, strict=True)
-            self._transport.attach_inputs(
-                {name: FetchInput(lease=lease_json(lease), node=node) for name, node in participants}
-            )
-            try:
-                yield
-            except CwError as error:
-                if not isinstance(error, failures.RestoreInDoubtError):
-                    leases.withdraw(quorum, lease)
-                raise
+        job = replace(job, witnesses=for_new_lease(job, self.cluster, self.settings, lambda: awake))
+        quorum = self._held.enter_context(quorum_of(job.id, with_witnesses_of(job, self.cluster)))
+        lease = leases.acquire(quorum, job, timedelta(seconds=job.lease), restore=operation, dead=dead)
+        withdrawals.append(partial(leases.withdraw, quorum, lease))
+        # Until this write, a recovery may go on without any proof. So no tree may get the lease before it.
+        self.store.cluster.update(job, witnesses=job.witnesses, awaits_lease=False)
+        participants = zip(participant_names(job.nodes), job.nodes, strict=True)
+        self._transport.attach_inputs(
+            {name: FetchInput(lease=lease_json(lease), node=node) for name, node in participants}
+        )
 
     def _place(self, request: RestoreRequest, commit: Commit, repository: Repository) -> RestorePlacement:
         nodes = self.nodes if request.is_placed else choose_nodes(len(commit.nodes), self.nodes)
@@ -475,8 +485,10 @@ class ClusterExecutor(Executor):
         known, managed = summary.get("interfaces", {}), summary.get("management", {})
         taken = list(zip((m.node for m in commit.nodes), metadata_of_trees(repository, commit), strict=True))
         old = [old_tree(node, known.get(node, {}), tree, managed.get(node)) for node, tree in taken]
-        job = summary.get("cluster_job") or {}
-        former, management = job.get("former_addresses", {}), self._addresses(management=True)
+        # A job of one machine has no earlier nodes or addresses.
+        job = ClusterJob.of_commit(commit) or ClusterJob(commit.job, commit.incarnation, [], [], "")
+        management = self._addresses(management=True)
+        former = job.former_addresses
         placement = place_into(old, nodes, self.interfaces, former, request.into, management=management)
         gpu = any("gpu" in tree for _, tree in taken)
         outside = resets.external_connections([tree.sockets for tree in old])

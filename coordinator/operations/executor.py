@@ -310,6 +310,9 @@ class Executor(ABC):
         """Set up the mirror of a running job, if it has one. Return a note if that failed."""
         return []
 
+    def mark_stopping(self, job: str, *, stopping: bool) -> None:  # noqa: B027
+        """Record whether this take is about to kill the job for good. Errors are ignored."""
+
     def mark_stopped(self, job: str) -> list[str]:
         """Record, after `take --stop`, that no recovery may bring the job back. Return a note if that
         failed.

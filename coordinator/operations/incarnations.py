@@ -1,13 +1,15 @@
 """Record the new incarnation that a restore on nodes begins.
 
 Invariant: the job's record names every node on which a tree may run. So it is written before the new trees
-exist, and rolled back only if none of them can be left.
+exist, and rolled back only if none of them can be left. The death of a recorded incarnation with a lease
+can always be proven: the record says `awaits_lease` until the lease exists, and the lease outlasts the
+record.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
@@ -20,7 +22,6 @@ from cw_snapshot.coordinator.node.lease_guard_start import ContainerLeaseError
 from cw_snapshot.coordinator.operations.containers import container_fields
 from cw_snapshot.coordinator.operations.executor import RestorePlacement
 from cw_snapshot.coordinator.operations.failures import RestoreInDoubtError
-from cw_snapshot.coordinator.operations.remembered_addresses import first_nodes_of
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.protocol.messages.records import JobFields
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
@@ -40,9 +41,9 @@ def may_run_on(
     nodes = nodes_that_may_run(jobs, known)
     is_stored = known and jobs.shared and known.incarnation >= commit.incarnation
     if not known or not (is_stored or known.incarnation > commit.incarnation or _has_migrated(known, commit)):
-        taken = (summary_of(commit).get("cluster_job") or {}).get("nodes", [])
+        taken = ClusterJob.of_commit(commit)
         # A requeued job has another allocation, and maybe another cluster file.
-        nodes += [node for node in taken if node in cluster]
+        nodes += [node for node in (taken.nodes if taken else ()) if node in cluster]
     return nodes
 
 
@@ -53,6 +54,7 @@ def new_record(
     assert placed.placement is not None
     summary = summary_of(commit)
     before: JobFields = summary.get("cluster_job") or summary.get("job") or {}
+    taken = ClusterJob.of_commit(commit)
     record = ClusterJob(
         id=commit.job,
         incarnation=placed.incarnation,
@@ -63,12 +65,15 @@ def new_record(
         labels=with_allocation_labels(before.get("labels", {}), os.environ),
         restored_from=commit.snapshot,
         first_started=first_start_of(before),
-        first_nodes=first_nodes_of(summary.get("cluster_job") or {}),
+        first_nodes=taken.start_nodes if taken else [],
         former_addresses=placed.placement.former,
         redirects=placed.placement.redirects,
         ends=allocation_end(os.environ),
         owner=before.get("owner", ""),
         lease=lease.total_seconds(),
+        kind="containers" if request.into else "processes",
+        should_run=True,
+        awaits_lease=bool(lease),
     )
     if request.replaces:
         record = replace(record, labels=request.replaces.labels, ends=request.replaces.ends)
@@ -79,12 +84,18 @@ def new_record(
 
 @contextmanager
 def provisional_record(
-    jobs: ClusterJobStore, record: ClusterJob, known: ClusterJob | None, *, due: bool
+    jobs: ClusterJobStore,
+    record: ClusterJob,
+    known: ClusterJob | None,
+    after_rollback: Sequence[Callable[[], None]] = (),
+    *,
+    due: bool,
 ) -> Iterator[None]:
     """Save the record of the job's new incarnation before the restore in the `with` block. Put the old record
     back if the restore fails and leaves no tree running.
 
     :param known: the job's record before this restore.
+    :param after_rollback: are called once the old record is back, and not if this one stays.
     :param due: the restore is part of a recovery or a restart. If it then fails with trees possibly left,
         their nodes are recorded, so that a later `recover` can finish it.
     """
@@ -97,7 +108,9 @@ def provisional_record(
                 jobs.update(record, leaving=error.nodes)
         raise
     except BaseException:
-        jobs.roll_back(record.id, known)
+        if jobs.roll_back(record.id, known):
+            for undo in after_rollback:
+                undo()
         raise
 
 
@@ -110,16 +123,14 @@ def lease_term(request: RestoreRequest, commit: Commit, known: ClusterJob | None
         return request.lease or timedelta()
     if caller_context.ordinary_uid() is not None:  # witnesses answer only root
         return timedelta()
-    taken = summary_of(commit).get("cluster_job") or {}
     is_current = known and known.incarnation >= commit.incarnation
-    return timedelta(seconds=known.lease if known and is_current else taken.get("lease", 0))
+    newest = known if is_current else ClusterJob.of_commit(commit)
+    return timedelta(seconds=newest.lease if newest else 0)
 
 
 def _has_migrated(known: ClusterJob, commit: Commit) -> bool:
     """Return whether the job has migrated away from some of the snapshot's nodes since the take, in the same
     incarnation. Those nodes may be switched off.
     """
-    taken = summary_of(commit).get("cluster_job") or {}
-    started: str | None = taken.get("started")
-    nodes: list[str] | None = taken.get("nodes")
-    return known.started == started and known.nodes != nodes
+    taken = ClusterJob.of_commit(commit)
+    return taken is not None and known.started == taken.started and known.nodes != taken.nodes

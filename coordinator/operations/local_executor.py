@@ -22,7 +22,6 @@ from cw_snapshot.coordinator.operations.phase_driver import OperationResult
 from cw_snapshot.coordinator.operations.reports import TakeReport
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.protocol.barrier import Phase, Vote
-from cw_snapshot.coordinator.protocol.messages.records import ClusterJobJson
 from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary, summary_of
 from cw_snapshot.coordinator.protocol.node_requests import NodeRequest
 from cw_snapshot.coordinator.protocol.transport import (
@@ -61,8 +60,7 @@ def is_of_cluster(commit: Commit) -> bool:
     """Return whether a snapshot was taken of a job on nodes of a cluster. Such a snapshot is restored only
     through agents, since only they can tell whether the job still runs.
     """
-    cluster_job: ClusterJobJson | None = summary_of(commit).get("cluster_job")
-    return len(commit.nodes) != 1 or bool(cluster_job)
+    return len(commit.nodes) != 1 or bool(summary_of(commit).get("cluster_job"))
 
 
 class LocalTransport(Transport):

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from cw_snapshot.coordinator.protocol.messages.records import ClusterJobJson
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.network.addresses import AddressMap, pair_addresses
 
@@ -99,20 +99,20 @@ class Placement:
         """
         return self.former | {f"{kind} {address} {port}": to for kind, address, port, to in self.redirects}
 
-    def after_migrations(self, job: ClusterJobJson, old: Sequence[OldTree] = ()) -> Placement:
+    def after_migrations(self, job: ClusterJob, old: Sequence[OldTree] = ()) -> Placement:
         """Return a copy of this placement that also redirects the ports that earlier migrations moved to
         other nodes, since the job's processes still connect to those ports at their original addresses.
 
-        :param job: its `ClusterJob` at the take, as JSON.
+        :param job: its record at the take.
         :param old: its trees, whose open connections to those ports get the real addresses.
         """
-        aliases = {tuple(alias[:3]): alias[3] for alias in job.get("aliases", ())}
-        ports = [(k, a, p, aliases.get((k, to, p), to)) for k, a, p, to in job.get("redirects", ())]
+        aliases = {tuple(alias[:3]): alias[3] for alias in job.aliases}
+        ports = [(k, a, p, aliases.get((k, to, p), to)) for k, a, p, to in job.redirects]
         used = {address for tree in self.trees for address in tree.own.values()}
         dialled, listening = _dialled_and_listening(old)
         found = []
         endpoints = dict(self.endpoints)
-        for kind, address, port, then in (*ports, *job.get("aliases", ())):
+        for kind, address, port, then in (*ports, *job.aliases):
             now = self.endpoints.get(f"{then}:{port}") or self.peers.get(then)
             if now and kind == "tcp" and f"{address}:{port}" in dialled:
                 endpoints[f"{address}:{port}"] = now

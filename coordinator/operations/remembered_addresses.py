@@ -26,14 +26,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from dataclasses import replace
 
 from cw_snapshot.coordinator.operations.placement import Interfaces, OldTree, Placement, pair_interfaces
-from cw_snapshot.coordinator.protocol.messages.records import ClusterJobJson
-
-
-def first_nodes_of(job: ClusterJobJson) -> list[str]:
-    """Return the node on which each tree of a job was started. For a job that an older release has moved,
-    these are the oldest that are known.
-    """
-    return list(job.get("first_nodes") or job.get("nodes", ()))
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 
 
 def return_to_first_nodes(first: Sequence[str], old: Sequence[str], new: Sequence[str]) -> list[str]:
@@ -93,13 +86,13 @@ def _notes_on_later_nodes(
 
 
 def keep_remembered(
-    placement: Placement, old: Sequence[OldTree], job: ClusterJobJson, interfaces: Mapping[str, Interfaces]
+    placement: Placement, old: Sequence[OldTree], job: ClusterJob, interfaces: Mapping[str, Interfaces]
 ) -> Placement:
     """Return a placement in which the addresses of each tree's first node lead to that tree: all ports if the
     job has left that node, else the TCP ports on which only that tree listens. Its notes say which addresses
     reach another tree than before.
 
-    :param job: its `ClusterJob` at the take, as JSON.
+    :param job: its record at the take.
     :param interfaces: of each new node.
     """
     nodes = [tree.node for tree in placement.trees]
@@ -141,7 +134,7 @@ def keep_remembered(
 def _first_addresses(
     placement: Placement,
     old: Sequence[OldTree],
-    job: ClusterJobJson,
+    job: ClusterJob,
     interfaces: Mapping[str, Interfaces],
     tree_at: Mapping[str, int],
 ) -> Iterator[tuple[str, int, str]]:
@@ -150,12 +143,12 @@ def _first_addresses(
     """
     known = {tree.node: tree.interfaces for tree in old} | dict(interfaces)
     found: dict[str, tuple[int, str]] = {}
-    if not job.get("first_nodes"):  # an older release has moved it, so any earlier address may be the first
-        for address in job.get("former_addresses", {}):
+    if not job.first_nodes:  # an older release has moved it, so any earlier address may be the first
+        for address in job.former_addresses:
             if (now := placement.peers.get(address, "")) in tree_at:
                 found[address] = tree_at[now], now
     had = {*placement.peers, *(redirect[1] for redirect in placement.redirects)}
-    for tree, first in zip(placement.trees, first_nodes_of(job), strict=False):
+    for tree, first in zip(placement.trees, job.start_nodes, strict=False):
         for address, now in pair_interfaces(known.get(first, {}), interfaces[tree.node]).items():
             if address in had:  # else it is another cluster's node of the same name
                 found.setdefault(address, (tree.tree, now))

@@ -208,7 +208,10 @@ def _take(
         report.snapshot = _commit(repository, relied_on, pending(), keep_id=caches is not None)
         defer_signals()
         report.durable_seconds = round(runtime.monotonic() - executor.begun, 3)
-        return not restore_obstacles(report.findings)
+        is_restorable = not restore_obstacles(report.findings)
+        # Before any tree is killed: its node may vanish at once, and this command with it.
+        executor.mark_stopping(request.job, stopping=request.stop and is_restorable and not request.restart)
+        return is_restorable
 
     done = driver.run_to_end(before, conclude, deadlines.undo_limit(gpu=request.gpu))
     report.phase_ends, report.phase_durations = done.times, done.durations

@@ -241,7 +241,10 @@ def _healing_families(supervisors: Iterable[JobSupervisor]) -> Iterator[Metric]:
     """
     found: dict[str, Metric] = {}
     for supervisor in supervisors:
-        if not (supervisor.whole or supervisor.issues) and supervisor.state.watched is None:
+        if (
+            not (supervisor.whole or supervisor.issues or supervisor.lost)
+            and supervisor.state.watched is None
+        ):
             continue  # it has ended
         if supervisor.rules.term and not supervisor.open:
             continue  # another runner may export them by now

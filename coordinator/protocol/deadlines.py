@@ -25,6 +25,8 @@ GIVE_UP = 30 * _SECOND
 of a dump may harm the job.
 """
 GO = 10 * _SECOND
+LATE_AGENT = 15 * _SECOND
+"""How long a recovery asks a silent agent again while the witnesses hear from its tree, at most."""
 NIC_USE = 30 * _SECOND
 """Time for an agent to ask all net plugins of its node, which may be stopped, whether they use a NIC."""
 NIC_MARKS = 2 * _SECOND

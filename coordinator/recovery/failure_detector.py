@@ -42,6 +42,7 @@ _REPORTED_AS = {
     Proof.KUBERNETES: "scheduler",
     Proof.DECLARED: "assumed",
     Proof.LEASE: "lease",
+    Proof.NEVER_LEASED: "lease",
 }
 
 
@@ -105,6 +106,8 @@ class FailureDetector:
     assume_dead: Collection[str]
     broken: Collection[str]
     log: Callable[[str], None]
+    _late_since: dict[str, float] = field(default_factory=dict)
+    """Since when each node's agent has been silent while its tree renews the lease."""
 
     def wait_for_proof(self, limit: timedelta) -> NodeLossReport:
         """Poll until every unreachable node of the job has answered or is proven dead.
@@ -114,7 +117,9 @@ class FailureDetector:
         begun = runtime.monotonic()
         last_logged = ""
         while True:
-            found = self._probe_nodes(runtime.monotonic() - begun)
+            waited = runtime.monotonic() - begun
+            may_wait = waited < limit.total_seconds()
+            found = self._probe_nodes(waited, may_wait=may_wait)
             if not (unproven := found.loss.unproven):
                 return found
             nodes = ", ".join(unproven)
@@ -123,7 +128,7 @@ class FailureDetector:
             why = f"the scheduler does not say that the node is off, and {_why_no_lease_proof(found)}"
             if typos:
                 why += f"; the cluster has no node {', '.join(typos)}"
-            if runtime.monotonic() - begun >= limit.total_seconds():
+            if not may_wait:
                 errors = [error.message for node, error in found.survey.errors.items() if node in unproven]
                 raise DeathUnprovenError(job=self.job, nodes=nodes, options=options, evidence=[*errors, why])
             line = f"waiting for {nodes}: {why}. If the node is off, add {options}"
@@ -132,7 +137,7 @@ class FailureDetector:
             last_logged = line
             runtime.sleep(max(0, found.survey.at + deadlines.NETWORK.total_seconds() - runtime.time()))
 
-    def _probe_nodes(self, waited: float) -> NodeLossReport:
+    def _probe_nodes(self, waited: float, *, may_wait: bool) -> NodeLossReport:
         """Survey the job once.
 
         :param waited: for how many seconds it has been waiting for proof.
@@ -146,12 +151,21 @@ class FailureDetector:
             off = self._nodes_off(job)
             others = list(self.cluster.nodes)  # without its record, the job may be anywhere
         found.raise_agent_errors(job.nodes)
+        if lease and lease.incarnation > job.incarnation and not any(lease.left_on.values()):
+            # A failed restore has put the record back, and could not withdraw its own lease.
+            lease = leases.lease_status(self.job, with_witnesses_of(job, self.cluster), job.incarnation)
         if lease and (lease.incarnation, lease.started) != (job.incarnation, job.started):
             lease = None  # of another run
 
         survey = JobSurvey.of_record(job, found.seen, found.awake, others)
+        late = self._late_nodes(job, lease, survey.silent) if lease and may_wait else set()
         silent = {
-            node: SilentNode(marked_off=node in off, declared_dead=node in self.assume_dead)
+            node: SilentNode(
+                marked_off=node in off,
+                declared_dead=node in self.assume_dead,
+                never_leased=job.awaits_lease,
+                renews=node in late,
+            )
             for node in survey.silent
         }
         survey = replace(survey, silent=silent, broken=self.broken, migration_undecided=bool(migrating))
@@ -163,6 +177,18 @@ class FailureDetector:
             survey = replace(survey, lease_left=lease.left, paused_past_lease=paused_past_lease)
         loss = assess(survey)
         return NodeLossReport(job, found, loss, lease, causes=loss_causes(survey, loss))
+
+    def _late_nodes(self, job: ClusterJob, lease: leases.LeaseStatus, silent: Collection[str]) -> set[str]:
+        """Return the silent nodes that are worth asking again, because their trees renew the lease."""
+        now = runtime.monotonic()
+        heard = [
+            tree for tree, quiet in lease.silent_for.items() if quiet < deadlines.SILENCE.total_seconds()
+        ]
+        renewing = {job.nodes[tree] for tree in heard}
+        self._late_since = {node: self._late_since.get(node, now) for node in silent if node in renewing}
+        # To wait for longer than a term would cost more than to end the lease.
+        patience = min(lease.term, deadlines.LATE_AGENT).total_seconds()
+        return {node for node, since in self._late_since.items() if now - since < patience}
 
     def _ask_nodes(self) -> tuple[ClusterJob | None, set[str], NodeSurvey]:
         """Return the job's record, the nodes that are marked off, and the answers of all others."""

@@ -52,7 +52,7 @@ class OldIncarnation:
         """
         job = found.job
         # If we fail and the lost nodes return, the job must still be recovered.
-        self.jobs.update(job, leaving=found.nodes_of_lost_trees)
+        self.jobs.mark_leaving(job, found.nodes_of_lost_trees)
         end_lease = partial(
             leases.fence, job.id, job.incarnation, with_witnesses_of(job, self.cluster), job.started
         )

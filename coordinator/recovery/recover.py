@@ -29,7 +29,7 @@ from cw_snapshot.coordinator.host.signals import (
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.executor import ProgressSink
 from cw_snapshot.coordinator.operations.failures import RestoreAbortedError
-from cw_snapshot.coordinator.operations.remembered_addresses import first_nodes_of, return_to_first_nodes
+from cw_snapshot.coordinator.operations.remembered_addresses import return_to_first_nodes
 from cw_snapshot.coordinator.operations.reports import RestoreReport
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
@@ -219,7 +219,8 @@ class Recovery:
 
         :raises BusyError: the job is being started or restored.
         """
-        before = self._jobs.find(self._job)
+        # A restore that has got its lease since the survey may run on the silent nodes.
+        before = found.job if found.job.awaits_lease else self._jobs.find(self._job)
         self._abort_operations()
         with self._jobs.lock(self._job):
             migration = self._jobs.open_migration(self._job)
@@ -284,7 +285,7 @@ class Recovery:
     def _report_no_loss(self, found: NodeLossReport) -> None:
         job = found.job
         report = self._report
-        if job.stopped or job.stop_asked:
+        if found.loss.is_stopped:
             report.state = "stopped"
         elif found.loss.exit_codes:
             report.state = "failed"
@@ -570,7 +571,8 @@ class Recovery:
 
 def _preferred_nodes(job: ClusterJob, commit: Commit, nodes: Sequence[str]) -> list[str]:
     """Return `nodes`, but with each spare given to the tree that was started on it."""
-    first = first_nodes_of(summary_of(commit).get("cluster_job") or {})
+    taken = ClusterJob.of_commit(commit)
+    first = taken.start_nodes if taken else []
     return return_to_first_nodes(first[: len(nodes)], job.nodes, nodes)
 
 

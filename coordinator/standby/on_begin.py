@@ -450,6 +450,8 @@ def _resume_or_start(
             ends=own.ends,
             owner=own.owner,
             start_findings=kept,
+            kind="containers",
+            should_run=True,
         )
         with caller.records.cluster.lock(job), _leased_start(caller, record, silent), replacing():
             record = _with_its_mirror(caller, standbys, record) if hook else record

@@ -10,7 +10,7 @@ import hashlib
 import json
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
@@ -307,7 +307,7 @@ def _set_aside(path: Path) -> None:
 
 
 def _mark(job: ClusterJob) -> dict[str, Any]:
-    digest = hashlib.sha256(json.dumps(asdict(job), sort_keys=True).encode()).hexdigest()
+    digest = hashlib.sha256(json.dumps(job.to_migration_json(), sort_keys=True).encode()).hexdigest()
     return {"schema": "cw-snapshot/rebuilt-job/1", "sha256": digest}
 
 

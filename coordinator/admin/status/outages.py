@@ -122,7 +122,7 @@ def is_recovered_by_us(record: ClusterJob) -> bool:
 
 def should_run(record: ClusterJob) -> bool:
     """Return whether the loss of a node is an outage of this job, which is listed as active."""
-    return is_recovered_by_us(record) and not (record.stopped or record.stop_asked)
+    return is_recovered_by_us(record) and record.should_run is not False
 
 
 def assess_outage(

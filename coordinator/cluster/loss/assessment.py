@@ -8,6 +8,7 @@ a suspect. A job is `LOST`, and may be brought back, only when each suspect is p
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum, auto
@@ -18,6 +19,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import RollbackOrder
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 
 _RESTARTED = (JobKind.NEW_CONTAINERS, JobKind.NEW_CONTAINERS_WITH_PROOF, JobKind.NEW_PODS)
+_KILLED = 128 + signal.SIGKILL
 
 
 class JobVerdict(Enum):
@@ -89,6 +91,8 @@ class JobAssessment:
     proofs: dict[str, Proof] = field(default_factory=dict)
     order: RollbackOrder | None = None
     """Not None once a rollback of containers has been ordered, or a standby has stayed."""
+    is_stopped: bool = False
+    """Whether it is over because of a stop."""
 
     @property
     def unproven(self) -> list[str]:
@@ -150,9 +154,9 @@ def _by_record(survey: JobSurvey, job: ClusterJob) -> JobAssessment:
     survivors = {number: tree for number, tree in current.items() if tree.runs}
     ended = [tree for tree in current.values() if tree.state == "ended"]
     found = JobAssessment(job.incarnation, survivors, ended)
-    # Trees exit with 0 only together, so a silent node has finished too.
-    finished = {tree.exit_code for tree in current.values()} == {0}
-    if job.stopped or job.stop_asked or finished:
+    if job.stopped or job.stop_asked or (job.stopping and _stop_has_happened(current.values())):
+        return replace(found, is_over=True, is_stopped=True)
+    if _has_finished(job, current):
         return replace(found, is_over=True)
     lost = _gone_or_broken(job, current, survey.broken)
     if not lost and found.exit_codes:
@@ -163,6 +167,26 @@ def _by_record(survey: JobSurvey, job: ClusterJob) -> JobAssessment:
     if lost or (survey.migration_undecided and survey.silent):
         return replace(found, lost=lost, suspects=list(survey.silent))
     return replace(found, is_over=bool(found.exit_codes) or not survivors)
+
+
+def _stop_has_happened(trees: Collection[TreeRecord]) -> bool:
+    """Return whether a `take --stop` that was about to kill these trees has done so.
+
+    The nodes resume the job if that command dies first. A tree that runs shows that, and so does one that has
+    ended in another way. Without any evidence the stop counts: preempted nodes vanish right after it.
+    """
+    if any(tree.exit_code == _KILLED for tree in trees):
+        return True
+    return all(tree.state == "lost" for tree in trees)
+
+
+def _has_finished(job: ClusterJob, current: Mapping[int, TreeRecord]) -> bool:
+    """Return whether every tree was seen to exit with 0. One rank may outlive the others, to save a model."""
+    if job.exit_code is not None:
+        return job.exit_code == 0
+    # An older release has recorded no job's end. Its finished jobs must stay so when a node is removed.
+    all_are_seen = len(current) == len(job.nodes) or job.should_run is None
+    return all_are_seen and {tree.exit_code for tree in current.values()} == {0}
 
 
 def _gone_or_broken(job: ClusterJob, current: Mapping[int, TreeRecord], broken: Collection[str]) -> list[int]:
@@ -250,5 +274,12 @@ def _may_fence(survey: JobSurvey, found: JobAssessment) -> bool:
         return False
     nodes = survey.record.nodes
     unproven = set(found.unproven)
+    # An agent that is only late would cost a spare, and the job would wait for a whole term.
+    if any(survey.silent[node].renews for node in unproven):
+        return False
+    # Containers restore as soon as their survivors have ended, so nobody could wait for a lease after that.
+    still_leased = any(left[tree] for tree, node in enumerate(nodes) if node in unproven)
+    if survey.kind is JobKind.CONTAINERS and still_leased:
+        return False
     certainly_lost = any(left[tree] == 0 or nodes[tree] not in unproven for tree in found.lost)
     return certainly_lost or survey.paused_past_lease

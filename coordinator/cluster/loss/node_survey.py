@@ -133,8 +133,9 @@ def survey_of_answers(job: ClusterJob, answers: Mapping[int, JobFacts | CwError]
 def listed_state(survey: JobSurvey) -> str:
     """Return the word for a recorded job in `ps` and on the status page."""
     found = assess(survey)
+    was_seen_to_end = survey.record is not None and survey.record.exit_code is not None
     if survey.silent:
-        return "unknown"
+        return "ended" if was_seen_to_end else "unknown"
     if found.survivors:
         return "running" if len(found.survivors) == survey.size else "partial"
     return "ended" if found.is_over else "lost"

@@ -51,6 +51,8 @@ class Proof(Enum):
     """Its Node is deleted, or tainted as out of service."""
     LEASE = auto()
     """The job's lease ends its trees there. This is final only after `leases.fence`."""
+    NEVER_LEASED = auto()
+    """The record says that the incarnation has not got its lease, without which none of its trees runs."""
     SILENCE = auto()
     """It has shown no sign of life for a while. It may only be cut off, so this is no certainty."""
     SILENT_BYSTANDER = auto()
@@ -58,7 +60,7 @@ class Proof(Enum):
 
 
 ACCEPTED_PROOFS: Mapping[JobKind, tuple[Proof, ...]] = {
-    JobKind.PROCESSES: (Proof.MARKED_OFF, Proof.DECLARED, Proof.LEASE),
+    JobKind.PROCESSES: (Proof.MARKED_OFF, Proof.DECLARED, Proof.NEVER_LEASED, Proof.LEASE),
     JobKind.CONTAINERS: (Proof.MARKED_OFF, Proof.DECLARED, Proof.LEASE),
     # A pod has no lease: a new agent's pod would end the guards, and with them the jobs.
     JobKind.PODS: (Proof.MARKED_OFF, Proof.DECLARED, Proof.KUBERNETES),
@@ -78,6 +80,9 @@ class SilentNode:
     declared_dead: bool = False
     given_up_by_kubernetes: bool = False
     lease_over: bool = False
+    never_leased: bool = False
+    renews: bool = False
+    """Whether the witnesses hear from its tree, and its agent is to be asked again. It may only be late."""
     long_silent: bool = False
     """Whether it has shown no sign of life for as long as a new container waits."""
     reacts: bool = False
@@ -95,6 +100,7 @@ class SilentNode:
             Proof.DECLARED: self.declared_dead,
             Proof.KUBERNETES: self.given_up_by_kubernetes and not still_up,
             Proof.LEASE: self.lease_over,
+            Proof.NEVER_LEASED: self.never_leased,
             Proof.SILENCE: silence_counts,
             Proof.SILENT_BYSTANDER: silence_counts and not self.may_be_host,
         }[proof]

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, fields, replace
-from typing import TYPE_CHECKING, Any
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import TYPE_CHECKING
 
-from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 
 if TYPE_CHECKING:
@@ -91,10 +90,9 @@ def reconstruct_job(newest: Commit, seen: Sequence[TreeRecord]) -> ClusterJob:
 
     A tree that no node reports keeps the node that it had in the snapshot.
     """
-    recorded = summary_of(newest)["cluster_job"]
-    known = {part.name for part in fields(ClusterJob)}
-    values: Mapping[str, Any] = recorded
-    job = ClusterJob(**{name: value for name, value in values.items() if name in known})
+    recorded = ClusterJob.of_commit(newest)
+    assert recorded is not None
+    job = recorded
     taken = newest.created.isoformat(timespec="seconds")
     later = [s for s in seen if _restored_since(s, job) or (not s.restored_from and s.started > taken)]
     if last := max(later, key=lambda one: (one.started, one.incarnation), default=None):
@@ -104,6 +102,6 @@ def reconstruct_job(newest: Commit, seen: Sequence[TreeRecord]) -> ClusterJob:
     # A migration leaves a record on its source, so the most recently active one counts.
     ranked = sorted(seen, key=lambda one: (one.runs, -(one.quiet_for or 0)))
     # An earlier run under this id has left records too, with any number if another machine started it.
-    own = [one for one in ranked if one.runs or one.started >= recorded["started"]]
+    own = [one for one in ranked if one.runs or one.started >= recorded.started]
     found = {one.tree: one.node for one in own if one.incarnation >= job.incarnation}
     return replace(job, nodes=[found.get(tree, node) for tree, node in enumerate(job.nodes)], leaving=[])

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
 from pathlib import Path
 
 from cw_snapshot.coordinator.config.settings import Settings
@@ -31,7 +30,7 @@ def answer(node: str, settings: Settings, question: ContainerQuestion) -> Contai
     root = record.root_pid
     job = _alone(record, node) if tree is None else None if tree else ClusterJobStore(state_dir).find(name)
     interfaces = target_of(container_of(root), Placeholder(root, 0)).interfaces
-    return {"standby": True, "interfaces": interfaces, "job": asdict(job) if job else None}
+    return {"standby": True, "interfaces": interfaces, "job": job.to_migration_json() if job else None}
 
 
 def _alone(record: JobRecord, node: str) -> ClusterJob:

@@ -5,7 +5,7 @@ containers' networks, and keep the job's records with it. See docs/internals/mig
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, replace
+from dataclasses import replace
 from typing import Any
 
 from cw_snapshot.coordinator.cluster.agents import AgentTooOldError, Cluster, answers_of, ask_each
@@ -236,7 +236,7 @@ class ContainerMoves:
         """Return the job's record after the commit, given the one that :meth:`rerouting` has computed."""
         job = self._job
         nodes = [self.into[tree].node if tree in self.into else node for tree, node in enumerate(job.nodes)]
-        after = replace(rerouted, nodes=nodes, first_nodes=job.first_nodes or job.nodes)
+        after = replace(rerouted, nodes=nodes, first_nodes=job.start_nodes)
         if first := self.into.get(0):
             fields = container_fields(first.target, job.labels, None)
             return replace(after, labels=fields["labels"], ends=fields["ends"])
@@ -248,7 +248,7 @@ class ContainerMoves:
 
     def first_part(self, after: ClusterJob) -> ContainerMigrationInfo:
         """Return what the participant needs that has tree 0 after the commit."""
-        return {"job": asdict(after)} if self._node_keeps_record else {}
+        return {"job": after.to_migration_json()} if self._node_keeps_record else {}
 
     def lost_nodes(self, job: ClusterJob) -> list[str]:
         """Return the nodes that say that their tree of the job no longer runs."""

@@ -34,7 +34,7 @@ _FIXES = {
     "no-spares": "free or add a node, or name other nodes in the policy's `spares`",
     "no-standby": "start a container with cw-standby on a healthy node, as a spare or with that --node-rank",
     "not-recorded": "make room in the state directory",
-    "not-watched": "recover it by hand",
+    "not-watched": "recover it by hand, or stop it if it is no longer needed",
     "out-of-moves": "migrate it by hand, or raise `per_hour`",
     "out-of-tries": "find in the job's log why the job does not stay up, then recover it by hand",
     "slow-again": "see `cw-snapshot links`, or migrate it by hand",
@@ -57,8 +57,8 @@ class HealingState:
     """The history of one job's automatic recoveries and migrations. It outlives runners and incarnations."""
 
     watched: int | None = None
-    """The incarnation that the runner has seen running on all its nodes, and will therefore recover after a
-    node loss. None once the job has ended for another reason.
+    """The incarnation that the runner has last seen running on all its nodes. It recovers that one and its
+    successors after a node loss. None once the job has ended for another reason.
     """
     watched_at: float = 0.0
     tries: int = 0
@@ -104,6 +104,12 @@ class HealingState:
         is down.
         """
         return self.recovering or self.moving
+
+    def watches(self, incarnation: int) -> bool:
+        """Return whether the runner answers for this incarnation. It may never have seen it run: a restore
+        records its incarnation first, and may be interrupted.
+        """
+        return self.unfinished or (self.watched is not None and self.watched <= incarnation)
 
     def shifted(self, seconds: float) -> HealingState:
         """Return this history of a job's recoveries and migrations with `seconds` added to every timestamp.
@@ -187,7 +193,7 @@ def recovery_blocker(
     """Return why a job that has lost nodes must not be recovered, or None if it may be."""
     if state.recovering and state.tries >= rules.tries:
         return Blocker("out-of-tries", f"it is still down after {state.tries} tries")
-    if state.watched != incarnation and not state.unfinished:
+    if not state.watches(incarnation):
         return Blocker("not-watched", "it was not running under this policy when it lost its nodes")
     if state.tries >= rules.tries:
         return Blocker("out-of-tries", f"it has used its {rules.tries} recovery tries without staying up")

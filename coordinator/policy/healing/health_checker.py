@@ -14,7 +14,7 @@ from functools import partial
 from cw_snapshot.coordinator.cluster import leases, spares
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NoClusterError, ask_all, ask_each
 from cw_snapshot.coordinator.cluster.hook_states import refusing_trees
-from cw_snapshot.coordinator.cluster.jobs import findings_of
+from cw_snapshot.coordinator.cluster.jobs import findings_of, record_end
 from cw_snapshot.coordinator.cluster.loss.assessment import JobVerdict, assess
 from cw_snapshot.coordinator.cluster.loss.node_survey import (
     lost_nodes,
@@ -46,7 +46,7 @@ from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
-from cw_snapshot.coordinator.records.operation_records import last_snapshot, operations_by_age, read_record
+from cw_snapshot.coordinator.records.operation_records import last_snapshot
 from cw_snapshot.coordinator.records.operations.shared import SharedOperations
 from cw_snapshot.coordinator.schedulers.choice import scheduler_of
 from cw_snapshot.coordinator.schedulers.membership import Membership
@@ -146,7 +146,7 @@ class HealthChecker:
     def mark_unfinished(self, job: ClusterJob) -> None:
         """Note in a failed job's record that a migration has left it so. `recover` then restores it."""
         with dropping(BusyError), self._jobs.lock(job.id):
-            self._jobs.update(job, leaving=job.nodes[:1])
+            self._jobs.mark_leaving(job, job.nodes[:1])
 
     def is_locked(self, job: str) -> bool:
         return self._jobs.is_changing(job)
@@ -168,19 +168,19 @@ class HealthChecker:
         one call for each tree, on connections that stay open.
         """
         if self._is_still_whole(job):
-            if job.leaving:
-                self._jobs.clear_leaving(job)
+            self._jobs.clear_intents(job)
             return Liveness(whole=True)
         self.close()
         cluster = self._cluster()
         if lost := lost_nodes(self._jobs, job, cluster):
-            return Liveness(ended=True) if self._stopped_by_take(job) else Liveness(lost=[*lost], causes=lost)
+            return Liveness(lost=[*lost], causes=lost)
         self._clients = self._open.enter_context(cluster.connect(job.nodes))
         if (found := self._poll_trees(job, deadlines.SILENCE)).whole:
             self._trees = TreeWatch(job, cluster, self._states, self.on_change)
             return found
         self.close()
-        return Liveness(ended=True) if job.stop_asked else found  # its nodes may be gone
+        has_ended = job.stop_asked or job.exit_code == 0  # its nodes may be gone
+        return Liveness(ended=True) if has_ended else found
 
     def is_watched(self, job: ClusterJob) -> bool:
         """Return whether all trees of the job run, as their agents keep confirming. Asks no node."""
@@ -202,20 +202,6 @@ class HealthChecker:
             return True
         return self._poll_trees(job, _FAST_POLL_TIMEOUT).whole
 
-    def _stopped_by_take(self, job: ClusterJob) -> bool:
-        """Return whether this machine's records show that `take --stop` has ended the job.
-
-        A preempted node may vanish right after that take, before the runner has seen the job end. That must
-        not count as a node loss.
-        """
-        return not job.leaving and any(
-            (record.get("kind"), record.get("job")) == ("take", job.id)
-            and record["begun"] >= job.started
-            and record.get("options", {}).get("stop")
-            and record.get("result", {}).get("snapshot") not in (None, "", job.restored_from)
-            for record in map(read_record, operations_by_age(self._settings.state_dir))
-        )
-
     def _poll_trees(self, job: ClusterJob, limit: timedelta) -> Liveness:
         calls = {t: partial(self._clients[node].job, job.id, t, limit) for t, node in enumerate(job.nodes)}
         answers = ask_all(calls)
@@ -231,8 +217,9 @@ class HealthChecker:
         is_changing = self._jobs.is_changing(job.id) or undecided_migration_nodes(self._jobs, job.id)
         if is_changing or self.find_job(job.id) != job:
             return Liveness()
+        record_end(self._jobs, job, answers)
         # A stop from another machine leaves no trace in our record, only SIGTERM's exit status.
-        stopped = job.stopped or job.stop_asked or 128 + signal.SIGTERM in found.exit_codes.values()
+        stopped = found.is_stopped or 128 + signal.SIGTERM in found.exit_codes.values()
         return Liveness(ended=found.is_over, failed=bool(found.exit_codes) and not stopped)
 
     def arm_lease(self, job: ClusterJob, term: timedelta) -> None:

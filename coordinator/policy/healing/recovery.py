@@ -85,11 +85,13 @@ class AutoRecovery:
         self._witnesses = WitnessWatch(supervisor)
         self._unproven: tuple[float, Blocker] | None = None
         """When `recover` last gave up waiting for proof of death, and its reason."""
+        self._spares_were_refused = False
+        """Whether the last `recover` has found too few spares among those that it was given."""
         self._cannot_stay: Blocker | None = None
         """Why `recover` has refused the job's containers. Only new ones change that."""
 
     def _watches(self, job: ClusterJob) -> bool:
-        return self._supervisor.state.watched == job.incarnation or self._supervisor.state.unfinished
+        return self._supervisor.state.watches(job.incarnation)
 
     async def _current_job(self) -> ClusterJob | None:
         """Return the job's record. If that has changed, forget what was known about the job."""
@@ -134,7 +136,9 @@ class AutoRecovery:
         liveness = await self._liveness(job, rules)
         watched = self._watches(job)
         now = supervisor.ticks
-        supervisor.lost = liveness.lost if watched else ()
+        # An older release's record does not say whether its job has ended long ago.
+        should_run = watched if job.should_run is None else job.should_run
+        supervisor.lost = liveness.lost if should_run or self._faults else ()
         if supervisor.state.moving and not supervisor.acting:
             if liveness.failed and liveness.ended and await self._roll_back(job):
                 return
@@ -314,6 +318,10 @@ class AutoRecovery:
         )
         state = replace(supervisor.state, outage=outage.with_loss(job.nodes, lost, evidence))
         blocker = decisions.recovery_blocker(state, job.incarnation, rules, supervisor.ticks)
+        if blocker is None and not supervisor.lost and job.should_run is False:
+            blocker = Blocker("not-watched", "it had failed by itself before it lost its nodes")
+            state = state.unwatched()
+            supervisor.save_state(state)
         if blocker is None:
             supervisor.save_state(decisions.refresh_watch(state, supervisor.ticks))
             if supervisor.ticks >= decisions.retry_at(supervisor.state):
@@ -394,6 +402,10 @@ class AutoRecovery:
             ended = await supervisor.executor.run_command(words, supervisor.rules)
         recovered = ended.document.get("recovered")
         blocker = Blocker(ended.error, ended.message, ended.fix)
+        # That command may have waited long for proof, while another node or a spare has died. Only spares
+        # that were chosen after the wait show that a person must find more.
+        chooses_again = ended.error == "no-spare" and bool(spares) and not self._spares_were_refused
+        self._spares_were_refused = ended.error == "no-spare"
         if ended.error in NO_SPARE:
             supervisor.failed_on |= dict.fromkeys(spares, supervisor.ticks)
         elif ended.error == "death-unproven":
@@ -411,7 +423,7 @@ class AutoRecovery:
                     attempt=before.attempt,
                 )
             )
-            return blocker if waits else None
+            return blocker if waits and not chooses_again else None
         supervisor.reset_log_topics("try", _REASON)
         state = replace(supervisor.state, tried_at=supervisor.ticks)
         if not recovered:

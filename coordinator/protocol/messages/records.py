@@ -49,21 +49,6 @@ class JobRecordJson(JobFields, total=False):
     standby: str
 
 
-class ClusterJobJson(JobFields, total=False):
-    """A `ClusterJob`: the coordinator's record of a job on nodes."""
-
-    nodes: list[str]
-    stopped: bool
-    redirects: list[list[Any]]
-    aliases: list[list[Any]]
-    lease: float
-    stop_asked: bool
-    leaving: list[str]
-    first_started: str
-    first_nodes: list[str]
-    witnesses: list[str]
-
-
 class LeaseJson(TypedDict):
     """A `Lease`, including its secret key."""
 

@@ -11,8 +11,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, TypedDict, cast
 
 from cw_snapshot.coordinator.protocol.messages.records import (
-    ClusterJobJson,
     ContainerJson,
+    JobFields,
     JobRecordJson,
     ProcessIdentity,
     WriteStatsJson,
@@ -49,9 +49,10 @@ class TakeSummary(TypedDict, total=False):
     collapse: dict[str, Any] | None
 
 
-class CommitSummary(OwnedSummary[JobRecordJson, ClusterJobJson], total=False):
+class CommitSummary(OwnedSummary[JobRecordJson, JobFields], total=False):
     """What a snapshot's commit says about the job and its take. The base class adds the job's record (`job`
-    on one machine, `cluster_job` in a cluster) and a container's `owner`.
+    on one machine, `cluster_job` in a cluster) and a container's `owner`. Read the whole record of a job in a
+    cluster with `ClusterJob.of_commit`.
     """
 
     take: TakeSummary

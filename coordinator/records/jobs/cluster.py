@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, fields, replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Literal
 
 from cw_snapshot.coordinator.host.caller_context import ordinary_uid
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -38,13 +38,20 @@ from cw_snapshot.errors import CwError
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.config.settings import Settings
+    from cw_snapshot.storage.format.commit import Commit
 
 _NAMED_JOBS = 5
+_LATER_FIELDS = ("kind", "should_run", "exit_code", "stopping", "awaits_lease")
+"""The fields that releases up to a357bd17 don't know. A migration changes none of them."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterJob:
-    """The record of a job on several nodes, which describes its newest incarnation."""
+    """The record of a job on several nodes, which describes its newest incarnation.
+
+    Older releases ignore the fields that they don't know, and drop them when they rewrite the record. So each
+    default must mean what such a release means.
+    """
 
     id: str
     incarnation: int
@@ -96,13 +103,60 @@ class ClusterJob:
     """
     witnesses: list[str] = field(default_factory=list)
     """The witnesses of the job's lease, in a cluster with a store. If empty, they are the cluster file's."""
+    kind: Literal["processes", "containers", ""] = ""
+    """What the job's trees run in. Empty if an older release has written the record."""
+    should_run: bool | None = None
+    """False after a stop, or once every tree was seen to end. None if an older release has written the
+    record: then only the nodes can tell whether the job has ended by itself.
+    """
+    exit_code: int | None = None
+    """The highest exit status of its trees, once every tree was seen to end."""
+    stopping: bool = False
+    """Whether `take --stop` has a durable snapshot, and is about to kill the trees. If that command dies, the
+    trees show whether it has killed them.
+    """
+    awaits_lease: bool = False
+    """Whether a restore has recorded this incarnation, and has no lease for it yet. No tree of it has run."""
+
+    def __post_init__(self) -> None:
+        # Older releases record a stop only in these two fields.
+        if self.stopped or self.stop_asked:
+            object.__setattr__(self, "should_run", False)
+
+    @classmethod
+    def of_commit(cls, commit: Commit) -> ClusterJob | None:
+        """Return the job's record as it was at a take, or None if the job ran on one machine."""
+        recorded = commit.summary.get("cluster_job")
+        if not recorded:
+            return None
+        required = {"id": commit.job, "incarnation": commit.incarnation, "nodes": [], "command": []}
+        return parse_record({**required, "started": "", **recorded}, cls, commit.snapshot)
+
+    def to_migration_json(self) -> Document:
+        """Return the record as a migration sends and stores it. There older releases fail at a field that
+        they don't know.
+        """
+        return {name: value for name, value in _document_of(self).items() if name not in _LATER_FIELDS}
+
+    def after_migration(self, after: ClusterJob) -> ClusterJob:
+        """Return the record that a migration has computed, with what that has left out or can't know."""
+        kept = {name: getattr(self, name) for name in (*_LATER_FIELDS, "stop_asked")}
+        return replace(after, **kept)
 
     @property
     def in_containers(self) -> bool:
-        """Return whether the job's trees run in containers. A job that `run --user` has started on one
-        machine has an owner too, and keeps it when it is restored onto nodes.
-        """
+        """Return whether the job's trees run in containers."""
+        if self.kind:
+            return self.kind == "containers"
+        # An older release's record. A job of `run --user` has an owner too.
         return bool(self.owner) and not self.user
+
+    @property
+    def start_nodes(self) -> list[str]:
+        """Return the node on which each tree was started. For a job that an older release has moved, these
+        are the oldest that are known.
+        """
+        return list(self.first_nodes or self.nodes)
 
     @property
     def may_run_on(self) -> list[str]:
@@ -149,7 +203,8 @@ def _document_of(record: ClusterJob | OpenMigration) -> Document:
 
 def _migration_document(migration: OpenMigration) -> Document:
     # Older versions fail at a field of `after` that they don't know.
-    after = {k: v for k, v in migration.after.items() if k not in ("start_findings", "first_nodes")}
+    unknown = ("start_findings", "first_nodes", *_LATER_FIELDS)
+    after = {name: value for name, value in migration.after.items() if name not in unknown}
     if not after.get("witnesses"):
         after.pop("witnesses", None)
     document = _document_of(replace(migration, after=after))
@@ -280,28 +335,51 @@ class ClusterJobStore:
         """Record that this incarnation has ended everywhere, unless another has begun meanwhile."""
         self._change(job.id, lambda now: replace(job, stopped=True) if now == job else now)
 
-    def clear_leaving(self, job: ClusterJob) -> None:
-        """Remove from a running job's record the note that it is being moved off some nodes (`leaving`),
-        unless a command is still working on the job.
+    def mark_ended(self, job: ClusterJob, exit_code: int) -> ClusterJob:
+        """Record that every tree of the job was seen to end, unless its record has changed meanwhile. Return
+        the record.
 
-        A command that died before it could stop the job and restore it elsewhere leaves that note behind. It
-        would make the job's next failure look like an unfinished move.
+        An error is ignored: whoever looks at the job next sees its end too.
         """
-        if not self.is_changing(job.id):
-            with dropping(BusyError, OSError, ClusterStoreUnreachableError), self.lock(job.id):
-                self.update(job, leaving=[])
+        ended = replace(job, should_run=False, exit_code=exit_code)
+        if job.should_run and not self.outage(job.id):
+            with dropping(OSError, CwError):
+                if self._change(job.id, lambda now: ended if now == job else now) == ended:
+                    return ended
+        return job
 
-    def roll_back(self, job: str, before: ClusterJob | None) -> None:
+    def mark_leaving(self, job: ClusterJob, nodes: list[str]) -> None:
+        """Record that a job is about to be restored without these nodes. It should run from now on, even if
+        its trees have failed.
+        """
+        should_run = None if job.should_run is None else True
+        self.update(job, leaving=nodes, should_run=should_run, exit_code=None, stopping=False)
+
+    def clear_intents(self, job: ClusterJob) -> None:
+        """Remove `leaving` and `stopping` from a running job's record, unless a command is still working on
+        the job.
+
+        A command that died before it could kill the trees leaves them behind. They would make the job's next
+        failure look like an unfinished move, or like a stop.
+        """
+        if (job.leaving or job.stopping) and not self.is_changing(job.id):
+            with dropping(BusyError, OSError, ClusterStoreUnreachableError), self.lock(job.id):
+                self.update(job, leaving=[], stopping=False)
+
+    def roll_back(self, job: str, before: ClusterJob | None) -> bool:
         """Put back a job's previous record after a new incarnation failed to start, or delete the record if
         there was none before. If a user asked to stop the job meanwhile, the record still says so.
 
         If the store is away or another command has the job, the record stays, as if this process had died.
+        Return whether it was put back.
         """
         with dropping(ClusterStoreUnreachableError, HoldLostError):
             self._change(
                 job,
                 lambda now: replace(before, stop_asked=True) if before and now and now.stop_asked else before,
             )
+            return True
+        return False
 
     def forget(self, job: str) -> None:
         """Delete the record and locks of a job that has ended. The caller must hold the job's lock."""
@@ -461,7 +539,7 @@ class ClusterJobStore:
             if now is None or now.started < job.started:
                 return job
             is_over = now.started > job.started or now.stopped
-            return now if is_over else replace(job, stop_asked=now.stop_asked)
+            return now if is_over else now.after_migration(job)
 
         self._change(job.id, followed)
 
@@ -473,8 +551,8 @@ class ClusterJobStore:
         def moved(now: ClusterJob | None) -> ClusterJob | None:
             if now is None or not _is_migrating(now, migration):
                 return now
-            after = replace(migration.job_after, first_nodes=now.first_nodes or now.nodes)
-            return replace(after, stop_asked=now.stop_asked, start_findings=now.start_findings)
+            after = now.after_migration(migration.job_after)
+            return replace(after, first_nodes=now.start_nodes, start_findings=now.start_findings)
 
         if outcome == "went" and not migration.alone and self.open_migration(migration.job):
             self._change(migration.job, moved)

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import random
-from dataclasses import asdict, replace
+from dataclasses import replace
 
 import pytest
 
 from cw_snapshot.coordinator.operations.migration.rerouting import Rerouting
 from cw_snapshot.coordinator.operations.placement import OldTree, Placement, place
 from cw_snapshot.coordinator.operations.remembered_addresses import (
-    first_nodes_of,
     keep_remembered,
     return_to_first_nodes,
 )
@@ -41,12 +40,12 @@ def placed(job: ClusterJob, nodes: list[str], *more: list[dict[str, str]]) -> Pl
         for tree, node in enumerate(job.nodes)
     ]
     known = {node: NODES[node] for node in nodes}
-    found = place(old, nodes, known, job.former_addresses).after_migrations(asdict(job), old)
-    return keep_remembered(found, old, asdict(job), known)
+    found = place(old, nodes, known, job.former_addresses).after_migrations(job, old)
+    return keep_remembered(found, old, job, known)
 
 
 def restored(job: ClusterJob, nodes: list[str]) -> ClusterJob:
-    found, first = placed(job, nodes), first_nodes_of(asdict(job))
+    found, first = placed(job, nodes), job.start_nodes
     return replace(
         job, nodes=nodes, former_addresses=found.former, redirects=found.redirects, first_nodes=first
     )
@@ -54,7 +53,7 @@ def restored(job: ClusterJob, nodes: list[str]) -> ClusterJob:
 
 def recovered(job: ClusterJob, spares: dict[str, str]) -> ClusterJob:
     nodes = [spares.get(node, node) for node in job.nodes]
-    return restored(job, return_to_first_nodes(first_nodes_of(asdict(job)), job.nodes, nodes))
+    return restored(job, return_to_first_nodes(job.start_nodes, job.nodes, nodes))
 
 
 def migrated(job: ClusterJob, source: str, destination: str) -> ClusterJob:
@@ -62,7 +61,7 @@ def migrated(job: ClusterJob, source: str, destination: str) -> ClusterJob:
     for tree in move.displaced.values():
         move.keep_ports(tree, [f"0.0.0.0:{1000 + tree}"])
     after = move.job_after({moving: [listener(1000 + moving)]})
-    return replace(after, first_nodes=first_nodes_of(asdict(job)))
+    return replace(after, first_nodes=job.start_nodes)
 
 
 def reached(job: ClusterJob, node: str, port: int) -> str:

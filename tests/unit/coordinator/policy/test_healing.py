@@ -171,6 +171,43 @@ def test_old_jobs_stay_down(tmp_path: Path, past: str) -> None:
     assert "not-watched" in ward.log[-1]
 
 
+def test_the_successor_of_a_watched_incarnation_is_healed(ward: Ward) -> None:
+    """A user's `recover` has recorded it, and was killed."""
+    ward.job = replace(ward.job, incarnation=1, should_run=True)
+    ward.dead = {"b"}
+    ward.wait()
+    assert ward.events(losses=True) == ["lost", "healed"]
+
+
+@pytest.mark.parametrize(("should_run", "events"), [(True, ["lost", "not-watched"]), (None, []), (False, [])])
+def test_a_job_that_should_run_is_never_down_in_silence(
+    tmp_path: Path, should_run: bool | None, events: list[str]
+) -> None:
+    ward = Ward(tmp_path)
+    ward.job = replace(ward.job, should_run=should_run)
+    ward.dead = {"b"}
+    ward.wait(times=3)
+    assert (ward.events(losses=True), bool(ward.supervisor.lost), ward.commands) == (events, bool(events), [])
+
+
+def test_a_job_that_was_seen_to_fail_stays_down(ward: Ward) -> None:
+    ward.job = replace(ward.job, should_run=False, exit_code=1)
+    ward.dead = {"b"}
+    ward.wait(times=3)
+    assert (ward.commands, ward.events(losses=True)) == ([], [])
+
+
+@pytest.mark.parametrize(("second", "events"), [("ok", ["healed"]), ("no-spare", ["no-spare"])])
+def test_spares_are_chosen_again_after_the_wait_for_proof(ward: Ward, second: str, events: list[str]) -> None:
+    ward.dead = {"b"}
+    ward.result = "no-spare"
+    ward.wait()
+    ward.dead = {"a", "b"}
+    ward.result = second
+    ward.wait()
+    assert ward.events() == events
+
+
 def test_the_first_format_is_read_after_a_reboot(tmp_path: Path) -> None:
     shutil.copy(
         Path(__file__).with_name("healing-1.json"), make_private_dir(tmp_path / "policy/healing") / "j.json"
@@ -356,7 +393,7 @@ def test_an_outage_is_saved_until_it_ends(
 
     whole_at = ward.now().wall
     ward.dead, ward.result = {"b"}, result
-    ward.wait()
+    ward.wait(times=2 if result == "no-spare" else 1)  # the first refusal only has it choose again
     found = saved()
     assert (found.nodes, found.code, found.waits_for, found.command) == (["b"], code, waits_for, command)
     ward.restart()

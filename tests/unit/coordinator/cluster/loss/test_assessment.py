@@ -22,13 +22,14 @@ FACTS = {
     "kubernetes": SilentNode(given_up_by_kubernetes=True),
     "kubernetes-but-up": SilentNode(given_up_by_kubernetes=True, reacts=True),
     "lease": SilentNode(lease_over=True),
+    "never-leased": SilentNode(never_leased=True),
     "silence": SilentNode(long_silent=True),
     "silence-after-a-sighting": SilentNode(long_silent=True, seen_running_the_job=True),
     "bystander": SilentNode(may_be_host=False),
     "silent-bystander": SilentNode(long_silent=True, may_be_host=False),
 }
 SUFFICIENT = {
-    JobKind.PROCESSES: "marked declared lease",
+    JobKind.PROCESSES: "marked declared lease never-leased",
     JobKind.CONTAINERS: "marked declared lease",
     JobKind.PODS: "marked declared kubernetes",
     JobKind.NEW_CONTAINERS: "marked lease silence silent-bystander",
@@ -61,6 +62,19 @@ def test_which_facts_let_a_job_come_back(kind):
 def test_when_a_lease_may_be_ended(kind, left, proofs):
     survey = JobSurvey.of_record(JOB, [SURVIVOR], ["a"])
     assert assess(replace(survey, kind=kind, lease_left=left)).proofs == proofs
+
+
+@pytest.mark.parametrize(
+    ("kind", "node", "unproven"),
+    [
+        pytest.param(JobKind.PROCESSES, SilentNode(), [], id="the lease is ended"),
+        pytest.param(JobKind.PROCESSES, SilentNode(renews=True), ["a"], id="its agent is only late"),
+        pytest.param(JobKind.CONTAINERS, SilentNode(), ["a"], id="containers would not wait for its end"),
+    ],
+)
+def test_a_silent_node_with_a_lease_beside_a_dead_one(kind, node, unproven):
+    survey = JobSurvey(kind, 2, [], {"a": node, "b": FACTS["marked"]}, JOB, lease_left={0: 9, 1: 9})
+    assert assess(survey).unproven == unproven
 
 
 def test_new_containers_never_replace_a_tree_that_runs():

@@ -15,6 +15,8 @@ from cw_snapshot.coordinator.recovery.step_numbers import DEFAULT_STEP_PATTERN, 
 from tests.support.coordinator.lost_trees import JOB, commit
 
 A, B = TreeRecord("a", 0, 1, "running", started="2001"), TreeRecord("b", 1, 1, "running", started="2001")
+OURS = replace(JOB, should_run=True)
+STOPPING = replace(OURS, stopping=True)
 
 
 def ended(sighting, code):
@@ -35,7 +37,17 @@ def assess_loss(job, seen, awake, others=(), broken=()):
         pytest.param(JOB, [A], "ab", [1], [], id="reinstalled"),
         pytest.param(JOB, [], "", [0, 1], ["a", "b"], id="all silent"),
         pytest.param(JOB, [ended(A, 1), ended(B, 1)], "ab", [], [], id="failed by itself"),
-        pytest.param(JOB, [ended(A, 0)], "a", [], [], id="finished"),
+        pytest.param(JOB, [ended(A, 0)], "a", [], [], id="finished, by an older release's record"),
+        pytest.param(OURS, [ended(A, 0)], "a", [1], ["b"], id="it dies after its peer has finished"),
+        pytest.param(OURS, [ended(A, 0), ended(B, 0)], "ab", [], [], id="finished"),
+        pytest.param(replace(JOB, should_run=False, exit_code=0), [], "", [], [], id="seen to finish"),
+        pytest.param(
+            replace(JOB, should_run=False, exit_code=1), [ended(A, 0)], "a", [1], ["b"], id="failed"
+        ),
+        pytest.param(STOPPING, [ended(A, 137)], "a", [], [], id="a node vanishes after take --stop"),
+        pytest.param(STOPPING, [], "", [], [], id="all vanish after take --stop"),
+        pytest.param(STOPPING, [A], "a", [1], ["b"], id="take --stop died before it killed"),
+        pytest.param(STOPPING, [ended(A, 1)], "a", [1], ["b"], id="and the survivor has crashed"),
         pytest.param(replace(JOB, stop_asked=True), [ended(A, 143)], "a", [], [], id="half stopped"),
         pytest.param(JOB, [ended(A, 137), ended(B, 137)], "ab", [], [], id="take --stop"),
         pytest.param(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, replace
+from dataclasses import replace
 
 import pytest
 
@@ -52,7 +52,7 @@ def test_a_closed_listeners_port_is_left_to_the_tree_that_arrives_there() -> Non
 def test_a_port_means_the_first_tree_that_had_it_even_after_a_restore() -> None:
     job = moved(("n2", "n3"), ("n4", "n2"))
     old = [OldTree(node, NODES[node], []) for node in job.nodes]
-    leads = place(old, ["n5", "n6", "n7"], NODES).after_migrations(asdict(job)).redirect_table
+    leads = place(old, ["n5", "n6", "n7"], NODES).after_migrations(job).redirect_table
     assert (leads["tcp 10.0.0.2 80"], leads["tcp 10.0.0.4 80"]) == ("10.0.0.6", "10.0.0.7")
 
 

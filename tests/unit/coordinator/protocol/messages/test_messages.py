@@ -9,7 +9,6 @@ import pytest
 from cw_snapshot.coordinator.policy.healing.health_issues import GpuReading, NicReading, SensorReadings
 from cw_snapshot.coordinator.protocol.lease_rules import Lease
 from cw_snapshot.coordinator.protocol.messages import records, topics
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.local import JobRecord
 from cw_snapshot.storage.write.stats import WriteStats
 
@@ -18,7 +17,6 @@ from cw_snapshot.storage.write.stats import WriteStats
     ("message", "record"),
     [
         (records.JobRecordJson, JobRecord),
-        (records.ClusterJobJson, ClusterJob),
         (records.LeaseJson, Lease),
         (records.WriteStatsJson, WriteStats),
     ],

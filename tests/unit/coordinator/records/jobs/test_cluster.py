@@ -46,3 +46,45 @@ def test_a_move_keeps_the_findings_where_older_versions_ignore_them(tmp_path):
     assert "start_findings" not in move.after
     jobs.record_outcome(move, "went")
     assert jobs.find("job") == replace(job, nodes=["b"], first_nodes=["a"])
+
+
+OURS = ClusterJob("job", 0, ["a"], [], "2001", user="u", kind="containers", should_run=True)
+
+
+def test_a_move_keeps_what_older_releases_would_refuse(tmp_path):
+    jobs = ClusterJobStore(tmp_path)
+    jobs.save(OURS)
+    jobs.save_migration(OpenMigration("move", "job", "a", ["a", "b"], asdict(replace(OURS, nodes=["b"]))))
+    move = jobs.open_migration("job")
+    assert {*move.after, *OURS.to_migration_json()}.isdisjoint({"kind", "should_run", "stopping"})
+    jobs.record_outcome(move, "went")
+    jobs.follow(move.job_after)
+    assert (jobs.find("job").in_containers, jobs.find("job").should_run) == (True, True)
+
+
+def test_a_record_that_an_older_release_has_rewritten():
+    older = OURS.to_migration_json() | {"user": "", "owner": "uid:7"}
+    assert (ClusterJob(**older).should_run, ClusterJob(**older).in_containers) == (None, True)
+    assert ClusterJob(**older | {"stop_asked": True}).should_run is False
+
+
+def test_an_end_is_recorded_only_for_the_record_that_was_looked_at(tmp_path):
+    jobs = ClusterJobStore(tmp_path)
+    jobs.save(OURS)
+    jobs.mark_leaving(OURS, ["a"])
+    assert jobs.mark_ended(OURS, 137).should_run
+    ended = jobs.mark_ended(jobs.find("job"), 1)
+    assert (jobs.find("job"), ended.should_run, ended.exit_code) == (ended, False, 1)
+    jobs.mark_leaving(ended, ["a"])
+    assert jobs.find("job").should_run
+
+
+def test_a_stop_that_did_not_happen_is_forgotten(tmp_path):
+    jobs = ClusterJobStore(tmp_path)
+    stopping = replace(OURS, stopping=True)
+    jobs.save(stopping)
+    with jobs.lock("job"):
+        jobs.clear_intents(stopping)
+    assert jobs.find("job") == stopping
+    jobs.clear_intents(stopping)
+    assert jobs.find("job") == OURS
