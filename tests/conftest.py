@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import gc
+import logging
 import os
 import signal
 import subprocess
 import sys
 import tempfile
+import threading
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -17,6 +19,8 @@ from hypothesis import settings
 
 pytest.register_assert_rewrite("tests.support")
 
+from cw_snapshot.coordinator.host.logs.handler import OUR_LOGGERS, installed_handler
+from cw_snapshot.coordinator.host.logs.operation_id import set_thread_operation
 from cw_snapshot.lab.etcd import LabEtcd
 from tests.support import criu_variants, fake_cudart, prefork, real_nccl
 from tests.support.criu_variants import USUAL, VARIANTS, Variant
@@ -152,6 +156,20 @@ def engine(tmp_path: Path, criu_variant: Variant, forks: None) -> Iterator[Engin
         yield made
     finally:
         made.clean_up()
+
+
+@pytest.fixture(autouse=True)
+def no_logging_left() -> Iterator[None]:
+    """Undo the `set_up_logging` of a command or an agent's call that has run in the test's own process."""
+    hooks = (sys.excepthook, threading.excepthook)
+    yield
+    sys.excepthook, threading.excepthook = hooks
+    set_thread_operation("")
+    handler = installed_handler()
+    if handler:
+        logging.root.removeHandler(handler)
+        for name in OUR_LOGGERS:
+            logging.getLogger(name).setLevel(logging.NOTSET)
 
 
 @pytest.fixture(autouse=True)

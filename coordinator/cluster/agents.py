@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -18,6 +19,7 @@ import grpc
 from cw_snapshot.coordinator.config.cluster_file import ClusterFile
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.logs.operation_id import current_operation
 from cw_snapshot.coordinator.node.jobs.logs import LogBlock
 from cw_snapshot.coordinator.protocol.messages.checks import check, type_arguments
 from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, QuestionT, Topic
@@ -27,6 +29,7 @@ from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.records.requester import identify_requester, origin
 from cw_snapshot.errors import CwError, ExitCode
 
+_log = logging.getLogger(__name__)
 CALL_TIMEOUT = timedelta(seconds=10)
 """Timeout for calls that an agent answers immediately."""
 _SETTLE = timedelta(seconds=3)
@@ -306,12 +309,18 @@ class AgentClient:
         :raises NodeUnreachableError: there is no answer.
         :raises RemoteError: the call failed on the node.
         """
+        # Never the request itself: it may hold a key or a job's environment.
+        call = f"{name} {request.topic}" if isinstance(request, wire.Question) else name
+        _log.debug("call %s to %s", call, self.node)
+        metadata = (*self.metadata, (service.OPERATION, current_operation()))
         try:
             return await service.call(self.channel, name)(
-                request, timeout=limit.total_seconds(), metadata=self.metadata
+                request, timeout=limit.total_seconds(), metadata=metadata
             )
         except grpc.RpcError as error:
-            raise self.error_of(error) from error
+            failure = self.error_of(error)
+            _log.debug("call %s to %s has failed: %s", call, self.node, failure.message)
+            raise failure from error
 
     def error_of(self, error: grpc.RpcError) -> CwError:
         """Convert the error of a failed gRPC call into a `CwError`: the one that the agent raised, or one

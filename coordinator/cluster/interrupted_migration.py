@@ -12,7 +12,7 @@ from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, ask_all
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.records.directory import BusyError
@@ -152,7 +152,8 @@ def current_record(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster) -> 
             with jobs.lock(job.id):
                 if jobs.open_migration(job.id) == migration:
                     settle(jobs, migration, cluster)
-        except (BusyError, ClusterStoreUnreachableError):  # the record may lag behind the nodes
+        except (BusyError, ClusterStoreUnreachableError) as error:  # the record may lag behind the nodes
+            log_dropped(error)
             with dropping(CwError), cluster.connect([migration.decider]) as clients:
                 if (
                     clients[migration.decider].settle(migration.operation, None).verdict

@@ -11,6 +11,7 @@ second for the answer. If an agent is too old for `Watch`, the policy runner pol
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 
@@ -22,6 +23,8 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+
+_log = logging.getLogger(__name__)
 
 
 class TreeWatch:
@@ -83,6 +86,7 @@ class TreeWatch:
         query = wire.JobQuery(job=self._job.id, tree=tree)
         patience = (service.WATCH_REPEAT + deadlines.SILENCE).total_seconds()
         while True:
+            _log.debug("call Watch to %s", client.node)
             call = service.watch(client.channel)(query, metadata=client.metadata)
             try:
                 while await asyncio.wait_for(call.read(), patience) == state:

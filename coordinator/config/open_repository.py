@@ -13,6 +13,7 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.config.input_files import KEY
 from cw_snapshot.coordinator.config.settings import CONFIG_FILE, Settings
+from cw_snapshot.coordinator.host.logs.lines import hide_in_logs
 from cw_snapshot.coordinator.host.trusted_paths import check_file
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.storage.backends.urls import open_backend
@@ -52,7 +53,9 @@ def _read(path: Path, kind: str, *, least: int) -> bytes:
     if len(data) < least or not data.strip(b"\r\n"):
         why = f"it has {len(data)} bytes; {least} to {KEY.largest} are allowed"
         raise BadKeyFileError(kind=kind, path=path, why=why)
-    return data.rstrip(b"\r\n")
+    secret = data.rstrip(b"\r\n")
+    hide_in_logs(secret)
+    return secret
 
 
 def configured_keys(settings: Settings, environment: Mapping[str, str] = os.environ) -> list[WrappingSecret]:

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from cw_snapshot._system.given_path import given_path
 from cw_snapshot.coordinator.config.input_files import SETTINGS, first_errors
+from cw_snapshot.coordinator.host.logs.setup import LEVELS
 from cw_snapshot.coordinator.host.trusted_paths import check_file
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL
@@ -129,7 +130,14 @@ def _parse_number(most: int, text: Any) -> int:
     return int(digits)
 
 
-def _parse_log_level(text: Any) -> int:
+def _parse_log_level(text: Any) -> str:
+    level = str(text).strip().lower()
+    if level not in LEVELS:
+        raise ValueError(f"{text!r} is not one of {', '.join(LEVELS)}")
+    return level
+
+
+def _parse_criu_log_level(text: Any) -> int:
     if str(text) not in ("0", "1", "2", "3", "4"):
         raise ValueError(f"{text!r} is not a level from 0 to 4")
     return int(str(text))
@@ -265,6 +273,10 @@ class Settings:
     """An agent or policy runner removes jobs that ended longer ago than this, with their logs; None for
     never.
     """
+    log_level: str = "warning"
+    """What is logged: `info` adds each operation, phase and decision, and `debug` each call to an agent and
+    each dropped error.
+    """
     criu_log_level: int = LOG_LEVEL
     """criu's log level, 0 to 4. Level 4 logs every step and makes pauses longer."""
     pass_env: tuple[str, ...] = ()
@@ -377,7 +389,8 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     "keep_operations": partial(_parse_number, _MAX_COUNT),
     "keep_operations_for": parse_duration,
     "keep_ended_jobs_for": parse_age,
-    "criu_log_level": _parse_log_level,
+    "log_level": _parse_log_level,
+    "criu_log_level": _parse_criu_log_level,
     "pass_env": parse_variables,
     "socket": _absolute,
     "user_nodes": _parse_switch,

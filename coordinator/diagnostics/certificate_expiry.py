@@ -11,6 +11,7 @@ from pathlib import Path
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.diagnostics.node_checkups import certificates_of
 from cw_snapshot.coordinator.host.trusted_paths import warn_once
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.node.monitoring.checkup import certificates_json
 from cw_snapshot.coordinator.protocol.messages.checkup import CertificatesJson
 
@@ -52,5 +53,6 @@ class CertificateExpiry:
             try:
                 self.refresh()
             except Exception as error:  # the last values stay
+                log_unexpected(error)
                 warn_once(f"the certificates' expiry is not known: {error}")
             time.sleep(_INTERVAL.total_seconds())

@@ -6,8 +6,11 @@ healed, an error that was expected to be harmless is often the only clue.
 
 from __future__ import annotations
 
+import logging
 from contextlib import AbstractContextManager
 from types import TracebackType
+
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 
 
 class _Dropping(AbstractContextManager[None, bool]):
@@ -19,17 +22,24 @@ class _Dropping(AbstractContextManager[None, bool]):
     ) -> bool:
         if not isinstance(error, self._kinds):
             return False
-        assert trace is not None
-        import logging  # late: every command imports this module
-
-        # The first entry of the traceback is the function with the `with` statement.
-        frame = trace.tb_frame
-        log = logging.getLogger(frame.f_globals["__name__"])
-        place = f"{frame.f_code.co_name}, line {trace.tb_lineno}"
-        log.debug("dropped in %s: %s: %s", place, type(error).__name__, error)
+        log_dropped(error)
+        named = tuple(listed for listed in self._kinds if listed is not Exception)
+        if not isinstance(error, named):  # only the catch-all has caught it
+            log_unexpected(error, file_only=True)
         return True
 
 
 def dropping(*kinds: type[BaseException]) -> AbstractContextManager[None, bool]:
     """Return a context that ends at an error of one of these kinds, logs it, and lets the caller go on."""
     return _Dropping(kinds)
+
+
+def log_dropped(error: BaseException) -> None:
+    """Log an error that an `except` clause goes on without."""
+    # The first entry of the traceback is the function that has caught the error.
+    trace = error.__traceback__
+    assert trace is not None
+    frame = trace.tb_frame
+    log = logging.getLogger(frame.f_globals["__name__"])
+    place = f"{frame.f_code.co_name}, line {trace.tb_lineno}"
+    log.debug("dropped in %s: %s: %s", place, type(error).__name__, error)

@@ -22,6 +22,8 @@ from functools import cache
 from itertools import count
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
+
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
     from concurrent.futures import Future, ThreadPoolExecutor
@@ -124,7 +126,14 @@ def in_background(work: Callable[[], _T]) -> Future[_T]:
     """
     from cw_snapshot._system.threads import in_daemon_thread
 
-    return in_daemon_thread(work)
+    def logged() -> _T:
+        try:
+            return work()
+        except Exception as error:
+            log_unexpected(error, file_only=True)  # the caller may have stopped waiting
+            raise
+
+    return in_daemon_thread(logged)
 
 
 def thread_pool(

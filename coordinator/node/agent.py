@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import os
 import re
 import signal
@@ -23,7 +24,8 @@ from cw_snapshot._certificates import COORDINATOR
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.page_workers.process import backend_modules
 from cw_snapshot.coordinator.host import caller_context, runtime
-from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
+from cw_snapshot.coordinator.host.logs.operation_id import set_thread_operation
 from cw_snapshot.coordinator.host.resource_limits import callers_limits
 from cw_snapshot.coordinator.node import topics
 from cw_snapshot.coordinator.node.jobs.inventory import running_jobs
@@ -69,10 +71,14 @@ from cw_snapshot.snapshot.network import netns
 from cw_snapshot.snapshot.network.translation import old_addresses, remembered
 from cw_snapshot.snapshot.process.attributes.inherited import InheritedSettings
 
+_log = logging.getLogger(__name__)
 _WORKER = ("-I", "-m", "cw_snapshot.coordinator.node.worker")
-_INHERITED_SETTINGS = re.compile("_(AUDIT_|IGNORE_CPU_FLAGS|STRICT_START|TRUSTED_OWNERS|UPLOADS)")
+_INHERITED_SETTINGS = re.compile(
+    "SNAPSHOT_(AUDIT_|IGNORE_CPU_FLAGS|LOG_LEVEL|STRICT_START|TRUSTED_OWNERS|UPLOADS)"
+)
 """Matches the names of the environment variables through which an agent passes some of its own settings on to
-its workers: those of the audit trail, `ignore_cpu_flags`, `strict_start`, `trusted_owners` and `uploads`.
+its workers: those of the audit trail, `ignore_cpu_flags`, `log_level`, `strict_start`, `trusted_owners` and
+`uploads`.
 """
 _FIRST_SPAWNER = timedelta(seconds=5)
 """How long a new agent waits before it starts the process that forks its workers. A lab starts many agents
@@ -207,14 +213,18 @@ class Agent:
 
         :raises NotCoordinatorError: the certificate is not a coordinator's.
         """
+        set_thread_operation("")  # this thread has answered other calls before
         caller = {"via": "agent", "address": context.peer()}
         try:
             _check_caller(context)
         except NotCoordinatorError as error:
             audit.denied(self._settings, call, error, who=caller)
             raise
-        told = json.loads(dict(context.invocation_metadata()).get(service.WHO, "{}"))
-        return {**caller, **told, "address": caller["address"]}
+        metadata = dict(context.invocation_metadata())
+        set_thread_operation(str(metadata.get(service.OPERATION, "")))
+        _log.debug("call %s from %s", call, caller["address"])
+        requester = json.loads(metadata.get(service.WHO, "{}"))
+        return {**caller, **requester, "address": caller["address"]}
 
     def describe(self, request: wire.DescribeRequest) -> wire.NodeFacts:
         """Return this node's name, version, addresses and running jobs, and which trees of `request.job` run
@@ -349,6 +359,7 @@ class Agent:
     def ask(self, request: wire.Question) -> wire.Reply:
         if _user() is not None and not topics.is_for_users(request.topic):
             raise NotPermittedError()
+        _log.debug("question about %s", request.topic)
         question = json.loads(request.json)
         answer = topics.answer(request.topic, self._node, self._settings, question, CALLER.get({}))
         return wire.Reply(json=json.dumps(answer))
@@ -381,7 +392,8 @@ class Agent:
     def _runs(self, store: JobStore, job: str) -> bool:
         try:
             return store.find(job).runs
-        except CwError:
+        except CwError as error:
+            log_dropped(error)
             return False
 
     def _store(self, tree: int) -> JobStore:
@@ -412,6 +424,7 @@ class Agent:
             _fail_call(context, error)
             return
         begin = first.begin
+        set_thread_operation(begin.operation)
         try:
             if begin.protocol > service.PROTOCOL:
                 raise remote_errors.NewerProtocolError(
@@ -433,6 +446,7 @@ class Agent:
                 raise OldEpochError(epoch=begin.epoch, job=begin.job, seen=seen)
         except Exception as error:  # a full disk, for example
             audit.denied(self._settings, begin.WhichOneof("kind") or "", error, job=begin.job, who=caller)
+            _log.info("refused tree %d of job %s: %s", begin.tree, begin.job, error)
             why = remote_errors.to_text(error)
             yield wire.FromNode(vote=wire.Vote(epoch=begin.epoch, phase=Phase.ABORT, yes=False, json=why))
             _drain(messages)

@@ -14,6 +14,7 @@ import sys
 from datetime import timedelta
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.logs.setup import log_variables, set_up_logging
 from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps
 from cw_snapshot.coordinator.protocol.messages.prune import FolderPruneAnswer, FolderPruneQuestion
 from cw_snapshot.coordinator.protocol.wire import remote_errors
@@ -35,7 +36,13 @@ def answer(node: str, _settings: Settings, question: FolderPruneQuestion) -> Fol
     """Prune the folder, and return once that is done."""
     words = [sys.executable, "-I", "-m", __name__, node]
     ended = subprocess.run(
-        words, input=json.dumps(question), stdout=subprocess.PIPE, text=True, errors="replace", check=False
+        words,
+        input=json.dumps(question),
+        stdout=subprocess.PIPE,
+        text=True,
+        errors="replace",
+        check=False,
+        env={**os.environ, **log_variables()},
     )
     if ended.returncode == 0:
         result: FolderPruneAnswer = json.loads(ended.stdout)
@@ -83,6 +90,7 @@ def _prune(node: str, question: FolderPruneQuestion) -> FolderPruneAnswer:
 
 def _main(node: str) -> int:
     forbid_core_dumps()
+    set_up_logging("pruner")
     os.nice(19)  # the node's jobs go first
     question: FolderPruneQuestion = json.load(sys.stdin)
     signal.setitimer(signal.ITIMER_REAL, question["seconds"])  # this also holds if the agent dies

@@ -229,4 +229,11 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except Exception:
+        # Late, unlike all other imports: a restore waits for the guard to start.
+        from cw_snapshot.coordinator.host.logs.setup import set_up_logging
+
+        set_up_logging("lease-guard")
+        raise

@@ -11,6 +11,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.logs.setup import log_variables
 from cw_snapshot.coordinator.protocol.messages.records import LeaseJson
 from cw_snapshot.coordinator.protocol.messages.topics import GuardQuestion, NoAnswer
 from cw_snapshot.coordinator.records.directory import BusyError, job_lock, read_json, write_json
@@ -82,6 +83,7 @@ class LeaseGuardProcess:
             given.seek(0)
             self._process = subprocess.Popen(
                 [sys.executable, *_GUARD],
+                env={**os.environ, **log_variables()},
                 stdin=given,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,

@@ -76,6 +76,7 @@ ROUTES: dict[str, TopicRoute] = {
     prune.PRUNE_FOLDER: TopicRoute("node.folder_pruner:answer"),
     # The node's health
     checkup.CHECKUP: TopicRoute("node.monitoring.checkup:checkup"),
+    checkup.LOGS: TopicRoute("node.monitoring.log_excerpts:answer"),
     checkup.MACHINE: TopicRoute("node.monitoring.machine_checkup:answer"),
     checkup.PORTS: TopicRoute("node.monitoring.checkup:ports"),
     checkup.REPOSITORY: TopicRoute("node.monitoring.checkup:repository", for_users=True),

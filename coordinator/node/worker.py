@@ -10,6 +10,7 @@ worker undoes its part.
 from __future__ import annotations
 
 import json
+import logging
 import os
 import queue
 import socket
@@ -27,13 +28,16 @@ from cw_snapshot.coordinator.dataplane.cache.write_backend import WriteBehindBac
 from cw_snapshot.coordinator.dataplane.dedup.member import GroupMember
 from cw_snapshot.coordinator.dataplane.request_limits import request_limits
 from cw_snapshot.coordinator.host import caller_context, runtime
-from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
+from cw_snapshot.coordinator.host.logs.operation_id import set_thread_operation
+from cw_snapshot.coordinator.host.logs.setup import set_up_logging
 from cw_snapshot.coordinator.host.resource_limits import (
     forbid_core_dumps,
     raise_descriptor_limit,
     refuse_low_limits,
 )
 from cw_snapshot.coordinator.host.signals import ignore_signals
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.node import spawner
 from cw_snapshot.coordinator.node.participants import participant_for
 from cw_snapshot.coordinator.node.phases.participant import OperationContext, Participant
@@ -70,6 +74,7 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.encryption.keys import MasterKey
 from cw_snapshot.storage.format.compression import Compression
 
+_log = logging.getLogger(__name__)
 _UNREACHABLE = "the coordinator can't be reached any more"
 _PARTICIPANT_MODULES = tuple(
     f"cw_snapshot.coordinator.node.phases.{name}"
@@ -147,7 +152,8 @@ class OperationWorker:
         told = wire.Progress(phase=Phase.PAGES, done_bytes=done, total_bytes=total)
         try:
             self.send(wire.FromNode(progress=told))
-        except OSError:
+        except OSError as error:
+            log_dropped(error)
             return  # the reader of this socket learns it too
 
     def exchange(self, question: QuiesceReport) -> QuiesceReply:
@@ -179,7 +185,8 @@ class OperationWorker:
             elif kind == "command":
                 try:
                     phase = Phase(message.command.phase)
-                except ValueError:
+                except ValueError as error:
+                    log_dropped(error)
                     phase = Phase.ABORT
                 if message.command.epoch == self._barrier.epoch:
                     if phase in ENDINGS:
@@ -252,6 +259,7 @@ class OperationWorker:
             if isinstance(reaction, Vote):
                 self._vote(reaction, result)
             elif reaction is not None and reaction.phase in ENDINGS:
+                _log.info("%s: %s", reaction.phase, self._barrier.why or self._no_more)
                 try:
                     if reaction.phase is Phase.SETTLE:
                         participant.settle()
@@ -259,6 +267,7 @@ class OperationWorker:
                         participant.undo(self._error)
                         undone = True
                 except Exception as worse:
+                    log_unexpected(worse)
                     self._error = worse
                     if not pending:  # no later vote would report it
                         self.refuse(Phase.ABORT, worse)
@@ -267,6 +276,7 @@ class OperationWorker:
                 try:
                     result = self._run_phase(participant, reaction.phase)
                 except Exception as error:
+                    log_unexpected(error)
                     self._error = error
                     why_not = error.message if isinstance(error, CwError) else repr(error)
                 pending = [*self._barrier.done(reaction.phase, why_not), *pending]
@@ -274,6 +284,7 @@ class OperationWorker:
             self._rejoin(participant)
 
     def _run_phase(self, participant: Participant, phase: Phase) -> JsonObject:
+        _log.info("phase %s begins", phase)
         if text := self._inputs.pop(phase, ""):
             received = json.loads(text)
             phase_types.check_input(phase, received)
@@ -296,7 +307,8 @@ class OperationWorker:
         message = wire.Vote(epoch=vote.epoch, phase=vote.phase.value, yes=vote.yes, json=text)
         try:
             self.send(wire.FromNode(vote=message))
-        except OSError:
+        except OSError as error:
+            log_dropped(error)
             return  # as in progress()
 
 
@@ -398,6 +410,7 @@ def main(arguments: Sequence[str]) -> int:
     """The worker's entry point. Exits with 0 even if the operation failed, because the error has been sent to
     the coordinator.
     """
+    set_up_logging("worker")
     if arguments[0] == spawner.SPAWNER:
         ignore_signals()
         _load_criu_messages()
@@ -412,6 +425,7 @@ def main(arguments: Sequence[str]) -> int:
     if first is None or first.WhichOneof("body") != "begin":
         return 2
     begin = first.begin
+    set_thread_operation(begin.operation)
     kind = "plan" if service.is_plan(begin) else begin.WhichOneof("kind").replace("move", "migrate")
     phases = from_wire(begin).phases
     worker = OperationWorker(frames, BarrierParticipant(begin.epoch, arguments[1], phases))

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import logging
 from collections.abc import Mapping
 from typing import Any
 
@@ -40,6 +41,7 @@ from cw_snapshot.errors import CwError, InternalError
 from cw_snapshot.legacy.coordinator_claims import answer_claim
 from cw_snapshot.storage.interfaces import ChunkBroker
 
+_log = logging.getLogger(__name__)
 PhaseInput = ShadowInput | FetchInput | CutInput | PreCopyInput | RebuildInput | ContainerInput
 
 
@@ -105,6 +107,7 @@ class AgentTransport(Transport):
 
     async def _start(self, clients: Mapping[str, AgentClient], begins: Mapping[str, wire.Begin]) -> None:
         for participant, client in clients.items():
+            _log.debug("call Operate to %s", client.node)
             call = service.operate(client.channel)(metadata=client.metadata)
             self._outboxes[participant].put_nowait(wire.ToNode(begin=begins[participant]))
             for work in (self._write_stream(call, participant), self._read_stream(call, participant, client)):

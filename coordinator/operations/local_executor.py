@@ -12,8 +12,10 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.cache.agent_cache import AgentCache
 from cw_snapshot.coordinator.dataplane.manifests import metadata_of_trees
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import log_dropped
 from cw_snapshot.coordinator.host.resource_limits import refuse_low_limits
 from cw_snapshot.coordinator.host.signals import defer_signals
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.node.participants import participant_for
 from cw_snapshot.coordinator.node.phases.participant import OperationContext, Participant
 from cw_snapshot.coordinator.operations.containers import old_tree, place_into
@@ -89,6 +91,7 @@ class LocalTransport(Transport):
         try:
             answer = PhaseAnswer(Vote(self.epoch, self._name, phase, True), self.participant.run_phase(phase))
         except Exception as error:
+            log_unexpected(error, file_only=True)
             self.error = error
             answer = PhaseAnswer(Vote(self.epoch, self._name, phase, False, str(error)))
         self.inbox.put(InboxMessage(self._name, answer))
@@ -98,6 +101,7 @@ class LocalTransport(Transport):
             self.participant.finish(durable=durable)
             self._over = True
         except Exception as error:
+            log_unexpected(error, file_only=True)
             self.error = error
 
     def close(self) -> None:
@@ -111,6 +115,7 @@ class LocalTransport(Transport):
             try:
                 self.participant.undo(self.error or self.cause)
             except Exception as worse:
+                log_unexpected(worse, file_only=True)
                 self.error = worse
 
 
@@ -212,7 +217,8 @@ class LocalExecutor(Executor):
             )
             predicted = self._take.plan()["predicted"]
             return float(predicted["durable_seconds"]) if predicted else None
-        except (CwError, OSError):  # it is ending or changing
+        except (CwError, OSError) as error:  # it is ending or changing
+            log_dropped(error)
             return None
 
     @property
@@ -285,5 +291,6 @@ class LocalExecutor(Executor):
 def _still_runs(root: int) -> bool:
     try:
         return procfs.read_stat(root).state not in "ZX"
-    except procfs.ProcessGoneError:
+    except procfs.ProcessGoneError as error:
+        log_dropped(error)
         return False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import logging
 import queue
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -12,6 +13,7 @@ from typing import cast
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError, defer_signals, raise_if_interrupted
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import ENDINGS, RESTORE, Barrier, BarrierOutcome, Phase
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject, PhaseKey, ResultT
@@ -26,6 +28,7 @@ from cw_snapshot.coordinator.protocol.transport import (
 )
 from cw_snapshot.errors import CwError
 
+_log = logging.getLogger(__name__)
 OnProgress = Callable[[str, int, int], None]
 """Receives a participant's name, its bytes done, and its total bytes."""
 RoundHandler = Callable[[Mapping[str, QuiesceReport], float], Mapping[str, QuiesceReply]]
@@ -116,8 +119,10 @@ class PhaseDriver:
             finally:
                 defer_signals()
             if agreed:
+                _log.info("all phases have succeeded; durable: %s", durable)
                 self._transport.finish(durable=durable)
         except Exception as error:
+            log_unexpected(error)
             self.result.raised = self._transport.cause = error
         finally:
             self.result.silent = self.wait_for_participants(settling)
@@ -143,6 +148,7 @@ class PhaseDriver:
         return self.result
 
     def _abort(self, why: str) -> None:
+        _log.info("giving up: %s", why)
         if (following := self._barrier.fail(why)) is not None:
             self._transport.send_phase(following)
 
@@ -151,8 +157,10 @@ class PhaseDriver:
         phase: Phase | None = self._barrier.begin()
         while phase is not None:
             if phase in ENDINGS:
+                _log.info("%s: %s", phase, self._barrier.why)
                 self._transport.send_phase(phase)
                 break
+            _log.info("phase %s begins", phase)
             before(phase)
             raise_if_interrupted()
             if phase is Phase.STOP:

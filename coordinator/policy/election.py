@@ -20,6 +20,7 @@ from hashlib import sha256
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import rules_of
 from cw_snapshot.coordinator.policy.jobs.documents import (
@@ -120,6 +121,7 @@ class Election:
                     self._log("the cluster store is back")
                 self.status = replace(self.status, away=False)
         except Exception as error:  # not even a defect may end the election
+            log_unexpected(error)
             self._note_away(error)
 
     def _open(self) -> ClusterStore | None:

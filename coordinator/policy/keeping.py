@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.config.settings import load_settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.logs.setup import set_up_logging
 from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps
 from cw_snapshot.coordinator.policy.config.model import RetentionConfig
 from cw_snapshot.coordinator.policy.config.rules import retention_policy
@@ -68,4 +69,5 @@ def main(arguments: Sequence[str]) -> int:
 
 if __name__ == "__main__":
     forbid_core_dumps()
+    set_up_logging("retention")
     sys.exit(main(sys.argv[1:]))

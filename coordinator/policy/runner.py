@@ -19,7 +19,8 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
+from cw_snapshot.coordinator.host.unexpected_errors import log_failure_of_task, log_unexpected
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.parser import read_policy
 from cw_snapshot.coordinator.policy.config.rules import (
@@ -272,6 +273,7 @@ class PolicyRunner:
         task = asyncio.create_task(executor, name=name)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
+        task.add_done_callback(log_failure_of_task)
 
     async def _poll(self) -> None:
         """Reload the policy file if it has changed, list the running jobs, and set the time of the
@@ -308,10 +310,12 @@ class PolicyRunner:
             self._update_timetables(jobs, self.deps.now(), problems.append)
             self._notice_pods(jobs)
         except Exception as error:
+            log_unexpected(error)
             problems.append(f"jobs can't be listed: {error}")
         try:
             self.deps.metrics(self._job_states, set(self._tables[PolicyTask.TAKE].jobs))
         except Exception as error:
+            log_unexpected(error)
             problems.append(f"metrics can't be written: {error}")
         for line in dict.fromkeys(problems):
             if line not in self._problems:  # not on every poll
@@ -492,6 +496,7 @@ class PolicyRunner:
             else:
                 outcome = await self._executor.execute(task, start.job, rules, start.why, stats)
         except Exception as error:  # a defect in the handling of one job must not hold up the others
+            log_unexpected(error)
             self.deps.log(f"{start.job}: {type(error).__name__}: {error}")
             stats.record_failure(task.value, "internal", str(error))
         now = self.deps.now()
@@ -510,7 +515,8 @@ class PolicyRunner:
         try:
             with dropping(ClusterStoreUnreachableError):  # the election logs it
                 self._saved_in[job].save(job, job_state, now)
-        except NotLeaderError:
+        except NotLeaderError as error:
+            log_dropped(error)
             return False
         except (CwError, OSError) as error:
             self.deps.log(f"{job}: its history can't be saved: {error}")
@@ -531,6 +537,7 @@ def _file_stamp(path: Path) -> tuple[int, int, int] | None:
     """Return a value that changes whenever the file does."""
     try:
         found = path.stat()
-    except OSError:
+    except OSError as error:
+        log_dropped(error)
         return None
     return found.st_mtime_ns, found.st_size, found.st_ino

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
 
@@ -241,7 +241,8 @@ def _wait_for_check(lock: Path) -> None:
                 return
         except BlockingIOError:
             runtime.sleep(_POLL_SECONDS)
-        except OSError:  # the job was never checked
+        except OSError as error:  # the job was never checked
+            log_dropped(error)
             return
 
 

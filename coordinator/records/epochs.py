@@ -6,7 +6,12 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
-from cw_snapshot.coordinator.records.directory import make_private_dir, read_json, write_json
+from cw_snapshot.coordinator.records.directory import (
+    StateDamagedError,
+    make_private_dir,
+    read_json,
+    write_json,
+)
 from cw_snapshot.errors import CwError
 
 _MAX_JOBS = 256
@@ -23,18 +28,25 @@ class Epochs:
         self._path = path
         self._lock = runtime.new_lock()
 
+    def _read(self) -> dict[str, int]:
+        """:raises StateDamagedError: the file holds anything but a whole number for each job."""
+        known = read_json(self._path) or {}
+        if not isinstance(known, dict) or not all(isinstance(epoch, int) for epoch in known.values()):
+            raise StateDamagedError(path=self._path, why="it must hold a whole number for each job")
+        return known
+
     def newest(self, job: str) -> int:
         """Return the number (epoch) of the job's newest operation, or 0 if it has had none."""
-        known = read_json(self._path) or {}
-        return int(known.get(job, known.get(_FORGOTTEN, 0)))
+        known = self._read()
+        return known.get(job, known.get(_FORGOTTEN, 0))
 
     def newest_of_trees(self, job: str) -> int:
         """Return the number (epoch) of the newest operation on any of this node's trees of a job. They are
         kept under the keys JOB/TREE.
         """
-        known = read_json(self._path) or {}
+        known = self._read()
         wanted = (job, _FORGOTTEN)
-        return max((int(epoch) for key, epoch in known.items() if key.partition("/")[0] in wanted), default=0)
+        return max((epoch for key, epoch in known.items() if key.partition("/")[0] in wanted), default=0)
 
     def next(self, job: str, seen: int = 0) -> int:
         """Record and return the number (epoch) of a new operation on a job, which is larger than all before.
@@ -51,8 +63,8 @@ class Epochs:
         record nothing, if an operation with this number or a higher one has already begun.
         """
         with self._lock:
-            known = read_json(self._path) or {}
-            if epoch <= int(known.get(job, known.get(_FORGOTTEN, 0))):
+            known = self._read()
+            if epoch <= known.get(job, known.get(_FORGOTTEN, 0)):
                 return False
             make_private_dir(self._path.parent)
             write_json(self._path, _newest({**known, job: epoch}))
@@ -63,7 +75,7 @@ class Epochs:
         has let it grow too large.
         """
         with self._lock, dropping(OSError, CwError):
-            if len(known := read_json(self._path) or {}) > _MAX_JOBS + 1:
+            if len(known := self._read()) > _MAX_JOBS + 1:
                 write_json(self._path, _newest(known))
 
 

@@ -11,7 +11,7 @@ import fcntl
 import os
 from pathlib import Path
 
-from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.procfs import own_pid_namespace
 
@@ -55,13 +55,15 @@ def lock_is_held(lock: Path) -> bool | None:
     """Return whether somebody holds a file's exclusive flock(2); None if that can't be told."""
     try:
         fd = os.open(lock, os.O_RDWR | os.O_CLOEXEC)
-    except OSError:
+    except OSError as error:
+        log_dropped(error)
         return None
     try:
         fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
     except BlockingIOError:
         return True
-    except OSError:
+    except OSError as error:
+        log_dropped(error)
         return None
     finally:
         os.close(fd)

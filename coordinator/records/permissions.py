@@ -10,14 +10,14 @@ from collections.abc import Iterator
 from fnmatch import fnmatchcase
 from pathlib import Path
 
-from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.host.trusted_paths import UntrustedPathError, check_parents, warn_once
 from cw_snapshot.snapshot.kernel.access.trusted_paths import is_foreign
 
 _KNOWN_ENTRIES = frozenset(
     {"jobs", "trees", "cluster-jobs", "operations", "policy", "drills", "standbys", "known-repositories"}
     | {"epochs.json", "machine.json", "audit.jsonl", "lost+found", "running", "large-logs"}
-    | {"spares"}
+    | {"spares", "logs"}
     | {"operations-index.json", "operations-unpublished"}
     | {"uses-cluster-store", "last-read", "fences.json"}
 )
@@ -33,7 +33,8 @@ def secure_state_dir(path: Path) -> None:
     """
     try:
         fd = os.open(check_parents(path), os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
-    except OSError:
+    except OSError as error:
+        log_dropped(error)
         return
     try:
         seen = os.fstat(fd)

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.host import caller_context
-from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.records.operation_records import host
 
 VIA = "CW_SNAPSHOT_VIA"
@@ -73,7 +73,8 @@ def login_of(pid: int) -> dict[str, int]:
 def _name(uid: int) -> str:
     try:
         return pwd.getpwuid(uid).pw_name
-    except KeyError:  # in a container without that user
+    except KeyError as error:  # in a container without that user
+        log_dropped(error)
         return str(uid)
 
 

@@ -26,6 +26,7 @@ from pathlib import Path
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import OlderCopiesQuestion, OlderCopy
 from cw_snapshot.coordinator.records.directory import (
@@ -101,6 +102,7 @@ def start_watch(settings: Settings, node: str) -> None:
             try:
                 ask_silent_nodes(settings, node)
             except Exception as error:
+                log_unexpected(error)
                 if str(error) != logged:
                     _log.warning("warning: nodes that were counted as dead can't be asked: %s", error)
                 logged = str(error)

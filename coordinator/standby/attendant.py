@@ -8,10 +8,11 @@ from __future__ import annotations
 import os
 import socket
 import sys
-import traceback
 
 from cw_snapshot.coordinator.config.settings import load_settings
+from cw_snapshot.coordinator.host.logs.setup import set_up_logging
 from cw_snapshot.coordinator.host.resource_limits import raise_descriptor_limit
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.node.local_socket import credentials
 from cw_snapshot.coordinator.node.quotas.connections import claim_slot
 from cw_snapshot.coordinator.node.quotas.running_jobs import check_job_limit
@@ -47,9 +48,9 @@ def _serve(caller: StandbyClient) -> None:
 
 
 def _as_cw_error(error: Exception) -> CwError:
+    log_unexpected(error)
     if isinstance(error, CwError):
         return error
-    traceback.print_exception(error)
     return SystemFailedError(error) if isinstance(error, OSError) else InternalError(what=repr(error))
 
 
@@ -77,5 +78,6 @@ def main(connection: socket.socket) -> None:
 
 
 if __name__ == "__main__":
+    set_up_logging("attendant")
     raise_descriptor_limit()
     main(socket.socket(fileno=int(sys.argv[1])))

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.admin.gpu_check.questions import CheckStep, Facts, answers
 from cw_snapshot.coordinator.admin.status.report_bundle import write_private
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.records.directory import sync_folder
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding
@@ -113,6 +114,7 @@ class Verdicts:
         except StepFailedError as error:
             return str(error) or "failed"
         except Exception as error:  # whatever it is, the others may work
+            log_unexpected(error, file_only=True)
             return f"{type(error).__name__}: {error}"
         return ""
 

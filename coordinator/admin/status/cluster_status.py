@@ -26,6 +26,7 @@ from cw_snapshot.coordinator.cluster.loss.node_survey import listed_state, surve
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.witness_health import witness_warnings
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
@@ -137,6 +138,7 @@ def _job_or_error(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOve
     try:
         return _job(job, cluster, nodes)
     except Exception as error:  # a damaged record may have any shape
+        log_unexpected(error, file_only=True)
         return JobAnswers(job.id, "unknown", errors=[f"job {job.id}: {describe_error(error)}"])
 
 

@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.admin.status.remote_status import describe_error
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.schedulers.membership import Membership
 
 INTERVAL = timedelta(seconds=30)
@@ -77,6 +78,7 @@ class NodeMetrics:
             nodes = self._read()
             self._renewed_at = runtime.monotonic()
         except Exception as error:  # the next round may work
+            log_unexpected(error)
             problem = f"the nodes can't be asked for their metrics: {describe_error(error)}"
             if problem != self._problem:
                 self._log(problem)

@@ -35,8 +35,9 @@ from cw_snapshot.coordinator.config.open_repository import repository_name
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.fabric.monitor import is_always_on, read_verdict
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.host.redaction import Redactor
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
 from cw_snapshot.coordinator.policy.jobs.documents import (
     LocalPolicyState,
@@ -257,14 +258,17 @@ class _OverviewReader:
         try:
             yield
         except Exception as error:
+            log_unexpected(error, file_only=True)
             self._unread.append(f"{what}: {remote_status.describe_error(error)}")
 
     def _knows(self, store: JobRecords, name: str, *, on_nodes: bool) -> bool:
         try:
             return store.knows(name) or (on_nodes and store.cluster.find(name) is not None)
-        except InvalidNameError:
+        except InvalidNameError as error:
+            log_dropped(error)
             return False
-        except StateDamagedError:
+        except StateDamagedError as error:
+            log_dropped(error)
             return True
         except (CwError, OSError) as error:
             self._unread.append(f"job {name}: {remote_status.describe_error(error)}")

@@ -13,6 +13,8 @@ from cw_snapshot.coordinator.admin.status.risk import TimelineEvent
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import log_dropped
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
@@ -51,6 +53,7 @@ def collect_with_timeout(limit: timedelta, items: Callable[[], Iterator[T]]) -> 
                 theirs.send([item])
             theirs.send("")
         except Exception as error:
+            log_unexpected(error, file_only=True)
             theirs.send(describe_error(error))
 
     child, found = context.Process(target=send), list[T]()
@@ -64,7 +67,8 @@ def collect_with_timeout(limit: timedelta, items: Callable[[], Iterator[T]]) -> 
                     return found, got
                 found += got
         return found, f"no complete answer within {limit.total_seconds():g} s"
-    except EOFError:
+    except EOFError as error:
+        log_dropped(error)
         return found, "the reading process died"
     finally:
         child.kill()
@@ -100,7 +104,8 @@ def recent_snapshots(
         for ref in sorted(wanted):
             try:
                 commits.append(repository.read_commit(ref))
-            except SnapshotNotFoundError:  # retention was faster
+            except SnapshotNotFoundError as error:  # retention was faster
+                log_dropped(error)
                 continue
             except IntegrityError as error:
                 damaged[ref] = error.message

@@ -20,9 +20,13 @@ from cw_snapshot.coordinator.admin.status.tree_document import tree_documents
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.logs import files
 from cw_snapshot.coordinator.host.redaction import HIDDEN, Redactor
 from cw_snapshot.coordinator.host.trusted_paths import refuse_foreign_links
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
+from cw_snapshot.coordinator.node.monitoring import log_excerpts
 from cw_snapshot.coordinator.node.phases.cleanup import find_leftovers
+from cw_snapshot.coordinator.protocol.messages.checkup import LOGS, LogsAnswer, LogsQuestion
 from cw_snapshot.coordinator.records.jobs.local import JobStore, to_json
 from cw_snapshot.coordinator.records.operation_records import (
     PROGRESS,
@@ -43,6 +47,8 @@ from cw_snapshot.snapshot.preflight.machine.machine_checks import all_checks
 
 MAX_LOG_BYTES = 8 << 20
 """Size limit of one log, in bytes. A longer log keeps its head and tail."""
+_ALL_NODES_BYTES = 32 << 20
+"""What the nodes together may send of each of their two logs."""
 
 
 class ReportExistsError(CwError):
@@ -145,6 +151,8 @@ class _ReportBuilder:
         if bundle.standing in ("running", "died"):
             self._logs(work_folder_of(bundle.operation) / "images", "work")
             self._add("work/guard", lambda: self._log(work_folder_of(bundle.operation) / "guard"))
+        self._add("this-machine", self._own_logs)
+        self._add("nodes", self._logs_of_nodes)
         found = {name: redactor.hide_known_secrets(value) for name, value in self._members.items()}
         bundle.missing = redactor.hide_known_secrets(bundle.missing)
         bundle.job = redactor.hide_known_secrets(bundle.job)
@@ -164,6 +172,7 @@ class _ReportBuilder:
         except FileNotFoundError:
             self._bundle.missing[name] = "does not exist"
         except Exception as error:
+            log_unexpected(error, file_only=True)
             message = error.message if isinstance(error, CwError) else f"{type(error).__name__}: {error}"
             self._bundle.missing[name] = self._redactor.text(message)
         else:
@@ -176,6 +185,35 @@ class _ReportBuilder:
             for path in sorted(folder.iterdir()):
                 if path.name not in (RECORD, PROGRESS) and (below == "logs" or path.suffix == ".log"):
                     self._add(f"{below}/{path.name}", lambda path=path: self._log(path))  # type: ignore[misc]
+
+    def _logs_question(self, machines: int) -> LogsQuestion:
+        names = [self._bundle.operation, self._bundle.job]
+        return {"naming": names, "bytes": _ALL_NODES_BYTES // machines}
+
+    def _own_logs(self) -> None:
+        self._add_excerpts("this-machine", log_excerpts.answer("", self._settings, self._logs_question(1)))
+
+    def _logs_of_nodes(self) -> None:
+        """Ask all nodes, not only the operation's: a witness or a cache may have failed it too."""
+        if self._settings.cluster is None:
+            return
+        from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, ask_at_once
+
+        cluster = Cluster.load(self._settings.cluster)
+        question = self._logs_question(len(cluster.nodes) or 1)
+        with cluster.connect(list(cluster.nodes)) as clients:
+            calls = {node: client.ask_async(LOGS, question, CALL_TIMEOUT) for node, client in clients.items()}
+            answers = ask_at_once(calls)
+        for node, answer in answers.items():
+            if isinstance(answer, CwError):  # the node is away, or its agent is older
+                self._bundle.missing[f"nodes/{node}"] = self._redactor.text(answer.message)
+            else:
+                self._add_excerpts(f"nodes/{node}", answer)
+
+    def _add_excerpts(self, below: str, answer: LogsAnswer) -> None:
+        for name, text in ((files.ERRORS.name, answer["errors"]), (files.EVERYTHING.name, answer["related"])):
+            if text:
+                self._members[f"{below}/{name}"] = self._redactor.text(text)
 
     def _log(self, path: Path) -> str:
         return head_and_tail(path, self._log_most)

@@ -25,8 +25,10 @@ from cw_snapshot.coordinator.dataplane.page_workers.messages import (
     TaskDone,
     TaskFailed,
 )
+from cw_snapshot.coordinator.host.logs.setup import set_up_logging
 from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps
 from cw_snapshot.coordinator.host.signals import ignore_signals
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.errors import CwError, InternalError
 from cw_snapshot.legacy.connection import ReleasedConnection
 from cw_snapshot.legacy.module_names import present_name
@@ -42,6 +44,7 @@ def main(fd: int, parent_pid: int, started_as: str, modules: Iterable[str]) -> N
     ignore_signals()  # the parent decides what they mean
     Path("/proc/self/comm").write_text("cw-pages")
     forbid_core_dumps()
+    set_up_logging("page-worker")
     for name in modules:
         with suppress(ImportError):  # the task reports it
             importlib.import_module(name)
@@ -57,6 +60,7 @@ def main(fd: int, parent_pid: int, started_as: str, modules: Iterable[str]) -> N
     except (CwError, OSError) as error:
         last = TaskFailed(error)
     except Exception as error:  # it might not survive pickling
+        log_unexpected(error)
         last = TaskFailed(InternalError(what=f"{type(error).__name__}: {error}"))
     with suppress(OSError):
         parent.tell(last)

@@ -27,6 +27,7 @@ from cw_snapshot.coordinator.dataplane.page_workers.messages import (
     TaskFailed,
     WorkerTask,
 )
+from cw_snapshot.coordinator.host.logs.setup import log_variables
 from cw_snapshot.errors import CwError, ExitCode
 
 T = TypeVar("T")
@@ -88,7 +89,7 @@ class PageWorker:
             self._process = subprocess.Popen(
                 [sys.executable, *_PROGRAM, str(theirs.fileno()), str(os.getpid()), *modules],
                 pass_fds=[theirs.fileno(), *descriptors],
-                env={**environment, "OPENBLAS_NUM_THREADS": "1"},
+                env={**environment, **log_variables(), "OPENBLAS_NUM_THREADS": "1"},
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 start_new_session=True,  # for a priority of its own

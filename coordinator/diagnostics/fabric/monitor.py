@@ -13,6 +13,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.protocol.messages.probes import ALWAYS_ON_KEY
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.records.store.opening import open_store
@@ -102,6 +103,7 @@ class FabricMonitor:
         try:
             return LatestVerdict(self._read(), at=time.time())
         except Exception as error:  # its callers have other work, which must go on
+            log_unexpected(error)
             if isinstance(error, ClusterStoreUnreachableError) and not were_on:
                 return LatestVerdict()  # the cluster may have no probes at all
             why = error.message if isinstance(error, CwError) else f"{type(error).__name__}: {error}"

@@ -22,7 +22,9 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TypeVar
 
+from cw_snapshot.coordinator.host.logs.setup import set_up_logging
 from cw_snapshot.coordinator.host.resource_limits import raise_descriptor_limit
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.node.checks.watcher import AGAIN_SOON
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.directory import check_lock_path, flocked
@@ -88,6 +90,7 @@ class TreeCheck:
                 return [refusal(error.code, error.message, "; ".join(error.evidence), error.fix)]
             return [not_checked(error.message)]
         except Exception as error:
+            log_unexpected(error)
             return [not_checked(f"{type(error).__name__}: {error}")]
 
     def _beside(self, work: Callable[[], _T], limit: timedelta) -> _T:
@@ -128,6 +131,7 @@ class TreeCheck:
 
 
 def main(folder: str, job: str) -> None:
+    set_up_logging("check")
     raise_descriptor_limit()  # as a take does, whose preflight looks at the limit
     with suppress(OSError):  # we may share the job's memory limit
         Path("/proc/self/oom_score_adj").write_text("1000")
@@ -139,6 +143,8 @@ def main(folder: str, job: str) -> None:
             status = 0 if TreeCheck(store, store.running(job)).run() else AGAIN_SOON
         except (_PostponedError, TreeBusyError, *_GONE):
             status = AGAIN_SOON
+        except Exception as error:  # the exit below would hide it
+            log_unexpected(error)
         finally:
             _kill_helpers()
             os._exit(status)  # the lock must outlast the other threads

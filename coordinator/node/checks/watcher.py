@@ -88,4 +88,11 @@ def main(root: str, first: str, folder: str, *words: str) -> None:
 
 
 if __name__ == "__main__":
-    main(*sys.argv[1:])
+    try:
+        main(*sys.argv[1:])
+    except Exception:
+        # Late, unlike all other imports: a healthy watcher stays small.
+        from cw_snapshot.coordinator.host.logs.setup import set_up_logging
+
+        set_up_logging("watcher")
+        raise

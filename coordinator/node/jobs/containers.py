@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.dropped_errors import log_dropped
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.coordinator.records.jobs.ids import shorten_id
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, tree_stores
@@ -85,6 +86,7 @@ def job_in(container: Container, name: str | None, settings: Settings) -> tuple[
 def _holds(container: Container, record: JobRecord) -> bool:
     try:
         found = lookup.of_pid(record.root_pid)
-    except CwError:  # it has just ended
+    except CwError as error:  # it has just ended
+        log_dropped(error)
         return False
     return found is not None and found.init == container.init

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.caller_context import ordinary_uid
+from cw_snapshot.coordinator.host.dropped_errors import log_dropped
 from cw_snapshot.coordinator.protocol.messages.topics import RanksAnswer, RanksQuestion
 from cw_snapshot.coordinator.records.jobs.local import JobState, JobStore
 from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
@@ -25,7 +26,8 @@ def answer(_node: str, settings: Settings, question: RanksQuestion) -> RanksAnsw
         return {"state": "up" if well else "lost", "evidence": [view.describe()]}
     try:
         members = trees.find(view.record.root_pid).living
-    except trees.TreeGoneError:
+    except trees.TreeGoneError as error:
+        log_dropped(error)
         return {"state": "waiting", "evidence": ["it is ending"]}
     statuses = NcclRanks(member.pid for member in members).try_send("status")
     left = [status for status in statuses if status["state"] != "running"]

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.node.jobs.inventory import running_jobs
 
 _ROUND_SECONDS = 2.0
@@ -54,5 +55,6 @@ class RedirectSweeper:
             try:
                 self.check(runtime.monotonic())
             except Exception as error:
+                log_unexpected(error)
                 if said != (said := str(error)):
                     _log.warning("warning: the redirections of ended jobs can't be removed: %s", error)

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.host.dropped_errors import log_dropped
 from cw_snapshot.coordinator.host.resource_limits import callers_limits
 from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, step_daemon, with_allocation_labels
 from cw_snapshot.coordinator.node.jobs import start_checks
@@ -121,7 +122,8 @@ def free_port(folder: Path) -> int:
         with socket.socket() as probe:
             try:
                 probe.bind(("", port))
-            except OSError:
+            except OSError as error:
+                log_dropped(error)
                 continue
             return port
     raise UsageError(what="no port is free for the job's rendezvous; set MASTER_PORT")

@@ -11,6 +11,8 @@ import stat
 from dataclasses import dataclass
 from pathlib import Path
 
+from cw_snapshot.coordinator.host.dropped_errors import log_dropped
+
 
 @dataclass(frozen=True, slots=True)
 class JobInput:
@@ -37,7 +39,8 @@ def input_of(fd: int = 0) -> JobInput:
             return _of_file(fd, facts, Path(path))
         if os.isatty(fd) or path == os.devnull or _has_ended(fd):
             return NO_INPUT
-    except OSError:  # nobody can read it
+    except OSError as error:  # nobody can read it
+        log_dropped(error)
         return NO_INPUT
     kind = "a pipe" if stat.S_ISFIFO(facts.st_mode) else "a socket" if stat.S_ISSOCK(facts.st_mode) else path
     return JobInput(lost=kind)
@@ -53,7 +56,8 @@ def _of_file(fd: int, facts: os.stat_result, path: Path) -> JobInput:
         return JobInput(lost=f"the rest of {path}, which another process reads too")
     try:
         same = os.path.samestat(path.stat(), facts)
-    except OSError:
+    except OSError as error:
+        log_dropped(error)
         same = False
     # Kernel pseudo-files have no size and belong to this mount namespace.
     return (

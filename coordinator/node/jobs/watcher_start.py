@@ -12,6 +12,7 @@ from pathlib import Path
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.logs.setup import log_variables
 from cw_snapshot.coordinator.node.jobs.secret_variables import without_store_keys
 from cw_snapshot.coordinator.records.jobs import running_findings
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobStore, tree_stores
@@ -102,7 +103,7 @@ def _environment_of(pid: int) -> dict[str, str]:
 
 def _spawn(root: int, first: float, store: JobStore, record: JobRecord, settings: Settings | None) -> None:
     ours = {name: value for name, value in os.environ.items() if name not in _NOT_PASSED}
-    ours |= settings.to_environment() if settings else {}
+    ours |= settings.to_environment() if settings else log_variables()
     words = [root, first, Path(record.status).parent, store.state_dir, record.id]
     subprocess.run(
         [sys.executable, *_WATCHER, *map(str, words)],

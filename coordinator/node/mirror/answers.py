@@ -17,6 +17,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.logs.setup import log_variables
 from cw_snapshot.coordinator.node.mirror import folders
 from cw_snapshot.coordinator.node.mirror.live_files import (
     HOLDER,
@@ -114,7 +115,8 @@ def _spawn(state_dir: Path, live: Path, listener: socket.socket) -> None:
         fcntl.flock(lock, fcntl.LOCK_EX)
         process = subprocess.Popen(
             [sys.executable, *_PROCESS, str(state_dir.absolute()), str(live), str(listener.fileno())],
-            env={name: value for name, value in os.environ.items() if not name.startswith(_SECRET_VARIABLES)},
+            env={name: value for name, value in os.environ.items() if not name.startswith(_SECRET_VARIABLES)}
+            | log_variables(),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=opened.enter_context((live / LOG).open("wb")),

@@ -18,6 +18,7 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
+from cw_snapshot.coordinator.host.logs.setup import set_up_logging
 from cw_snapshot.coordinator.node.mirror import folders
 from cw_snapshot.coordinator.node.mirror.link import VersionHolder, VersionSender
 from cw_snapshot.coordinator.node.mirror.live_files import HOLDER, LINKS, ORDER, LinkStates, MirrorSettings
@@ -151,6 +152,7 @@ class NodeMirror:
 
 
 def main(state_dir: str, folder: str, listener: str) -> None:
+    set_up_logging("mirror")
     with suppress(OSError):
         Path("/proc/self/comm").write_text("cw-mirror")
         Path("/proc/self/oom_score_adj").write_text("1000")  # before any rank

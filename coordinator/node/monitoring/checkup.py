@@ -14,6 +14,7 @@ from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.coordinator.config.open_repository import repository_fingerprint
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.trusted_paths import warn_once
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.protocol import port_probe
 from cw_snapshot.coordinator.protocol.messages.checkup import (
     CertificatesJson,
@@ -65,6 +66,7 @@ def _follow(identity: TlsIdentity) -> None:
         try:
             before, used = used, identity.current()
         except Exception as error:  # a later file may be good
+            log_unexpected(error)
             warn_once(f"no coordinator can connect: {error}")
             continue
         if used is not before:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.node.monitoring import nic_usage
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.topics import NicUseAnswer, NicUseQuestion, NicUserJson
@@ -178,6 +179,7 @@ def keep_copying(state_dir: Path) -> None:
                 if needed := needed or bool(disabled_nics.marked()):
                     copy_to_containers(state_dir)
             except Exception as error:
+                log_unexpected(error)
                 if said != (said := str(error)):
                     _log.warning("warning: containers can't be told of disabled NICs: %s", error)
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import log_dropped
 from cw_snapshot.coordinator.records.directory import (
     StateDamagedError,
     make_private_dir,
@@ -55,13 +56,15 @@ def current_calibration(state_dir: Path) -> Calibration:
     now = runtime.boottime()
     try:
         known = _saved(read_json(path), boot)
-    except StateDamagedError:
+    except StateDamagedError as error:
+        log_dropped(error)
         known = None  # will be rewritten
     if known is not None and now < known.holds_until:
         return known.pace
     try:
         found = calibration.measure()
-    except OSError:
+    except OSError as error:
+        log_dropped(error)
         return known.pace if known else replace(Calibration(), cores=calibration.cores())
     if known is not None:
         found = best(known.pace, found)
@@ -70,7 +73,8 @@ def current_calibration(state_dir: Path) -> Calibration:
         count = known.count + 1 if known else 1
         document = {"schema": _SCHEMA, "boot": boot, "at": now, "count": count, "pace": asdict(found)}
         write_json(path, document)
-    except OSError:
+    except OSError as error:
+        log_dropped(error)
         return found
     return found
 
@@ -94,6 +98,7 @@ def _saved(document: Any, boot: str) -> _SavedCalibration | None:
             return None
         known = Calibration(**{name: document["pace"][name] for name in _NAMES})
         kept = _SavedCalibration(known, float(document["at"]), int(document["count"]))
-    except (KeyError, TypeError, ValueError):
+    except (KeyError, TypeError, ValueError) as error:
+        log_dropped(error)
         return None
     return kept if known.cores == calibration.cores() else None

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.orphans import looks_like_shadow
 from cw_snapshot.snapshot.kernel.work_folder import abandoned_folders, folders_in_use
@@ -98,7 +98,8 @@ def _abandoned(shadow: int) -> bool:
         if status["State"][0] in "ZX" or status["TracerPid"] != "0":
             return False
         return looks_like_shadow(shadow)
-    except (procfs.ProcessGoneError, PermissionError):
+    except (procfs.ProcessGoneError, PermissionError) as error:
+        log_dropped(error)
         return False
 
 
@@ -125,7 +126,8 @@ def _criu_tables() -> list[str]:
             timeout=_TIMEOUT_SECONDS,
             check=False,
         )
-    except (OSError, subprocess.TimeoutExpired):
+    except (OSError, subprocess.TimeoutExpired) as error:
+        log_dropped(error)
         return []
     rows = (line.split() for line in done.stdout.splitlines())
     return [row[2] for row in rows if len(row) == 3 and row[1] == "inet" and row[2].startswith("CRIU-")]

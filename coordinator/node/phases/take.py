@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from dataclasses import asdict, replace
 from datetime import timedelta
 from typing import cast
@@ -72,6 +73,8 @@ from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.interfaces import ChunkBroker
 from cw_snapshot.storage.write.known_chunks import KnownChunks, TreeHistory
 from cw_snapshot.storage.write.writer import TreeWriter
+
+_log = logging.getLogger(__name__)
 
 
 def _without_group(why: str) -> Finding:
@@ -425,9 +428,11 @@ class TakeParticipant(Participant):
         self._note_time()
         node = self._tree_take
         if self._request.stop and not durable:
+            _log.info("the tree runs on despite --stop: its snapshot is not durable, or not restorable")
             node.abort()
         else:
             if self._request.stop:
+                _log.info("killing the tree for --stop: its snapshot is durable")
                 if self._record is not None:
                     mark_saved(self._record)
                     kill_root(self._record)

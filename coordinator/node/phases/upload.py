@@ -14,6 +14,7 @@ from pathlib import Path
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.page_workers.parallel_writer import ParallelWriter
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import log_dropped
 from cw_snapshot.coordinator.host.thread_priority import background_session, normal_priority, yield_to_job
 from cw_snapshot.coordinator.node.phases.take_errors import ShadowsDoNotFitError
 from cw_snapshot.coordinator.protocol import deadlines
@@ -121,7 +122,8 @@ def store_space_findings(settings: Settings, predicted: Prediction) -> list[Find
         return []
     try:
         room = free_bytes(Path(settings.repository))
-    except OSError:  # remote or missing; opening it reports that
+    except OSError as error:  # remote or missing; opening it reports that
+        log_dropped(error)
         return []
     known = predicted.stored_bytes
     needed = predicted.stored_most_bytes if known is None else known

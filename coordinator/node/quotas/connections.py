@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.node.quotas.slots import RateLimiter, SlotCounter, SlotLimit
 from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.errors import LimitError
@@ -143,7 +143,8 @@ class ConnectionServer:
     def _accept(self, listener: socket.socket) -> None:
         try:
             client, _ = listener.accept()
-        except OSError:  # out of descriptors or memory
+        except OSError as error:  # out of descriptors or memory
+            log_dropped(error)
             runtime.sleep(0.1)
             return
         one, limits = _ClientConnection(client, ""), self._limits
@@ -158,7 +159,8 @@ class ConnectionServer:
             self._events.register(client, selectors.EVENT_READ, partial(self._on_readable, one))
         except LimitError as error:
             self._close(one, error)
-        except (OSError, procfs.ProcessGoneError):
+        except (OSError, procfs.ProcessGoneError) as error:
+            log_dropped(error)
             self._close(one)
         else:
             self._silent[one] = runtime.monotonic() + REQUEST_SECONDS
@@ -201,7 +203,8 @@ class ConnectionServer:
                     self._events.register(fd, selectors.EVENT_READ, handle)
                     undo.callback(self._forget, fd)
                 undo_later.push(undo.pop_all())
-        except OSError:  # out of descriptors, tasks or memory
+        except OSError as error:  # out of descriptors, tasks or memory
+            log_dropped(error)
             self._close(one)
 
     def _on_claim(self, one: _ClientConnection, channel: socket.socket) -> None:

@@ -10,7 +10,7 @@ from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.operations.jobs.handle import LOCAL_NODE, JobExit, JobHandle, JobReport
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs import termination
@@ -42,7 +42,10 @@ class LocalJobHandle(JobHandle):
         try:
             if (known := env.store.cluster.find(self.id)) is None:
                 return
-        except ClusterStoreUnreachableError:  # a job of one machine needs no store; the nodes know what runs
+        except (
+            ClusterStoreUnreachableError
+        ) as error:  # a job of one machine needs no store; the nodes know what runs
+            log_dropped(error)
             known = None
         if env.settings.cluster is not None:
             from cw_snapshot.coordinator.cluster import jobs

@@ -12,6 +12,7 @@ from cw_snapshot.coordinator.cluster.interrupted_migration import SettledMigrati
 from cw_snapshot.coordinator.cluster.jobs import job_addresses, tree_states
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.signals import defer_signals
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.node.phases.refusals import MigrationRefusedError, remaining_refusals
 from cw_snapshot.coordinator.operations import connections, failures, terminals
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
@@ -252,6 +253,7 @@ class _Migration:
         try:
             self._driver.run(self._before_phase)
         except Exception as error:
+            log_unexpected(error)
             self._done.raised = error
         defer_signals()
         gpu = self._request.gpu

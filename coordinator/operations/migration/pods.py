@@ -14,6 +14,7 @@ from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_each
 from cw_snapshot.coordinator.cluster.interrupted_migration import settle
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import log_dropped
 from cw_snapshot.coordinator.host.signals import defer_signals, interruptible
 from cw_snapshot.coordinator.node.phases.refusals import MigrationRefusedError
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
@@ -250,7 +251,8 @@ def _namespace_of_job(jobs: ClusterJobStore, job_id: str) -> str:
     """Return the namespace of a job, by the store itself; "" if there is no such job in pods."""
     try:
         jobs.require_store(job_id)
-    except InvalidNameError:
+    except InvalidNameError as error:
+        log_dropped(error)
         return ""
     return namespace_of(job.owner) if (job := jobs.find(job_id)) else ""
 
@@ -312,7 +314,8 @@ def settle_abandoned(settings: Settings, api: KubernetesApi, log: Callable[[str]
             with jobs.restart_lock(job_id):
                 outcomes = settle_pods(api, jobs, job_id, Cluster.load(settings.cluster))
                 namespace = _namespace_of_job(jobs, job_id)
-        except BusyError:
+        except BusyError as error:
+            log_dropped(error)
             continue
         except CwError as error:
             log(f"{job_id}: an interrupted migration of its pods can't be cleaned up yet: {error.message}")

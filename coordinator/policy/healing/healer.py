@@ -18,6 +18,7 @@ from functools import partial
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.unexpected_errors import log_failure_of_task, log_unexpected
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import JobRules, RunningJob, assign_rules, rules_of
 from cw_snapshot.coordinator.policy.election import Election
@@ -104,6 +105,7 @@ class Healer:
         """
         self._shared.on_healed = on_healed
         sweep = asyncio.create_task(self.pods.sweep(lambda: bool(self._election and self._election.leads)))
+        sweep.add_done_callback(log_failure_of_task)
         try:
             while True:
                 self._woken.clear()
@@ -206,6 +208,7 @@ class Healer:
         except ClusterStoreUnreachableError:
             raise
         except Exception as error:
+            log_unexpected(error)
             supervisor.log(
                 "it is not migrated for an hour, because the record of its earlier migrations can't be "
                 f"read: {error}"
@@ -258,6 +261,7 @@ async def _repeat(
             await step()
             supervisor.clear_obstacles(repr(step))
         except Exception as error:  # not even a defect may end the watch
+            log_unexpected(error)
             if supervisor.ticks - failed_at > HOUR:  # report it again
                 supervisor.reset_log_topics(repr(step))
             blocker, failed_at = blocker_from_error(error), supervisor.ticks

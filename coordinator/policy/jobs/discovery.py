@@ -10,6 +10,7 @@ from datetime import datetime
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.slurm_allocation import AllocationEndTimes
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors, sanitize_job
 from cw_snapshot.coordinator.policy.jobs.pods import PodTracker
@@ -105,7 +106,8 @@ def healable_jobs(
             known += filter(None, [jobs.find(name)])
         except ClusterStoreUnreachableError:  # to leave it out would end its watch for good
             raise
-        except Exception:  # noqa: S112  # a damaged record may have any shape; the runner's poll reports it
+        except Exception as error:  # a damaged record may have any shape; the runner's poll reports it
+            log_unexpected(error, file_only=True)
             continue
     movable = []
     for job in sorted(known, key=lambda job: job.started, reverse=True):

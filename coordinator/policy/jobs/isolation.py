@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 from cw_snapshot.coordinator.host import slurm_allocation
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.records.jobs.local import check_name
 from cw_snapshot.errors import CwError
@@ -25,6 +26,7 @@ def isolate_job_errors(job: str, log: Callable[[str], None]) -> Iterator[None]:
     try:
         yield
     except Exception as error:
+        log_unexpected(error, file_only=True)
         why = error.message if isinstance(error, CwError) else f"{type(error).__name__}: {error}"
         log(f"job {job}: {why[:_LONGEST]}")
 

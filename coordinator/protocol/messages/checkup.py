@@ -69,6 +69,21 @@ class MachineChecksAnswer(TypedDict):
     """Of `doctor`'s checks of the machine, as `Finding.to_json` writes them."""
 
 
+class LogsQuestion(TypedDict):
+    naming: list[str]
+    """The ids of an operation and its job."""
+    bytes: int
+    """The most of each log."""
+
+
+class LogsAnswer(TypedDict):
+    errors: str
+    """The newest unexpected exceptions, with their tracebacks."""
+    related: str
+    """The newest records that contain one of the ids."""
+
+
+LOGS = Topic[LogsQuestion, LogsAnswer]("logs")
 CHECKUP = Topic[CheckupQuestion, CheckupAnswer]("checkup")
 MACHINE = Topic[MachineChecksQuestion, MachineChecksAnswer]("machine")
 PORTS = Topic[PortsQuestion, PortsAnswer]("ports")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.errors import CwError, ExitCode, InternalError, SystemFailedError
 from cw_snapshot.errors.base import BLAME_BY_EXIT_CODE
 from cw_snapshot.errors.handling import Blame, Retry
@@ -56,8 +57,9 @@ class NewerProtocolError(CwError):
 
 def error_document(error: BaseException) -> dict[str, Any]:
     """Return an error as JSON: the form in which it is sent to other nodes, and in which `--json`
-    prints it.
+    prints it. That form has no traceback, so an unexpected error is logged here.
     """
+    log_unexpected(error)
     if isinstance(error, OSError):
         error = SystemFailedError(error)
     if not isinstance(error, CwError):

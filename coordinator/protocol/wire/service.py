@@ -18,6 +18,8 @@ FOR_USERS = "cw_snapshot.v1.AgentForUsers"
 """The name of the agent's second gRPC service, which has the same methods, for calls on behalf of a user
 other than root. An agent that is too old to check owners does not know this name, and so does nothing.
 """
+OPERATION = "cw-operation"
+"""The key in a gRPC call's metadata that has the id of the caller's operation, for the agent's log."""
 WHO = "cw-who"
 """The key in a gRPC call's metadata whose JSON value names the user for whom the coordinator calls
 the agent.

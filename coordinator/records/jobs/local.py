@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.records.directory import (
     StateDamagedError,
     make_private_dir,
@@ -284,7 +285,8 @@ class JobStore:
                 return False
         except JobNotFoundError:
             pass
-        except Exception:  # a damaged record may have any shape
+        except Exception as error:  # a damaged record may have any shape
+            log_unexpected(error, file_only=True)
             return False
         if self._jobs.parent.parent.name != "trees":
             return True
@@ -345,6 +347,7 @@ def read_records(
         except CwError as error:
             log(f"job {name}: {error.message}")
         except Exception as error:  # a damaged record may have any shape
+            log_unexpected(error, file_only=True)
             log(f"job {name}: {type(error).__name__}: {error}")
 
 

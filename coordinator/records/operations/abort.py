@@ -20,7 +20,7 @@ from typing import Any
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.host.signals import recovery_signals
 from cw_snapshot.coordinator.records.liveness import process_alive
 from cw_snapshot.coordinator.records.operation_records import (
@@ -146,7 +146,8 @@ def _open_command(folder: Path) -> Iterator[tuple[int, bool]]:
         command = record["command"]
         try:
             fd = os.pidfd_open(command["pid"])
-        except ProcessLookupError:
+        except ProcessLookupError as error:
+            log_dropped(error)
             fd = -1
         # Open the pidfd before checking, so that it refers to the process we check.
         if fd >= 0 and not process_alive(**command):

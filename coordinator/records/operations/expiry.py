@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.records import operation_records as records
 from cw_snapshot.coordinator.records.directory import StateDamagedError, read_json, write_json
 
@@ -95,7 +95,8 @@ def delete_old_records(state_dir: Path, most: int, longest: timedelta) -> None:
             return records.status_of(record) in (records.RUNNING, records.ELSEWHERE)
         try:
             return runtime.time() - (folder / name).stat().st_mtime < _STARTUP_GRACE.total_seconds()
-        except OSError:
+        except OSError as error:
+            log_dropped(error)
             return False
 
     with dropping(OSError):

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.records.jobs.local import now_text
 
 EVERY = timedelta(seconds=1)
@@ -85,7 +85,8 @@ class ProgressFile:
             with os.fdopen(fd, "w") as file:
                 json.dump(document, file, indent=1)
             temporary.replace(self._path)
-        except OSError:  # a full disk must not fail a take
+        except OSError as error:  # a full disk must not fail a take
+            log_dropped(error)
             with dropping(OSError):
                 temporary.unlink(missing_ok=True)
 

@@ -6,6 +6,7 @@ Reading the records: :mod:`operation_records`. Format: docs/internals/operations
 from __future__ import annotations
 
 import errno
+import logging
 import os
 import shutil
 import stat
@@ -18,6 +19,9 @@ from typing import Any, BinaryIO
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.logs.handler import writes_deferred
+from cw_snapshot.coordinator.host.logs.operation_id import process_operation
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.directory import NoStateDirError, make_private_dir, write_json
 from cw_snapshot.coordinator.records.jobs.local import now_text
@@ -36,6 +40,8 @@ from cw_snapshot.coordinator.records.operations.publisher import published
 from cw_snapshot.coordinator.records.requester import identify_requester
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
+
+_log = logging.getLogger(__name__)
 
 
 @dataclass(slots=True)
@@ -135,6 +141,7 @@ def operation(
     what = {key: details[key] for key in ("owner", "snapshot", "repository", "options") if key in details}
     trail = audit.action(settings, kind, id=name, job=job, nodes=nodes or [host()], **what)
     with (
+        _logged(name, kind, job),
         nullcontext(what) if kind in ("plan", "recover") else trail as line,  # a recovery writes its own
         _recorded(settings, kind, job, details, nodes, name) as op,
     ):
@@ -145,6 +152,21 @@ def operation(
                 line["snapshot"] = op.result["snapshot"]
             if op.failure:
                 line |= audit.outcome_of(op.failure)
+
+
+@contextmanager
+def _logged(name: str, kind: str, job: str) -> Iterator[None]:
+    """Give the block's log records the operation's id, and log its begin and outcome."""
+    # A recovery pauses nothing itself, and may wait for minutes.
+    with process_operation(name), nullcontext() if kind == "recover" else writes_deferred():
+        _log.info("%s of job %s begins", kind, job)
+        try:
+            yield
+        except BaseException as error:
+            _log.info("%s of job %s has failed: %s: %s", kind, job, type(error).__name__, error)
+            log_unexpected(error)
+            raise
+        _log.info("%s of job %s has ended", kind, job)
 
 
 @contextmanager

@@ -10,6 +10,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from cw_snapshot.coordinator.host.dropped_errors import log_dropped
 from cw_snapshot.coordinator.records.directory import StateDamagedError, read_json
 from cw_snapshot.snapshot.preflight.prediction.predict import MeasuredRates
 
@@ -63,7 +64,8 @@ def past_takes(state_dir: Path) -> Iterator[PastTake]:
     for name in names[:_MAX_RECORDS]:
         try:
             record = read_json(folder / name / "operation.json")
-        except StateDamagedError:
+        except StateDamagedError as error:
+            log_dropped(error)
             continue
         if found := _past_take(record):
             yield found
@@ -85,7 +87,8 @@ def _past_take(record: Any) -> PastTake | None:
             _nccl_seconds(result),
             (result["predicted"] or {}).get("arena_gpus", 0),
         )
-    except (KeyError, TypeError):  # written by a version that recorded less
+    except (KeyError, TypeError) as error:  # written by a version that recorded less
+        log_dropped(error)
         return None
 
 

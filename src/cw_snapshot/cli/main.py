@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import traceback
 from collections.abc import Callable
 
 import click
@@ -11,8 +9,10 @@ import click
 from cw_snapshot.cli.base.command import arguments, note, report_error, unexpected, wants_json
 from cw_snapshot.cli.base.groups import LazyGroup
 from cw_snapshot.cli.base.streams import CommandOutput, OutputLostError, make_streams_safe
+from cw_snapshot.coordinator.host.logs.setup import set_up_logging
 from cw_snapshot.coordinator.host.resource_limits import raise_descriptor_limit
 from cw_snapshot.coordinator.host.signals import causing_signal
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.errors import CwError, ExitCode, SystemFailedError, UsageError
 
 SECTIONS = {
@@ -140,6 +140,7 @@ def run(receive: Callable[[object], None] | None = None) -> int:
     raise_descriptor_limit()
     given = arguments()
     output = make_streams_safe()
+    set_up_logging("command", "warning")  # until the settings are read
     output.wanted = receive is not None
     status = _status(given, output)
     if receive:
@@ -180,15 +181,15 @@ def _status(given: list[str], output: CommandOutput) -> int:
     except (click.Abort, KeyboardInterrupt):
         return fail(CommandInterruptedError())
     except CwError as error:
+        log_unexpected(error)  # an InternalError
         return fail(error)
     except OSError as error:
-        if "CW_SNAPSHOT_TRACEBACK" in os.environ:
-            traceback.print_exc()
+        log_unexpected(error)
         return fail(SystemFailedError(error))
     except Exception as error:
         if causing_signal(error):  # an import turned the signal into this error
             return fail(CommandInterruptedError())
-        traceback.print_exc()
+        log_unexpected(error)
         return fail(unexpected(error))
 
 

@@ -32,6 +32,7 @@ from urllib.parse import urlsplit
 from prometheus_client import CollectorRegistry, Metric, MetricsHandler
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.logs.setup import log_variables, set_up_logging
 from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps
 from cw_snapshot.coordinator.policy.subprocesses import CLI_ARGV
 from cw_snapshot.coordinator.protocol.acceptor import Acceptor
@@ -126,7 +127,7 @@ class PageServer:
         page, metrics = (listener.fileno() if listener else -1 for listener in (self._page, self._metrics))
         return subprocess.Popen(
             [sys.executable, "-I", "-m", __name__, str(page), self._host, str(metrics)],
-            env=self._environment,
+            env={**self._environment, **log_variables()},
             stdin=subprocess.PIPE,
             pass_fds={page, metrics} - {-1},
             start_new_session=True,
@@ -297,6 +298,7 @@ def main(page: str, host: str, metrics: str = "-1") -> None:
     descriptors of inherited listening sockets; -1 stands for none.
     """
     forbid_core_dumps()
+    set_up_logging("page-server")
     os.nice(10)
     _PageHttpHandler.names = {"localhost", host.lower(), platform.node().lower()}
     _MetricsHttpHandler.registry.register(families := _MetricsCollector())

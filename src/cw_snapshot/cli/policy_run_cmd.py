@@ -105,7 +105,7 @@ def run_command(
         current = settings_of(document, settings)
         if server is not None:
             server.show(current)
-        work = CommandTaskExecutor(current, context.config, note)
+        work = CommandTaskExecutor(current, context.config, _log_event)
         healer.set_policy(document, work)
         election.set_policy(document, current.repository)
         return work
@@ -124,7 +124,7 @@ def run_command(
         ),
         executor=work_for,
         state_store=StateStore(settings.state_dir, boot_id()),
-        log=note,
+        log=_log_event,
         metrics=numbers.update,
         healer=healer,
         election=election,
@@ -181,3 +181,10 @@ def _try_store(settings: Settings) -> None:
         if error.exit_code is not ExitCode.UNREACHABLE:
             raise
         note(f"warning: {error}")
+
+
+def _log_event(text: str) -> None:
+    """Print what the runner has decided or seen. Further lines are indented, so that a job's name or output
+    can't pass for an event.
+    """
+    note(text.replace("\n", "\n  "))

@@ -41,8 +41,9 @@ def report_command(
     """Bundle the diagnostics of a take or restore for a bug report: cw-snapshot-report-OP.tar.gz.
 
     OP is an operation id, a unique prefix of one, `latest`, or `latest:JOB`. The operation may have
-    succeeded, failed or died, or may still be running. Values that look secret are hidden. Both stderr and
-    the bundle's README.txt list the contents and how much was hidden. Nothing is sent anywhere.
+    succeeded, failed or died, or may still be running. The bundle has the logged tracebacks of this machine
+    and of all nodes. Values that look secret are hidden. Both stderr and the bundle's README.txt list the
+    contents and how much was hidden. Nothing is sent anywhere.
     """
     from cw_snapshot.coordinator.admin.status.report_bundle import make_report, write_report
 

@@ -8,7 +8,6 @@ never touches the connection. This process relays its output, so that no client 
 
 from __future__ import annotations
 
-import logging
 import os
 import re
 import select
@@ -27,6 +26,7 @@ from cw_snapshot.cli.base.command import report_error, wants_json
 from cw_snapshot.cli.base.user_rules import ON_OWN_REPOSITORY, OnlyForRootError, UserRequest, check
 from cw_snapshot.coordinator.config.settings import Settings, load_settings
 from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.host.logs.setup import set_up_logging
 from cw_snapshot.coordinator.node import caller_confinement, local_socket
 from cw_snapshot.coordinator.node.quotas import connections, running_jobs
 from cw_snapshot.coordinator.records import audit, requester
@@ -254,8 +254,8 @@ class OutputRelay:
 
 def main() -> int:
     connection, settings = socket.socket(fileno=int(sys.argv[1])), load_settings(os.environ, {})
-    # Warnings are about the machine and other people's jobs: they stay in the agent's log.
-    logging.basicConfig(stream=os.fdopen(os.dup(2), "w"), format="%(message)s")
+    # Records are about the machine and other people's jobs: they stay in the agent's log.
+    set_up_logging("user-service", stream=os.fdopen(os.dup(2), "w"))
     pid, uid, _ = local_socket.credentials(connection)
     requester.act_for({"uid": uid, "via": caller_context.SOCKET, "pid": pid, **requester.login_of(pid)})
     asked: tuple[local_socket.SocketPeer, UserRequest] | Exception

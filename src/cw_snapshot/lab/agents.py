@@ -29,9 +29,10 @@ _INHERITED_SETTINGS = (
     "CW_SNAPSHOT_LIBNVML",
     "CW_SNAPSHOT_CACHE_SIZE",
     "CW_SNAPSHOT_PAGE_WORKER_SIZE",
+    "CW_SNAPSHOT_LOG_LEVEL",
 )
 """The environment variables that a lab's agents inherit from their caller: which criu and GPU driver to use,
-the size of their caches, and which ranks get a page worker.
+the size of their caches, which ranks get a page worker, and what they log.
 """
 _CLUSTER_SCHEMA = "cw-snapshot/cluster/1"
 _STORE_SCHEMA = "cw-snapshot/cluster/2"

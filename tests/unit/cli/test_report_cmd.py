@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import gzip
+from contextlib import nullcontext
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from cw_snapshot.coordinator.admin.status import report_bundle
+from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.records.jobs.local import JobRecord
+from cw_snapshot.coordinator.node.topics import ROUTES, UnknownTopicError, is_for_users
+from cw_snapshot.coordinator.protocol.messages.checkup import LOGS
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
 from cw_snapshot.coordinator.records.operations.recording import operation
 from tests.support.cli.fixtures import Run
 
@@ -54,3 +59,44 @@ def test_stdout_is_for_one(run: Run, operation_id: str) -> None:
 def test_root_only(run: Run, operation_id: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("os.geteuid", lambda: 1000)
     assert run("report", "latest").code == 9
+
+
+def test_a_commands_defect_is_in_the_next_report(
+    run: Run, operation_id: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(JobStore, "all_running", lambda *_: 1 / 0)
+        assert run("ps").err.count("Traceback") == 1
+    done = run("report", "latest", "--output", str(tmp_path / "report"), "--json")
+    assert "this-machine/errors.log" in done.json["members"]
+    assert b"in <lambda>" in gzip.decompress((tmp_path / "report").read_bytes())
+
+
+def test_an_older_agent_does_not_fail_the_report(
+    run: Run, operation_id: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old = Mock(ask_async=AsyncMock(side_effect=UnknownTopicError(topic="logs")))
+    new = Mock(ask_async=AsyncMock(return_value={"errors": "a traceback\n", "related": ""}))
+    clients = {"old": old, "new": new}
+    monkeypatch.setattr(
+        Cluster, "load", lambda _: Mock(nodes=clients, connect=lambda _: nullcontext(clients))
+    )
+    settings = Settings(state_dir=tmp_path, cluster=tmp_path / "cluster.json")
+    bundle = report_bundle.make_report(tmp_path / operation_id, settings)
+    assert bundle.members["nodes/new/errors.log"] == "a traceback\n"
+    assert "too old" in bundle.missing["nodes/old"]
+
+
+def test_ordinary_users_get_no_logs_from_an_agent() -> None:
+    assert LOGS in ROUTES and not is_for_users(LOGS)
+
+
+def test_the_log_level_changes_only_stderr(
+    run: Run, operation_id: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    quiet = run("status", "--all", "--json")
+    monkeypatch.setenv("CW_SNAPSHOT_LOG_LEVEL", "DEBUG")
+    assert (run("status", "--all", "--json").out, quiet.err) == (quiet.out, "")
+    assert "DEBUG report[" in run("report", "1999").err
+    monkeypatch.setenv("CW_SNAPSHOT_LOG_LEVEL", "loud")
+    assert "not one of warning, info, debug" in run("status").err

@@ -8,11 +8,15 @@ from pathlib import Path
 
 from cw_snapshot.cli import network_probe_cmd, policy_page, user_service
 from cw_snapshot.cli.base import user_limits
+from cw_snapshot.coordinator.admin.status import report_bundle
 from cw_snapshot.coordinator.config import input_files, node_lists, strict_yaml
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.dedup.groups import GROUP_SIZE
 from cw_snapshot.coordinator.dataplane.request_limits import MOST_REQUESTS
 from cw_snapshot.coordinator.host import slurm_allocation
+from cw_snapshot.coordinator.host.logs import files as files_of_logs
+from cw_snapshot.coordinator.host.logs import handler, lines
+from cw_snapshot.coordinator.node.monitoring import log_excerpts
 from cw_snapshot.coordinator.node.phases import upload
 from cw_snapshot.coordinator.node.quotas import calls, connections
 from cw_snapshot.coordinator.protocol import acceptor, deadlines
@@ -72,6 +76,18 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "unread output of a command that changes something": [user_service._LARGEST_BACKLOG],
         "operations of an owner on a node": [calls.EACH, calls.TOTAL],
         "disk reserved for records": [RESERVE],
+        "size of our own logs: errors; all records": [
+            files_of_logs.ERRORS.size,
+            files_of_logs.EVERYTHING.size,
+        ],
+        "size of a file as stderr that still gets `info` and `debug` lines": [handler.LARGEST_STDERR],
+        "characters of a log line": [lines.LONGEST_LINE],
+        "repeats that a process logs: of a line in a minute; of a traceback in an hour": [
+            handler.LINES_A_MINUTE,
+            handler.TRACEBACKS_AN_HOUR,
+        ],
+        "log records that wait for an operation's end": [handler.MOST_DEFERRED],
+        "logs in a report: of one node; of all": [log_excerpts.MOST_BYTES, report_bundle._ALL_NODES_BYTES],
         "ended jobs on the status page": [RECENT, 2 * RECENT],
         "operation records": [defaults.keep_operations],
         "jobs that keep their newest records": [expiry.MAX_JOBS],

@@ -7,6 +7,7 @@ tree's lock applies the outcome, and every step may be repeated.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
@@ -33,6 +34,8 @@ from cw_snapshot.errors.handling import Blame
 from cw_snapshot.snapshot.migration.paused_tree import PausedTree
 from cw_snapshot.snapshot.network.routes import TreeRoutes
 from cw_snapshot.snapshot.network.translation.route_records import RouteChanges
+
+_log = logging.getLogger(__name__)
 
 
 class MigrationCancelledError(CwError):
@@ -140,6 +143,9 @@ class PreparedState:
         return not self._path.exists()
 
     def apply(self, outcome: MigrationOutcome) -> None:
+        _log.info(
+            "migration %s has the outcome %s; this tree is %s", self.record.operation, outcome, self._role
+        )
         if outcome is MigrationOutcome.WENT:
             self.switch()
             self.go()

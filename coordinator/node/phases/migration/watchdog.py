@@ -16,7 +16,8 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.protocol import deadlines, lease_renewals, migration_outcome, port_probe
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.records.directory import BusyError, job_lock, read_json, read_record
@@ -143,6 +144,7 @@ class MigrationWatchdog:
         try:
             yield
         except Exception as error:
+            log_unexpected(error)
             self._warn_once(f"warning: a question about a migration or a lease went unanswered: {error}")
 
     def _watch(self) -> None:
@@ -151,16 +153,19 @@ class MigrationWatchdog:
             try:
                 found = self._files(PREPARED_FILE, FOOTPRINT_FILE)
             except Exception as error:
+                log_unexpected(error)
                 found = []
                 self._warn_once(f"warning: the jobs of this node can't be listed: {error}")
             for path in found:
                 try:
                     (self._resolve if path.name == PREPARED_FILE else _remove_leftover_files)(path)
                 except Exception as error:
+                    log_unexpected(error)
                     self._warn_once(f"warning: the migration in {path} can't be finished yet: {error}")
             try:
                 routes.maintain(self._containers())
             except Exception as error:
+                log_unexpected(error)
                 self._warn_once(f"warning: the routes of migrated jobs can't be checked: {error}")
             self._wake.wait(deadlines.OUTCOME_RETRY.total_seconds() if found else _ROUND_SECONDS)
 
@@ -175,7 +180,8 @@ class MigrationWatchdog:
             document = json.loads(path.read_text())
         except FileNotFoundError:
             return
-        except ValueError:  # only a crash of the node leaves it half written
+        except ValueError as error:  # only a crash of the node leaves it half written
+            log_dropped(error)
             document = None
         if document is None or document["worker"]["boot"] != boot_id():
             path.unlink()
@@ -196,6 +202,7 @@ class MigrationWatchdog:
         try:
             self._apply(path, job)
         except Exception as error:
+            log_unexpected(error)
             self._warn_once(f"warning: the migration in {path} can't be finished yet: {error}")
         finally:
             self._applying.remove(path)

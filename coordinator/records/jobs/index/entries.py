@@ -16,7 +16,7 @@ from itertools import islice
 from pathlib import Path
 
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.records.directory import NoStateDirError, make_private_dir, sync_folder
 from cw_snapshot.coordinator.records.liveness import lock_is_held
 
@@ -65,7 +65,8 @@ class JobIndex:
             for job in set(jobs) - self.entries().keys():
                 with self.adding(job):
                     pass
-        except (OSError, NoStateDirError):
+        except (OSError, NoStateDirError) as error:
+            log_dropped(error)
             return False
         return True
 
@@ -111,7 +112,8 @@ class JobIndex:
         """
         try:
             return (self._folder / ".complete").stat().st_mtime_ns
-        except OSError:
+        except OSError as error:
+            log_dropped(error)
             return None
 
     def mark_complete(self, stamp: int = 0) -> None:

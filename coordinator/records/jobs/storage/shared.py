@@ -21,7 +21,7 @@ from functools import cache
 from pathlib import Path, PurePosixPath
 
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.records.directory import job_lock
 from cw_snapshot.coordinator.records.jobs.storage.documents import (
     FOLDER,
@@ -204,7 +204,8 @@ class SharedJobDocuments(JobDocuments):
         with ExitStack() as held:
             try:
                 held.enter_context(self.hold(job, "lock"))
-            except ClusterStoreUnreachableError:
+            except ClusterStoreUnreachableError as error:
+                log_dropped(error)
                 # Each node locks its trees too, which keeps other machines' takes out.
                 held.enter_context(job_lock(self._entries.copies.folder / f"{job}.lock", job))
             yield

@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from google.protobuf.message import Message
 
-from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.records.store.etcd import etcd_subset_pb2 as api
 from cw_snapshot.coordinator.records.store.etcd.client import (
     DEADLINE_SECONDS,
@@ -126,7 +126,8 @@ async def _examine_member(
         if (alarms := await probe.alarms(status, metrics)) is not None:
             facts = replace(facts, alarms=alarms)
             unchecked.remove(_ALARMS)
-    except ClusterStoreUnreachableError:  # what was learnt until then is worth showing
+    except ClusterStoreUnreachableError as error:  # what was learnt until then is worth showing
+        log_dropped(error)
         why = f"the member at {endpoint} did not answer every question"
     return replace(facts, unchecked=dict.fromkeys(unchecked, why))
 
@@ -166,7 +167,8 @@ class _Probe:
     async def is_confined(self) -> bool:
         try:
             await self.ask("KV/Range", api.Range(key=b"cw-snapshot-probe-outside-of-its-prefix"), api.Entries)
-        except ClusterStoreDeniedError:
+        except ClusterStoreDeniedError as error:
+            log_dropped(error)
             return True
         return False
 

@@ -7,7 +7,7 @@ import json
 import secrets
 import time
 
-from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.records.store.etcd import etcd_subset_pb2 as api
 from cw_snapshot.coordinator.records.store.etcd.client import EtcdClient, refused_with
 from cw_snapshot.coordinator.records.store.etcd.keys import EtcdKeys
@@ -133,7 +133,8 @@ class EtcdHolds:
             lease.holds.discard(hold)
             try:
                 await (self._keys.withdraw(hold.key, hold.value) if lease.holds else lease.revoke())
-            except ClusterStoreUnreachableError:
+            except ClusterStoreUnreachableError as error:
+                log_dropped(error)
                 self._abandoned.add(hold.value)
                 self._client.start(self._withdraw_later(hold))
 

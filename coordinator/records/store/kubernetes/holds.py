@@ -17,7 +17,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 
-from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.records.store.interface import (
     ClusterStoreUnreachableError,
     Hold,
@@ -93,7 +93,8 @@ class KubernetesHolds:
             try:
                 try:
                     version = self._take(key, who, found, session, write)
-                except StoreConflictError:
+                except StoreConflictError as error:
+                    log_dropped(error)
                     may_exist = False
                     continue
                 yield _LeaseHold(key, session)
@@ -116,7 +117,8 @@ class KubernetesHolds:
         """Delete a Lease unless it has changed. Return whether the server has answered."""
         try:
             self._leases.remove(name, version)
-        except ClusterStoreUnreachableError:
+        except ClusterStoreUnreachableError as error:
+            log_dropped(error)
             return False
         return True
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import json
+import logging
 import os
 import signal
 import sys
@@ -24,6 +25,8 @@ from cw_snapshot.cli.base.streams import CommandOutput, print_json_error
 from cw_snapshot.cli.base.tables import printable
 from cw_snapshot.coordinator.config.settings import Settings, load_settings
 from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.host.logs.setup import set_up_logging
+from cw_snapshot.coordinator.host.unexpected_errors import FILE_ONLY
 from cw_snapshot.coordinator.records.directory import make_private_dir, require_root
 from cw_snapshot.coordinator.records.permissions import secure_state_dir
 from cw_snapshot.errors import CwError, ExitCode, InternalError, UsageError
@@ -36,6 +39,7 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
     from cw_snapshot.storage.catalog.repository import Repository
 
+_log = logging.getLogger(__name__)
 _NAME_A_REPOSITORY = "to work on a repository of your own instead, name it with --repo"
 
 # gRPC, numpy and cryptography take three quarters of the startup time, so commands import them lazily.
@@ -84,6 +88,7 @@ class CommandContext:
 
         require_root()
         secure_state_dir(make_private_dir(self.settings.state_dir))
+        _set_up_logging(self.settings, to_files=True)
         if (uid := caller_context.ordinary_uid()) is not None:
             return UserJobRecords(self.settings.state_dir, uid, self.settings)
         return JobRecords.of(self.settings)
@@ -154,7 +159,11 @@ class CommandContext:
 
 
 def note(message: str) -> None:
-    """Print a status message on stderr. A failed write does not stop the work."""
+    """Print a status message on stderr. A failed write does not stop the work.
+
+    It is logged too, since commands explain their decisions this way.
+    """
+    _log.info("%s", message, extra=FILE_ONLY)
     click.echo(_printable_lines(message), err=True)
 
 
@@ -338,10 +347,14 @@ def settings_options(*names: str) -> Decorator:
                 if os.geteuid() != 0 and (status := _ask_agent(output, overrides, config)) is not None:
                     return status
             if own := _own_settings(overrides, config):
+                _set_up_logging(own, to_files=False)
                 return function(CommandContext(own, as_json, config, own_repository=True), **values)
             context = CommandContext(load_settings(os.environ, overrides, config), as_json, config)
+            # Another user could still make a state directory that is missing now.
+            has_state = os.geteuid() == 0 and os.path.isdir(context.settings.state_dir)  # noqa: PTH112 - never raises
             if os.geteuid() == 0:
                 secure_state_dir(context.settings.state_dir)
+            _set_up_logging(context.settings, to_files=has_state)
             return function(context, **values)
 
         with_context.__doc__ = function.__doc__
@@ -355,6 +368,14 @@ def settings_options(*names: str) -> Decorator:
         return wrapped
 
     return decorate
+
+
+def _set_up_logging(settings: Settings, *, to_files: bool) -> None:
+    """:param to_files: the state directory exists, and is known to be root's alone."""
+    running = click.get_current_context(silent=True)
+    if running is not None:  # otherwise this process is no command, and its logging is its own affair
+        program = running.find_root().invoked_subcommand or "command"
+        set_up_logging(program, settings.log_level, settings.state_dir if to_files else None)
 
 
 def _needs_only_repository() -> bool:

@@ -246,3 +246,14 @@ def test_a_forgotten_epoch_still_comes_too_late(tmp_path: Path) -> None:
     assert epochs.begin("job-7/0", epochs.newest_of_trees("job-7") + 1)
     assert epochs.begin("new/0", 2000)
     assert len(json.loads(path.read_text())) < 300
+
+
+@pytest.mark.parametrize("content", ['{"job/1": "seven"}', '{"job/1": null}', "[1]"])
+def test_a_damaged_file_of_epochs_is_named(tmp_path: Path, content: str) -> None:
+    path = tmp_path / "epochs.json"
+    path.write_text(content)
+    epochs = Epochs(path)
+    epochs.trim()  # an agent still starts
+    for use in (epochs.newest, epochs.newest_of_trees, epochs.next):
+        with pytest.raises(StateDamagedError, match=r"epochs\.json"):
+            use("job")

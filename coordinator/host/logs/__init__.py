@@ -1,0 +1,4 @@
+"""Where the records of `logging` go: stderr, and bounded files in the state directory.
+
+An entry point calls `setup.set_up_logging`. Other code only logs. Design: docs/internals/logs.md.
+"""

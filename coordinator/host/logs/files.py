@@ -1,0 +1,78 @@
+"""The log files in a state directory, which all of a machine's processes append to.
+
+`logging.handlers.RotatingFileHandler` can't serve: it supports only one writing process.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+FOLDER = "logs"
+_FLAGS = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+_RECORD = re.compile(rb"^\S.*\n(?: .*\n)*", re.MULTILINE)
+
+
+@dataclass(frozen=True, slots=True)
+class LogFile:
+    """A log that becomes NAME.1 when it is full, which replaces the former NAME.1."""
+
+    name: str
+    size: int
+    """The bytes at which it is full."""
+
+    def append(self, state_dir: Path, text: str) -> None:
+        """Append whole records with one write, so that those of several processes don't mix.
+
+        :raises OSError: the disk is full, or the state directory is missing or can't be written.
+        """
+        path = state_dir / FOLDER / self.name
+        with suppress(FileExistsError):
+            path.parent.mkdir(mode=0o700)
+        fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | _FLAGS, 0o600)
+        try:
+            # A process that is stopped while it rotates keeps the others from rotating.
+            if os.fstat(fd).st_size < 2 * self.size:
+                os.write(fd, text.encode())
+            if os.fstat(fd).st_size >= self.size:
+                _rotate(path, fd)
+        finally:
+            os.close(fd)
+
+    def newest(self, state_dir: Path, most: int, naming: tuple[str, ...] = ("",)) -> str:
+        """Return the newest whole records, up to `most` bytes.
+
+        :param naming: only records that contain one of these texts count.
+        """
+        data = b""
+        for name in (f"{self.name}.1", self.name):
+            with (
+                suppress(FileNotFoundError),
+                os.fdopen(os.open(state_dir / FOLDER / name, os.O_RDONLY | _FLAGS), "rb") as file,
+            ):
+                data += file.read()
+        words = [word.encode(errors="replace") for word in naming]
+        chosen: list[bytes] = []
+        for record in reversed(_RECORD.findall(data)):
+            if any(word in record for word in words):
+                most -= len(record)
+                if most < 0:
+                    break
+                chosen.append(record)
+        return b"".join(reversed(chosen)).decode(errors="replace")
+
+
+def _rotate(path: Path, fd: int) -> None:
+    with suppress(BlockingIOError, FileNotFoundError):  # another process does it, or has done it
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        if os.path.samestat(os.fstat(fd), path.lstat()):
+            path.replace(f"{path}.1")
+
+
+ERRORS = LogFile("errors.log", 1 << 20)
+"""Only the unexpected exceptions, so that no amount of debug lines displaces them."""
+EVERYTHING = LogFile("all.log", 8 << 20)
