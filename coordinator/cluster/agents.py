@@ -119,6 +119,8 @@ class Cluster:
     """Name and HOST:PORT of the nodes that are the witnesses of new leases."""
     zones: Mapping[str, str] = field(default_factory=dict)
     """The zone or rack of the nodes for which the cluster file names one."""
+    unreachable: Mapping[str, CwError] = field(default_factory=dict)
+    """The nodes that are not called, each with the error that calls to it get (see `reachability.py`)."""
 
     @classmethod
     def load(cls, path: Path) -> Cluster:
@@ -159,7 +161,9 @@ class Cluster:
         addresses = {node: self.address(node) for node in dict.fromkeys(nodes)}
         credentials = self.identity.client()
         clients = {
-            node: AgentClient(node, at, credentials, options, self.identity.client)
+            node: AgentClient(
+                node, at, credentials, options, self.identity.client, self.unreachable.get(node)
+            )
             for node, at in addresses.items()
         }
         try:
@@ -172,6 +176,7 @@ class AgentClient:
     """Calls the agent of one node over gRPC.
 
     :param reload: returns the credentials for connecting again, which differ after a renewal.
+    :param known_error: what each unary call raises at once, because the node is known not to answer.
     """
 
     def __init__(
@@ -181,8 +186,10 @@ class AgentClient:
         credentials: grpc.ChannelCredentials,
         options: Sequence[tuple[str, int]] = (),
         reload: Callable[[], grpc.ChannelCredentials] | None = None,
+        known_error: CwError | None = None,
     ) -> None:
         self.node = node
+        self._known_error = known_error
         self.address = address
         self.metadata = ((service.WHO, json.dumps(origin() | identify_requester())),)
         # The certificate must be this node's, not just any from the same authority.
@@ -309,6 +316,8 @@ class AgentClient:
         :raises NodeUnreachableError: there is no answer.
         :raises RemoteError: the call failed on the node.
         """
+        if self._known_error:
+            raise self._known_error.with_traceback(None)
         # Never the request itself: it may hold a key or a job's environment.
         call = f"{name} {request.topic}" if isinstance(request, wire.Question) else name
         _log.debug("call %s to %s", call, self.node)

@@ -50,6 +50,26 @@ class WitnessReply:
     ages: dict[int, float]
     """Seconds since the witness learned of each of the job's leases, by the lease's serial number."""
 
+    @property
+    def renewed(self) -> dict[str, float]:
+        """The part of `silence` that is counted from a renewal.
+
+        A witness that has restarted counts from its start instead. That is safe for a proof, but is no sign
+        of life. Such a silence is never shorter than the lease's age, which begins at that start too.
+        """
+        return {
+            guard: self.silence[guard]
+            for guard, holder in self.book.holders.items()
+            if self.silence[guard] < self.ages.get(holder.serial, 0)
+        }
+
+
+def ask_witness(client: AgentClient, job: str, question: LeaseChange) -> WitnessReply:
+    answer = client.ask(topics.LEASE, LeaseQuestion({"job": job, **question}), _LIMIT)
+    state = lease_state_of(answer["book"])
+    ages = {lease.serial: age for lease, age in zip(state.leases, answer["ages"], strict=True)}
+    return WitnessReply(state, answer["silence"], ages)
+
 
 class Quorum:
     """Sends questions about one job's leases to its witnesses. Once a majority has answered, the calls to the
@@ -71,13 +91,9 @@ class Quorum:
             if (node, address) not in self._clients:
                 one = replace(self.cluster, nodes={node: self.cluster.nodes.get(node, address)})
                 self._clients[node, address] = self._held.enter_context(one.connect([node]))[node]
-            self._calls[self._pool.submit(self._call, self._clients[node, address], question)] = node
-
-    def _call(self, client: AgentClient, question: LeaseChange) -> WitnessReply:
-        answer = client.ask(topics.LEASE, LeaseQuestion({"job": self.job, **question}), _LIMIT)
-        state = lease_state_of(answer["book"])
-        ages = {lease.serial: age for lease, age in zip(state.leases, answer["ages"], strict=True)}
-        return WitnessReply(state, answer["silence"], ages)
+            self._calls[self._pool.submit(ask_witness, self._clients[node, address], self.job, question)] = (
+                node
+            )
 
     def ask(
         self,

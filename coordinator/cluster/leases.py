@@ -6,6 +6,7 @@ and the lease is marked complete. Until then the lease proves nothing, and each 
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -23,18 +24,18 @@ from cw_snapshot.coordinator.protocol.lease_rules import (
     LONGEST_TERM,
     SHORTEST_TERM,
     Lease,
-    LeaseState,
     majority,
     remaining,
 )
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.records import lease_json
-from cw_snapshot.coordinator.protocol.messages.topics import ANY_LEASE, GuardQuestion
+from cw_snapshot.coordinator.protocol.messages.topics import ANY_LEASE, GuardQuestion, LeaseChange
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.errors.handling import Blame, Retry
 
+_log = logging.getLogger(__name__)
 PROTOCOL = 6
 """The lowest version of the agents' protocol that supports leases. Older agents would run a tree without a
 lease guard.
@@ -44,6 +45,8 @@ NO_LEASE = "lease-lost"
 _FEWEST_WITNESSES = 3
 _PROBE_TIMEOUT = timedelta(seconds=5)
 _VOID_TIMEOUT, _STRAGGLER_TIMEOUT = timedelta(seconds=2), timedelta(seconds=0.2)
+_CATCH_UP_TIMEOUT = timedelta(seconds=3)
+"""How long a witness that may have missed a lease gets to answer. It may have just started."""
 _Replies = Mapping[str, WitnessReply]
 
 
@@ -98,6 +101,9 @@ class LeaseStatus:
     has run out.
     """
     silent_for: dict[int, float]
+    """By tree number: the seconds since its last renewal. A tree is missing if none of these witnesses has
+    seen one since it started.
+    """
     silent_witnesses: list[str]
     """The witnesses that had not answered when the majority had. They may just be slower."""
     started: str = ""
@@ -167,10 +173,7 @@ def add_lease(
         can't yet prove a tree dead; call again.
     """
     if job.lease:
-        with quorum_of(job.id, with_witnesses_of(job, cluster)) as quorum:
-            if lease := _lease_of_job(job, _read_quorum(quorum)):
-                quorum.ask(lease.witnesses, {"admit": lease_json(lease), "gone": []})
-                quorum.wait_for_rest(_STRAGGLER_TIMEOUT)
+        send_missed_lease(job, cluster)
         return
     check_term(cluster, term)
     chosen = job.witnesses
@@ -188,6 +191,46 @@ def add_lease(
             start_guards(quorum, lease, job, new=False)
         findings = [one for one in job.start_findings if one.get("code") != NO_LEASE]
         jobs.update(job, lease=lease.term, start_findings=findings)
+
+
+def send_missed_lease(job: ClusterJob, cluster: Cluster) -> list[str]:
+    """Send a job's lease to the witnesses that were away when it began. Return those that have admitted it.
+
+    Such a witness would wait for a term for the guards of the lease before, if it has restarted. It is told
+    that they are gone; `lease_rules.py` says why that is safe.
+
+    :raises NoMajorityError: nothing was sent.
+    """
+    with quorum_of(job.id, with_witnesses_of(job, cluster)) as quorum:
+        lease = _lease_of_job(job, _read_quorum(quorum))
+        if lease is None:
+            return []
+        replies = quorum.wait_for_rest(_CATCH_UP_TIMEOUT)
+        lagging = {
+            node: address
+            for node, address in lease.witnesses.items()
+            if node in replies and not replies[node].book.renews(lease)
+        }
+        if not lagging or _is_void(lease, replies):
+            return []
+        gone = {guard for node in lagging for guard in replies[node].book.guards_before(lease)}
+        if gone and not _fence_earlier(quorum, lease, replies):
+            gone = set()
+        quorum.send(lagging, {"admit": lease_json(lease), "gone": sorted(gone)})
+        answers = quorum.wait_for_rest(_CATCH_UP_TIMEOUT)
+    admitted = [node for node, reply in answers.items() if reply.book.renews(lease)]
+    _log.info("job %s: %s lacked its lease, and %s admitted it", job.id, list(lagging), admitted)
+    return admitted
+
+
+def _fence_earlier(quorum: Quorum, lease: Lease, replies: _Replies) -> bool:
+    """Fence the leases before this one. Return whether that proves that their guards have ended."""
+    needed = majority(lease.witnesses)
+    # A lease that only a minority has admitted may have lost against one that runs, which must go on.
+    if sum(reply.book.renews(lease) for reply in replies.values()) < needed:
+        return False
+    fenced = quorum.ask(lease.witnesses, {"fence": lease.serial - 1}, lambda book: book.renews_only(lease))
+    return sum(reply.book.renews_only(lease) for reply in fenced.values()) >= needed
 
 
 def _answering(cluster: Cluster) -> list[str]:
@@ -257,6 +300,8 @@ def acquire(
 def withdraw(quorum: Quorum, lease: Lease) -> None:
     """Tell the witnesses to drop the lease that a failed operation had acquired. It is no error if they do
     not answer.
+
+    No tree of that lease may run: the witnesses would renew the lease before it again, unless that is fenced.
     """
     with dropping(NoMajorityError):
         quorum.ask(lease.witnesses, {"withdraw": lease.serial})
@@ -286,11 +331,9 @@ def void_leases(job_id: str, awake: Cluster, confirm: Callable[[], object] | Non
 
 
 def _admit(quorum: Quorum, lease: Lease, gone: Collection[str] = ()) -> None:
-    def agrees(state: LeaseState) -> bool:
-        return state.current is not None and state.current.key == lease.key
-
-    replies = quorum.ask(lease.witnesses, {"admit": lease_json(lease), "gone": list(gone)}, agrees)
-    if sum(agrees(one.book) for one in replies.values()) < majority(lease.witnesses):
+    question = LeaseChange(admit=lease_json(lease), gone=list(gone))
+    replies = quorum.ask(lease.witnesses, question, lambda book: book.renews(lease))
+    if sum(reply.book.renews(lease) for reply in replies.values()) < majority(lease.witnesses):
         raise LeaseHeldError(job=lease.job)
 
 
@@ -404,14 +447,20 @@ def _status(lease: Lease, replies: _Replies) -> LeaseStatus:
     # A tree that no witness has heard from yet gets a term from the lease's beginning.
     age = max(one.ages.get(lease.serial, 0) for one in replies.values())
     trees = range(lease.trees if lease.complete else 0)
-    silent_for, left, nodes = dict.fromkeys(trees, age), dict.fromkeys(trees, remaining(lease.term, age)), {}
+    left = dict.fromkeys(trees, remaining(lease.term, age))
+    nodes: dict[int, str] = {}
     left_on: dict[str, float] = {}
     for silence, holder in sorted(grants, key=lambda grant: -grant[0]):
         left_on[holder.node] = max(left_on.get(holder.node, 0.0), remaining(holder.term, silence))
         if holder.tree in trees:
             left[holder.tree] = max(left[holder.tree], remaining(holder.term, silence))
             if holder.serial == lease.serial:
-                silent_for[holder.tree], nodes[holder.tree] = silence, holder.node
+                nodes[holder.tree] = holder.node
+    silent_for: dict[int, float] = {}
+    for reply in replies.values():
+        for tree, silence in reply.book.by_tree(lease, reply.renewed).items():
+            if tree in trees:
+                silent_for[tree] = min(silence, silent_for.get(tree, silence))
     unheard = [node for node in lease.witnesses if node not in replies]
     term = timedelta(seconds=lease.term)
     return LeaseStatus(lease.incarnation, term, left, silent_for, unheard, lease.started, nodes, left_on)

@@ -75,6 +75,23 @@ def check_cluster(
     return findings
 
 
+def check_job_leases(settings: Settings, *, fix: bool) -> list[Finding]:
+    """As root, check the witnesses of the jobs that have a lease.
+
+    :param fix: send each lease to the witnesses that have missed it.
+    """
+    if settings.cluster is None or os.geteuid() != 0:
+        return []
+    from cw_snapshot.coordinator.cluster.agents import Cluster  # gRPC is slow to import
+    from cw_snapshot.coordinator.diagnostics.lease_checks import check_leases
+    from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
+
+    try:
+        return check_leases(ClusterJobStore.of(settings).active(), Cluster.load(settings.cluster), fix=fix)
+    except (CwError, OSError):  # `check_cluster` says why the cluster file or the store can't be read
+        return []
+
+
 def check_store(settings: Settings) -> list[Finding]:
     """Examine the cluster store, if the cluster file names one."""
     from cw_snapshot.coordinator.records.store.opening import open_store

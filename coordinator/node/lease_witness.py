@@ -18,7 +18,14 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol import lease_renewals
 from cw_snapshot.coordinator.protocol.lease_renewals import Renewal
 from cw_snapshot.coordinator.protocol.lease_rules import LONGEST_TERM, Lease, LeaseHolder, LeaseState
-from cw_snapshot.coordinator.protocol.messages.topics import ANY_LEASE, LeaseAnswer, LeaseQuestion
+from cw_snapshot.coordinator.protocol.messages.topics import (
+    ANY_LEASE,
+    LeaseAnswer,
+    LeaseQuestion,
+    RenewalsAnswer,
+    RenewalsJson,
+    RenewalsQuestion,
+)
 from cw_snapshot.coordinator.records.directory import (
     StateDamagedError,
     make_private_dir,
@@ -130,10 +137,22 @@ class LeaseWitness:
                 meant = question["void"] == ANY_LEASE or question["void"] >= state.leases[-1].serial
                 state = replace(state, void=state.void or meant)
             self._save(name, job, state)
+            # Before `silence`, on which `WitnessReply.renewed` relies.
             ages = [
                 lease_renewals.now() - job.admitted.get(lease.serial, job.since) for lease in state.leases
             ]
             return {"book": asdict(state), "silence": job.silence, "ages": ages}
+
+    def renewals(self, names: Sequence[str]) -> dict[str, RenewalsJson]:
+        """Return the newest lease of each of these jobs that has one here, and when it was renewed."""
+        with self._lock:
+            now = lease_renewals.now()
+            jobs = {name: self._jobs[name] for name in names if name in self._jobs}
+            return {
+                name: renewals_json(job.book, {guard: now - at for guard, at in job.granted.items()})
+                for name, job in jobs.items()
+                if job.book.leases
+            }
 
     def _key(self, name: str) -> str | None:
         lease = self._jobs[name].book.current if name in self._jobs else None
@@ -179,6 +198,18 @@ class LeaseWitness:
                     del self._jobs[name]
 
 
+def renewals_json(book: LeaseState, renewed: Mapping[str, float]) -> RenewalsJson:
+    """Return the newest lease of a book that has one.
+
+    :param renewed: by guard, the seconds since a renewal that the witness has seen.
+    """
+    lease = book.leases[-1]
+    silence = {str(tree): round(seconds, 2) for tree, seconds in book.by_tree(lease, renewed).items()}
+    return RenewalsJson(
+        incarnation=lease.incarnation, started=lease.started, witnesses=list(lease.witnesses), silence=silence
+    )
+
+
 def lease_state_of(document: Mapping[str, Any]) -> LeaseState:
     return LeaseState(
         tuple(Lease(**lease) for lease in document["leases"]),
@@ -201,3 +232,8 @@ def answer(node: str, settings: Settings, question: LeaseQuestion) -> LeaseAnswe
     the requested change, if any, such as accepting a new lease.
     """
     return witness_of(node, settings.state_dir).answer(question)
+
+
+def renewals(node: str, settings: Settings, question: RenewalsQuestion) -> RenewalsAnswer:
+    """Answer the coordinator's question `lease-renewals`: return which leases this witness renews."""
+    return {"jobs": witness_of(node, settings.state_dir).renewals(question["jobs"])}

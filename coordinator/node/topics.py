@@ -72,6 +72,7 @@ ROUTES: dict[str, TopicRoute] = {
     topics.CACHE: TopicRoute("node.cache_topic:answer", for_users=True),
     topics.GUARD: TopicRoute("node.lease_guard_start:guard"),
     topics.LEASE: TopicRoute("node.lease_witness:answer"),
+    topics.RENEWALS: TopicRoute("node.lease_witness:renewals", for_users=True),
     # The repository
     prune.PRUNE_FOLDER: TopicRoute("node.folder_pruner:answer"),
     # The node's health

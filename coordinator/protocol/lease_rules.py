@@ -12,6 +12,10 @@ witness. That one counts from when it *received* the request, or from its own re
 A witness renews only a job's newest lease, and admits a newer one only when each guard that it has ever
 renewed has run out or is known to be gone. So the trees of two leases never run at the same time.
 
+A witness that has missed a lease need not wait for the guards of earlier ones, once a majority of the same
+witnesses has admitted the new lease and has fenced all before it. Such a guard needs a grant from a member of
+that majority. That member has seen its earlier grants end before it admitted, and gives no further one.
+
 Each guard asks all witnesses ten times a term, and at least every second. A witness adds 1 % for clock rates
 and 0.25 s for the kill. Both sides use CLOCK_BOOTTIME; no clocks are compared.
 """
@@ -105,6 +109,35 @@ class LeaseState:
 
     def seconds_left(self, silence: Mapping[str, float]) -> dict[str, float]:
         return {guard: remaining(holder.term, silence[guard]) for guard, holder in self.holders.items()}
+
+    def by_tree(self, lease: Lease, silence: Mapping[str, float]) -> dict[int, float]:
+        """Return for each tree of a lease the shortest silence of those of its guards that have one."""
+        trees: dict[int, float] = {}
+        for guard, holder in self.holders.items():
+            if holder.serial == lease.serial and guard in silence:
+                trees[holder.tree] = min(silence[guard], trees.get(holder.tree, math.inf))
+        return trees
+
+    def renews(self, lease: Lease) -> bool:
+        return self.current is not None and self.current.key == lease.key
+
+    def renews_only(self, lease: Lease) -> bool:
+        """Return whether the witness has admitted `lease`, and will never renew an earlier one. Without the
+        fence it would, if `lease` were withdrawn.
+        """
+        return self.renews(lease) and self.fenced == lease.serial - 1
+
+    def guards_before(self, lease: Lease) -> list[str]:
+        """Return the guards that have ended if a majority :meth:`renews_only` `lease`.
+
+        A lease with other witnesses may have a majority that shares no witness with that one.
+        """
+        earlier = {
+            known.serial
+            for known in self.leases
+            if known.serial < lease.serial and known.witnesses.keys() == lease.witnesses.keys()
+        }
+        return [guard for guard, holder in self.holders.items() if holder.serial in earlier]
 
     @property
     def current(self) -> Lease | None:

@@ -23,6 +23,7 @@ from cw_snapshot.coordinator.cluster.hook_states import READY, readiness
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes, findings_of
 from cw_snapshot.coordinator.cluster.loss.assessment import assess
 from cw_snapshot.coordinator.cluster.loss.node_survey import listed_state, survey_of_answers
+from cw_snapshot.coordinator.cluster.reachability import without_asking
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.witness_health import witness_warnings
 from cw_snapshot.coordinator.host import runtime
@@ -61,11 +62,13 @@ def survey(
                 nodes[name].jobs.append(job.id)
     yield from nodes.values()
     yield from listing.problems if store_usable else ()  # the page says once that it is away
+    cluster = without_asking(
+        cluster, {n: node.condition.word for n, node in nodes.items() if not node.answers}
+    )
     with runtime.thread_pool(JOBS_AT_ONCE) as pool:
         for asked in runtime.as_completed([pool.submit(_job_or_error, job, cluster, nodes) for job in jobs]):
             yield asked.result()
-    awake = [node.name for node in nodes.values() if node.answers]
-    yield from witness_warnings([job for job in jobs if job.id in running], cluster, awake)
+    yield from witness_warnings([job for job in jobs if job.id in running], cluster)
 
 
 def find_outages(
@@ -177,6 +180,6 @@ def _job_answers(job: ClusterJob, answers: TreeAnswers) -> JobAnswers:
 def _last_renewal(job: ClusterJob, cluster: Cluster, lost: Sequence[int]) -> float | None:
     """Return when the witnesses last heard of all `lost` trees, which times their death."""
     lease = leases.lease_status(job.id, cluster) if lost and job.lease else None
-    if lease and lease.incarnation == job.incarnation and lease.silent_for:
+    if lease and lease.incarnation == job.incarnation and lease.silent_for.keys() >= set(lost):
         return runtime.time() - max(lease.silent_for[tree] for tree in lost)
     return None

@@ -27,7 +27,7 @@ from cw_snapshot.coordinator.cluster.standbys import waiting_standbys
 from cw_snapshot.coordinator.cluster.tree_watch import TreeWatch
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.links.stragglers import Straggler, StragglerMonitor
-from cw_snapshot.coordinator.diagnostics.witness_health import WitnessHealth, answering, witnesses_of
+from cw_snapshot.coordinator.diagnostics.witness_health import WitnessHealth, check_witnesses
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.monitoring import nic_usage
@@ -225,10 +225,11 @@ class HealthChecker:
     def arm_lease(self, job: ClusterJob, term: timedelta) -> None:
         leases.add_lease(self._jobs, job, self._cluster(), term, self._settings)
 
-    def witness_health(self, job: ClusterJob) -> WitnessHealth:
-        cluster = self._cluster()
-        witnesses = witnesses_of(job, cluster)
-        return WitnessHealth.of(witnesses, answering(witnesses, cluster))
+    def witness_health(self, jobs: Sequence[ClusterJob]) -> dict[str, WitnessHealth]:
+        return check_witnesses(jobs, self._cluster())
+
+    def send_missed_lease(self, job: ClusterJob) -> list[str]:
+        return leases.send_missed_lease(job, self._cluster())
 
     def nodes(self) -> list[str]:
         return list(self._cluster().nodes)

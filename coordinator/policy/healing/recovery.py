@@ -467,8 +467,8 @@ class AutoRecovery:
     ) -> None:
         supervisor, redone, steps = self._supervisor, report["redone_seconds"], report["redone_steps"]
         outage = report["death_to_first_step_seconds"] or report["death_to_running_seconds"]
-        least = "at least " if report.get("death_timed_by") == "command" else ""
-        if least:  # we have known of it for longer
+        least = "at least " if report.get("death_timed_by") in ("command", "log") else ""
+        if report.get("death_timed_by") == "command":  # we have known of it for longer
             outage += waited
         state = replace(state, redone_seconds=redone, outage_seconds=outage)
         parts = [f"{node} is dead ({proof})" for node, proof in report["proofs"].items()]

@@ -26,6 +26,7 @@ from cw_snapshot.coordinator.policy.healing.health_issues import (
 )
 from cw_snapshot.coordinator.policy.healing.pods import PodHealing
 from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
+from cw_snapshot.coordinator.policy.healing.witness_checks import SharedWitnessCheck
 from cw_snapshot.coordinator.policy.jobs.obstacles import MIGRATE, RECOVER, Obstacle
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
@@ -37,7 +38,6 @@ from cw_snapshot.errors import CwError
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.links.stragglers import Straggler
-    from cw_snapshot.coordinator.diagnostics.witness_health import WitnessHealth
     from cw_snapshot.coordinator.node.monitoring.nic_usage import NicUse
     from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker, HealthReport
 
@@ -90,10 +90,8 @@ class HealingContext:
     """A semaphore that limits for how many jobs at once the runner asks the agents whether they still run. It
     applies only to jobs that the runner has not seen running, such as old ones.
     """
-    witness_checks: dict[tuple[str, ...], tuple[float, asyncio.Future[WitnessHealth]]] = field(
-        default_factory=dict
-    )
-    """By the witnesses that jobs' records name: when the newest check of them began, and its result."""
+    witness_checks: dict[tuple[str, ...], SharedWitnessCheck] = field(default_factory=dict)
+    """By the witnesses that jobs' records name."""
     choosing: asyncio.Lock = field(default_factory=asyncio.Lock)
     threads: Executor = field(default_factory=lambda: runtime.thread_pool(_THREADS, "heal"))
 

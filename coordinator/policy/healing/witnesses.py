@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.healing.outages import STORE_FAULTS
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor, blocker_from_error
+from cw_snapshot.coordinator.policy.healing.witness_checks import SharedWitnessCheck
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError
 
@@ -19,18 +20,21 @@ _INTERVAL = 5.0
 """Seconds between two checks of one list of witnesses, however many jobs have it; less for a short lease."""
 _NOTICED_WITHIN = 30.0
 """Seconds within which the runner notices that a lease has ended a job."""
-_REARM_INTERVAL = 60.0
-"""Seconds after which a job's lease is registered with the witnesses again, to reach those that were down."""
 _RETRY_INTERVAL = 5.0
 
 
+def _interval(job: ClusterJob) -> float:
+    return min(_INTERVAL, job.lease / 3)
+
+
 class WitnessWatch:
-    """Keeps `witness_margin` of a job's supervisor current, and reports when it is used up."""
+    """Keeps a job's lease with all its witnesses, and warns when `witness_margin` is used up."""
 
     def __init__(self, supervisor: JobSupervisor) -> None:
         self._supervisor = supervisor
         self._job: ClusterJob | None = None
         self._arm_at = 0.0
+        self._send_at = 0.0
         self._warned = False
         self._outage: tuple[int, float, WitnessHealth] | None = None
         """The incarnation whose witnesses were last seen without a majority, when, and their state."""
@@ -40,7 +44,15 @@ class WitnessWatch:
         if job != self._job:
             self._job = job
             self._arm_at = 0.0
-        await self._watch(job)
+        supervisor = self._supervisor
+        if job is None or not job.lease:
+            supervisor.witness_margin = None
+        elif supervisor.whole or supervisor.lost:
+            health = await self._check(job)
+            if health and supervisor.whole:
+                self._report(job, health)
+            if health and health.without_lease:
+                await self._send_missed_lease(job)
         if job:
             await self._arm(job)
 
@@ -49,13 +61,12 @@ class WitnessWatch:
         rules = supervisor.rules.recover
         if not (rules and rules.lease and supervisor.whole) or supervisor.ticks < self._arm_at:
             return
-        self._arm_at = supervisor.ticks + _REARM_INTERVAL
+        self._arm_at = supervisor.ticks + _RETRY_INTERVAL
         try:
             if not job.lease:
                 await supervisor.in_thread(supervisor.shared.state_store.documents.confirm)
-            await supervisor.in_thread(supervisor.checker.arm_lease, job, rules.lease)
+                await supervisor.in_thread(supervisor.checker.arm_lease, job, rules.lease)
         except CwError as error:
-            self._arm_at = supervisor.ticks + _RETRY_INTERVAL
             if error.code not in ("busy", *STORE_FAULTS):
                 supervisor.alert(
                     "lease", "its lease can't be armed", blocker_from_error(error), error.evidence
@@ -63,33 +74,48 @@ class WitnessWatch:
         else:
             supervisor.log_once("lease", "its lease is armed")
 
-    async def _watch(self, job: ClusterJob | None) -> None:
+    async def _send_missed_lease(self, job: ClusterJob) -> None:
+        """Send the lease to the witnesses that lack it, whoever has given it to the job."""
         supervisor = self._supervisor
-        if job is None or not job.lease:
-            supervisor.witness_margin = None
-        elif supervisor.whole or supervisor.lost:
-            health = await self._check(job)
-            if (warning := health.warning([job.id])) and supervisor.whole:
-                self._warned, code = True, "no-majority" if health.margin < 0 else "last-witnesses"
-                if supervisor.log_once(_TOPIC, f"warning: {warning}", code):
-                    more = {"code": code, "message": warning, "evidence": list(health.silent)}
-                    supervisor.events.put_nowait(("warning", "lease", more))
-            elif self._warned and not warning:
-                self._warned = False
-                supervisor.log_once(
-                    _TOPIC, "enough witnesses answer again: its lease would survive the death of a witness"
+        if supervisor.ticks < self._send_at:
+            return
+        self._send_at = supervisor.ticks + _interval(job)
+        with dropping(CwError):  # no majority answers, of which the warning tells
+            admitted = await supervisor.in_thread(supervisor.checker.send_missed_lease, job)
+            if admitted:
+                supervisor.log(
+                    f"its lease was sent to the witnesses that had missed it: {', '.join(admitted)}"
                 )
 
-    async def _check(self, job: ClusterJob) -> WitnessHealth:
-        supervisor, checks = self._supervisor, self._supervisor.shared.witness_checks
-        key, old = tuple(job.witnesses), supervisor.ticks - min(_INTERVAL, job.lease / 3)
-        if key not in checks or (checks[key][1].done() and checks[key][0] < old):
-            asking = supervisor.in_thread(supervisor.checker.witness_health, job)
-            checks[key] = supervisor.ticks, asyncio.ensure_future(asking)
-        health = await asyncio.shield(checks[key][1])
-        supervisor.witness_margin = health.margin
-        if health.margin < 0:
-            self._outage = job.incarnation, supervisor.ticks, health
+    def _report(self, job: ClusterJob, health: WitnessHealth) -> None:
+        supervisor = self._supervisor
+        warning = health.warning([job.id])
+        if warning:
+            self._warned = True
+            code = "no-majority" if health.margin < 0 else "last-witnesses"
+            if supervisor.log_once(_TOPIC, f"warning: {warning}", code):
+                more = {"code": code, "message": warning, "evidence": list(health.failing)}
+                supervisor.events.put_nowait(("warning", "lease", more))
+        elif self._warned:
+            self._warned = False
+            supervisor.log_once(
+                _TOPIC, "enough witnesses renew it again: its lease would survive the death of a witness"
+            )
+
+    async def _check(self, job: ClusterJob) -> WitnessHealth | None:
+        supervisor = self._supervisor
+        check = supervisor.shared.witness_checks.setdefault(tuple(job.witnesses), SharedWitnessCheck())
+        health = await check.health(
+            job,
+            lambda jobs: supervisor.in_thread(supervisor.checker.witness_health, jobs),
+            whole=supervisor.whole,
+            now=supervisor.ticks,
+            max_age=_interval(job),
+        )
+        if health:
+            supervisor.witness_margin = health.margin
+            if health.margin < 0:
+                self._outage = job.incarnation, supervisor.ticks, health
         return health
 
     async def explain(self, job: ClusterJob, lost: Sequence[str]) -> dict[str, str]:

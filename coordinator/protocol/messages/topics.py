@@ -249,13 +249,37 @@ class LeaseAnswer(TypedDict):
     `lease_state_of` reads.
     """
     silence: dict[str, float]
-    """For each lease guard, the seconds since this witness last renewed its lease."""
+    """For each lease guard, the seconds since this witness last renewed its lease, or since the witness
+    started if that is shorter.
+    """
     ages: list[float]
     """Seconds since the witness learned of each of the job's leases, oldest lease first."""
 
 
+class RenewalsQuestion(TypedDict):
+    jobs: list[str]
+
+
+class RenewalsJson(TypedDict):
+    """A witness's newest lease of a job, without its key."""
+
+    incarnation: int
+    started: str
+    witnesses: list[str]
+    silence: dict[str, float]
+    """By tree number, the seconds since the witness last renewed the tree's lease. A tree is missing if the
+    witness has not done so since its agent started.
+    """
+
+
+class RenewalsAnswer(TypedDict):
+    jobs: dict[str, RenewalsJson]
+    """By job id. A job of which the witness has no lease is missing."""
+
+
 GUARD = Topic[GuardQuestion, NoAnswer]("guard")
 LEASE = Topic[LeaseQuestion, LeaseAnswer]("lease")
+RENEWALS = Topic[RenewalsQuestion, RenewalsAnswer]("lease-renewals")
 
 # -- the cache ----------------------------------------------------------------------------
 

@@ -70,12 +70,15 @@ def print_parts(parts: Mapping[str, list[Finding]], titles: Mapping[str, str]) -
 
 @command("doctor", ExitCode.WARNINGS, ExitCode.FAILURES)
 @settings_options("repository", "cluster")
-@click.option("--fix", is_flag=True, help="Clean up after takes and restores that died.")
+@click.option(
+    "--fix", is_flag=True, help="Clean up after dead operations, and send leases to witnesses that lack them."
+)
 def doctor_command(context: CommandContext, fix: bool) -> int:
     """Check this machine, the configured repository and cluster, and find leftovers of dead operations.
 
     For each node of the cluster, doctor checks the name, certificate, version and clock, and the ports to
-    other nodes. It also checks that all nodes reach the same repository.
+    other nodes. It also checks that all nodes reach the same repository, and that enough witnesses renew
+    each job's lease.
 
     Without root, doctor runs the checks that need no root, and says whether an agent serves ordinary users.
 
@@ -83,7 +86,11 @@ def doctor_command(context: CommandContext, fix: bool) -> int:
     cw-snapshot doctor
     cw-snapshot doctor --fix
     """
-    from cw_snapshot.coordinator.diagnostics.settings_checks import check_cluster, check_repository
+    from cw_snapshot.coordinator.diagnostics.settings_checks import (
+        check_cluster,
+        check_job_leases,
+        check_repository,
+    )
     from cw_snapshot.snapshot.preflight.machine.machine_checks import all_checks
 
     findings = all_checks()
@@ -92,6 +99,7 @@ def doctor_command(context: CommandContext, fix: bool) -> int:
         findings = [agent if finding.code == "root" else finding for finding in findings]
     else:
         findings += [check_repository(context.settings), *check_cluster(context.settings)]
+        findings += check_job_leases(context.settings, fix=fix)
     if os.geteuid() == 0:
         for leftover in find_leftovers():
             try:

@@ -11,13 +11,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.witness_choice import choose
 from cw_snapshot.coordinator.config.cluster_file import SCHEMA, ClusterFile
 from cw_snapshot.coordinator.diagnostics.witness_health import witness_warnings
-from cw_snapshot.coordinator.protocol.tls import TlsIdentity
-from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.schedulers.slurm_output import parse_topology
+from tests.support.coordinator.witnesses import Witnesses
 
 
 def nodes(count: int) -> dict[str, str]:
@@ -50,11 +48,15 @@ def test_the_living_stay_and_the_dead_are_replaced(count: int, awake: set[str], 
 @pytest.mark.parametrize(
     ("dead", "said"), [(1, ""), (2, "one more dead witness ends"), (3, "is not renewed")]
 )
-def test_the_last_witnesses_are_warned_of(dead: int, said: str) -> None:
-    cluster = Cluster(nodes(9), TlsIdentity(Path(), Path(), Path()), nodes(5))
-    job = ClusterJob("leased", 0, ["n9"], [], "", lease=10)
-    jobs = [job, replace(job, id="plain", lease=0), replace(job, id="other", witnesses=["n6", "n7", "n8"])]
-    found = witness_warnings(jobs, cluster, list(cluster.nodes)[dead:])
+def test_the_last_witnesses_are_warned_of(
+    dead: int, said: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site = Witnesses(tmp_path, monkeypatch)
+    job, _ = site.start("leased", on="n1 n2 n3 n4 n5")
+    other, _ = site.start("other", on="n4 n5")
+    jobs = [job, replace(job, id="plain", lease=0), replace(other, witnesses=["n4", "n5"])]
+    site.dead = set(nodes(dead))
+    found = witness_warnings(jobs, replace(site.cluster, witnesses=nodes(5)))
     assert len(found) == bool(said)
     for line in found:
         assert said in line and "job leased" in line and "Bring back the agent on n1 or n2" in line

@@ -78,6 +78,7 @@ def test_users_may_ask_only_about_their_jobs_and_the_repository():
     open_to_users = set(filter(routing.is_for_users, [*routing.ROUTES, "weather"]))
     assert open_to_users == {
         "cache",
+        "lease-renewals",
         "listeners",
         "mirror-state",
         "ranks",

@@ -117,6 +117,32 @@ class World:
             guard.dies = dies
             assert sum(one.dies > self.time for one in self.guards) == 1, "two copies"
 
+    def catch_up(self) -> None:
+        """Send the newest lease that a witness has to those that have missed it, as `send_missed_lease` does.
+        A reckless one: it fences before it knows that the lease has won.
+        """
+        known = [self.book_of(name).current for name in self.rates]
+        lease = max(filter(None, known), key=lambda lease: lease.serial, default=None)
+        books: dict[str, LeaseState] = {}
+
+        def hear(name: str, answer: Any) -> None:
+            books[name] = lease_state_of(answer["book"])
+            is_proof = sum(book.renews_only(lease) for book in books.values()) >= majority(self.rates)
+            if is_proof and (gone := [g for book in books.values() for g in book.guards_before(lease)]):
+                self.seen["catch-ups"] += 1
+                self.tell({"admit": asdict(lease), "gone": gone}, lambda *_: None)
+
+        if lease:
+            self.tell({"fence": lease.serial - 1}, hear)
+
+    def book_of(self, name: str) -> LeaseState:
+        return lease_state_of(self.at(name).answer({"job": "j"})["book"])
+
+    def withdraw(self) -> None:
+        """The newest restore fails. It withdraws its lease only once its tree is known not to run."""
+        self.guards[-1].dies = 0.5
+        self.tell({"withdraw": self.guards[-1].lease.serial}, lambda *_: None)
+
     def recover(self) -> None:
         guard, left = max(self.guards, key=lambda one: one.dies), {}
 
@@ -135,13 +161,14 @@ class World:
         self.tell({"fence": guard.lease.serial}, hear)
 
 
-def storms(patch: pytest.MonkeyPatch, folder: Path) -> Counter[str]:
+def storms(patch: pytest.MonkeyPatch, folder: Path, *more: Callable[[World], None]) -> Counter[str]:
     seen: Counter[str] = Counter()
     for seed in range(60):
         world = World(seed, patch, folder)
         world.restore()
         reboots = [partial(world.reboot, name) for name in world.rates]
-        for event in [world.restore, world.recover, partial(world.cut, 3), *reboots] * 3:
+        others = [partial(event, world) for event in more]
+        for event in [world.restore, world.recover, partial(world.cut, 3), *reboots, *others] * 3:
             world.after(world.random.uniform(0, 7 * TERM), event)
         world.run(9 * TERM)
         seen += world.seen
@@ -151,6 +178,34 @@ def storms(patch: pytest.MonkeyPatch, folder: Path) -> Counter[str]:
 def test_there_are_never_two_copies(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     seen = storms(monkeypatch, tmp_path)
     assert seen["runs"] > 80 and seen["proofs"] > 40
+
+
+def restore_and_catch_up(world: World) -> None:
+    world.restore()
+    world.after(2, world.catch_up)
+    world.after(3, world.restore)
+
+
+def miss_a_recovery(world: World) -> None:
+    name = world.random.choice(list(world.rates))
+    world.away = {name}
+    world.recover()
+    for event in (partial(world.reboot, name), partial(world.cut, 0), world.catch_up):
+        world.after(1.2 * TERM, event)
+
+
+CATCH_UPS = (World.catch_up, miss_a_recovery, restore_and_catch_up, World.withdraw)
+
+
+def test_a_witness_may_catch_up_without_waiting(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    seen = storms(monkeypatch, tmp_path, *CATCH_UPS)
+    assert seen["runs"] > 60 and seen["catch-ups"] > 20
+
+
+def test_but_only_with_a_lease_that_has_won(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(LeaseState, "renews_only", lambda *_: True)
+    with pytest.raises(AssertionError, match=r"two copies|outlived"):
+        storms(monkeypatch, tmp_path, *CATCH_UPS)
 
 
 @pytest.mark.parametrize(

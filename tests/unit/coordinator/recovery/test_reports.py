@@ -90,3 +90,12 @@ def test_why_nothing_is_recovered():
     assert state_without_loss(RESTORED, trees(done, done)) == ("ENDED", {})
     assert state_without_loss(RESTORED, trees(runs, failed)) == ("ENDED", {"b": 3})
     assert state_without_loss(replace(RESTORED, stop_asked=True), trees(runs, runs)) == ("ENDED", {})
+
+
+def test_a_death_that_no_witness_has_seen_is_not_timed_by_the_lease(monkeypatch):
+    monkeypatch.setattr(step_numbers, "last_step", lambda *_: None)
+    lease = LeaseStatus(JOB.incarnation, timedelta(seconds=30), {0: 30.0, 1: 22.0}, {0: 0.5}, [])
+    survey = NodeSurvey(1000.0, [], JOB.nodes[:1], [], {})
+    watch = RecoveryTimer(RecoverReport("job"), None, DEFAULT_STEP_PATTERN)
+    watch.time_death(NodeLossReport(JOB, survey, JobAssessment(lost=[1], suspects=JOB.nodes[1:]), lease))
+    assert watch.report.death_timed_by == "command"

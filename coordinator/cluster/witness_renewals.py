@@ -1,0 +1,63 @@
+"""Asks witnesses which leases they renew, with one call to each for all jobs."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Sequence
+from functools import partial
+
+from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, ask_all, is_too_old
+from cw_snapshot.coordinator.cluster.lease_quorum import ask_witness
+from cw_snapshot.coordinator.cluster.reachability import skipping_unreachable
+from cw_snapshot.coordinator.node.lease_witness import renewals_json
+from cw_snapshot.coordinator.protocol.messages import topics
+from cw_snapshot.coordinator.protocol.messages.topics import RenewalsJson, RenewalsQuestion
+from cw_snapshot.coordinator.records.directory import NotPermittedError, StateDamagedError
+from cw_snapshot.errors import CwError
+
+_log = logging.getLogger(__name__)
+
+Renewals = dict[str, RenewalsJson]
+"""By job id, the newest lease that a witness has."""
+
+
+def ask_renewals(
+    jobs: Sequence[str], witnesses: Collection[str], cluster: Cluster
+) -> dict[str, Renewals | None]:
+    """Return what each witness that answers renews of these jobs. That is None for an older agent that does
+    not tell an ordinary user.
+    """
+    if not witnesses:
+        return {}
+    cluster = skipping_unreachable(cluster, witnesses)
+    with cluster.connect([node for node in witnesses if node in cluster.nodes]) as clients:
+        calls = {node: partial(_ask, client, jobs) for node, client in clients.items()}
+        answers = ask_all(calls, only_reads=True)
+    return {node: answer for node, answer in answers.items() if not isinstance(answer, CwError)}
+
+
+def _ask(client: AgentClient, jobs: Sequence[str]) -> Renewals | None:
+    try:
+        return client.ask(topics.RENEWALS, RenewalsQuestion(jobs=list(jobs)))["jobs"]
+    except CwError as error:
+        if error.code == NotPermittedError.code:
+            return None
+        if not is_too_old(error):
+            raise
+    return _ask_job_by_job(client, jobs)
+
+
+def _ask_job_by_job(client: AgentClient, jobs: Sequence[str]) -> Renewals:
+    """Get the same from an older agent."""
+    renewals = {}
+    for job in jobs:
+        try:
+            reply = ask_witness(client, job, {})
+        except CwError as error:
+            if error.code != StateDamagedError.code:
+                raise
+            _log.debug("witness %s renews no lease of job %s: %s", client.node, job, error.message)
+        else:
+            if reply.book.leases:
+                renewals[job] = renewals_json(reply.book, reply.renewed)
+    return renewals

@@ -1,0 +1,60 @@
+"""Lets all jobs with the same witnesses share one check of them, so that more jobs cost no more calls."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.diagnostics.witness_health import WitnessHealth
+
+_FORGET_AFTER = 60.0
+"""Seconds after which a job that has not asked for its witnesses' health is left out of the checks."""
+
+
+class SharedWitnessCheck:
+    """The newest check of one list of witnesses."""
+
+    def __init__(self) -> None:
+        self._wanted: dict[str, tuple[float, ClusterJob, bool]] = {}
+        """By job id: when the job last asked, its record, and whether it was whole."""
+        self._covered: dict[str, tuple[float, ClusterJob, bool]] = {}
+        """What `_wanted` was when the newest check began."""
+        self._begun = 0.0
+        self._check: asyncio.Future[Mapping[str, WitnessHealth]] | None = None
+
+    def _covers(self, job: ClusterJob, whole: bool) -> bool:
+        """Return whether the newest check is about the job as it is now. A check from before a recovery's end
+        knows nothing of the new lease.
+        """
+        return job.id in self._covered and self._covered[job.id][1:] == (job, whole)
+
+    async def health(
+        self,
+        job: ClusterJob,
+        ask: Callable[[Sequence[ClusterJob]], Awaitable[Mapping[str, WitnessHealth]]],
+        *,
+        whole: bool,
+        now: float,
+        max_age: float,
+    ) -> WitnessHealth | None:
+        """Return the health of a job's witnesses, or None if the check under way has begun without the job.
+
+        :param ask: checks the witnesses of some jobs.
+        """
+        self._wanted[job.id] = now, job, whole
+        is_current = now - self._begun <= max_age and self._covers(job, whole)
+        if self._check is None or (self._check.done() and not is_current):
+            self._wanted = {
+                name: want for name, want in self._wanted.items() if now - want[0] < _FORGET_AFTER
+            }
+            self._covered = dict(self._wanted)
+            self._begun = now
+            records = [record for _, record, _ in self._covered.values()]
+            self._check = asyncio.ensure_future(ask(records))
+        if not self._covers(job, whole):
+            return None
+        return (await asyncio.shield(self._check))[job.id]
