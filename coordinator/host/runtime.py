@@ -229,6 +229,16 @@ def open_channel(
             del os.environ["GRPC_VERBOSITY"]
 
 
+def try_port(host: str, port: int, seconds: float) -> None:
+    """Open a TCP connection, and close it at once.
+
+    :raises OSError: it is refused, or there is no answer within `seconds`.
+    """
+    import socket
+
+    socket.create_connection((host, port), seconds).close()
+
+
 def shared_store(connect: Callable[[], _T]) -> _T:
     """Return this process's client of the cluster's shared store.
 

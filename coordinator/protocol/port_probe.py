@@ -4,9 +4,9 @@ unreachable node.
 
 from __future__ import annotations
 
-import socket
 from enum import Enum
 
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol import deadlines
 
 PING, PONG = b"cw-ping-1?", b"cw-ping-1!"
@@ -29,7 +29,7 @@ def probe(address: str) -> ProbeResult:
     """
     host, _, port = address.rpartition(":")
     try:
-        socket.create_connection((host.strip("[]"), int(port)), deadlines.PROBE.total_seconds()).close()
+        runtime.try_port(host.strip("[]"), int(port), deadlines.PROBE.total_seconds())
     except ConnectionRefusedError:
         return ProbeResult.REFUSES
     except (OSError, ValueError):
