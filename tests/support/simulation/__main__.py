@@ -1,0 +1,120 @@
+"""Run seeds of the simulation.
+
+    python -m tests.support.simulation 17           # one seed, with its plan and its timeline
+    python -m tests.support.simulation 0-4999       # a line for each seed that fails
+
+Each seed runs in a fork of this process, so that none leaves anything to the next.
+"""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import json
+import logging
+import os
+import pprint
+import sys
+import tempfile
+import traceback
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from tests.support.simulation import replacements
+from tests.support.simulation.plan import Plan, plan_of
+from tests.support.simulation.scheduler import scheduler
+from tests.support.simulation.stories import STORIES
+
+_SHARED_MEMORY = Path("/dev/shm")
+
+
+def _names(words: list[str]) -> Iterator[str]:
+    for word in words:
+        first, _, last = word.partition("-")
+        yield from map(str, range(int(first), int(last or first) + 1)) if first.isdecimal() else [word]
+
+
+def _simulate(name: str, folder: Path, *, debug: bool) -> dict[str, Any]:
+    """Run one seed or story in this process, which can do nothing else afterwards."""
+    from tests.support.simulation.scenario import Scenario
+
+    # A story runs with any seed after its name, which moves only the instants.
+    story, _, seed = name.rpartition(":")
+    plan: Plan = STORIES[story] if story else plan_of(int(seed))
+    scheduler.random.seed(int(seed))
+    replacements.replace_the_standard_library()
+    logging.root.setLevel(logging.DEBUG if debug else logging.INFO)
+    scenario = Scenario(plan, folder)
+    try:
+        scenario.run()
+    except Exception:
+        scheduler.fail(f"defect: the simulation has failed:\n{traceback.format_exc()}")
+    timeline = "\n".join(scheduler.timeline).replace(str(folder), "")
+    return {
+        "seed": name,
+        "failure": scheduler.failure,
+        "seconds": round(scheduler.now),
+        "faults": scenario.struck,
+        "digest": hashlib.sha256(timeline.encode()).hexdigest(),
+        "timeline": f"{pprint.pformat(plan, width=150)}\n{timeline}",
+    }
+
+
+def _in_a_fork(name: str, *, debug: bool) -> dict[str, Any]:
+    place = _SHARED_MEMORY if os.access(_SHARED_MEMORY, os.W_OK) else None
+    with tempfile.TemporaryDirectory(prefix="cw-simulation-", dir=place) as folder:
+        reading, writing = os.pipe()
+        child = os.fork()
+        if not child:
+            try:
+                with os.fdopen(writing, "w") as pipe:
+                    json.dump(_simulate(name, Path(folder), debug=debug), pipe)
+            except BaseException:
+                traceback.print_exc(file=sys.__stderr__)
+            finally:
+                os._exit(0)
+        os.close(writing)
+        with os.fdopen(reading) as pipe:
+            result = pipe.read()
+        os.waitpid(child, 0)
+    return json.loads(result)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument(
+        "seeds", nargs="+", help=f"N, FIRST-LAST, or STORY:N with one of {', '.join(STORIES)}"
+    )
+    parser.add_argument("--json", action="store_true", help="print a line of JSON for each seed")
+    parser.add_argument(
+        "--debug", action="store_true", help="put the product's debug lines into the timeline"
+    )
+    parser.add_argument("--fail-fast", action="store_true", help="stop at the first seed that fails")
+    options = parser.parse_args()
+    if os.environ.get("PYTHONHASHSEED") != "0":  # or the order of a set would differ between runs
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], {**os.environ, "PYTHONHASHSEED": "0"})
+    os.environ.clear()
+    os.umask(0o022)
+    replacements.replace_runtime()
+    replacements.replace_the_rest()
+    names = list(_names(options.seeds))
+    failed = 0
+    for name in names:
+        result = _in_a_fork(name, debug=options.debug)
+        failed += bool(result["failure"])
+        if options.json:
+            print(json.dumps(result), flush=True)
+        elif len(names) == 1:
+            print(result["timeline"])
+        elif result["failure"]:
+            lines = result["failure"].strip().splitlines()
+            print(f"{name}: {' … '.join(dict.fromkeys([lines[0], lines[-1]]))}", flush=True)
+        if failed and options.fail_fast:
+            break
+    print(f"{failed} of {len(names)} seeds have failed", file=sys.stderr)
+    return int(bool(failed))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
