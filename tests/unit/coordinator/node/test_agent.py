@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -14,6 +15,7 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.agent import Agent
 from cw_snapshot.coordinator.node.quotas import calls
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, from_text
 from cw_snapshot.coordinator.records import directory as state
 from cw_snapshot.coordinator.records.epochs import Epochs
@@ -77,3 +79,43 @@ def test_an_owners_operations_are_limited(tmp_path: Path, monkeypatch: pytest.Mo
         (answer,) = agent.operate(iter([wire.ToNode(begin=begin)]), call)
     assert "limit on operations of an owner" in from_text(answer.vote.json, "n1").message
     assert Epochs(tmp_path / "epochs.json").begin("job/0", 1), "it took no turn"
+
+
+def operate(agent: Agent, epoch: int, kind: str) -> list[wire.FromNode]:
+    """Begin an operation whose worker ends at once."""
+    agent.workers = Mock()
+    agent.workers.start.return_value.wait.return_value = 0
+    begin = wire.Begin(epoch=epoch, operation="op", job="job", **{kind: {}})
+    if kind == "restore":
+        begin.restore.snapshot = "snapshot"
+    call: Any = Call()
+    return list(agent.operate(iter([wire.ToNode(begin=begin)]), call))
+
+
+@pytest.fixture
+def agent(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Agent:
+    monkeypatch.setattr(old_addresses, "jobs_with_tables", list)
+    monkeypatch.setattr("cw_snapshot.coordinator.node.agent.FramedSocket", FramesOfNoWorker)
+    return Agent("n1", Settings(state_dir=tmp_path))
+
+
+class FramesOfNoWorker(FramedSocket):
+    def send(self, message: Any) -> None:
+        pass
+
+
+@pytest.mark.parametrize("kind", ["take", "restore"])
+def test_an_operation_below_the_fence_gets_no_worker(agent: Agent, kind: str) -> None:
+    """Its command has lost the job to another, which has been told that no tree runs here."""
+    agent.describe(wire.DescribeRequest(job="job", epoch=5))
+    (answer,) = operate(agent, 4, kind)
+    assert from_text(answer.vote.json, "n1").code == "old-epoch"
+    agent.workers.start.assert_not_called()
+    assert operate(agent, 5, kind) == []
+    agent.workers.start.assert_called_once()
+
+
+@pytest.mark.parametrize(("kind", "fence"), [("take", 0), ("restore", 7)])
+def test_a_take_does_not_raise_the_fence(agent: Agent, kind: str, fence: int) -> None:
+    operate(agent, 7, kind)
+    assert agent.describe(wire.DescribeRequest(job="job")).fence == fence
