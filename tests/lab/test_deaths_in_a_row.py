@@ -7,17 +7,14 @@ There is one spare: the node that has died last, repaired. The long run, with ot
 
 from __future__ import annotations
 
-import json
 import os
 import random
-import shutil
 import socket
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Sequence
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -28,7 +25,7 @@ from tests.lab.conftest import Losses, MakeLab
 from tests.support.build import JOBS
 from tests.support.engine import Engine, eventually, losses, steps
 from tests.support.lab.cluster import Cluster, by_step
-from tests.support.lab.runners import Runners
+from tests.support.lab.runners import Runners, keep_logs
 
 PROGRAM = JOBS / "redial.py"
 RULES = (
@@ -179,19 +176,6 @@ class Series:
         assert not jumps_ahead(self.marks)
         self.runners.assert_sound()
 
-    def keep_logs(self) -> Path:
-        kept = Path(tempfile.mkdtemp(prefix="node-deaths-"))
-        (kept / "events.json").write_text(json.dumps(self.runners.events, indent=1))
-        with suppress(OSError):
-            shutil.copytree(self.cluster.out, kept / "out")
-        for name, folder in (("lab", self.lab.folder), ("runners", self.runners.folder)):
-            for path in folder.rglob("*"):
-                if path.suffix in (".log", ".json", ".jsonl", ".prom"):
-                    (copy := kept / name / path.relative_to(folder)).parent.mkdir(parents=True, exist_ok=True)
-                    with suppress(OSError):
-                        shutil.copyfile(path, copy)
-        return kept
-
 
 def survive(engine: Engine, make_lab: MakeLab, deaths: Sequence[Death]) -> None:
     cluster = Cluster(engine, make_lab(nodes=3, nics=1, etcd=True), ())
@@ -208,7 +192,12 @@ def survive(engine: Engine, make_lab: MakeLab, deaths: Sequence[Death]) -> None:
                 print(f"; on {', '.join(series.nodes)} after {time.monotonic() - begun:.0f} s in all")
             series.finish(len(deaths))
         except BaseException:
-            print("", *runners.log().splitlines()[-40:], f"all logs are in {series.keep_logs()}", sep="\n")
+            print(
+                "",
+                *runners.log().splitlines()[-40:],
+                f"all logs are in {keep_logs(cluster, runners)}",
+                sep="\n",
+            )
             raise
 
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import signal
 import subprocess
+import tempfile
 import threading
 from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -14,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.support.engine import Engine, eventually
+from tests.support.lab.cluster import Cluster
 
 POLICY = """\
 version: 1
@@ -122,3 +125,20 @@ class Runners:
 
     def assert_sound(self) -> None:
         assert not re.findall(r".*(?:Traceback|\(internal\)).*", self.log())
+
+
+def keep_logs(cluster: Cluster, runners: Runners) -> Path:
+    """Copy the logs and records of a failed test into a folder that outlives it, and return that."""
+    kept = Path(tempfile.mkdtemp(prefix="cw-test-logs-"))
+    (kept / "events.json").write_text(json.dumps(runners.events, indent=1))
+    with suppress(OSError):
+        shutil.copytree(cluster.out, kept / "out")
+    for name, folder in (("lab", cluster.lab.folder), ("machines", cluster.engine.folder)):
+        for parent, _, files in os.walk(folder):
+            for path in (Path(parent, file) for file in files):
+                if path.suffix in (".log", ".json", ".jsonl", ".prom"):
+                    copy = kept / name / path.relative_to(folder)
+                    copy.parent.mkdir(parents=True, exist_ok=True)
+                    with suppress(OSError):
+                        shutil.copyfile(path, copy)
+    return kept
