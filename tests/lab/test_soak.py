@@ -73,7 +73,6 @@ def restore_if_stopped(soak: Soak, faults: Faults) -> None:
         return
     stopped = soak.heartbeats.newest()
     faults.repair()
-    faults.may_end_ranks = True
     assert not soak.poll(lambda: soak.heartbeats.newest() != stopped, 15, 1), "a stopped job was revived"
     soak.note("operator restores")
     soak.engine.ok("stop", "train")  # an interrupted `take --stop` may have spared a tree
@@ -84,6 +83,7 @@ def heal(soak: Soak, faults: Faults, steps: Sequence[plan.Step]) -> list[bool]:
     """Go through an episode until the job runs again, though lost nodes are still away. Then repair those."""
     before = soak.heartbeats.newest()
     known = len(soak.heartbeats.copies)
+    faults.begin_episode()
     seen = list(disturb(soak, faults, steps))
     soak.expect_none(faults.unfinished, 0.2)
     for words, process in faults.commands:

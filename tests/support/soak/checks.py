@@ -91,7 +91,7 @@ def wrong_metrics(soak: Soak, snapshot_after: float) -> list[str]:
         "cluster_store_up": 1,
         "node_up": len(NODES),
         "free_spares": len(NODES) - RANKS,
-        "witness_margin": 2,
+        "witness_margin": max(1, soak.witness_margin),
         "a new snapshot": True,
     }
     shown = {"cannot_heal": 0, **sums, "a new snapshot": sums["safe_timestamp_seconds"] > snapshot_after}

@@ -18,8 +18,6 @@ from tests.support.soak.soak import NODES, Soak
 
 _LONG_LIVED = "n3"
 """This node may be cut off, but its agent is never killed. So a slow leak has time to show."""
-_MOST_AWAY = 2
-"""With more nodes away, the job could lack a spare or a majority of its witnesses."""
 _SICK_SECONDS = 3700
 """A policy shuns a node that it has left for an hour, so it may leave only one in that time."""
 _AT_FDCWD = -100
@@ -34,11 +32,12 @@ class Faults:
         """The nodes that are dead or cut off."""
         self.drained: set[str] = set()
         self.may_end_ranks = False
-        """Whether a step since the last repair was a reason to end a rank."""
+        """Whether a step of this episode was a reason to end a rank."""
         self.commands: list[tuple[Sequence[str], subprocess.Popen[bytes]]] = []
         self._soak = soak
         self._lab = soak.lab
         self._next_drain = 0.0
+        self._most_away = 0
         self._actions: dict[str, Callable[[Step], str | None]] = {
             "node dies": partial(self._lose_node, self._lab.kill),
             "node dies unconfirmed": partial(self._lose_node, partial(self._lab.kill, confirmed=False)),
@@ -64,6 +63,12 @@ class Faults:
             "operator is killed": self._kill_commands,
         }
 
+    def begin_episode(self) -> None:
+        self.commands.clear()
+        self.may_end_ranks = False
+        # With more nodes away, only a person could prove a death.
+        self._most_away = self._soak.witness_margin
+
     def do(self, step: Step) -> str | None:
         return self._actions[step.action](step)
 
@@ -76,9 +81,6 @@ class Faults:
         """Bring all nodes back into service."""
         for node in sorted(self.away | self.drained):
             self._revive(node)
-        self.drained.clear()
-        self.commands.clear()
-        self.may_end_ranks = False
 
     def close(self) -> None:
         for _, process in self.commands:
@@ -95,7 +97,7 @@ class Faults:
     def _lose_node(
         self, fault: Callable[[str], None], step: Step, *, kills: bool = True, briefly: bool = False
     ) -> str | None:
-        if len(self.away) >= _MOST_AWAY:
+        if len(self.away) >= self._most_away:
             return None
         node = self._choose(step, kills=kills)
         self.away.add(node)
@@ -108,6 +110,7 @@ class Faults:
     def _revive(self, node: str) -> None:
         self._lab.revive(node)
         self.away.discard(node)
+        self.drained.discard(node)
 
     def _cut_management(self, node: str) -> None:
         port = self._lab.node(node).management.name

@@ -30,7 +30,8 @@ _RULES = (
     f"retention: {{keep_last: {KEEP_SNAPSHOTS}}}",
     "on_node_loss: recover",
     f"recover: {{lease: {_LEASE}, tries: 5, reset_after: 5s}}",
-    "migrate: {on: [drain], every: 3s}",
+    # The alert about a failed migration stays for a `window`.
+    "migrate: {on: [drain], every: 3s, window: 10s, cool_down: 5s, per_hour: 100}",
 )
 
 
@@ -73,6 +74,11 @@ class Soak(Cluster):
     def placement(self) -> list[str]:
         """The node on which each rank has last run."""
         return [copy.node for copy in self.heartbeats.newest()]
+
+    @property
+    def witness_margin(self) -> int:
+        """How many witnesses may be away. A lease that began while many nodes were away has only three."""
+        return (len(self.records.find("train").witnesses) - 1) // 2
 
     def later(self, seconds: float, what: str, action: Callable[[], object]) -> None:
         """Have an action done during a later wait."""
