@@ -418,7 +418,7 @@ class Agent:
         try:
             caller = self.authenticate("operate", context)
             first = next(messages)
-        except StopIteration:
+        except (StopIteration, grpc.RpcError):  # the caller has gone before its first message
             return
         except Exception as error:
             _fail_call(context, error)
@@ -463,9 +463,11 @@ class Agent:
         frames.send(first)
         forwarding = runtime.start_thread(_forward, messages, frames, name="forward")
         said_no = False
+        may_commit = False
         try:
             while (message := frames.receive(wire.FromNode())) is not None:
                 said_no |= message.HasField("vote") and not message.vote.yes
+                may_commit |= message.vote.yes and message.vote.phase == Phase.YIELD
                 yield message
             frames.end()
             if status := worker.wait():
@@ -478,6 +480,10 @@ class Agent:
             frames.close()
             self._under_way.remove(begin)
             self._sweeper.note(begin.job)
+            if begin.HasField("move") and not (may_commit or service.is_plan(begin)):
+                # A commit needs every node's vote. Others can now learn that, even if the decider dies.
+                with dropping(OSError, CwError):
+                    self.moves.settle(begin.operation, MigrationOutcome.ENDED)
             self.moves.wake()
             if not begin.HasField("take"):  # it may have made a table anew
                 self._exempt_agent_port()

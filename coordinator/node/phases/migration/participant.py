@@ -12,6 +12,7 @@ from dataclasses import asdict
 from typing import Protocol, cast
 
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.node.phases.communicators import TreeCommunicators
 from cw_snapshot.coordinator.node.phases.migration.commit import (
@@ -326,6 +327,10 @@ class MigrationParticipant(Participant):
                 if self._state is not None:
                     self._state.apply(MigrationOutcome.ENDED)
                     self._end()
+                elif not self._request.plan_only:
+                    # We have not voted for the commit. The agent records that too, but it may be dead.
+                    with dropping(OSError, CwError):
+                        self._decisions.write(self._request.operation, MigrationOutcome.ENDED)
 
     def finish_undo(self) -> None:
         self._await_ranks()
