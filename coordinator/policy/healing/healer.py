@@ -255,19 +255,20 @@ async def _repeat(
     :param wake: ends the wait between two calls.
     """
     failed_at, wake = supervisor.ticks, wake or asyncio.Event()
+    topic = f"the loop for {why or 'events'}"
     while supervisor.open:
         wake.clear()
         try:
             await step()
-            supervisor.clear_obstacles(repr(step))
+            supervisor.clear_obstacles(topic)
         except Exception as error:  # not even a defect may end the watch
             log_unexpected(error)
             if supervisor.ticks - failed_at > HOUR:  # report it again
-                supervisor.reset_log_topics(repr(step))
+                supervisor.reset_log_topics(topic)
             blocker, failed_at = blocker_from_error(error), supervisor.ticks
             # Migrations, too, depend on the loop that looks for lost nodes.
             needed_for = (why or "node loss") if supervisor.rules.recover else "sick node"
-            new = supervisor.report_obstacle(repr(step), needed_for, "healing is held up", blocker)
+            new = supervisor.report_obstacle(topic, needed_for, "healing is held up", blocker)
             if new and why and (supervisor.whole or supervisor.state.watched is not None):
                 supervisor.announce_error(why, blocker, ())
             await asyncio.sleep(_AFTER_ERROR.total_seconds())
