@@ -2,6 +2,7 @@
 
     python -m tests.support.simulation 17           # one seed, with its plan and its timeline
     python -m tests.support.simulation 0-4999       # a line for each seed that fails
+    python -m tests.support.simulation containers:0-49 containers-death:0   # the job runs in containers
 
 Each seed runs in a fork of this process, so that none leaves anything to the next.
 """
@@ -31,21 +32,32 @@ _SHARED_MEMORY = Path("/dev/shm")
 
 def _names(words: list[str]) -> Iterator[str]:
     for word in words:
-        first, _, last = word.partition("-")
-        yield from map(str, range(int(first), int(last or first) + 1)) if first.isdecimal() else [word]
+        story, colon, seeds = word.rpartition(":")
+        first, _, last = seeds.partition("-")
+        yield from (f"{story}{colon}{seed}" for seed in range(int(first), int(last or first) + 1))
 
 
-def _simulate(name: str, folder: Path, *, debug: bool) -> dict[str, Any]:
-    """Run one seed or story in this process, which can do nothing else afterwards."""
+def _scenario_of(name: str) -> tuple[Plan, type]:
+    """Return a name's plan, and the class that runs it. Only the product as replaced may be imported."""
     from tests.support.simulation.scenario import Scenario
 
     # A story runs with any seed after its name, which moves only the instants.
     story, _, seed = name.rpartition(":")
-    plan: Plan = STORIES[story] if story else plan_of(int(seed))
-    scheduler.random.seed(int(seed))
+    if story.startswith("containers"):
+        from tests.support.simulation.containers.plan import plan_named
+        from tests.support.simulation.containers.scenario import ContainerScenario
+
+        return plan_named(story, int(seed)), ContainerScenario
+    return STORIES[story] if story else plan_of(int(seed)), Scenario
+
+
+def _simulate(name: str, folder: Path, *, debug: bool) -> dict[str, Any]:
+    """Run one seed or story in this process, which can do nothing else afterwards."""
+    plan, scenario_type = _scenario_of(name)
+    scheduler.random.seed(int(name.rpartition(":")[2]))
     replacements.replace_the_standard_library()
     logging.root.setLevel(logging.DEBUG if debug else logging.INFO)
-    scenario = Scenario(plan, folder)
+    scenario = scenario_type(plan, folder)
     try:
         scenario.run()
     except Exception:
@@ -62,6 +74,7 @@ def _simulate(name: str, folder: Path, *, debug: bool) -> dict[str, Any]:
 
 
 def _in_a_fork(name: str, *, debug: bool) -> dict[str, Any]:
+    _scenario_of(name)  # so that no fork pays for the imports
     place = _SHARED_MEMORY if os.access(_SHARED_MEMORY, os.W_OK) else None
     with tempfile.TemporaryDirectory(prefix="cw-simulation-", dir=place) as folder:
         reading, writing = os.pipe()

@@ -25,6 +25,7 @@ class Cause(Enum):
     FINISHED = "it has finished"
     PEER_GONE = "it has crashed, since a peer is gone"
     NODE = "its node has died"
+    CONTAINER = "its container has ended"
     LEASE = "its lease has run out"
     SIGNAL = "it was sent a signal"
     TAKE = "a take has ended it"
@@ -32,7 +33,7 @@ class Cause(Enum):
     MIGRATED = "it is a migration's copy that does not go on"
 
 
-_WITHOUT_STATUS = (Cause.NODE, Cause.LEASE, Cause.UNDO, Cause.MIGRATED)
+_WITHOUT_STATUS = (Cause.NODE, Cause.CONTAINER, Cause.LEASE, Cause.UNDO, Cause.MIGRATED)
 """These kill cw-init too, which then writes no exit status."""
 
 

@@ -24,9 +24,13 @@ _VIEWS_FOLLOW_WITHIN = 25.0
 
 
 class Scenario:
+    _cluster_type = SimulatedCluster
+    _safety_type = Safety
+    _faults_type = Faults
+
     def __init__(self, plan: Plan, folder: Path) -> None:
         self._plan = plan
-        self._cluster = SimulatedCluster(plan.setup, folder)
+        self._cluster = self._cluster_type(plan.setup, folder)
         self.struck = Counter[str]()
 
     def run(self) -> None:
@@ -38,9 +42,9 @@ class Scenario:
 
     def _main(self) -> int:
         self._cluster.set_up()
-        self._safety = Safety(Repository.open(backend, []))
+        self._safety = self._safety_type(Repository.open(backend, []))
         self._safety.watch()
-        self._faults = Faults(self._cluster, self._safety)
+        self._faults = self._faults_type(self._cluster, self._safety)
         self.struck = self._faults.struck
         self._tick()
         self._start_job()
