@@ -208,10 +208,9 @@ def _take(
         report.snapshot = _commit(repository, relied_on, pending(), keep_id=caches is not None)
         defer_signals()
         report.durable_seconds = round(runtime.monotonic() - executor.begun, 3)
-        is_restorable = not restore_obstacles(report.findings)
         # Before any tree is killed: its node may vanish at once, and this command with it.
-        executor.mark_stopping(request.job, stopping=request.stop and is_restorable and not request.restart)
-        return is_restorable
+        executor.mark_stopping(request.job, stopping=_stops_job(request, report))
+        return not restore_obstacles(report.findings)
 
     done = driver.run_to_end(before, conclude, deadlines.undo_limit(gpu=request.gpu))
     report.phase_ends, report.phase_durations = done.times, done.durations
@@ -234,6 +233,11 @@ def _take(
         report.notes += executor.set_up_mirror(request.job)
     for remark in notes_of_take(repository, request.job, report.snapshot):
         report.warn("clocks", remark)
+
+
+def _stops_job(request: TakeRequest, report: TakeReport) -> bool:
+    """Return whether the take, once it is durable, ends the job so that no recovery may bring it back."""
+    return request.stop and not request.restart and not restore_obstacles(report.findings)
 
 
 def _previous_snapshot(request: TakeRequest, executor: Executor, repository: Repository) -> Commit | None:
@@ -304,6 +308,8 @@ def _build_commit(
     samples = [one.pop("sample", "") for one in stored]  # not for the report
     if len(samples) > GROUP_SIZE and any(samples):
         summary["samples"] = samples
+    if executor.in_cluster and _stops_job(request, report):
+        summary["stops_job"] = True
     refs = list(map(_manifest_of, stored))
     return Commit(
         job=request.job,

@@ -1,6 +1,6 @@
-"""Keeping a job going when a node dies.
+"""Keeping a job going when a node dies (docs/internals/recovery.md).
 
-`failure_detector` declares nodes dead, and `recover` then restores the job with spares in their place.
-`silence_watch` ends the older copy of a job whose node was counted as dead, and was not. `resume/` restores a
-job that its scheduler has started again.
+`decision` says what to do next, and `driver` has that done. `recover`, with the steps in `command/`, and the
+waiting standbys both run that driver. `silence_watch` ends the older copy of a job whose node was counted as
+dead, and was not. `resume/` restores a job that its scheduler has started again.
 """

@@ -1,4 +1,4 @@
-"""Rolls back a job in containers that has lost a tree. `recover` and waiting standbys both use this.
+"""The calls that roll back a job in containers. `recover` and waiting standbys both use them.
 
 They only mark the surviving trees and kill them. The survivors' standbys stay, and that of tree 0 restores
 the job, as after any start of its containers. So it does not matter who is killed after the marks are set.
@@ -98,6 +98,8 @@ class ContainerSurvey:
     """An incarnation number above those of the job's records on the nodes that have answered."""
     rescuing: bool = False
     """Whether a standby is rescuing the survivors."""
+    doubts: Mapping[str, str] | None = None
+    """Why Kubernetes has not given up silent nodes. None until the proofs have been gathered."""
 
     @property
     def seen(self) -> Sequence[TreeRecord]:
@@ -105,7 +107,7 @@ class ContainerSurvey:
 
     @cached_property
     def loss(self) -> JobAssessment | None:
-        """The job's state before any proof is looked for; None if no container with a tree is left."""
+        """The job's state; None if no container with a tree is left."""
         return assess(self.job) if any(tree.has_container for tree in self.seen) else None
 
     @property
@@ -181,7 +183,7 @@ class ContainerRollback:
             raise SurvivorsCannotStayError(
                 job=self.job, evidence=["no container is left that has run the job"]
             )
-        self._require_proof(found)
+        self.require_proof(found)
         faults = [f"rank {one.tree} has exited with {one.exit_code} on {one.node}" for one in loss.ended]
         faults += [
             f"rank {tree} on {one.node} has " + (f"--nnodes {one.trees}" if one.standby else "no --stay")
@@ -203,19 +205,27 @@ class ContainerRollback:
             )
         return chosen
 
-    def _require_proof(self, found: ContainerSurvey) -> None:
-        off = marked_off(self.settings, found.job.silent)
+    def with_proofs(self, survey: ContainerSurvey) -> ContainerSurvey:
+        """Return the survey with what the marks, the lease and Kubernetes say of its silent nodes."""
+        if survey.doubts is not None:
+            return survey
+        off = marked_off(self.settings, survey.job.silent)
         silent = {
             node: SilentNode(
                 marked_off=node in off,
                 lease_over=bool(self.lease and self.lease.has_run_out_on(node, self.cluster)),
             )
-            for node in found.job.silent
+            for node in survey.job.silent
         }
-        survey, doubts = ask_kubernetes(replace(found.job, silent=silent), self.settings, found.awake)
-        if unproven := assess(survey).unproven:
-            evidence = [found.errors[node].message for node in unproven if node in found.errors]
-            evidence += [f"{node}: {doubt}" for node, doubt in doubts.items()]
+        proven, doubts = ask_kubernetes(replace(survey.job, silent=silent), self.settings, survey.awake)
+        return replace(survey, job=proven, doubts=doubts)
+
+    def require_proof(self, survey: ContainerSurvey) -> None:
+        survey = self.with_proofs(survey)
+        unproven = assess(survey.job).unproven
+        if unproven:
+            evidence = [survey.errors[node].message for node in unproven if node in survey.errors]
+            evidence += [f"{node}: {doubt}" for node, doubt in (survey.doubts or {}).items()]
             raise DeathUnprovenError(
                 job=self.job,
                 nodes=", ".join(unproven),
@@ -262,9 +272,11 @@ class ContainerRollback:
         recovery.rescue(survivors, commit.snapshot, restore_bytes_of(commit))
         return recovery.report.reason
 
-    def rescue_and_end_survivors(self, before: ContainerSurvey, commit: Commit) -> None:
-        """Have the survivors rescued and ended. A standby comes first, since it may have begun already, and
-        of two that do this, one ends them too early for the other. If no standby is at it, do it here.
+    def leave_rescue_to_standby(self, before: ContainerSurvey) -> ContainerSurvey | None:
+        """Mark the survivors, and wait for a standby to rescue and end them. Return None once one has, or a
+        new survey if no standby is at it.
+
+        A standby may have begun already. Of two parties that rescue, one ends them too early for the other.
 
         :raises CwError: as :meth:`plan`, if the job can't be rolled back any more. The survivors still run.
         """
@@ -277,7 +289,7 @@ class ContainerRollback:
             found = self.survey(without=before.silent)
             running = [one.incarnation for one in found.seen if one.runs]
             if max(running, default=0) > before.loss.incarnation or not (running or hosts - {*found.awake}):
-                return
+                return None
             if found.rescuing and runtime.monotonic() - begun < RESCUE_LIMIT.total_seconds():
                 active = runtime.monotonic()
             elif runtime.monotonic() - active > patience:
@@ -289,7 +301,7 @@ class ContainerRollback:
         except CwError as error:
             error.evidence.append("the surviving ranks are marked for a rollback, but were not ended")
             raise
-        self.end_survivors(found, self.rescue_survivors(found, commit))
+        return found
 
     def await_restore(
         self, before: ContainerSurvey, first_node: str, ended: int | None = None

@@ -1,11 +1,11 @@
-"""The failure detector of `recover`: surveys a job until it is whole, or its silent nodes are proven dead.
+"""The failure detector of `recover`: surveys a recorded job, and gathers the proofs for its silent nodes.
 
-`cluster/loss` decides; this gathers what that needs.
+`cluster/loss` and `decision` decide.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 
@@ -34,6 +34,7 @@ from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
+from cw_snapshot.coordinator.recovery.decision import Knowledge
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
 
@@ -69,6 +70,7 @@ class NodeLossReport:
     at: float = field(default_factory=runtime.time)
     causes: dict[str, str] = field(default_factory=dict)
     """A key of `wording.LOSS_CAUSES` for each node that lacks its tree."""
+    may_wait: bool = False
 
     @property
     def reported_proofs(self) -> dict[str, str]:
@@ -76,26 +78,13 @@ class NodeLossReport:
         return {node: _REPORTED_AS[proof] for node, proof in self.loss.proofs.items()}
 
     @property
-    def dead_by_lease(self) -> list[str]:
-        """The nodes that are dead only after the witnesses have ended the job's lease, and it has expired."""
-        return [node for node, proof in self.loss.proofs.items() if proof is Proof.LEASE]
-
-    @property
-    def nodes_of_lost_trees(self) -> list[str]:
-        return list(dict.fromkeys(self.job.nodes[tree] for tree in self.loss.lost))
-
-    @property
-    def trees_out_of_reach(self) -> list[int]:
-        """The trees whose leases must expire before the job is restored."""
-        nodes = self.job.nodes
-        # A node that the job's record does not name may run any tree.
-        any_tree = any(node not in nodes for node in self.dead_by_lease)
-        return [tree for tree, node in enumerate(nodes) if any_tree or node in self.loss.suspects]
+    def knowledge(self) -> Knowledge:
+        return Knowledge.of_record(self.job, self.loss, may_wait=self.may_wait)
 
 
 @dataclass(slots=True)
 class FailureDetector:
-    """Decides which nodes of a job are dead. It changes nothing, except that it completes or undoes a
+    """Finds out which nodes of a job are dead. It changes nothing, except that it completes or undoes a
     migration whose command has died.
     """
 
@@ -105,43 +94,47 @@ class FailureDetector:
     settings: Settings
     assume_dead: Collection[str]
     broken: Collection[str]
-    log: Callable[[str], None]
+    limit: timedelta = timedelta()
+    """How long to wait for proof."""
+    _begun: float = 0.0
     _late_since: dict[str, float] = field(default_factory=dict)
     """Since when each node's agent has been silent while its tree renews the lease."""
 
-    def wait_for_proof(self, limit: timedelta) -> NodeLossReport:
-        """Poll until every unreachable node of the job has answered or is proven dead.
+    def survey(self) -> NodeLossReport:
+        """Survey the job, and begin the wait for proof."""
+        self._begun = runtime.monotonic()
+        return self._probe_nodes(0.0)
 
-        :raises DeathUnprovenError: that has not happened within `limit`.
-        """
-        begun = runtime.monotonic()
-        last_logged = ""
-        while True:
-            waited = runtime.monotonic() - begun
-            may_wait = waited < limit.total_seconds()
-            found = self._probe_nodes(waited, may_wait=may_wait)
-            if not (unproven := found.loss.unproven):
-                return found
-            nodes = ", ".join(unproven)
-            typos = [n for n in self.assume_dead if n not in (*self.cluster.nodes, *found.loss.suspects)]
-            options = " ".join(f"--assume-dead {n}" for n in (*self.assume_dead, *unproven) if n not in typos)
-            why = f"the scheduler does not say that the node is off, and {_why_no_lease_proof(found)}"
-            if typos:
-                why += f"; the cluster has no node {', '.join(typos)}"
-            if not may_wait:
-                errors = [error.message for node, error in found.survey.errors.items() if node in unproven]
-                raise DeathUnprovenError(job=self.job, nodes=nodes, options=options, evidence=[*errors, why])
-            line = f"waiting for {nodes}: {why}. If the node is off, add {options}"
-            if line != last_logged:
-                self.log(line)
-            last_logged = line
-            runtime.sleep(max(0, found.survey.at + deadlines.NETWORK.total_seconds() - runtime.time()))
+    def survey_again(self, last: NodeLossReport) -> NodeLossReport:
+        runtime.sleep(max(0, last.survey.at + deadlines.NETWORK.total_seconds() - runtime.time()))
+        return self._probe_nodes(runtime.monotonic() - self._begun)
 
-    def _probe_nodes(self, waited: float, *, may_wait: bool) -> NodeLossReport:
+    def waiting_line(self, last: NodeLossReport) -> str:
+        why, options = self._explain(last)
+        return f"waiting for {', '.join(last.loss.unproven)}: {why}. If the node is off, add {options}"
+
+    def refusal(self, last: NodeLossReport) -> DeathUnprovenError:
+        why, options = self._explain(last)
+        unproven = last.loss.unproven
+        evidence = [error.message for node, error in last.survey.errors.items() if node in unproven]
+        nodes = ", ".join(unproven)
+        return DeathUnprovenError(job=self.job, nodes=nodes, options=options, evidence=[*evidence, why])
+
+    def _explain(self, last: NodeLossReport) -> tuple[str, str]:
+        """Return why proof is lacking, and the options that would declare the nodes dead."""
+        typos = [node for node in self.assume_dead if node not in (*self.cluster.nodes, *last.loss.suspects)]
+        dead = [node for node in (*self.assume_dead, *last.loss.unproven) if node not in typos]
+        why = f"the scheduler does not say that the node is off, and {_why_no_lease_proof(last)}"
+        if typos:
+            why += f"; the cluster has no node {', '.join(typos)}"
+        return why, " ".join(f"--assume-dead {node}" for node in dead)
+
+    def _probe_nodes(self, waited: float) -> NodeLossReport:
         """Survey the job once.
 
         :param waited: for how many seconds it has been waiting for proof.
         """
+        may_wait = waited < self.limit.total_seconds()
         job, off, found = self._ask_nodes()
         lease = self._read_lease(job, found)
         migrating = undecided_migration_nodes(self.jobs, self.job)
@@ -176,7 +169,7 @@ class FailureDetector:
             paused_past_lease = bool(migrating) and waited > lease.term.total_seconds()
             survey = replace(survey, lease_left=lease.left, paused_past_lease=paused_past_lease)
         loss = assess(survey)
-        return NodeLossReport(job, found, loss, lease, causes=loss_causes(survey, loss))
+        return NodeLossReport(job, found, loss, lease, causes=loss_causes(survey, loss), may_wait=may_wait)
 
     def _late_nodes(self, job: ClusterJob, lease: leases.LeaseStatus, silent: Collection[str]) -> set[str]:
         """Return the silent nodes that are worth asking again, because their trees renew the lease."""

@@ -1,9 +1,8 @@
 """`cw-standby --stay`: after the loss of a tree, the job is rolled back in the containers that it still has.
 See "Rollbacks" in docs/internals/standby.md.
 
-The survivors are killed only with proof of death, a standby for each lost tree, a snapshot, no restore or
-undecided migration, and the same answers from the nodes a second time. A tree that has ended by itself, and
-whose container has left, ends the job.
+`recovery.decision` says when the survivors are killed. A tree that has ended by itself, and whose container
+has left, ends the job.
 """
 
 from __future__ import annotations
@@ -32,6 +31,8 @@ from cw_snapshot.coordinator.records.operations.abort import (
     abort_takes_and_migrations,
 )
 from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback, ContainerSurvey
+from cw_snapshot.coordinator.recovery.decision import Knowledge, Role
+from cw_snapshot.coordinator.recovery.driver import Effects, JobChangedError, Party, drive
 from cw_snapshot.coordinator.recovery.same_step import has_hook
 from cw_snapshot.coordinator.standby import container_lease
 from cw_snapshot.coordinator.standby.cached_restore import own_snapshots
@@ -131,54 +132,99 @@ def watch_for_loss(caller: StandbyClient) -> Iterator[None]:
         over.set()
 
 
+class _StandbySteps(Party, Effects):
+    """The steps of one look of a waiting standby."""
+
+    latest: ContainerSurvey
+    _newest: Commit
+
+    def __init__(self, caller: StandbyClient, rollback: ContainerRollback, held: ExitStack) -> None:
+        self._caller = caller
+        self._rollback = rollback
+        self._held = held
+        self._no_replay = ""
+
+    def survey(self) -> Knowledge:
+        caller = self._caller
+        survey = self._rollback.survey()
+        loss = survey.loss or JobAssessment()  # without a container, nothing is left to roll back
+        if caller.stayed and (loss.ended or survey.stopped):
+            why = "it was stopped" if survey.stopped else f"rank {loss.ended[0].tree} has ended by itself"
+            refusal = NoRollbackError(job=caller.job, why=why)
+            caller.standbys.answer(caller.key, {"error": error_document(refusal)})
+        if survey.stopped:
+            loss = replace(loss, is_over=True, is_stopped=True)
+        elif loss.unproven:
+            survey = self._rollback.with_proofs(survey)
+            loss = survey.loss or loss
+        self.latest = survey
+        none_runs = not any(tree.runs for tree in survey.seen)
+        return Knowledge(survey.job.kind, loss, Role.STANDBY, others_end_survivors=none_runs)
+
+    def give_up(self, known: Knowledge) -> None:
+        self._rollback.require_proof(self.latest)
+
+    def settle(self, known: Knowledge) -> None:
+        job = self._caller.job
+        survey = self.latest
+        # The nodes did not answer at one instant: a tree may just have been restored or migrated.
+        if self._rollback.is_restoring(survey) or self._rollback.survey(survey.silent).seen != survey.seen:
+            raise JobChangedError
+        if survey.migrating and not known.others_end_survivors:
+            error = NoRollbackError(job=job, why="the outcome of an interrupted migration is not known yet")
+            error.fix = f"`cw-snapshot recover {job}` finishes or undoes the migration."
+            raise error
+
+    def choose_replacements(self, known: Knowledge) -> None:
+        self._rollback.plan(self.latest)
+
+    def choose_snapshot(self, known: Knowledge) -> Knowledge:
+        with own_snapshots(self._caller, self.latest.silent) as offered:
+            sizes = {len(offer.commit.nodes) for offer in offered.snapshots}
+            if offered.outdated or self._rollback.trees not in sizes:
+                why = "it has no snapshot within reach"
+                raise NoRollbackError(job=self._caller.job, why=why, evidence=offered.notes)
+            self._newest = offered.snapshots[0].commit
+        return replace(known, needs_rescue=has_hook(self._newest) and bool(known.loss.lost))
+
+    def confirm(self, known: Knowledge) -> Knowledge:
+        caller = self._caller
+        now = self._rollback.survey()  # the store may have been slow, and a silent node may be back
+        if now.loss and now.loss.unproven:
+            now = self._rollback.with_proofs(now)
+        if (now.seen, now.loss) != (self.latest.seen, known.loss):
+            raise JobChangedError
+        self.latest = now
+        chosen = self._rollback.plan(now)
+        if known.needs_rescue:
+            rescuer = chosen[min(chosen)]
+            if (rescuer.node, rescuer.target.key) != _place(caller):
+                return replace(known, others_end_survivors=True)
+        trail = audit.action(caller.settings, "recover", job=caller.job, owner=caller.container.owner)
+        self._held.enter_context(trail)
+        return known
+
+    def rescue(self, known: Knowledge) -> None:
+        caller = self._caller
+        self._held.enter_context(caller.standbys.rescuing(caller.job))
+        caller.log(f"saving the newest state of {caller.job} from its surviving ranks")
+        self._no_replay = self._rollback.rescue_survivors(self.latest, self._newest)
+
+    def end_survivors(self, known: Knowledge) -> None:
+        job = self._caller.job
+        settings = self._caller.settings
+        self._caller.log(f"ending the surviving ranks of {job} for a rollback: {_why(known.loss)}")
+        self._rollback.end_survivors(self.latest, self._no_replay)
+        self._held.close()
+        with dropping(CwError):  # they would wait long for the lost tree, or for the store
+            abort_takes_and_migrations(settings.state_dir, job, deadlines.HURRIED_ABORT)
+            abort_remote_takes_and_migrations(settings, job, deadlines.HURRIED_ABORT)
+
+
 def _look(caller: StandbyClient, rollback: ContainerRollback) -> None:
-    found = rollback.survey()
-    if (loss := found.loss) is None:
-        return
-    if caller.stayed and (loss.ended or found.stopped):
-        why = "it was stopped" if found.stopped else f"rank {loss.ended[0].tree} has ended by itself"
-        caller.standbys.answer(
-            caller.key, {"error": error_document(NoRollbackError(job=caller.job, why=why))}
-        )
-    if found.stopped or not loss.is_down:
-        return
-    # The nodes did not answer at one instant: a tree may just have been restored or migrated.
-    if rollback.is_restoring(found) or rollback.survey(without=found.silent).seen != found.seen:
-        return
-    rollback.plan(found)
-    if any(one.runs for one in found.seen):
-        _end_survivors(caller, rollback, found)
-
-
-def _end_survivors(caller: StandbyClient, rollback: ContainerRollback, found: ContainerSurvey) -> None:
-    job, settings = caller.job, caller.settings
-    assert found.loss is not None
-    if found.migrating:
-        error = NoRollbackError(job=job, why="the outcome of an interrupted migration is not known yet")
-        error.fix = f"`cw-snapshot recover {job}` finishes or undoes the migration."
-        raise error
-    with own_snapshots(caller, found.silent) as offered:
-        if offered.outdated or all(len(one.commit.nodes) != rollback.trees for one in offered.snapshots):
-            raise NoRollbackError(job=job, why="it has no snapshot within reach", evidence=offered.notes)
-        newest = offered.snapshots[0].commit
-    now = rollback.survey()  # the store may have been slow, and a silent node may be back
-    if (now.seen, now.loss) != (found.seen, found.loss):
-        return
-    chosen = rollback.plan(now)
-    rescuer = chosen[min(chosen)] if chosen and has_hook(newest) else None
-    if rescuer and (rescuer.node, rescuer.target.key) != _place(caller):
-        return
-    with audit.action(settings, "recover", job=job, owner=caller.container.owner), ExitStack() as noted:
-        no_replay = ""
-        if rescuer:
-            noted.enter_context(caller.standbys.rescuing(job))
-            caller.log(f"saving the newest state of {job} from its surviving ranks")
-            no_replay = rollback.rescue_survivors(now, newest)
-        caller.log(f"ending the surviving ranks of {job} for a rollback: {_why(found.loss)}")
-        rollback.end_survivors(now, no_replay)
-    with dropping(CwError):  # they would wait long for the lost tree, or for the store
-        abort_takes_and_migrations(settings.state_dir, job, deadlines.HURRIED_ABORT)
-        abort_remote_takes_and_migrations(settings, job, deadlines.HURRIED_ABORT)
+    with dropping(JobChangedError), ExitStack() as held:  # the next look sees what it has become
+        steps = _StandbySteps(caller, rollback, held)
+        drive(caller.job, steps, lambda _: steps)
 
 
 def gather_for_rollback(

@@ -99,6 +99,16 @@ class JobAssessment:
         return [node for node in self.suspects if node not in self.proofs]
 
     @property
+    def dead_by_lease(self) -> list[str]:
+        """The nodes that are dead only after the witnesses have ended the job's lease, and it has expired."""
+        return [node for node, proof in self.proofs.items() if proof is Proof.LEASE]
+
+    @property
+    def has_killed_tree(self) -> bool:
+        """Whether SIGKILL has ended a tree, as in a `take --stop`."""
+        return any(tree.exit_code == _KILLED for tree in self.ended)
+
+    @property
     def verdict(self) -> JobVerdict:
         if self.is_over:
             return JobVerdict.ENDED
@@ -154,7 +164,7 @@ def _by_record(survey: JobSurvey, job: ClusterJob) -> JobAssessment:
     survivors = {number: tree for number, tree in current.items() if tree.runs}
     ended = [tree for tree in current.values() if tree.state == "ended"]
     found = JobAssessment(job.incarnation, survivors, ended)
-    if job.stopped or job.stop_asked or (job.stopping and _stop_has_happened(current.values())):
+    if job.stopped or job.stop_asked or (job.stopping and _stop_has_happened(found)):
         return replace(found, is_over=True, is_stopped=True)
     if _has_finished(job, current):
         return replace(found, is_over=True)
@@ -169,15 +179,13 @@ def _by_record(survey: JobSurvey, job: ClusterJob) -> JobAssessment:
     return replace(found, is_over=bool(found.exit_codes) or not survivors)
 
 
-def _stop_has_happened(trees: Collection[TreeRecord]) -> bool:
-    """Return whether a `take --stop` that was about to kill these trees has done so.
+def _stop_has_happened(state: JobAssessment) -> bool:
+    """Return whether a `take --stop` that was about to kill the trees has done so.
 
     The nodes resume the job if that command dies first. A tree that runs shows that, and so does one that has
     ended in another way. Without any evidence the stop counts: preempted nodes vanish right after it.
     """
-    if any(tree.exit_code == _KILLED for tree in trees):
-        return True
-    return all(tree.state == "lost" for tree in trees)
+    return state.has_killed_tree or not (state.survivors or state.ended)
 
 
 def _has_finished(job: ClusterJob, current: Mapping[int, TreeRecord]) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError, ask_each
 from cw_snapshot.coordinator.cluster.loss.assessment import JobAssessment, JobSurvey, assess
@@ -71,25 +71,6 @@ def undecided_migration_nodes(jobs: ClusterJobStore, job: str) -> list[str]:
     """Return the nodes of the job's unfinished migration if its outcome is unknown, or else []."""
     migration = jobs.open_migration(job)
     return migration.nodes if migration and not migration.verdict else []
-
-
-def lost_nodes(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster) -> dict[str, str]:
-    """Return the job's nodes that are unreachable or on which its tree has vanished, each with a key of
-    `wording.LOSS_CAUSES`. If there are any, the job needs a recovery. Changes nothing.
-
-    :raises CwError: an agent is too old to answer.
-    """
-    migrating = undecided_migration_nodes(jobs, job.id)
-    found = survey_nodes(job.id, cluster, [*job.nodes, *migrating])
-    found.raise_agent_errors(job.nodes)
-    survey = JobSurvey.of_record(job, found.seen, found.awake, migrating)
-    survey = replace(survey, migration_undecided=bool(migrating))
-    loss = assess(survey)
-    if not loss.is_down or jobs.find(job.id) != job:
-        return {}
-    silent = dict.fromkeys(loss.suspects, "silent")
-    # During a start, migration or restore, trees are missing for a good reason.
-    return silent if jobs.is_changing(job.id) else loss_causes(survey, loss) | silent
 
 
 def loss_causes(survey: JobSurvey, loss: JobAssessment) -> dict[str, str]:

@@ -4,10 +4,11 @@ and may raise `CwError`.
 
 from __future__ import annotations
 
+import logging
 import signal
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
 
@@ -15,9 +16,9 @@ from cw_snapshot.coordinator.cluster import leases, spares
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NoClusterError, ask_all, ask_each
 from cw_snapshot.coordinator.cluster.hook_states import refusing_trees
 from cw_snapshot.coordinator.cluster.jobs import findings_of, record_end
-from cw_snapshot.coordinator.cluster.loss.assessment import JobVerdict, assess
+from cw_snapshot.coordinator.cluster.loss.assessment import JobSurvey, JobVerdict, assess
 from cw_snapshot.coordinator.cluster.loss.node_survey import (
-    lost_nodes,
+    loss_causes,
     survey_nodes,
     survey_of_answers,
     undecided_migration_nodes,
@@ -48,12 +49,14 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobS
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.records.operation_records import last_snapshot
 from cw_snapshot.coordinator.records.operations.shared import SharedOperations
+from cw_snapshot.coordinator.recovery.decision import Action, Knowledge, next_action
 from cw_snapshot.coordinator.schedulers.choice import scheduler_of
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding
 
+_log = logging.getLogger(__name__)
 _FAST_POLL_TIMEOUT = timedelta(seconds=0.5)
 """The timeout for asking an agent, on an open connection, whether its tree still runs. After a timeout, all
 of the job's nodes are checked again on new connections.
@@ -83,6 +86,8 @@ class Liveness:
     lost: Sequence[str] = ()
     causes: Mapping[str, str] = field(default_factory=dict)
     """For each lost node, a key of `recovery.wording.LOSS_CAUSES`."""
+    stop_unconfirmed: bool = False
+    """Whether a `take --stop` has died, and no node can say if it has killed the job."""
 
 
 @dataclass(slots=True)
@@ -172,8 +177,9 @@ class HealthChecker:
             return Liveness(whole=True)
         self.close()
         cluster = self._cluster()
-        if lost := lost_nodes(self._jobs, job, cluster):
-            return Liveness(lost=[*lost], causes=lost)
+        down = self._if_down(job, cluster)
+        if down:
+            return down
         self._clients = self._open.enter_context(cluster.connect(job.nodes))
         if (found := self._poll_trees(job, deadlines.SILENCE)).whole:
             self._trees = TreeWatch(job, cluster, self._states, self.on_change)
@@ -181,6 +187,33 @@ class HealthChecker:
         self.close()
         has_ended = job.stop_asked or job.exit_code == 0  # its nodes may be gone
         return Liveness(ended=True) if has_ended else found
+
+    def _if_down(self, job: ClusterJob, cluster: Cluster) -> Liveness | None:
+        """Ask the job's own nodes, and return its state if a recovery has anything to do.
+
+        :raises CwError: an agent is too old to answer.
+        """
+        migrating = undecided_migration_nodes(self._jobs, job.id)
+        answers = survey_nodes(job.id, cluster, [*job.nodes, *migrating])
+        answers.raise_agent_errors(job.nodes)
+        survey = JobSurvey.of_record(job, answers.seen, answers.awake, migrating)
+        survey = replace(survey, migration_undecided=bool(migrating))
+        known = Knowledge.of_record(job, assess(survey), may_wait=True)
+        decision = next_action(known, runtime.monotonic())
+        _log.debug("job %s: %s, because %s", job.id, decision.action.name.lower(), decision.reason)
+        if decision.action is Action.RECORD_STOP:
+            self._jobs.mark_stop_requested(job)
+            return Liveness(ended=True)
+        stop_unconfirmed = known.stopping and known.loss.is_stopped
+        if (decision.action is Action.NOTHING and not stop_unconfirmed) or self.find_job(job.id) != job:
+            return None
+        causes = dict.fromkeys(known.loss.suspects, "silent")
+        # During a start, migration or restore, trees are missing for a good reason.
+        if not self._jobs.is_changing(job.id):
+            causes = loss_causes(survey, known.loss) | causes
+            if stop_unconfirmed:
+                causes = {node: "silent" if node in survey.silent else "vanished" for node in job.nodes}
+        return Liveness(lost=[*causes], causes=causes, stop_unconfirmed=stop_unconfirmed) if causes else None
 
     def is_watched(self, job: ClusterJob) -> bool:
         """Return whether all trees of the job run, as their agents keep confirming. Asks no node."""
@@ -371,15 +404,12 @@ class HealthChecker:
 
     def lacks_proof(self, job: ClusterJob, broken: Sequence[str]) -> bool:
         """Return whether `recover` would have to wait for proof that a silent node is dead."""
-        from cw_snapshot.coordinator.recovery import failure_detector  # it imports the repository's code
+        # It imports the repository's code.
+        from cw_snapshot.coordinator.recovery.failure_detector import FailureDetector
 
-        detector = failure_detector.FailureDetector(
-            job.id, self._jobs, self._cluster(), self._settings, (), broken, lambda _: None
-        )
-        try:
-            detector.wait_for_proof(timedelta())
-        except CwError as error:  # `recover` reports any other
-            return isinstance(error, failure_detector.DeathUnprovenError)
+        detector = FailureDetector(job.id, self._jobs, self._cluster(), self._settings, (), broken)
+        with dropping(CwError):  # `recover` reports it
+            return next_action(detector.survey().knowledge, runtime.monotonic()).action is Action.GIVE_UP
         return False
 
     def choose_spares(

@@ -72,6 +72,9 @@ class Outage:
             waits_for, words = "a container for each lost rank", []
         elif code == CANNOT_STAY:
             waits_for, words = "new containers for all ranks", []
+        elif code == "stop-unconfirmed":
+            waits_for = "you, because the job may have been stopped"
+            words = ["cw-snapshot", "stop", job, "--assume-dead", ",".join(silent)]
         elif code in _GIVEN_UP:
             waits_for = "you, because it will not try again"
         elif code in NO_REPOSITORY:

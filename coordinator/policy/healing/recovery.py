@@ -1,7 +1,7 @@
 """Automatic recovery (`on_node_loss: recover`): watches one job's nodes, and runs `recover` when it loses
 any.
 
-`recovery.failure_detector`, in that command, decides whether a node is really dead.
+`recovery.decision` says whether the job needs that, and whether a node is dead. This counts the tries.
 
 A recovery by hand is reported like the runner's own.
 """
@@ -322,7 +322,11 @@ class AutoRecovery:
             blocker = Blocker("not-watched", "it had failed by itself before it lost its nodes")
             state = state.unwatched()
             supervisor.save_state(state)
-        if blocker is None:
+        if liveness.stop_unconfirmed:
+            what = "a `take --stop` has died, and no node can say whether it has ended the job"
+            fix = f"`cw-snapshot stop {job.id}`; then restore it, if it should run"
+            blocker = Blocker("stop-unconfirmed", what, fix)
+        elif blocker is None:
             supervisor.save_state(decisions.refresh_watch(state, supervisor.ticks))
             if supervisor.ticks >= decisions.retry_at(supervisor.state):
                 blocker = self._cannot_stay or await self._still_unproven(job)
@@ -405,13 +409,7 @@ class AutoRecovery:
         # That command may have waited long for proof, while another node or a spare has died. Only spares
         # that were chosen after the wait show that a person must find more.
         chooses_again = ended.error == "no-spare" and bool(spares) and not self._spares_were_refused
-        self._spares_were_refused = ended.error == "no-spare"
-        if ended.error in NO_SPARE:
-            supervisor.failed_on |= dict.fromkeys(spares, supervisor.ticks)
-        elif ended.error == "death-unproven":
-            self._unproven = supervisor.ticks, blocker
-        elif ended.error == CANNOT_STAY:
-            self._cannot_stay = blocker
+        self._remember_refusal(blocker, spares)
         waits = ended.error in (*_TRANSIENT_REFUSALS, *STORE_FAULTS)
         if not recovered and (ended.code == 0 or ended.error == "busy" or waits):
             supervisor.save_state(
@@ -433,6 +431,16 @@ class AutoRecovery:
         state = decisions.quarantine(state.with_count("recover:ok"), self._broken, supervisor.ticks)
         self._report(state, ended.document, evidence, waited)
         return None
+
+    def _remember_refusal(self, refusal: Blocker, spares: Sequence[str]) -> None:
+        supervisor = self._supervisor
+        self._spares_were_refused = refusal.code == "no-spare"
+        if refusal.code in NO_SPARE:
+            supervisor.failed_on |= dict.fromkeys(spares, supervisor.ticks)
+        elif refusal.code == "death-unproven":
+            self._unproven = supervisor.ticks, refusal
+        elif refusal.code == CANNOT_STAY:
+            self._cannot_stay = refusal
 
     def _report_found(self, job: ClusterJob, outage: Outage) -> None:
         """Report a recovery whose command this runner did not see end: that of a runner that was killed, or a

@@ -68,6 +68,8 @@ class CommitSummary(OwnedSummary[JobRecordJson, JobFields], total=False):
     """Each node's addresses on its management interfaces (those named mgmt*), by interface."""
     records: list[SummaryRecord | None]
     """Each tree's record in its node's state directory, as it was at the take. Read it with `records_of`."""
+    stops_job: bool
+    """Whether the take went on to kill the job for good. It is known even if the job's record missed that."""
     shared_command: list[str]
     samples: list[str]
     """Each tree's `ChunkSample`, by which the next take groups them; only if they don't fit in one group."""

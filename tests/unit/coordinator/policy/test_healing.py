@@ -190,6 +190,13 @@ def test_a_job_that_should_run_is_never_down_in_silence(
     assert (ward.events(losses=True), bool(ward.supervisor.lost), ward.commands) == (events, bool(events), [])
 
 
+def test_a_stop_that_nobody_can_confirm_needs_a_person(ward: Ward) -> None:
+    unconfirmed = Liveness(lost=["a", "b"], stop_unconfirmed=True)
+    with patch.object(ward, "liveness", return_value=unconfirmed):
+        ward.wait(times=3)
+    assert (ward.commands, ward.events()) == ([], ["stop-unconfirmed"])
+
+
 def test_a_job_that_was_seen_to_fail_stays_down(ward: Ward) -> None:
     ward.job = replace(ward.job, should_run=False, exit_code=1)
     ward.dead = {"b"}

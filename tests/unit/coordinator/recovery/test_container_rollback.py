@@ -57,7 +57,7 @@ class Nodes:
         monkeypatch.setattr(runtime, "monotonic", clock.monotonic)
         monkeypatch.setattr(runtime, "sleep", clock.sleep)
         monkeypatch.setattr(ContainerRollback, "survey", lambda *_, **__: self.answers(self.now))
-        monkeypatch.setattr(ContainerRollback, "_require_proof", lambda *_: None)
+        monkeypatch.setattr(ContainerRollback, "require_proof", lambda *_: None)
         monkeypatch.setattr(ContainerRollback, "is_restoring", lambda *_: False)
         for step in ("mark", "rescue", "end"):
             monkeypatch.setattr(
@@ -76,21 +76,21 @@ def nodes(monkeypatch):
 def test_a_standby_that_rescues_is_left_alone(nodes):
     ended = survey(replace(SURVIVOR, state="ended", order={}), LOST)
     nodes.answers = lambda now: {0: UNHEARD, 900: ended}.get(now, replace(BEFORE, rescuing=True))
-    nodes.rollback.rescue_and_end_survivors(BEFORE, "s")
+    assert nodes.rollback.leave_rescue_to_standby(BEFORE) is None
     assert (nodes.done, nodes.now) == ([("mark", 0)], 900)
 
 
 @pytest.mark.parametrize("gives_up", [0, 100])
 def test_recover_rescues_if_no_standby_does(nodes, gives_up):
     nodes.answers = lambda now: replace(BEFORE, rescuing=now <= gives_up)
-    nodes.rollback.rescue_and_end_survivors(BEFORE, "s")
-    assert nodes.done == [("mark", 0), ("rescue", gives_up + 31), ("end", gives_up + 31)]
+    assert nodes.rollback.leave_rescue_to_standby(BEFORE) == BEFORE
+    assert (nodes.done, nodes.now) == ([("mark", 0)], gives_up + 31)
 
 
 def test_the_survivors_run_on_if_the_spare_has_gone(nodes):
     nodes.answers = lambda _: replace(BEFORE, waiting=[])
     with pytest.raises(NoReplacementContainerError, match="were not ended"):
-        nodes.rollback.rescue_and_end_survivors(BEFORE, "s")
+        nodes.rollback.leave_rescue_to_standby(BEFORE)
     assert nodes.done == [("mark", 0)]
 
 

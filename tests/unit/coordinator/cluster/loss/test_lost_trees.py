@@ -7,9 +7,7 @@ from hypothesis import given, seed
 from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.cluster.loss.assessment import JobSurvey, assess
-from cw_snapshot.coordinator.cluster.loss.proofs import Proof
 from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord, is_outdated, reconstruct_job, stale_trees
-from cw_snapshot.coordinator.recovery.failure_detector import NodeLossReport
 from cw_snapshot.coordinator.recovery.lineage import lineage
 from cw_snapshot.coordinator.recovery.step_numbers import DEFAULT_STEP_PATTERN, steps_in
 from tests.support.coordinator.lost_trees import JOB, commit
@@ -142,13 +140,6 @@ def test_steps_as_frameworks_print_them():
 @given(st.binary())
 def test_no_output_hides_a_later_step(junk):
     assert steps_in(b"step " + junk + b"\nstep 3\n", DEFAULT_STEP_PATTERN)[-1] == 3
-
-
-@pytest.mark.parametrize(("others", "trees"), [([], [1]), (["c"], [0, 1])])
-def test_a_broken_node_that_answers_is_no_reason_to_wait_for_its_lease(others, trees):
-    loss = assess_loss(JOB, [A], ["a"], others, broken=["a"])
-    leased = replace(loss, proofs=dict.fromkeys(loss.suspects, Proof.LEASE))
-    assert (loss.lost, NodeLossReport(JOB, None, leased).trees_out_of_reach) == ([0, 1], trees)
 
 
 @pytest.mark.parametrize(("other", "failed"), [(A, {}), (ended(A, 0), {}), (ended(A, 137), {"a": 137})])

@@ -1,0 +1,107 @@
+"""How `cw-snapshot recover` brings back a job in containers: it kills the survivors, and waits until the
+standbys have restored the job. They choose the snapshot as at any start, and tree 0's node gets the record.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord
+from cw_snapshot.coordinator.cluster.spares import require_no_other_job
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.protocol.messages.topics import RollbackOrder
+from cw_snapshot.coordinator.records.directory import BusyError
+from cw_snapshot.coordinator.records.owners import owner_of
+from cw_snapshot.coordinator.recovery.command.party import RecoverCommand
+from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback
+from cw_snapshot.coordinator.recovery.decision import Knowledge
+from cw_snapshot.coordinator.recovery.driver import Effects
+from cw_snapshot.coordinator.schedulers.membership import Membership
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+
+
+class ContainerEffects(Effects):
+    def __init__(self, command: RecoverCommand) -> None:
+        self._command = command
+        self._job = job = command.latest.job
+        request = command.request
+        silent = {*command.cluster.nodes, *command.latest.loss.suspects} - set(command.latest.survey.awake)
+        declared = RollbackOrder(dead=sorted(silent), broken=[*request.broken], spares=[*request.spares])
+        if request.files is not FilePolicy.REWIND:  # the default leaves the standbys their own choice
+            declared["files"] = request.files.value
+        self._rollback = ContainerRollback(
+            job.id, owner_of(job), len(job.nodes), command.settings, command.jobs, command.cluster, declared
+        )
+        self._before = self._now = self._rollback.survey(without=declared["dead"])
+        self._no_replay = ""
+        self._trees: list[TreeRecord] = []
+
+    def choose_replacements(self, known: Knowledge) -> Knowledge:
+        command = self._command
+        request = command.request
+        if self._rollback.is_restoring(self._before):
+            raise BusyError(job=command.job, evidence=["its containers are restoring it"])
+        try:
+            chosen = self._rollback.plan(self._before)
+        except CwError:
+            if not request.plan_only:
+                command.confirm(known)  # the containers may just have restored the job by themselves
+            raise
+        named = {standby.node for standby in chosen.values()} & set(request.spares)
+        if request.if_idle and named:
+            require_no_other_job(command.job, command.cluster, named)
+        assert self._before.loss is not None
+        survivors = self._before.loss.survivors
+        nodes = [(chosen.get(tree) or survivors[tree]).node for tree in range(len(self._job.nodes))]
+        command.note_trees(nodes, nodes)
+        command.timer.lap("spares")
+        return replace(known, needs_rescue=known.has_hook and bool(chosen))
+
+    def prepare(self, known: Knowledge) -> Knowledge:
+        self._command.begin_operation()
+        if not known.needs_rescue:
+            return known
+        still_running = self._rollback.leave_rescue_to_standby(self._before)
+        self._now = still_running or self._before
+        if still_running is None:
+            self._command.timer.lap("rescue")
+        return replace(known, others_end_survivors=still_running is None)
+
+    def rescue(self, known: Knowledge) -> None:
+        self._no_replay = self._rollback.rescue_survivors(self._now, self._command.commits[0])
+        self._command.timer.lap("rescue")
+
+    def end_survivors(self, known: Knowledge) -> None:
+        self._rollback.end_survivors(self._now, self._no_replay)
+
+    def restore(self, known: Knowledge) -> None:
+        command = self._command
+        command.timer.lap("stop")
+        command.phase("restore")
+        self._trees = self._rollback.await_restore(self._before, command.report.trees[0]["to"])
+        command.timer.time_running()
+        command.timer.time_redone(self._job, command.commits[0])
+        if not known.has_hook:
+            self._finish()
+
+    def replay(self, known: Knowledge) -> None:
+        command = self._command
+        command.phase("first-step")
+        self._trees, replayed = self._rollback.await_replay(self._before, self._trees)
+        command.report.same_step = replayed
+        self._finish()
+        if replayed.skipped_steps:
+            command.timer.time_replay(replayed, runtime.time())
+
+    def _finish(self) -> None:
+        """Report where the job runs, and drain the nodes that it has left."""
+        command = self._command
+        nodes = [tree.node for tree in self._trees]
+        command.note_trees(nodes, nodes)
+        command.note_snapshot(self._trees[0].restored_from)
+        command.report.recovered = True
+        command.report.incarnation = self._trees[0].incarnation
+        for node in command.report.lost_nodes:
+            if command.request.drain and node not in nodes:
+                Membership.of(command.settings).drain(node, command.request.drain)

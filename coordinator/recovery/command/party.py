@@ -1,0 +1,292 @@
+"""The steps of `cw-snapshot recover` that are the same for every kind of job, and its report."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import asdict, dataclass, replace
+from datetime import timedelta
+from functools import partial
+
+from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all
+from cw_snapshot.coordinator.cluster.caches.recoverable import RecoverySources
+from cw_snapshot.coordinator.cluster.fencing import fence_nodes
+from cw_snapshot.coordinator.cluster.interrupted_migration import settle
+from cw_snapshot.coordinator.cluster.loss.node_survey import survey_nodes
+from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord, stale_trees
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.diagnostics.witness_health import WitnessHealth, witnesses_of
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.signals import interruptible
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
+from cw_snapshot.coordinator.protocol.messages.summary import summary_of
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
+from cw_snapshot.coordinator.records.operations.abort import (
+    abort_remote_takes_and_migrations,
+    abort_takes_and_migrations,
+)
+from cw_snapshot.coordinator.records.operations.recording import Operation, operation
+from cw_snapshot.coordinator.records.owners import owner_of
+from cw_snapshot.coordinator.recovery.decision import Knowledge, Role
+from cw_snapshot.coordinator.recovery.driver import JobChangedError, Party
+from cw_snapshot.coordinator.recovery.failure_detector import FailureDetector, NodeLossReport
+from cw_snapshot.coordinator.recovery.reports import RecoverReport, RecoveryTimer
+from cw_snapshot.coordinator.recovery.same_step import has_hook
+from cw_snapshot.coordinator.recovery.snapshot_choice import choose_snapshots, offered_snapshots
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+from cw_snapshot.storage.format.commit import Commit
+
+
+@dataclass(frozen=True, slots=True)
+class RecoverRequest:
+    """The options of `cw-snapshot recover`."""
+
+    job: str
+    spares: Sequence[str]
+    assume_dead: Sequence[str]
+    broken: Sequence[str]
+    drain: str | None
+    wait: timedelta
+    files: FilePolicy
+    step_pattern: re.Pattern[str]
+    plan_only: bool
+    if_idle: bool = False
+    outage: tuple[str, float] | None = None
+    """A policy's note that the job is down: the incarnation's `started`, and since when."""
+
+
+class RecoverCommand(Party):
+    """One run of `cw-snapshot recover`, and what its steps have found."""
+
+    latest: NodeLossReport
+    offered: RecoverySources
+    commits: list[Commit]
+    """The snapshots to try, newest first."""
+    running: list[TreeRecord]
+    """The trees that the nodes have confirmed to run."""
+
+    def __init__(
+        self, request: RecoverRequest, settings: Settings, cluster: Cluster, log: Callable[[str], None]
+    ) -> None:
+        self.request = request
+        self.settings = settings
+        self.cluster = cluster
+        self.job = request.job
+        self.store = JobRecords.of(settings)
+        self.jobs = self.store.cluster
+        self.first_record = self.jobs.find(self.job)
+        self.timer = RecoveryTimer(RecoverReport(self.job), cluster, request.step_pattern)
+        self.held = ExitStack()
+        """The caches and spares of one try."""
+        self.recording = ExitStack()
+        self.refusals: list[str] = []
+        """The scheduler's errors about releasing or draining nodes. They outlast a try."""
+        self.lost_job: ClusterJob | None = None
+        """The incarnation whose recovery has begun."""
+        self.waited: float | None = None
+        """For how many seconds a policy had seen the job down by then."""
+        self._operation: Operation | None = None
+        self._placement_notes: list[str] = []
+        self._log = log
+        self._logged = ""
+        limit = timedelta() if request.plan_only else request.wait
+        self._detector = FailureDetector(
+            self.job, self.jobs, cluster, settings, request.assume_dead, request.broken, limit
+        )
+
+    @property
+    def report(self) -> RecoverReport:
+        return self.timer.report
+
+    # -- steps --------------------------------------------------------------------------
+
+    def survey(self) -> Knowledge:
+        return self._learn(self._detector.survey())
+
+    def ask_again(self, known: Knowledge) -> Knowledge:
+        line = self._detector.waiting_line(self.latest)
+        if line != self._logged:
+            self._log(line)
+        self._logged = line
+        return self._learn(self._detector.survey_again(self.latest))
+
+    def _learn(self, latest: NodeLossReport) -> Knowledge:
+        self.latest = latest
+        return replace(latest.knowledge, role=Role.PLAN if self.request.plan_only else Role.COMMAND)
+
+    def give_up(self, known: Knowledge) -> None:
+        raise self._detector.refusal(self.latest)
+
+    def record_stop(self, known: Knowledge) -> Knowledge:
+        if not self.request.plan_only:
+            self.jobs.mark_stop_requested(self.latest.job)
+        self.timer.report = RecoverReport(self.job)
+        return self._learn(replace(self.latest, loss=replace(known.loss, is_over=True, is_stopped=True)))
+
+    def settle(self, known: Knowledge) -> Knowledge | None:
+        """Abort the job's takes and migrations, and complete or undo a migration that was interrupted.
+
+        :raises BusyError: the job is being started or restored.
+        """
+        latest = self.latest
+        # A restore that has got its lease since the survey may run on the silent nodes.
+        before = latest.job if latest.job.awaits_lease else self.jobs.find(self.job)
+        self.abort_operations()
+        with self.jobs.lock(self.job):
+            migration = self.jobs.open_migration(self.job)
+            if migration and not migration.verdict and not known.loss.dead_by_lease:
+                awake = self.cluster.only(latest.survey.awake)
+                settle(self.jobs, migration, awake, assume_dead=known.loss.proofs)
+                self.report.notes.append(f"settled the interrupted migration {migration.operation}")
+            elif known.loss.suspects and self.jobs.find(self.job) == before:
+                return None
+        # Only one side of a migration may have died, or a restore may just have finished.
+        return self.survey()
+
+    def abort_operations(self) -> None:
+        """Abort the job's takes and migrations, which would wait a long time for the dead nodes."""
+        self.jobs.confirm(self.job)  # if we have lost our hold, they may be our successor's
+        ended = abort_takes_and_migrations(self.settings.state_dir, self.job, deadlines.HURRIED_ABORT)
+        ended += abort_remote_takes_and_migrations(self.settings, self.job, deadlines.HURRIED_ABORT)
+        self.report.notes += [f"aborted {name}" for name in ended]
+
+    def choose_snapshot(self, known: Knowledge) -> Knowledge:
+        job = self.latest.job
+        self._report_loss()
+        self.offered = self.held.enter_context(offered_snapshots(self.latest, self.settings, self.cluster))
+        self.report.notes += self.offered.notes
+        self.commits = choose_snapshots(job, self.offered, self.settings, self.report)
+        newest = self.commits[0]
+        self.note_snapshot(newest.snapshot)
+        self.timer.time_death(self.latest)
+        self.timer.lap("choice")
+        # With `leaving`, an earlier try has killed the trees.
+        is_own = newest.snapshot != job.restored_from and newest.incarnation == job.incarnation
+        stopping = is_own and not job.leaving and summary_of(newest).get("stops_job", False)
+        hook = has_hook(newest) if job.in_containers else wants_same_step(job.labels)
+        return replace(known, stopping=stopping, has_hook=hook, needs_rescue=hook)
+
+    def confirm(self, known: Knowledge) -> None:
+        """Minutes may have passed since the nodes were last asked, waiting for the store or the scheduler.
+
+        :raises JobChangedError: another command has started a tree meanwhile. It must not be killed, and an
+            older agent that is told to kill incarnation 0 kills whichever it has.
+        """
+        earlier = self.latest.survey
+        now = survey_nodes(self.job, self.cluster, earlier.awake)
+        if {tree.identity for tree in now.seen} - {tree.identity for tree in earlier.seen}:
+            raise JobChangedError
+        on_silent_nodes = [tree for tree in earlier.seen if tree.node not in now.awake]
+        self.running = [tree for tree in (*now.seen, *on_silent_nodes) if tree.runs]
+
+    def kill(self, trees: Sequence[TreeRecord]) -> None:
+        """Kill these trees at once. Their nodes must answer."""
+        nodes = [tree.node for tree in trees]
+        epoch = fence_nodes(self.jobs, self.job, self.cluster, nodes)
+        with self.cluster.connect(nodes) as clients:
+            ends = {
+                tree: partial(
+                    clients[tree.node].end, self.job, tree.tree, timedelta(), tree.incarnation, epoch
+                )
+                for tree in trees
+            }
+            answers_of(ask_all(ends))
+
+    # -- the operation's record, and the report -----------------------------------------
+
+    def begin_operation(self) -> None:
+        """Record the recovery as an operation, from now to the job's first step. Refusals leave no record: a
+        policy repeats them every few seconds.
+        """
+        if not self._operation:  # else the same-step replay was given up
+            job = self.lost_job = self.latest.job
+            details: dict[str, object] = {"owner": owner_of(job), "snapshot": self.commits[0].snapshot}
+            details["lost_nodes"] = self.report.lost_nodes
+            outage = self.request.outage
+            if outage and outage[0] == job.started:
+                self.waited = round(max(0.0, runtime.time() - outage[1]), 1)
+                details["waited_seconds"] = self.waited
+            self.recording.enter_context(interruptible())
+            begun = self._operation = self.recording.enter_context(
+                operation(self.settings, "recover", job.id, details, nodes=job.nodes)
+            )
+            self.report.operation = begun.id
+            self.recording.callback(lambda: begun.result.update(asdict(self.report)))
+        self.phase("stop")
+
+    def phase(self, name: str) -> None:
+        if self._operation:
+            self._operation.phase(name)
+
+    def level_of(self, snapshot: str | None) -> str:
+        levels = (offer.level for offer in self.offered.snapshots if offer.commit.snapshot == snapshot)
+        return next(levels, "durable")
+
+    def note_snapshot(self, snapshot: str) -> None:
+        self.report.snapshot = snapshot
+        self.report.level = self.level_of(snapshot)
+
+    def note_trees(self, chosen: Sequence[str], nodes: Sequence[str]) -> None:
+        """Report the `chosen` node of each tree, and why a survivor does not stay as in `nodes`."""
+        old = self.latest.job.nodes
+        self.report.trees = [{"tree": t, "from": old[t], "to": node} for t, node in enumerate(chosen)]
+        # A later try may choose other nodes, so its notes replace those of the try before.
+        kept = [note for note in self.report.notes if note not in self._placement_notes]
+        self._placement_notes = [
+            f"tree {tree} returns to {node}, because the job still uses that node's address for this tree"
+            for tree, node in enumerate(chosen)
+            if node != nodes[tree] == old[tree]
+        ]
+        self.report.notes[:] = kept + self._placement_notes
+
+    def _end_proof(self) -> None:
+        if not self.request.plan_only:
+            self.timer.lap("proof")
+        strangers = [node for node in self.request.broken if node not in self.latest.job.nodes]
+        self.report.notes += [f"{node} is no node of the job" for node in strangers]
+
+    def _report_loss(self) -> None:
+        latest = self.latest
+        report = self.report
+        self._end_proof()
+        report.causes = latest.causes
+        report.lost_nodes = [node for node, cause in latest.causes.items() if cause != "unfinished"]
+        report.proofs = latest.reported_proofs
+        witnesses = WitnessHealth.of(witnesses_of(latest.job, self.cluster), latest.survey.awake)
+        if latest.job.lease and witnesses.margin < 0:
+            report.notes.append(
+                f"the job's lease was not renewed, which also kills the ranks on healthy nodes: {witnesses}"
+            )
+
+    def finish_without_loss(self) -> None:
+        """Report why the job needs no recovery, and kill what is left of its earlier incarnations."""
+        job = self.latest.job
+        loss = self.latest.loss
+        report = self.report
+        self._end_proof()
+        if loss.is_stopped:
+            report.state = "stopped"
+        elif loss.exit_codes:
+            report.state = "failed"
+            report.exit_codes = loss.exit_codes
+        else:
+            report.state = "finished" if loss.is_over else "running"
+        stale = stale_trees(job, self.latest.survey.seen)
+        did = "still runs" if self.request.plan_only else "still ran, and was killed"
+        report.notes += [
+            f"{old.node}: tree {old.tree} of incarnation {old.incarnation} {did}" for old in stale
+        ]
+        if not self.request.plan_only:
+            self.kill(stale)
+        record = self.jobs.find(job.id)
+        if record and job.incarnation > record.incarnation:
+            where = f"incarnation {job.incarnation} on {', '.join(job.nodes)}"
+            report.notes.append(
+                f"another machine has restored the job as {where}: take and migrate it from there"
+            )
+        if loss.exit_codes and loss.survivors:
+            alone = ", ".join(tree.node for tree in loss.survivors.values())
+            fix = f"`cw-snapshot stop {job.id}`, then restore it"
+            report.notes.append(f"a part of the job has failed, and the rest still runs on {alone}: {fix}")

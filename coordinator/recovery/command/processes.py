@@ -1,0 +1,267 @@
+"""How `cw-snapshot recover` brings back a job that runs in no containers: it restores the job itself, with
+spares in place of the lost nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+
+from cw_snapshot.coordinator.cluster import leases
+from cw_snapshot.coordinator.cluster.spares import NodeReplacement, NoSpareError
+from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.signals import raise_if_interrupted
+from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
+from cw_snapshot.coordinator.operations.executor import ProgressSink
+from cw_snapshot.coordinator.operations.failures import RestoreAbortedError
+from cw_snapshot.coordinator.operations.remembered_addresses import return_to_first_nodes
+from cw_snapshot.coordinator.operations.reports import RestoreReport
+from cw_snapshot.coordinator.operations.requests import RestoreRequest
+from cw_snapshot.coordinator.operations.restore import restore
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.store.interface import HoldLostError
+from cw_snapshot.coordinator.recovery.command.party import RecoverCommand
+from cw_snapshot.coordinator.recovery.decision import Knowledge
+from cw_snapshot.coordinator.recovery.driver import Effects
+from cw_snapshot.coordinator.recovery.fallback import RECOVERY, restore_newest
+from cw_snapshot.coordinator.recovery.same_step import SameStepRecovery, restore_bytes_of
+from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.storage.format.commit import Commit
+
+_NODE_DOES_NOT_FIT = ("files-differ", "restore-refused", "placement")
+"""The error codes of a refused restore after which a recovery leaves the surviving trees where they were."""
+_TAKEN_OVER = ("hold-lost", "old-epoch")
+
+
+class ProcessEffects(Effects):
+    """:param has_loss: says whether the restored job has lost a tree."""
+
+    def __init__(self, command: RecoverCommand, progress: ProgressSink, has_loss: Callable[[], bool]) -> None:
+        self._command = command
+        self._progress = progress
+        self._has_loss = has_loss
+        self._lost = command.latest
+        self._job = job = command.latest.job
+        self._nodes = job.nodes
+        self._replay = SameStepRecovery(job.id, command.cluster, list(self._lost.survey.awake))
+        self._replacement = NodeReplacement(
+            job,
+            command.jobs,
+            command.cluster,
+            command.settings,
+            command.refusals,
+            plan_only=command.request.plan_only,
+            if_idle=command.request.if_idle,
+        )
+        self.restored: RestoreReport | None = None
+        """The restore, if the job's first step is still to be awaited."""
+
+    def choose_replacements(self, known: Knowledge) -> None:
+        command = self._command
+        request = command.request
+        survey = self._lost.survey
+        dead, named = self._replacement.to_replace(request.broken, request.spares, survey)
+        try:
+            spares = command.held.enter_context(self._replacement.acquire(dead, named, survey, request.drain))
+        except (NoSpareError, NoSparesError):
+            if not request.plan_only:
+                command.confirm(known)  # another machine may have put this very job on the spare
+            raise
+        command.timer.lap("spares")
+        self._nodes = [spares.get(node, node) for node in self._job.nodes]
+        command.note_trees(self._preferred_nodes(command.commits[0]), self._nodes)
+        if request.plan_only and known.has_hook:
+            command.report.notes.append(
+                "a same-step recovery would be tried first; the work to do again applies only if that fails"
+            )
+
+    def prepare(self, known: Knowledge) -> None:
+        self._replacement.check_holds()
+        self._command.begin_operation()
+
+    def rescue(self, known: Knowledge) -> None:
+        commit = self._command.commits[0]
+        current = [tree for tree in self._command.running if tree.incarnation >= self._job.incarnation]
+        survivors = [(tree.node, tree.tree) for tree in current]
+        self._replay.rescue(survivors, commit.snapshot, restore_bytes_of(commit))
+        self._replay.begin_copy(self._nodes)
+        self._command.timer.lap("rescue")
+
+    def fence(self, known: Knowledge) -> Knowledge:
+        job = self._job
+        # If we fail and the lost nodes return, the job must still be recovered.
+        self._command.jobs.mark_leaving(job, list(dict.fromkeys(job.nodes[tree] for tree in known.loss.lost)))
+        witnesses = with_witnesses_of(job, self._command.cluster)
+        end_lease = partial(leases.fence, job.id, job.incarnation, witnesses, job.started)
+        if known.loss.dead_by_lease:
+            left = end_lease().left
+            now = runtime.monotonic()
+            return replace(known, lease_ends={tree: now + seconds for tree, seconds in left.items()})
+        if self._lost.lease:
+            with dropping(CwError):  # only in case a node was wrongly assumed dead
+                end_lease()
+        return known
+
+    def end_survivors(self, known: Knowledge) -> None:
+        self._command.kill(self._command.running)
+        if self._command.running:
+            self._command.timer.time_stop(self._job, runtime.time())
+
+    def restore(self, known: Knowledge) -> None:
+        command = self._command
+        command.timer.lap("stop")
+        self._clear_old_stop()
+        raise_if_interrupted()
+        self._replacement.check_holds()  # the wait for a lease's end may have been long
+        command.phase("restore")
+        commit, restored = self._restore_any()
+        self.restored = restored
+        command.note_snapshot(commit.snapshot)
+        command.timer.time_redone(self._job, commit)
+        command.timer.time_running()
+        report = command.report
+        report.recovered = True
+        report.incarnation = restored.incarnation
+        report.notes += restored.notes
+        for tree, facts in zip(report.trees, restored.node_facts.values(), strict=True):
+            tree["source_bytes"] = facts.get("source_bytes")
+        self._note_lost_lease()
+        command.held.close()  # a replay may take long, and needs neither the caches nor the old nodes
+
+    def replay(self, known: Knowledge) -> None:
+        command = self._command
+        replay = self._replay
+        command.phase("first-step")
+        command.report.same_step = replay.report
+        job = replay.hand_over_recorded(command.jobs)
+        if job:
+            replay.await_proof(job, self._has_loss)
+        if replay.report.skipped_steps:
+            command.timer.time_replay(replay.report, replay.installed_at or runtime.time())
+            self.restored = None
+
+    def _clear_old_stop(self) -> None:
+        """If this machine's record of the job says that a user stopped it, replace it with the record of the
+        incarnation being recovered. Another machine has started or restored the job after that stop.
+        """
+        jobs = self._command.jobs
+        first = self._command.first_record
+        if first and first.stop_asked:
+            with jobs.lock(first.id):
+                if jobs.find(first.id) == first:
+                    jobs.save(self._job)
+
+    def _restore_any(self) -> tuple[Commit, RestoreReport]:
+        """Restore the newest of the chosen snapshots that works."""
+        command = self._command
+        notes = command.report.notes
+
+        def use_stores_copy(commit: Commit, error: CwError) -> bool:
+            may_be_damaged = error.exit_code is ExitCode.INTEGRITY or isinstance(error, RestoreAbortedError)
+            if not (may_be_damaged and command.level_of(commit.snapshot) == "durable"):
+                return False
+            switched = command.offered.repository.use_store_index(commit.snapshot)
+            if switched:
+                notes.append(f"the cached copy of {commit.snapshot} can't be restored: {_in_short(error)}")
+            return switched
+
+        def pass_over(commit: Commit, error: CwError) -> None:
+            if commit is command.commits[-1]:
+                raise error
+            notes.append(f"the newer {commit.snapshot} can't be restored: {_in_short(error)}")
+
+        try:
+            restored = restore_newest(
+                command.commits,
+                self._restore,
+                RECOVERY,
+                on_passing_over=pass_over,
+                switch_copy=use_stores_copy,
+            )
+        except CwError as error:
+            if error.code == "node-unreachable":  # agents hang up on a command that was stopped for long
+                self._replacement.check_holds()
+            if error.code in _TAKEN_OVER and command.jobs.shared:  # the job may run again by now
+                error.fix = HoldLostError(key=command.job).fix
+            else:
+                error.evidence += [*notes, "the job's surviving trees were ended"]
+                error.fix = advice(error, command.job)
+            raise
+        assert restored, "the last failure was raised"
+        return restored
+
+    def _restore(self, commit: Commit) -> RestoreReport:
+        command = self._command
+        lost = self._lost
+        record = command.jobs.find(command.job)
+        all_nodes = {*command.cluster.nodes, *lost.loss.suspects, *(record.nodes if record else ())}
+        request = RestoreRequest(
+            commit.ref,
+            command.request.files,
+            assume_dead=sorted(all_nodes - set(lost.survey.awake)),
+            replaces=self._job,
+            lease=lost.lease.term if lost.lease else None,
+            within=command.report.operation,
+        )
+        deadline = runtime.monotonic() + deadlines.GIVE_UP.total_seconds()
+        chosen = self._preferred_nodes(commit)
+        while True:
+            try:
+                command.note_trees(chosen, self._nodes)
+                executor = ClusterExecutor(command.store, command.settings, chosen, command.cluster)
+                executor.check_holds = self._replacement.check_holds
+                return restore(request, executor, command.offered.repository, self._progress)
+            except CwError as error:
+                if error.code in _NODE_DOES_NOT_FIT and chosen != self._nodes:
+                    chosen = self._nodes  # a surviving tree may need files that only its node has
+                elif error.code in ("no-majority", "too-few-witnesses") and request.lease != timedelta():
+                    command.report.notes.append(f"the job has no lease any more: {error.message}")
+                    request = replace(request, lease=timedelta())
+                elif error.code != "busy" or runtime.monotonic() > deadline:
+                    raise
+            command.abort_operations()  # a new take may have begun, or a node is still undoing one
+            runtime.sleep(deadlines.HURRIED_ABORT.total_seconds())
+
+    def _preferred_nodes(self, commit: Commit) -> list[str]:
+        """Return the new nodes, but with each spare given to the tree that was started on it."""
+        taken = ClusterJob.of_commit(commit)
+        first = taken.start_nodes if taken else []
+        return return_to_first_nodes(first[: len(self._nodes)], self._job.nodes, self._nodes)
+
+    def _note_lost_lease(self) -> None:
+        """If the job had a lease and has none now, keep a warning in its record, which `ps` shows."""
+        before = self._job
+        jobs = self._command.jobs
+        if before.lease or any(finding.get("code") == leases.NO_LEASE for finding in before.start_findings):
+            what = "it has run without its lease since a recovery, so a silent node can't be proven dead"
+            fix = "bring the witnesses back; a policy with `lease` then gives the job a new lease"
+            lost = Finding(leases.NO_LEASE, Severity.WARNING, what, "too few witnesses answered", fix)
+            with dropping(OSError, CwError):  # the report says it too
+                now = jobs.find(before.id)
+                if now and not now.lease:
+                    jobs.update(now, start_findings=[*now.start_findings, lost.to_json()])
+
+
+def _in_short(error: CwError) -> str:
+    return " ".join([error.message, *error.evidence[:1]])
+
+
+def advice(error: CwError, job: str) -> str:
+    """Return the advice to show the user when a recovery has failed after it began.
+
+    If it is unknown whether the restore resumed the job, its own advice is not used. That would be to run
+    `cw-snapshot stop`, and a stopped job can't be recovered.
+    """
+    again = f"`cw-snapshot recover {job}`, with the same options, tries again."
+    has_no_other_advice = isinstance(error, RestoreAbortedError) and error.only_needs_another_try
+    if error.code == "restore-unsure" or has_no_other_advice:
+        return again
+    lacks_it = error.exit_code is ExitCode.ABORTED and again not in error.fix
+    return f"{error.fix} {again}".lstrip() if lacks_it else error.fix

@@ -1,0 +1,115 @@
+"""The loop of every recovery: gather, decide, log, and carry out."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import replace
+from functools import cache
+
+from cw_snapshot.coordinator.cluster.loss.proofs import JobKind
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.recovery.decision import Action, Knowledge, next_action
+
+_log = logging.getLogger(__name__)
+
+
+class JobChangedError(Exception):
+    """Another party has changed the job since the nodes were surveyed. Nothing was killed."""
+
+
+class Party:
+    """The steps that depend on who recovers. One that learns something returns the new knowledge.
+
+    A step raises `CwError` to refuse, or `JobChangedError`. `next_action` asks no party for a step that its
+    role lacks.
+    """
+
+    def survey(self) -> Knowledge:
+        """Ask the nodes about the job, and gather the proofs for those that are silent."""
+        raise NotImplementedError
+
+    def ask_again(self, known: Knowledge) -> Knowledge:
+        """Wait a moment, and survey again."""
+        raise NotImplementedError
+
+    def give_up(self, known: Knowledge) -> None:
+        """Raise `DeathUnprovenError`."""
+        raise NotImplementedError
+
+    def record_stop(self, known: Knowledge) -> Knowledge:
+        raise NotImplementedError
+
+    def settle(self, known: Knowledge) -> Knowledge | None:
+        """Make sure that no take, restore or migration is changing the job. It may turn out to be whole."""
+        raise NotImplementedError
+
+    def choose_snapshot(self, known: Knowledge) -> Knowledge:
+        raise NotImplementedError
+
+    def confirm(self, known: Knowledge) -> Knowledge | None:
+        """Ask the nodes once more, just before the survivors are touched."""
+        raise NotImplementedError
+
+
+class Effects:
+    """The steps that depend on the kind of job, under the same rules as those of `Party`."""
+
+    def choose_replacements(self, known: Knowledge) -> Knowledge | None:
+        """Find a place for each lost tree."""
+        raise NotImplementedError
+
+    def prepare(self, known: Knowledge) -> Knowledge | None:
+        """Record that the recovery has begun. Until now, a refusal has left no trace."""
+        raise NotImplementedError
+
+    def rescue(self, known: Knowledge) -> None:
+        """Save the survivors' newest state. They never train again."""
+        raise NotImplementedError
+
+    def fence(self, known: Knowledge) -> Knowledge:
+        """Have the witnesses stop renewing the job's lease."""
+        raise NotImplementedError
+
+    def end_survivors(self, known: Knowledge) -> None:
+        """Kill the job's trees on the nodes that answer."""
+        raise NotImplementedError
+
+    def restore(self, known: Knowledge) -> None:
+        raise NotImplementedError
+
+    def replay(self, known: Knowledge) -> None:
+        """Bring the restored job to the step at which it was rescued."""
+        raise NotImplementedError
+
+
+_PARTY_STEPS = (
+    *(Action.ASK_AGAIN, Action.GIVE_UP, Action.RECORD_STOP),
+    *(Action.SETTLE, Action.CHOOSE_SNAPSHOT, Action.CONFIRM),
+)
+
+
+def drive(
+    job: str, party: Party, effects_for: Callable[[JobKind], Effects], until: Action = Action.DONE
+) -> Action:
+    """Recover a job until `NOTHING` or `until` is the next action, and return which.
+
+    :param effects_for: is called once, when the job is known to be down.
+    """
+    effects = cache(effects_for)
+    known = party.survey()
+    while True:
+        decision = next_action(known, runtime.monotonic())
+        action = decision.action
+        # A waiting standby gets the first two at every look.
+        level = logging.DEBUG if action in (Action.NOTHING, Action.GIVE_UP) else logging.INFO
+        _log.log(level, "job %s: %s, because %s", job, action.name.lower(), decision.reason)
+        if action in (Action.NOTHING, until):
+            return action
+        if action is Action.WAIT_FOR_LEASE:
+            runtime.sleep(decision.seconds)
+        else:
+            actor = party if action in _PARTY_STEPS else effects(known.kind)
+            learnt = getattr(actor, action.name.lower())(known)
+            known = replace(learnt or known, done=known.done)
+        known = replace(known, done=known.done | {action})
