@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
+from typing import TypeVar
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes_patiently
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+
+_JOBS_AT_ONCE = 16
+"""With more, agents answer so late that they count as unreachable."""
+_T = TypeVar("_T")
 
 
 def without_asking(cluster: Cluster, reasons: Mapping[str, str]) -> Cluster:
@@ -33,3 +40,12 @@ def skipping_unreachable(cluster: Cluster, nodes: Iterable[str], off: Iterable[s
     answers, _ = describe_nodes_patiently("", asked)
     errors = {node: answer for node, answer in answers.items() if isinstance(answer, NodeUnreachableError)}
     return replace(cluster, unreachable={**cluster.unreachable, **errors})
+
+
+def for_each_job(jobs: Sequence[ClusterJob], ask: Callable[[ClusterJob], _T]) -> dict[str, _T]:
+    """Call `ask` for many jobs in parallel, and return its results by job id."""
+    pool = runtime.thread_pool(_JOBS_AT_ONCE)
+    try:
+        return dict(zip((job.id for job in jobs), pool.map(ask, jobs), strict=True))
+    finally:
+        pool.shutdown(wait=False, cancel_futures=True)  # an interrupted view waits for no node

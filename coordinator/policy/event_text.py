@@ -22,6 +22,10 @@ def _what(event: Mapping[str, Any]) -> str:
     kind = event["event"]
     if kind == "lost":
         return f"down: {'; '.join(first_lines(event['evidence'], _MOST_CAUSES))}"
+    if kind == "resolved" and event["running"]:
+        return "runs on all its nodes again"
+    if kind == "resolved":
+        return "is no longer waiting for a recovery: it has ended, or no policy heals it any more"
     if kind == "healed" and (recovery := event.get("recover")):
         return f"recovered from the loss of {', '.join(recovery.get('lost_nodes') or ['a node'])}"
     if kind == "healed":

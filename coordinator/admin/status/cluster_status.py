@@ -4,7 +4,8 @@ and the metrics. They all ask through this module, so that they agree. Changes n
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 
 from cw_snapshot.coordinator.admin.status.outages import (
@@ -16,14 +17,15 @@ from cw_snapshot.coordinator.admin.status.outages import (
     should_run,
 )
 from cw_snapshot.coordinator.admin.status.remote_status import JOBS_AT_ONCE, describe_error
-from cw_snapshot.coordinator.admin.status.risk import JobOverview
+from cw_snapshot.coordinator.admin.status.risk import JobLoss, JobOverview
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError, ask_all
 from cw_snapshot.coordinator.cluster.hook_states import READY, readiness
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes, findings_of
 from cw_snapshot.coordinator.cluster.loss.assessment import assess
 from cw_snapshot.coordinator.cluster.loss.node_survey import listed_state, survey_of_answers
-from cw_snapshot.coordinator.cluster.reachability import without_asking
+from cw_snapshot.coordinator.cluster.reachability import for_each_job, without_asking
+from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.witness_health import witness_warnings
 from cw_snapshot.coordinator.host import runtime
@@ -85,22 +87,26 @@ def find_outages(
     """
     if store_usable:
         failed = {job.nodes[tree] for job, answers in jobs for tree in answers.keys() - _answered(answers)}
-        nodes = _overviews(listing, cluster, {}, _probe_all(failed & cluster.nodes.keys(), cluster))
+        nodes = _overviews(listing, cluster, {}, _probe_all(failed & cluster.nodes.keys(), listing, cluster))
     else:  # a job may have moved since this machine has last read its record
         nodes = ask_nodes(listing, cluster)
-    found = {}
-    for record, answers in jobs:
+    trees = {record.id: answers for record, answers in jobs}
+
+    def outage_of(record: ClusterJob) -> OutageReport | None:
         job = JobOverview(record.id, nodes=list(dict.fromkeys(record.nodes)), should_run=should_run(record))
-        _job_answers(record, answers).apply_to(job)
-        if outage := assess_outage(job, nodes, runner=False, store_usable=store_usable):
-            found[job.id] = outage
-    return found
+        _job_answers(record, trees[record.id], cluster).apply_to(job)
+        return assess_outage(job, nodes, runner=False, store_usable=store_usable)
+
+    outages = for_each_job([record for record, _ in jobs], outage_of)
+    return {job: outage for job, outage in outages.items() if outage}
 
 
 def ask_nodes(listing: NodeListing, cluster: Cluster) -> dict[str, NodeOverview]:
     """Ask every agent at once, and return each node's condition and jobs by its name."""
     answers = describe_nodes("", cluster, ())
-    probed = _probe_all([name for name, answer in answers.items() if isinstance(answer, CwError)], cluster)
+    probed = _probe_all(
+        [name for name, answer in answers.items() if isinstance(answer, CwError)], listing, cluster
+    )
     # These agents may only be slow, so they get the full time.
     if listening := [name for name, result in probed.items() if result is ProbeResult.LISTENS]:
         answers |= describe_nodes("", cluster.only(listening), listening)
@@ -108,8 +114,13 @@ def ask_nodes(listing: NodeListing, cluster: Cluster) -> dict[str, NodeOverview]
     return _overviews(listing, cluster, jobs, {name: probed[name] for name in answers.keys() - jobs.keys()})
 
 
-def _probe_all(names: Iterable[str], cluster: Cluster) -> dict[str, ProbeResult | CwError]:
-    return ask_all({name: partial(probe, cluster.address(name)) for name in names})
+def _probe_all(
+    names: Collection[str], listing: NodeListing, cluster: Cluster
+) -> dict[str, ProbeResult | CwError]:
+    """Probe the ports of agents that have not answered. A node that is marked as off is not waited for."""
+    off = {listed.node for listed in listing.nodes if listed.off}
+    probed = ask_all({name: partial(probe, cluster.address(name)) for name in names if name not in off})
+    return {name: probed.get(name, ProbeResult.NONE) for name in names}
 
 
 def _overviews(
@@ -149,13 +160,12 @@ def _job(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOverview]) -
     asked = {tree: node for tree, node in enumerate(job.nodes) if node not in nodes or nodes[node].answers}
     with cluster.connect(list(asked.values())) as clients:
         answers = ask_all({tree: partial(clients[node].job, job.id, tree) for tree, node in asked.items()})
-    found = _job_answers(job, answers)
+    found = _job_answers(job, answers, cluster)
     if found.state == "running" and wants_same_step(job.labels):
         state = readiness(job, cluster)
         found.same_step = state.verdict
         if state.mirror and state.verdict == READY:
             found.mirror = state.mirror.summary()
-    found.last_renewal = _last_renewal(job, cluster, assess(survey_of_answers(job, _answered(answers))).lost)
     return found
 
 
@@ -163,23 +173,30 @@ def _answered(answers: TreeAnswers) -> dict[int, wire.JobFacts]:
     return {tree: answer for tree, answer in answers.items() if not isinstance(answer, CwError)}
 
 
-def _job_answers(job: ClusterJob, answers: TreeAnswers) -> JobAnswers:
+def _job_answers(job: ClusterJob, answers: TreeAnswers, cluster: Cluster) -> JobAnswers:
+    """Assess a job by its nodes' answers. If it misses trees, ask the witnesses about them."""
     trees = _answered(answers)
     job_survey = survey_of_answers(job, trees)
     loss = assess(job_survey)
-    found = JobAnswers(job.id, listed_state(job_survey))
-    if found.state == "ended" and any(tree.exit_code and not tree.signal for tree in trees.values()):
-        found.state = "failed"
-    found.errors = [answer.message for answer in answers.values() if isinstance(answer, CwError)]
-    found.running_findings = findings_of(job, trees)
-    found.lost_trees = [job.nodes[tree] for tree in loss.lost if tree in trees]
-    found.finished = bool(trees) and len(loss.ended) == len(trees) and not loss.exit_codes
-    return found
+    result = JobAnswers(job.id, listed_state(job_survey))
+    if result.state == "ended" and any(tree.exit_code and not tree.signal for tree in trees.values()):
+        result.state = "failed"
+    result.errors = [answer.message for answer in answers.values() if isinstance(answer, CwError)]
+    result.running_findings = findings_of(job, trees)
+    result.finished = loss.is_over and not loss.exit_codes
+    lost_trees = [job.nodes[tree] for tree in loss.lost if tree in trees]
+    result.loss = JobLoss(lost_trees, loss.suspects, has_stalled=bool(lost_trees or loss.exit_codes))
+    if loss.lost and job.lease:
+        lease = leases.lease_status(job.id, with_witnesses_of(job, cluster), job.incarnation)
+        if lease and lease.started == job.started:
+            result.loss = _with_lease(result.loss, lease, loss.lost)
+    return result
 
 
-def _last_renewal(job: ClusterJob, cluster: Cluster, lost: Sequence[int]) -> float | None:
-    """Return when the witnesses last heard of all `lost` trees, which times their death."""
-    lease = leases.lease_status(job.id, cluster) if lost and job.lease else None
-    if lease and lease.incarnation == job.incarnation and lease.silent_for.keys() >= set(lost):
-        return runtime.time() - max(lease.silent_for[tree] for tree in lost)
-    return None
+def _with_lease(loss: JobLoss, lease: leases.LeaseStatus, lost: Sequence[int]) -> JobLoss:
+    """Add what the witnesses know of the `lost` trees."""
+    if any(lease.left.get(tree) == 0 for tree in lost):
+        loss = replace(loss, has_stalled=True)
+    if lease.silent_for.keys() >= set(lost):
+        loss = replace(loss, last_renewal=runtime.time() - max(lease.silent_for[tree] for tree in lost))
+    return loss

@@ -1,4 +1,7 @@
-"""Decides which jobs are down, what each waits for, and which command helps. Pure.
+"""Says of each job that is down what it waits for, and which command helps. Pure.
+
+`cluster.loss.assessment` says what a job is missing. It must treat every silent agent as a possible death.
+A view claims less: jobs outlive agents, so a node that is up without one is no outage by itself.
 
 Times are seconds since 1970.
 """
@@ -10,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import Enum
 
-from cw_snapshot.coordinator.admin.status.risk import JobOverview, saved_at
+from cw_snapshot.coordinator.admin.status.risk import JobLoss, JobOverview, saved_at
 from cw_snapshot.coordinator.cluster.loss.proofs import JobKind, SilentNode, proofs_of
 from cw_snapshot.coordinator.policy.healing.outages import NO_PROOF, NO_SPARE, RECOVERING, Outage
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
@@ -77,10 +80,10 @@ class JobAnswers:
 
     job: str
     state: str
-    lost_trees: list[str] = field(default_factory=list)
+    loss: JobLoss | None = None
+    """None if the job could not be assessed."""
     finished: bool = False
-    """Whether all trees on the nodes that answer have exited with status 0."""
-    last_renewal: float | None = None
+    """Whether it is over, and has not failed."""
     errors: list[str] = field(default_factory=list)
     same_step: str = ""
     mirror: str = ""
@@ -89,8 +92,7 @@ class JobAnswers:
     def apply_to(self, job: JobOverview) -> None:
         """Put into `job` what decides whether the job is down."""
         job.state = self.state
-        job.lost_trees = self.lost_trees
-        job.last_renewal = self.last_renewal
+        job.loss = self.loss or job.loss
         job.should_run = (job.should_run or bool(job.outage)) and not self.finished
 
 
@@ -128,18 +130,16 @@ def should_run(record: ClusterJob) -> bool:
 def assess_outage(
     job: JobOverview, nodes: Mapping[str, NodeOverview], *, runner: bool, store_usable: bool
 ) -> OutageReport | None:
-    """Return the outage of a job that has lost nodes, or None. A node that only lacks its agent is not lost,
-    since jobs outlive agents, unless the job's policy waits for it.
+    """Return the outage of a job that has lost nodes, or None if it may be making steps.
 
     :param runner: whether a policy runner is active. If not, what one has saved may be out of date.
     """
     known = job.outage if job.state != "running" else None
     of_policy = known if runner else None
-    gone = [name for name in job.nodes if name in nodes and nodes[name].is_gone]
-    lost = list(dict.fromkeys([*gone, *job.lost_trees, *(of_policy.nodes if of_policy else ())]))
+    lost = _lost_nodes(job.loss, nodes, of_policy.nodes if of_policy else ())
     if not (lost and job.should_run):
         return None
-    since = known.since if known else job.last_renewal
+    since = known.since if known else job.loss.last_renewal
     saved = saved_at(job)
     redo = None if since is None or saved is None else max(0.0, since - saved)
     found = OutageReport(job.id, lost, _cause(lost, nodes), since, redo)
@@ -150,6 +150,30 @@ def assess_outage(
         return _blocked_policy(found, of_policy, unproven)
     # With a lease, a recovery gets its proof by waiting.
     return _recovery(found, job, of_policy, [] if job.lease else unproven, runner=runner)
+
+
+def _lost_nodes(loss: JobLoss, nodes: Mapping[str, NodeOverview], of_policy: Sequence[str]) -> list[str]:
+    """Return the nodes that a job has lost; none if all that is missing is agents.
+
+    :param of_policy: the nodes that a runner has found lost. It also knows of failed GPUs.
+    """
+    silent = [nodes[name] for name in loss.suspects if name in nodes and not nodes[name].answers]
+    # An agent that has lost its records answers, and knows nothing of the tree.
+    has_forgotten = any(name in nodes and nodes[name].answers for name in set(of_policy) & set(loss.suspects))
+    if not (loss.has_stalled or has_forgotten or any(node.is_gone for node in silent)):
+        return []
+    return list(dict.fromkeys([*(node.name for node in silent), *loss.lost_trees, *of_policy]))
+
+
+def doubt_of(job: JobOverview, nodes: Mapping[str, NodeOverview], now: float) -> str:
+    """Return what is known of a job that is not down, although some of its agents don't answer."""
+    silent = [name for name in job.loss.suspects if name in nodes and not nodes[name].answers]
+    if not silent:
+        return ""
+    cause = _cause(silent, nodes, "do not answer")
+    if job.loss.last_renewal is None:
+        return cause
+    return f"{cause}; its lease was renewed {now - job.loss.last_renewal:.0f} s ago"
 
 
 def _unproven(lost: Sequence[str], nodes: Mapping[str, NodeOverview]) -> list[str]:
@@ -204,12 +228,12 @@ def _recovery(
     )
 
 
-def _cause(lost: Sequence[str], nodes: Mapping[str, NodeOverview]) -> str:
+def _cause(lost: Sequence[str], nodes: Mapping[str, NodeOverview], rest: str = "are lost") -> str:
     def what(name: str) -> str:
         node = nodes.get(name)
         return "has lost its part of the job" if node is None or node.answers else node.condition.value
 
-    more = f"; {len(lost) - 3} more nodes are lost" if len(lost) > 3 else ""
+    more = f"; {len(lost) - 3} more nodes {rest}" if len(lost) > 3 else ""
     return "; ".join(f"{name} {what(name)}" for name in lost[:3]) + more
 
 

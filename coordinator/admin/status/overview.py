@@ -19,11 +19,13 @@ from cw_snapshot.coordinator.admin.status.outages import (
     NodeOverview,
     OutageReport,
     assess_outage,
+    doubt_of,
     is_recovered_by_us,
     should_run,
 )
 from cw_snapshot.coordinator.admin.status.recoveries import fold_restores, recovery_text
 from cw_snapshot.coordinator.admin.status.risk import (
+    JobLoss,
     JobOverview,
     Risk,
     RiskLevel,
@@ -218,6 +220,7 @@ class _OverviewReader:
                 if outage := assess_outage(job, self._nodes, runner=runner, store_usable=self._store_usable):
                     job.state = "down"
                     outages.append(outage)
+                job.doubt = doubt_of(job, self._nodes, now)
                 risk = assess_risk(job, now, runner=runner)
                 if unknown := self._why_schedule_is_unknown(job):
                     risk = replace(
@@ -282,6 +285,7 @@ class _OverviewReader:
         record: ClusterJob | JobRecord | None = store.on_nodes(job.id)
         if isinstance(record, ClusterJob):
             job.nodes = [*dict.fromkeys(map(str, record.nodes))]
+            job.loss = JobLoss(suspects=job.nodes)  # until its nodes have answered
             job.lease = float(record.lease)
             if is_recovered_by_us(record):
                 self._led.add(job.id)

@@ -5,6 +5,7 @@ Times are seconds since 1970.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
 
@@ -60,6 +61,20 @@ class TimelineEvent:
         return self.outcome != "ok" and not self.runs
 
 
+@dataclass(frozen=True, slots=True)
+class JobLoss:
+    """What `cluster.loss.assessment` and the witnesses say that a job on nodes is missing."""
+
+    lost_trees: Sequence[str] = ()
+    """The nodes that answer, and whose tree has vanished."""
+    suspects: Sequence[str] = ()
+    """The nodes that have not said how their trees are."""
+    has_stalled: bool = False
+    """Whether a tree is known to have vanished or failed, or its lease to have run out."""
+    last_renewal: float | None = None
+    """When the witnesses last heard from a tree that is missing."""
+
+
 @dataclass(slots=True)
 class JobOverview:
     """What the state directory, the nodes and the repository say about a job."""
@@ -89,11 +104,10 @@ class JobOverview:
     """The job's operations, oldest first."""
     should_run: bool = False
     """Whether it is a job on nodes that was neither stopped nor seen to end."""
-    lost_trees: list[str] = field(default_factory=list)
-    """The nodes that answer, and whose tree has vanished."""
+    loss: JobLoss = field(default_factory=JobLoss)
+    doubt: str = ""
+    """What is known of a job whose state is `unknown`."""
     lease: float = 0
-    last_renewal: float | None = None
-    """When the witnesses last heard from a tree that is lost."""
     outage: Outage | None = None
     """What a policy runner has saved about the job's loss of nodes."""
     obstacles: list[Obstacle] = field(default_factory=list)
@@ -136,7 +150,7 @@ def assess_risk(job: JobOverview, now: float, *, runner: bool) -> Risk:
     risks: list[str] = []
     doubts: list[str] = []
     if job.state == "unknown":
-        risks.append("can't tell whether the job runs")
+        risks.append("can't tell whether the job runs" + (f": {job.doubt}" if job.doubt else ""))
     for finding in job.findings:
         (risks if refusals([finding]) else doubts).append(f"found at the job's start: {finding.what}")
     for finding in job.running_findings:

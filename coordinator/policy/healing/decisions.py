@@ -89,12 +89,14 @@ class HealingState:
     attempt: MigrationAttempt | None = None
     """The migration whose result has not been counted yet."""
     outage: Outage | None = None
+    outage_is_unannounced: bool = False
+    """Whether the webhook was not told of the outage, and so is not told of its end."""
     healed: tuple[int, float] | None = None
     """The job's incarnation after the last recovery or migration, and when that was, on the monotonic
     clock.
     """
     unsent: tuple[str, dict[str, Any]] | None = None
-    """The cause and the fields of an event `healed` that the webhook may not have got yet."""
+    """The cause and the fields of an event `healed` or `resolved` that the webhook may not have got yet."""
     obstacles: list[Obstacle] = field(default_factory=list)
     """What keeps the runner from healing the job at present, for `status` and the status page."""
 

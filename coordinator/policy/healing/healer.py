@@ -143,15 +143,20 @@ class Healer:
         term = self._shared.state_store.documents.term
         wanted: dict[str, JobRules] = {}
         listed: dict[str, ClusterJob | None] = {}
+        were_down: set[str] = set()
         if self._left is None:
-            saved = await asyncio.to_thread(self._shared.state_store.load_all, self._shared.now())
-            self._left = {job for job, state in saved.items() if state != _unsupervised(state)}
+            self._left, were_down = await asyncio.to_thread(self._saved_jobs)
         left = set(self._left)
         if any(rules.heals_jobs for rules in rules_of(document).values()):
             for record in filter(None, (supervisor.listed for supervisor in supervisors.values())):
                 self._recent.note(record)
             jobs = await asyncio.to_thread(
-                healable_jobs, self._settings, self._shared.over, {*left, *supervisors}, self._recent
+                healable_jobs,
+                self._settings,
+                self._shared.over,
+                {*left, *supervisors},
+                self._recent,
+                were_down,
             )
             if any(bool(job.shared) != bool(term) for job in jobs):
                 return  # the election has yet to see that the cluster file has gained or lost its store
@@ -164,10 +169,19 @@ class Healer:
                     wanted[job] = own
         for job in supervisors.keys() - wanted.keys():
             supervisors[job].open = False
+            supervisors[job].released = True
         for job, rules in wanted.items():
             self._apply_rules(job, rules, executor, listed[job], term)
         self._mark_unsupervised(left - supervisors.keys())
         self._left -= left
+
+    def _saved_jobs(self) -> tuple[set[str], set[str]]:
+        """Return the jobs that an earlier runner was watching, and those of them that were down. One of these
+        that has been stopped since is watched once more, to report the end of its outage.
+        """
+        saved = self._shared.state_store.load_all(self._shared.now())
+        watched = {job for job, state in saved.items() if state != _unsupervised(state)}
+        return watched, {job for job, state in saved.items() if state.outage}
 
     def _apply_rules(
         self, job: str, rules: JobRules, executor: CommandTaskExecutor, record: ClusterJob | None, term: str
@@ -216,8 +230,7 @@ class Healer:
             supervisor.save_state(
                 HealingState(moves=[supervisor.ticks] * (rules.migrate.per_hour if rules.migrate else 1))
             )
-        if supervisor.state.unsent:
-            supervisor.events.put_nowait(("healed", *supervisor.state.unsent))
+        supervisor.queue_unsent()
         return supervisor
 
     async def _supervise(self, supervisor: JobSupervisor) -> None:
@@ -230,6 +243,8 @@ class Healer:
             _repeat(supervisor, partial(_send_events, supervisor)),
             return_exceptions=True,
         )
+        if supervisor.released and supervisor.state.outage:  # this tells the webhook that the outage is over
+            supervisor.save_state(supervisor.state.unwatched())
         await _send_events(supervisor)
         await supervisor.in_thread(supervisor.checker.close)
         del self._shared.supervisors[supervisor.job]

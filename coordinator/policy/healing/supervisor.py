@@ -112,6 +112,8 @@ class JobSupervisor:
     """Whether the job is still watched: False once no policy that recovers or migrates jobs selects it, or
     the runner shuts down or no longer leads. A recovery or migration in progress still finishes.
     """
+    released: bool = False
+    """Whether the watch ends for good: the job was stopped, or no policy heals it any more."""
     listed: ClusterJob | None = None
     """With a cluster's store, the job's record in the last listing of all jobs. It saves a request at each
     poll, and is no ground for acting.
@@ -167,6 +169,8 @@ class JobSupervisor:
         """Replace the job's history of recoveries and migrations, and save it. If that fails, return why; the
         next call then tries again.
         """
+        if self.state.outage and not state.outage:
+            state = self._announce_end_of_outage(state)
         state = replace(state, obstacles=self.obstacles)
         if state != self.state or self._unsaved:
             self.state, self._unsaved = state, None
@@ -250,8 +254,29 @@ class JobSupervisor:
         The outage is saved, so a new leader does not repeat the event. An old job that no runner has seen
         running is no reason to wake anybody.
         """
-        if self.lost and self.state.outage is None:
+        if self.state.outage and not self.state.outage_is_unannounced:
+            return
+        self.state = replace(self.state, outage_is_unannounced=not self.lost)
+        if self.lost:
             self.events.put_nowait(("lost", "node loss", {"nodes": list(nodes), "evidence": list(evidence)}))
+
+    def _announce_end_of_outage(self, state: HealingState) -> HealingState:
+        """Queue the event `resolved`, unless the outage ends with the event `healed` or began without `lost`.
+        Return the new `state` with the event, so that another runner sends it if this one dies first.
+        """
+        outage = self.state.outage
+        is_healed = state.unsent is not None and state.unsent is not self.state.unsent
+        if outage is None or is_healed or self.state.outage_is_unannounced:
+            return state
+        more = {"nodes": outage.nodes, "running": state.watched is not None}
+        self.events.put_nowait(("resolved", "node loss", more))
+        return replace(state, unsent=("node loss", more))
+
+    def queue_unsent(self) -> None:
+        """Queue the event that an earlier runner may not have sent."""
+        if self.state.unsent:
+            why, more = self.state.unsent
+            self.events.put_nowait(("resolved" if "running" in more else "healed", why, more))
 
     def note_healed(self, state: HealingState, job: ClusterJob) -> HealingState:
         """Return `state` for a job that runs again after a recovery or migration, and have the runner make a

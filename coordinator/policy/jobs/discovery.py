@@ -9,6 +9,7 @@ from datetime import datetime
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import AllocationEndTimes
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
@@ -90,7 +91,11 @@ def running_jobs(
 
 
 def healable_jobs(
-    settings: Settings, over: EndedJobs, watched: Collection[str] = (), recent: RecentRecords | None = None
+    settings: Settings,
+    over: EndedJobs,
+    watched: Collection[str] = (),
+    recent: RecentRecords | None = None,
+    even_if_stopped: Collection[str] = (),
 ) -> list[RunningJob]:
     """Return the jobs that a policy could recover or migrate: those that were started on a cluster's nodes
     or in several containers, and may be running. Asks no node.
@@ -98,6 +103,7 @@ def healable_jobs(
     The newest come first, since they most likely run.
 
     :param watched: the ids of jobs to include even if they are down, unless a user stopped them.
+    :param even_if_stopped: those of `watched` to include even then.
     """
     jobs = ClusterJobStore.of(settings)
     known = recent.active(jobs) if recent and jobs.shared else jobs.active()
@@ -112,7 +118,7 @@ def healable_jobs(
     movable = []
     for job in sorted(known, key=lambda job: job.started, reverse=True):
         with isolate_job_errors(job.id, lambda _: None):  # the runner's poll reports it
-            if not job.stopped and over.get(job.id) != job:
+            if (not job.stopped or job.id in even_if_stopped) and over.get(job.id) != job:
                 found = RunningJob(job.id, job.incarnation, 0.0, job.labels, hosts=tuple(job.nodes))
                 shared = job if jobs.shared else None
                 movable.append(sanitize_job(replace(found, namespace=namespace_of(job.owner), shared=shared)))
@@ -167,15 +173,28 @@ def _cluster_jobs(
     from cw_snapshot.coordinator.cluster.agents import Cluster
     from cw_snapshot.coordinator.cluster.hook_states import policy_view
     from cw_snapshot.coordinator.cluster.jobs import may_run
+    from cw_snapshot.coordinator.cluster.reachability import skipping_unreachable
     from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 
     cluster, cached = Cluster.load(settings.cluster), takes.not_durable() if takes else ()
+    errors: list[str] = []
+
+    def tell(error: str) -> None:
+        errors.append(error)
+        log(error)
+
+    has_surveyed = False
     for job in known:
         with isolate_job_errors(job.id, log):
+            # Otherwise each job would wait for the same dead node, and delay the takes of all.
+            if errors and not (has_surveyed or seen_running(job)):
+                has_surveyed = True
+                with dropping(CwError, TypeError):  # a damaged record is reported in its own turn
+                    cluster = skipping_unreachable(cluster, {node for other in known for node in other.nodes})
             findings: list[Finding] = []
             if seen_running(job):
                 findings = seen_findings(job)
-            elif not may_run(jobs, job, cluster, log, findings.extend):
+            elif not may_run(jobs, job, cluster, tell, findings.extend):
                 continue
             begun = now.ticks_at(datetime.fromisoformat(job.started).timestamp())
             unskippable, no_replay = policy_view(job, cluster) if wants_same_step(job.labels) else (False, "")

@@ -22,6 +22,7 @@ from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.admin.status.cluster_status import TreeAnswers
+    from cw_snapshot.coordinator.cluster.agents import Cluster
     from cw_snapshot.coordinator.cluster.hook_states import Readiness
 
 _LONGEST_COMMAND = 200
@@ -52,32 +53,68 @@ class _Asked:
     findings: list[Finding] = field(default_factory=list)
 
 
-def _ask(context: CommandContext, jobs: ClusterJobStore, job: ClusterJob, listed: set[str]) -> _Asked:
-    """Ask the nodes of a job.
+def _cluster_for(context: CommandContext, jobs: list[ClusterJob]) -> Cluster:
+    """Return the cluster in which nothing waits any more for the dead ones among these jobs' nodes and
+    witnesses.
+    """
+    from cw_snapshot.coordinator.cluster.loss.evidence import marked_off
+    from cw_snapshot.coordinator.cluster.reachability import skipping_unreachable
+    from cw_snapshot.coordinator.diagnostics.witness_health import witnesses_of
+
+    cluster = context.cluster()
+    nodes = {node for job in jobs for node in job.nodes}
+    nodes |= {node for job in jobs if not job.stopped for node in witnesses_of(job, cluster)}
+    return skipping_unreachable(cluster, nodes, marked_off(context.settings, nodes & cluster.nodes.keys()))
+
+
+def _ask_all(
+    context: CommandContext, jobs: ClusterJobStore, known: list[ClusterJob], listed: set[str]
+) -> tuple[dict[str, _Asked], Cluster | None]:
+    """Ask the nodes of all jobs together. Return their answers by job, and the cluster if it was usable.
 
     :param listed: the ids of the jobs that are still listed as running.
     """
+    if not known:  # gRPC is slow to import
+        return {}, None
+    from cw_snapshot.coordinator.cluster.reachability import for_each_job
+
+    try:
+        cluster = _cluster_for(context, known)
+    except CwError as error:
+        return {job.id: _unasked(job, error) for job in known}, None
+    return for_each_job(known, lambda job: _ask(cluster, jobs, job, listed)), cluster
+
+
+def _unasked(job: ClusterJob, error: CwError) -> _Asked:
+    return _Asked(job, "ended") if job.stopped else _Asked(job, "unknown", errors={str(error)})
+
+
+def _ask(cluster: Cluster, jobs: ClusterJobStore, job: ClusterJob, listed: set[str]) -> _Asked:
     from cw_snapshot.coordinator.cluster.jobs import current_tree_states, findings_of, note_if_ended
     from cw_snapshot.coordinator.cluster.loss.node_survey import listed_state, survey_of_answers
 
     try:
-        cluster = context.cluster()
         now, trees = current_tree_states(jobs, job, cluster)
         if job.id in listed:
             note_if_ended(jobs, now, trees, cluster)
     except CwError as error:
-        return _Asked(job, "ended") if job.stopped else _Asked(job, "unknown", errors={str(error)})
+        return _unasked(job, error)
     errors = {str(answer) for answer in trees.values() if isinstance(answer, CwError)}
     return _Asked(now, listed_state(survey_of_answers(now, trees)), trees, errors, findings_of(now, trees))
 
 
 def _down_jobs(
-    context: CommandContext, asked: dict[str, _Asked], listed: set[str], *, store_usable: bool
+    context: CommandContext,
+    cluster: Cluster | None,
+    asked: dict[str, _Asked],
+    listed: set[str],
+    *,
+    store_usable: bool,
 ) -> dict[str, str]:
     """Return the cause for each listed job that is down, by the rule of `cluster status`."""
     active = [one for job, one in asked.items() if job in listed]
     jobs = [(one.job, one.trees) for one in active if one.state in ("unknown", "partial", "lost")]
-    if not (jobs and context.settings.cluster):
+    if not (jobs and cluster):
         return {}
     # Slow to import, so only when a job is in doubt.
     from cw_snapshot.coordinator.admin.status.cluster_status import find_outages
@@ -85,19 +122,19 @@ def _down_jobs(
 
     try:
         listing = Membership.of(context.settings).listing()
-        outages = find_outages(jobs, listing, context.cluster(), store_usable=store_usable)
+        outages = find_outages(jobs, listing, cluster, store_usable=store_usable)
     except CwError:  # the jobs stay `unknown`, and a note says why the nodes can't be asked
         return {}
     return {job: outage.cause for job, outage in outages.items()}
 
 
-def _read_again(context: CommandContext, jobs: ClusterJobStore, job: ClusterJob) -> ClusterJob:
+def _read_again(cluster: Cluster | None, jobs: ClusterJobStore, job: ClusterJob) -> ClusterJob:
     """Return a job's record after its nodes were asked, which may have settled a migration."""
     from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
 
     with suppress(CwError):
-        if jobs.outage(job.id):  # then only the nodes know of it
-            return current_record(jobs, job, context.cluster())
+        if cluster and jobs.outage(job.id):  # then only the nodes know of it
+            return current_record(jobs, job, cluster)
         return jobs.find(job.id) or job
     return job
 
@@ -131,14 +168,16 @@ def _cluster_rows(jobs: list[ClusterJob], states: dict[str, str]) -> list[tuple[
 
 
 def _same_step_states(
-    context: CommandContext, jobs: list[ClusterJob], states: dict[str, str]
+    cluster: Cluster | None, jobs: list[ClusterJob], states: dict[str, str]
 ) -> dict[str, Readiness]:
     """Return what a death would do now, for each running job that was started with --same-step."""
-    if not (asked := [job for job in jobs if states[job.id] == "running" and wants_same_step(job.labels)]):
+    asked = [job for job in jobs if states[job.id] == "running" and wants_same_step(job.labels)]
+    if not (asked and cluster):
         return {}
     from cw_snapshot.coordinator.cluster.hook_states import readiness
+    from cw_snapshot.coordinator.cluster.reachability import for_each_job
 
-    return {job.id: readiness(job, context.cluster()) for job in asked}
+    return for_each_job(asked, lambda job: readiness(job, cluster))
 
 
 def _same_step_fields(state: Readiness | None) -> dict[str, Any]:
@@ -196,17 +235,17 @@ def ps_command(context: CommandContext, everything: bool) -> None:
     views, known = _read_jobs(store, everything=everything)
     listed = on_nodes.listed()
     found_here = {view.record.id: running_findings.of_tree(view.record) for view in views if view.runs}
-    asked = {job.id: _ask(context, on_nodes, job, listed) for job in known}
+    asked, cluster = _ask_all(context, on_nodes, known, listed)
     states = {job: one.state for job, one in asked.items()}
     if everything:  # it sees what an older release in another container, or another machine, has started
         store.index.add_missing(view.record.id for view in views if view.runs)
         running = {job for job, state in states.items() if state in ("running", "partial")}
         on_nodes.list_again(running - listed)
-    known = [_read_again(context, on_nodes, job) for job in known]
+    known = [_read_again(cluster, on_nodes, job) for job in known]
     cluster_jobs = [job for job in known if everything or states[job.id] not in ("ended", "lost")]
     outage = next(filter(None, map(on_nodes.outage, ["", *states])), None)
-    down = _down_jobs(context, asked, listed, store_usable=outage is None)
-    same_step = _same_step_states(context, cluster_jobs, states)
+    down = _down_jobs(context, cluster, asked, listed, store_usable=outage is None)
+    same_step = _same_step_states(cluster, cluster_jobs, states)
 
     live_jobs = [job for job in cluster_jobs if states[job.id] not in ("ended", "lost")]
 
@@ -233,19 +272,19 @@ def ps_command(context: CommandContext, everything: bool) -> None:
         },
         text,
     )
-    _note_problems(context, outage, live_jobs)
+    _note_problems(cluster, outage, live_jobs)
     _note_states(down, asked)
 
 
-def _note_problems(context: CommandContext, outage: CwError | None, live_jobs: list[ClusterJob]) -> None:
+def _note_problems(cluster: Cluster | None, outage: CwError | None, live_jobs: list[ClusterJob]) -> None:
     """Say on stderr whether the table is out of date, and which leases are short of witnesses."""
     if outage:
         note(printable(f"note: jobs on nodes are listed from this machine's last copy. {outage.message}"))
-    if leased := [job for job in live_jobs if job.lease]:
+    if cluster:
         from cw_snapshot.coordinator.diagnostics.witness_health import witness_warnings
 
         with suppress(CwError):  # the note below says why the cluster can't be asked
-            for line in witness_warnings(leased, context.cluster()):
+            for line in witness_warnings(live_jobs, cluster):
                 note(printable(f"warning: {line}"))
 
 

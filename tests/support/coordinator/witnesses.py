@@ -13,8 +13,6 @@ from typing import Any
 
 import pytest
 
-from cw_snapshot.coordinator.admin.status import cluster_status
-from cw_snapshot.coordinator.cluster import jobs
 from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.lease_witness import LeaseWitness
@@ -23,7 +21,6 @@ from cw_snapshot.coordinator.protocol import lease_renewals
 from cw_snapshot.coordinator.protocol.lease_rules import Lease
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.records import lease_json
-from cw_snapshot.coordinator.protocol.port_probe import ProbeResult
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service
@@ -63,14 +60,12 @@ class Witnesses:
         patch.setattr(TlsIdentity, "client", lambda _: None)
         patch.setattr(runtime, "open_channel", lambda address, *_: Channel(address.partition(":")[0]))
         patch.setattr(service, "call", lambda channel, name: partial(self._call, channel.node, name))
-        for module in (jobs, cluster_status):
-            patch.setattr(module, "probe", self._probe)
+        patch.setattr(runtime, "try_port", self._try_port)
         self.witnesses = {node: LeaseWitness(node, folder / node) for node in nodes}
 
-    def _probe(self, address: str) -> ProbeResult:
-        node = address.partition(":")[0]
+    def _try_port(self, node: str, *_: Any) -> None:
         self.calls[node] += 1
-        return ProbeResult.REFUSES if node in self.without_agent else ProbeResult.NONE
+        raise ConnectionRefusedError if node in self.without_agent else TimeoutError
 
     async def _call(self, node: str, name: str, request: Any, **_: Any) -> Any:
         self.calls[node] += 1
