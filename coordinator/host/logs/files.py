@@ -9,16 +9,15 @@ import fcntl
 import os
 import re
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 FOLDER = "logs"
 _FLAGS = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
-_RECORD = re.compile(rb"^\S.*\n(?: .*\n)*", re.MULTILINE)
+_RECORD = rb"(?m)^\S.*\n(?: .*\n)*"
 
 
-@dataclass(frozen=True, slots=True)
-class LogFile:
+class LogFile(NamedTuple):
     """A log that becomes NAME.1 when it is full, which replaces the former NAME.1."""
 
     name: str
@@ -57,7 +56,7 @@ class LogFile:
                 data += file.read()
         words = [word.encode(errors="replace") for word in naming]
         chosen: list[bytes] = []
-        for record in reversed(_RECORD.findall(data)):
+        for record in reversed(re.findall(_RECORD, data)):
             if any(word in record for word in words):
                 most -= len(record)
                 if most < 0:

@@ -9,9 +9,8 @@ import traceback
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from pathlib import Path
-from typing import TextIO
+from typing import NamedTuple, TextIO
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.logs import files
@@ -30,8 +29,7 @@ LARGEST_STDERR = 64 << 20
 """If stderr is a file of this many bytes, it gets no more lines below `warning`. Nobody rotates it."""
 
 
-@dataclass(frozen=True, slots=True)
-class _Output:
+class _Output(NamedTuple):
     """What one record adds to stderr and to the files."""
 
     printed: str

@@ -23,7 +23,7 @@ MOST_EXCEPTIONS = 5
 """Of a chain of causes, or of a group."""
 _SEARCHED = 8 * LONGEST_LINE
 """How much of a text is searched for secrets. It exceeds what is shown, so that a secret is seen whole."""
-_KEY_MATERIAL = re.compile(r"""\bb'(?:[^'\\]|\\.)*'?|\bb"(?:[^"\\]|\\.)*"?|[0-9a-fA-F]{32,}""")
+_KEY_MATERIAL = r"""\bb'(?:[^'\\]|\\.)*'?|\bb"(?:[^"\\]|\\.)*"?|[0-9a-fA-F]{32,}"""
 """Matches bytes and long hexadecimal numbers. An exception quotes a key in these forms, without its name."""
 _SHORTEST_SECRET = 4
 """Hiding a shorter text everywhere would garble the log, and reveal the text by that."""
@@ -62,7 +62,7 @@ def safe_line(text: str) -> str:
         text = text.replace(secret, HIDDEN)
     text = _environment_redactor(tuple(os.environ.items())).hide_known_secrets(text)
     # A new redactor, because each remembers what it has hidden, and a daemon logs for months.
-    shown = Redactor().text(_KEY_MATERIAL.sub(HIDDEN, text[:_SEARCHED]))
+    shown = Redactor().text(re.sub(_KEY_MATERIAL, HIDDEN, text[:_SEARCHED]))
     return one_line(shown if len(text) <= _SEARCHED else f"{shown} [cut]")
 
 

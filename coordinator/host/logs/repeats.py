@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 _MOST_KEYS = 1024
 
 
-@dataclass(slots=True)
 class _Period:
-    begun: float
-    count: int = 0
+    def __init__(self, begun: float) -> None:
+        self.begun = begun
+        self.count = 0
 
 
 class RepeatLimit:
