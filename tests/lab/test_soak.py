@@ -160,8 +160,8 @@ def test_each_check_of_the_cluster_can_fail(soak: Soak) -> None:
     def assert_names(problems: Sequence[str], *texts: str) -> None:
         assert [text for text in texts if not any(text in problem for problem in problems)] == [], problems
 
-    growth = Growth(soak)
-    calm(soak, growth)
+    calm(soak, Growth(soak))
+    growth = Growth(soak, start_seconds=0)
     soak.runners.processes["leaky"] = soak.engine.other_process([sys.executable, "-c", LEAKS])
     eventually("the leak is noticed", lambda: "MiB" in "".join(growth.problems()), pause=0.5)
     for number in range(20):

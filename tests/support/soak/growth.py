@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import os
 import re
+import time
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
 
 from cw_snapshot.coordinator.records.operations import shared
@@ -23,17 +23,13 @@ _FEW = 8
 """The cap of each other kind of key or file. There is one for each node, tree or job at most."""
 
 
-@dataclass(frozen=True)
-class Daemon:
-    name: str
-    pid: int
-    starttime: int
-
-
 class Growth:
-    def __init__(self, soak: Soak) -> None:
+    """:param start_seconds: a younger daemon may still be starting, so it is not measured."""
+
+    def __init__(self, soak: Soak, start_seconds: float = 20) -> None:
         self._soak = soak
-        self._first: dict[Daemon, dict[str, int]] = {}
+        self._start_seconds = start_seconds
+        self._first: dict[tuple[int, int], dict[str, int]] = {}
         self.most_gained = Counter[str]()
         """The most that a daemon had gained in a check that passed."""
 
@@ -46,13 +42,17 @@ class Growth:
         pids |= {f"the agent of {node.name}": agents.agent_pid(lab.folder, node) for node in lab.plan.members}
         for name, pid in pids.items():
             assert pid, f"{name} has ended by itself"
+            starttime = procfs.read_stat(pid).starttime
+            age = time.clock_gettime(time.CLOCK_BOOTTIME) - starttime / os.sysconf("SC_CLK_TCK")
+            if age < self._start_seconds:
+                continue
             status = procfs.status(pid)
             usage = {
                 "MiB": procfs.status_bytes(status, "RssAnon", "VmSwap") >> 20,
                 "descriptors": len(os.listdir(f"/proc/{pid}/fd")),
                 "threads": int(status["Threads"]),
             }
-            first = self._first.setdefault(Daemon(name, pid, procfs.read_stat(pid).starttime), usage)
+            first = self._first.setdefault((pid, starttime), usage)
             for unit, slack in _SLACK.items():
                 if usage[unit] > first[unit] + slack:
                     yield f"{name} has grown from {first[unit]} to {usage[unit]} {unit}"
@@ -84,9 +84,11 @@ def _kind(name: str) -> str:
 
 
 def _file_cap(folder: Path, kind: str) -> float:
-    """The caps of docs/reference/limits.md."""
+    """Return how many entries of a kind a folder may have; docs/reference/limits.md."""
     if folder == Path("operations"):
         return KEEP_OPERATIONS + 4  # also the job's two newest, and those that run
+    if folder == Path("moves"):
+        return float("inf")  # the outcome of each migration stays for 90 days
     if folder.match("trees/*/jobs/train") and kind == "*":
         return float("inf")  # the logs of each incarnation stay until the job is removed
     return _FEW
