@@ -412,6 +412,27 @@ class Agent:
         with ExitStack() as slot:
             yield from self._operate(messages, context, slot)
 
+    def _admit(self, begin: wire.Begin, caller: dict[str, Any], slot: ExitStack) -> None:
+        """Count the operation against its caller's limits and record its epoch, or raise `CwError`."""
+        if begin.protocol > service.PROTOCOL:
+            raise remote_errors.NewerProtocolError(
+                wanted=begin.protocol,
+                known=service.PROTOCOL,
+                node=self._node,
+                version=version("cw-snapshot"),
+            )
+        check_begin(begin)
+        slot.enter_context(self.calls.counting("operate", caller))
+        if begin.HasField("restore") and (uid := caller_context.ordinary_uid(caller)) is not None:
+            check_job_limit(self._settings, of_uid(uid), begin.job)
+        self.forget_old_addresses()
+        tree = f"{begin.job}/{begin.tree}"
+        if not service.is_plan(begin):
+            self._refuse_if_fenced(begin.job, begin.epoch, raising=not begin.HasField("take"))
+        if not service.is_plan(begin) and not self._epochs.begin(tree, begin.epoch):
+            seen = self._epochs.newest(tree)
+            raise OldEpochError(epoch=begin.epoch, job=begin.job, seen=seen)
+
     def _operate(
         self, messages: Iterator[wire.ToNode], context: grpc.ServicerContext, slot: ExitStack
     ) -> Iterator[wire.FromNode]:
@@ -426,24 +447,7 @@ class Agent:
         begin = first.begin
         set_thread_operation(begin.operation)
         try:
-            if begin.protocol > service.PROTOCOL:
-                raise remote_errors.NewerProtocolError(
-                    wanted=begin.protocol,
-                    known=service.PROTOCOL,
-                    node=self._node,
-                    version=version("cw-snapshot"),
-                )
-            check_begin(begin)
-            slot.enter_context(self.calls.counting("operate", caller))
-            if begin.HasField("restore") and (uid := caller_context.ordinary_uid(caller)) is not None:
-                check_job_limit(self._settings, of_uid(uid), begin.job)
-            self.forget_old_addresses()
-            tree = f"{begin.job}/{begin.tree}"
-            if not service.is_plan(begin):
-                self._refuse_if_fenced(begin.job, begin.epoch, raising=not begin.HasField("take"))
-            if not service.is_plan(begin) and not self._epochs.begin(tree, begin.epoch):
-                seen = self._epochs.newest(tree)
-                raise OldEpochError(epoch=begin.epoch, job=begin.job, seen=seen)
+            self._admit(begin, caller, slot)
         except Exception as error:  # a full disk, for example
             audit.denied(self._settings, begin.WhichOneof("kind") or "", error, job=begin.job, who=caller)
             _log.info("refused tree %d of job %s: %s", begin.tree, begin.job, error)
