@@ -14,6 +14,7 @@ from cw_snapshot.coordinator.protocol.messages import (
     probes,
     prune,
     same_step,
+    surveys,
     topics,
 )
 from cw_snapshot.coordinator.protocol.messages.checks import check, type_arguments
@@ -66,6 +67,7 @@ ROUTES: dict[str, TopicRoute] = {
     # Containers
     containers.CONTAINER: TopicRoute("node.jobs.migrating_containers:answer"),
     containers.CONTAINER_FLOW: TopicRoute("node.monitoring.flow_probe:in_container"),
+    surveys.SURVEY_TURN: TopicRoute("node.jobs.survey_turns:answer"),
     topics.CONTAINERS: TopicRoute("node.jobs.rollback_trees:describe"),
     topics.ROLL_BACK: TopicRoute("node.jobs.rollback_trees:mark"),
     # Leases and caches

@@ -86,6 +86,8 @@ SPARE_POLL = _SECOND
 """How often a spare, which may wait for months, looks whether it has got a tree. The tree does not wait for
 that.
 """
+SURVEY_KEPT = 300 * _SECOND
+"""How long an agent keeps the summary of a survey after the last turn has ended."""
 STANDBY = 10 * _SECOND
 """How long the agent waits for a container's cw-standby to send or accept one message."""
 POLL = _SECOND / 20
@@ -300,21 +302,32 @@ def nccl_resumed(up: timedelta) -> timedelta:
     return 2 * up + GO
 
 
-def loss_poll_seconds(looks: int, nodes: int, sharing: int) -> float:
-    """Return how many seconds a waiting standby sleeps before it asks all nodes again whether its job has
-    lost a tree.
+def loss_poll_seconds(looks: int, nodes: int) -> float:
+    """Return how many seconds a waiting standby sleeps before it looks again whether its job has lost a tree.
 
-    :param looks: how often it has asked.
-    :param sharing: how many standbys do the same.
+    :param looks: how often it has looked.
     """
-    return min(0.5 + looks / 10, 5.0) + nodes * sharing / 50
+    return min(0.5 + looks / 10, 5.0) + nodes / 50
+
+
+def survey_turn_seconds(nodes: int) -> float:
+    """Return how long a standby may survey and act before another gets the turn. To end a job's survivors
+    takes seven rounds of calls, at 7 ms a node.
+    """
+    return 10 + nodes / 20
+
+
+def arbiter_round(trees: int) -> timedelta:
+    """Return the time in which one agent answers each standby of a job once, at 4 ms each and half load."""
+    return trees * _SECOND / 100
 
 
 def rescue_begin_seconds(nodes: int) -> float:
     """Return how long `recover` waits for a standby to begin a same-step rescue, before it does that itself.
     It is well below the time for which the surviving ranks wait.
     """
-    return GIVE_UP.total_seconds() + loss_poll_seconds(0, nodes, 1)
+    # One pause until the next survey, and one until the standby that rescues is told.
+    return GIVE_UP.total_seconds() + 2 * loss_poll_seconds(0, nodes)
 
 
 def container_poll_seconds(waited: float) -> float:

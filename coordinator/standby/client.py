@@ -75,12 +75,19 @@ class StandbyClient:
         """
         self.stayed: JobView | None = None
         """The tree whose rollback this standby waits for. A spare that has had one waits with its rank."""
+        self.is_first_replacement = False
+        """Whether the job's last survey gives this standby the first of the lost trees."""
         self.afterwards: Callable[[], None] = lambda: None
         """What is left to do once the standby has its job."""
         for tree, store, view in self._records() if request.stay else ():
             if has_stayed(view.record):
                 self.stayed, self.tree, self.store = view, tree, store
                 self.request = replace(request, tree=tree)
+
+    @property
+    def place(self) -> str:
+        """NODE/PID-STARTTIME, which identifies this standby in the cluster."""
+        return f"{self.node}/{self.key}"
 
     @property
     def requires_proof(self) -> bool:

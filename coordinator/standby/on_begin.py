@@ -49,12 +49,12 @@ from cw_snapshot.coordinator.recovery.resume.attempts import (
 )
 from cw_snapshot.coordinator.recovery.silence_watch import assuming_dead
 from cw_snapshot.coordinator.standby.admission import admit, admit_to_snapshots, findings_of
-from cw_snapshot.coordinator.standby.arrival import ArrivalWatch
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.coordinator.standby.pod_hosts import PodHosts
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError, gather
 from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES
 from cw_snapshot.coordinator.standby.service import clock_library_for, libraries_for
+from cw_snapshot.coordinator.standby.waiting.arrival import ArrivalWatch
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.errors.handling import Retry
 from cw_snapshot.snapshot import wall_clock
@@ -105,7 +105,8 @@ def handle_begin(caller: StandbyClient) -> None:
     arrival = ArrivalWatch(caller)
     with caller.standbys.announced(caller.standby), ExitStack() as watching:
         if caller.request.stay:
-            from cw_snapshot.coordinator.standby.stay import watch_for_loss  # gRPC is slow to import
+            # gRPC is slow to import.
+            from cw_snapshot.coordinator.standby.waiting.stay import watch_for_loss
 
             caller.standbys.mark_staying(caller.key, caller.request.trees)
             watching.enter_context(watch_for_loss(caller))
@@ -175,16 +176,17 @@ def _wait_as_spare(caller: StandbyClient, arrival: ArrivalWatch, deadline: float
     """Wait for any tree while the job lives. If the job's other containers wait for a restore, and that of
     tree 0 is lost, take its place.
     """
-    from cw_snapshot.coordinator.standby.spare import ObservedJobState, SpareWatch  # gRPC is slow to import
+    # gRPC is slow to import.
+    from cw_snapshot.coordinator.standby.waiting.spare import ObservedJobState, SpareWatch
 
     why = f"--node-rank {caller.request.tree} is not below --nnodes {caller.request.trees}"
     caller.log(f"waiting as a spare for any container of {caller.job}, because {why}")
     arrival.expect()
     watch, attempts, pause = SpareWatch(caller, deadline), _Attempts(caller), 0.0
     while not arrival.wait(pause, deadlines.SPARE_POLL):
-        sight = watch.look()
+        sight = watch.look(pause)
         if sight is ObservedJobState.LACKS_FIRST:
-            if attempts.succeeds(last=lambda: False):
+            if watch.may_lead and attempts.succeeds(last=lambda: False):
                 return
         elif sight is ObservedJobState.ENDED and not arrival.is_under_way():
             caller.log(f"{caller.job} has ended, and has not needed this spare")
@@ -256,7 +258,8 @@ class _Attempts:
 
         lease = container_lease.read(caller)
         if caller.request.stay:
-            from cw_snapshot.coordinator.standby.stay import gather_for_rollback  # gRPC is slow to import
+            # gRPC is slow to import.
+            from cw_snapshot.coordinator.standby.waiting.stay import gather_for_rollback
 
             if rollback := gather_for_rollback(caller, lease):
                 standbys, silent = rollback
@@ -297,7 +300,7 @@ class _Attempts:
 
         caller = self._caller
         if hosts:
-            hosts.replace([one.node for one in standbys], f"{caller.node}/{caller.key}")
+            hosts.replace([one.node for one in standbys], caller.place)
         if lease:
             container_lease.wait_for_end(caller, lease, silent)
 
@@ -397,7 +400,7 @@ def _resume_or_start(
     dead = [*silent, *(known.nodes if known else ())]  # nodes may have left the cluster, too
     found, least = findings_of(caller, standbys), 0
     if caller.request.stay:
-        from cw_snapshot.coordinator.standby import stay
+        from cw_snapshot.coordinator.standby.waiting import stay
 
         least = stay.unused_incarnation(caller, list(silent))
 

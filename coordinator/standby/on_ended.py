@@ -57,7 +57,7 @@ def handle_ended(caller: StandbyClient) -> None:
 
 
 def _stays(caller: StandbyClient, record: JobRecord) -> bool:
-    from cw_snapshot.coordinator.standby.stay import reason_to_stay  # gRPC is slow to import
+    from cw_snapshot.coordinator.standby.waiting.stay import reason_to_stay  # gRPC is slow to import
 
     if not (why := reason_to_stay(caller, record)):
         return False
@@ -79,7 +79,7 @@ def _release_hosts(caller: StandbyClient) -> None:
     from cw_snapshot.coordinator.standby.pod_hosts import PodHosts
 
     hosts = PodHosts.read(caller.settings, caller.job)
-    if hosts is None or hosts.standby != f"{caller.node}/{caller.key}":
+    if hosts is None or hosts.standby != caller.place:
         return
     left, deadline = set[str](), runtime.monotonic() + deadlines.GONE.total_seconds()
     if not caller.alone:

@@ -18,6 +18,7 @@ from cw_snapshot.coordinator.operations.executor_choice import executor_for
 from cw_snapshot.coordinator.operations.requests import TakeRequest
 from cw_snapshot.coordinator.operations.take import take
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.surveys import NoticeSummary
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.operations.abort import request_abort_of_migrations
 from cw_snapshot.coordinator.recovery.resume.preemption import PreemptionNotice
@@ -91,26 +92,28 @@ def _wait_for_coordinator(caller: StandbyClient, left: timedelta) -> None:
     stopped this tree or the grace period is over. Any of the job's containers may get a notice, but only tree
     0's standby starts a take.
     """
-    deadline, passed = runtime.monotonic() + left.total_seconds(), _forward_notice(caller, first=True)
+    deadline = runtime.monotonic() + left.total_seconds()
+    # gRPC is slow to import.
+    from cw_snapshot.coordinator.standby.peers import forward_notice
+    from cw_snapshot.coordinator.standby.shared_survey import SharedSurvey
+
+    shared = SharedSurvey(caller, NoticeSummary)
+    pause = (_PASS_AGAIN + deadlines.arbiter_round(caller.request.trees)).total_seconds()
+    next_try = runtime.monotonic()
+    passed = False
+    has_failed = False
     while _runs(caller):
+        if not passed and runtime.monotonic() >= next_try:
+            try:
+                passed = forward_notice(caller, shared, pause)
+            except CwError as error:  # such as when the agent of tree 0 is down
+                if not has_failed:
+                    caller.log(f"{error.message} Trying again until --grace ends")
+                has_failed = True
+            next_try = runtime.monotonic() + pause
         # A signal must not end a tree whose take is under way.
-        if runtime.monotonic() > deadline and not caller.is_busy():
+        elif runtime.monotonic() > deadline and not caller.is_busy():
             why = "the log of rank 0's container says why" if passed else "rank 0's container was not reached"
             caller.log(f"the job was not saved within --grace; {why}")
             return
-        runtime.sleep((deadlines.POLL if passed else _PASS_AGAIN).total_seconds())
-        passed = passed or not _runs(caller) or _forward_notice(caller, first=False)
-
-
-def _forward_notice(caller: StandbyClient, *, first: bool) -> bool:
-    """Try to forward a preemption notice to the standby of the job's tree 0, and return whether that worked.
-    It fails if the agent on that tree's node is down.
-    """
-    from cw_snapshot.coordinator.standby.peers import forward_notice  # gRPC is slow to import
-
-    try:
-        return forward_notice(caller)
-    except CwError as error:
-        if first:
-            caller.log(f"{error.message} Trying again until --grace ends")
-        return False
+        runtime.sleep(deadlines.POLL.total_seconds())

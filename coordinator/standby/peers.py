@@ -17,16 +17,18 @@ from cw_snapshot.coordinator.cluster.jobs import (
 from cw_snapshot.coordinator.cluster.leases import LeaseStatus
 from cw_snapshot.coordinator.cluster.loss.silence import SilentNodes
 from cw_snapshot.coordinator.cluster.standbys import standbys_in
+from cw_snapshot.coordinator.protocol.messages.surveys import NoticeSummary
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.coordinator.standby.pod_hosts import PodHosts
 from cw_snapshot.coordinator.standby.restart_proof import RestartProof
+from cw_snapshot.coordinator.standby.shared_survey import SharedSurvey
 from cw_snapshot.errors import CwError
 
 
-def _cluster(caller: StandbyClient) -> Cluster:
+def cluster_of(caller: StandbyClient) -> Cluster:
     """Load the cluster file. It is read each time, because nodes come and go while containers wait."""
     assert caller.settings.cluster is not None
     return Cluster.load(caller.settings.cluster)
@@ -48,7 +50,7 @@ def find_remote_standbys(
     :raises ClusterJobRunsError: the job still runs on some node.
     :raises NodesMayRunJobError, PodNodeSilentError: it may still run on an unreachable node.
     """
-    cluster = _cluster(caller)
+    cluster = cluster_of(caller)
     awake = _responding(describe_nodes_patiently(caller.job, cluster, [caller.node])[0])
     running = [node for node, facts in awake.items() if caller.job in facts.running_jobs]
     seen = [] if pod_hosts or caller.request.spare else _last_seen_on(caller, awake, running)
@@ -70,12 +72,12 @@ def _last_seen_on(caller: StandbyClient, awake: Collection[str], running: Sequen
 
 
 def restart_proof(caller: StandbyClient, lease: LeaseStatus | None = None) -> RestartProof:
-    return RestartProof(caller, _cluster(caller), lease)
+    return RestartProof(caller, cluster_of(caller), lease)
 
 
 def still_occupied(caller: StandbyClient, nodes: Sequence[str]) -> set[str]:
     """Return those of these nodes that don't say that the job has ended there."""
-    return set(nodes) - set(vacant_nodes(caller.job, _cluster(caller).only(nodes)))
+    return set(nodes) - set(vacant_nodes(caller.job, cluster_of(caller).only(nodes)))
 
 
 def set_up_mirror(caller: StandbyClient, job: ClusterJob) -> None:
@@ -83,27 +85,32 @@ def set_up_mirror(caller: StandbyClient, job: ClusterJob) -> None:
 
     :raises CwError: a node is silent, or its agent is too old.
     """
-    mirrors.set_up(job, _cluster(caller))
+    mirrors.set_up(job, cluster_of(caller))
 
 
 def zone_of_node(caller: StandbyClient) -> str:
-    return _cluster(caller).zones.get(caller.node, "")
+    return cluster_of(caller).zones.get(caller.node, "")
 
 
 def send_decision(caller: StandbyClient, others: Sequence[Standby], decision: Mapping[str, Any]) -> None:
     """Send the decision of tree 0's standby to the job's other standbys: to start the job from the beginning,
     or the error that keeps it from running.
     """
-    with _cluster(caller).connect([one.node for one in others]) as clients:
+    with cluster_of(caller).connect([one.node for one in others]) as clients:
         answers_of(ask_all({s.tree: partial(clients[s.node].answer, s.target.key, decision) for s in others}))
 
 
-def forward_notice(caller: StandbyClient) -> bool:
-    """Forward a preemption notice to the standby of tree 0. Return False if no reachable node has
-    that tree.
-    """
-    cluster = _cluster(caller)
+def forward_notice(caller: StandbyClient, shared: SharedSurvey[NoticeSummary], pause: float) -> bool:
+    """Return whether this standby or another has just forwarded a preemption notice to that of tree 0.
 
+    :param pause: the seconds until the next try.
+    """
+    cluster = cluster_of(caller)
+    summary = shared.look(cluster, partial(_notify_first_tree, caller, cluster), pause)
+    return bool(summary and summary["forwarded"])
+
+
+def _notify_first_tree(caller: StandbyClient, cluster: Cluster) -> NoticeSummary:
     def with_first_tree(answers: Mapping[str, wire.NodeFacts | CwError]) -> list[str]:
         return [node for node, facts in _responding(answers).items() if 0 in facts.running_trees]
 
@@ -113,4 +120,4 @@ def forward_notice(caller: StandbyClient) -> bool:
     with cluster.connect(first_nodes) as clients:
         for client in clients.values():
             client.notice(caller.job)
-    return bool(first_nodes)
+    return NoticeSummary(forwarded=bool(first_nodes))

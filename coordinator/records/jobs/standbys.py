@@ -156,6 +156,11 @@ class Standby:
     def spare(self) -> bool:
         return self.tree >= self.trees
 
+    @property
+    def place(self) -> str:
+        """NODE/PID-STARTTIME, which identifies it in the cluster."""
+        return f"{self.node}/{self.target.key}"
+
     def other_slurm_job(self, own: str) -> str:
         """Return the standby's Slurm job if it is not `own`; empty if it is, or if either is none."""
         other = self.target.labels.get(JOB_LABEL, own)

@@ -1,6 +1,6 @@
 """The scheduler of the job's containers. It is not called that, since `scheduler` is the simulation's own.
 
-It keeps a container for each rank and one spare, at most one on a node. Like a real one, it can't tell a dead
+It keeps a container for each rank and spare, at most one on a node. Like a real one, it can't tell a dead
 node from one that is cut off, and replaces the container of either. It reads ranks from the logs.
 """
 
@@ -35,12 +35,12 @@ class Orchestrator:
         self._homes = dict(enumerate(nodes))
         """The node that each rank has last had."""
         self._had_one_at: dict[int, float] = {}
-        """When each rank last had exactly one container. All spares count as the rank `job.size`."""
+        """When each rank last had exactly one container. Spares have the ranks from `job.size` up."""
 
     def start_all(self) -> None:
         self.starts_containers = True
         self._listen()
-        for rank in range(job.size + 1):
+        for rank in range(job.size + self._setup.spares):
             self._start(rank)
 
     def remove_all(self) -> None:
@@ -60,7 +60,7 @@ class Orchestrator:
             tree.cause is Cause.FINISHED and tree.incarnation.living() for tree in job.trees.values()
         )
         if self.starts_containers and not (job.has_finished or is_finishing):
-            for rank in range(job.size + 1):
+            for rank in range(job.size + self._setup.spares):
                 self._keep_one(rank)
 
     def _answers(self, node: Machine) -> bool:
@@ -94,7 +94,7 @@ class Orchestrator:
         nodes = [*filter(self._answers, [self._homes[rank], *self._nodes])]
         free = [node for node in nodes if node not in self._known]
         if rank < job.size:
-            free += [node for node in nodes if node in self._known and self._known[node].rank == job.size]
+            free += [node for node in nodes if node in self._known and self._known[node].rank >= job.size]
         if not free:
             return
         if free[0] in self._known:

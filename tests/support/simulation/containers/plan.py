@@ -17,6 +17,7 @@ class ContainerSetup(Setup):
     """After how many seconds a container that has exited is started again."""
     wait: int = 600
     """The containers' `--wait`, in seconds."""
+    spares: int = 1
 
 
 _LOSSES = (*plan._LOSSES, "kill_container", "kill_container")
@@ -110,6 +111,16 @@ STORIES = {
 }
 
 
+def _large(trees: int) -> Plan:
+    """Rank 0 dies with the first arbiter, and all other ranks fail before there is proof."""
+    spares = trees // 2
+    setup = ContainerSetup(nodes=trees + spares, trees=trees, spares=spares, crashes_after=1)
+    return Plan(setup, (Episode((Fault("die", seconds=24),), seconds=7),))
+
+
+SIZES = {f"of-{trees}": _large(trees) for trees in (4, 12)}
+
+
 def plan_named(story: str, seed: int) -> Plan:
     """Return the plan of `containers:SEED` or `containers-STORY:SEED`."""
-    return plan_of(seed) if story == "containers" else STORIES[story.removeprefix("containers-")]
+    return plan_of(seed) if story == "containers" else (STORIES | SIZES)[story.removeprefix("containers-")]

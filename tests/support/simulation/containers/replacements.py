@@ -14,8 +14,10 @@ from types import SimpleNamespace
 from cw_snapshot.coordinator import standby
 from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.node import local_socket
+from cw_snapshot.coordinator.node.jobs import survey_turns
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.standby import arrival, attendant, client, on_begin, service
+from cw_snapshot.coordinator.standby import attendant, client, on_begin, service
+from cw_snapshot.coordinator.standby.waiting import arrival
 from cw_snapshot.snapshot.kernel import procfs
 from tests.support.simulation.containers import trees
 from tests.support.simulation.containers.sockets import HangupPoll, PacketSocket
@@ -27,7 +29,7 @@ _SLOWER_POLL = timedelta(seconds=0.4)
 """How often a waiting attendant looks for a tree. The real 0.05 s would take most of a seed's time."""
 
 # Attendants import these late. Now they are changed too, and no seed pays for them.
-for _module in pkgutil.iter_modules(standby.__path__, f"{standby.__name__}."):
+for _module in pkgutil.walk_packages(standby.__path__, f"{standby.__name__}."):
     importlib.import_module(_module.name)
 
 
@@ -110,4 +112,4 @@ def replace_containers(proc: Path) -> None:
     service.LibraryBuilds = SimpleNamespace(publish=_nothing)
     deadlines.POLL = _SLOWER_POLL
     arrival.ArrivalWatch.wait.__defaults__ = (_SLOWER_POLL,)
-    scheduler.process_globals.append((caller_context, "identity", dict))
+    scheduler.process_globals += [(caller_context, "identity", dict), (survey_turns, "_turns", dict)]

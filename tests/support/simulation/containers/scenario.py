@@ -14,10 +14,10 @@ from tests.support.simulation.containers.replacements import replace_containers
 from tests.support.simulation.containers.standby import container_with, containers
 from tests.support.simulation.faults import Faults
 from tests.support.simulation.job import JOB, Cause, Tree, job
-from tests.support.simulation.plan import Fault, Plan, Setup
+from tests.support.simulation.plan import Episode, Fault, Plan, Setup
 from tests.support.simulation.safety import Intent, Safety
 from tests.support.simulation.scenario import _HEALS_WITHIN, Scenario, _wait_for
-from tests.support.simulation.scheduler import Machine, ViolationError, scheduler
+from tests.support.simulation.scheduler import Machine, Process, ViolationError, scheduler
 
 
 class ContainerCluster(SimulatedCluster):
@@ -40,6 +40,19 @@ class ContainerCluster(SimulatedCluster):
 
 
 class ContainerFaults(Faults):
+    _callers: frozenset[Machine] = frozenset()
+
+    def begin(self, episode: Episode) -> None:
+        self._callers = frozenset()
+        super().begin(episode)
+
+    def _on_call(self, process: Process, call: str) -> None:
+        """Put the callers of an ordinary agent into the timeline, for the test of P12."""
+        if call.endswith(f" n{job.size}") and process.machine not in self._callers:
+            self._callers |= {process.machine}
+            scheduler.note("is a new caller of the last rank's agent", process)
+        super()._on_call(process, call)
+
     def kill_container(self, fault: Fault) -> None:
         machine = self._machine(fault)
         for container in containers.values():

@@ -84,7 +84,7 @@ def test_a_standby_that_rescues_is_left_alone(nodes):
 def test_recover_rescues_if_no_standby_does(nodes, gives_up):
     nodes.answers = lambda now: replace(BEFORE, rescuing=now <= gives_up)
     assert nodes.rollback.leave_rescue_to_standby(BEFORE) == BEFORE
-    assert (nodes.done, nodes.now) == ([("mark", 0)], gives_up + 31)
+    assert (nodes.done, nodes.now) == ([("mark", 0)], gives_up + 32)
 
 
 def test_the_survivors_run_on_if_the_spare_has_gone(nodes):

@@ -105,7 +105,7 @@ def test_the_agent_tries_again_while_another_is_full_or_away(monkeypatch, tree):
     full = LimitError("operations", "1", "2", "wait.")
     answers, sent = [True, False, full] if tree else [True, full], []
 
-    def ask(_):
+    def ask(*_):
         if (answer := answers.pop()) is full:
             raise full
         return answer
@@ -115,9 +115,11 @@ def test_the_agent_tries_again_while_another_is_full_or_away(monkeypatch, tree):
     monkeypatch.setattr(on_notice, "_runs", lambda _: bool(answers))
     monkeypatch.setattr(on_notice, "send", lambda _, word: sent.append(word))
     monkeypatch.setattr(time, "sleep", lambda _: None)
-    request = SimpleNamespace(grace=timedelta(hours=1), number=0)
+    request = SimpleNamespace(grace=timedelta(hours=1), number=0, trees=2)
     caller = SimpleNamespace(request=request, tree=tree, own_tree=lambda: None, log=print, connection=None)
     caller.is_busy = lambda: False
+    caller.container = SimpleNamespace(owner="")
+    monkeypatch.setattr(on_notice, "_PASS_AGAIN", timedelta())
     on_notice.handle_notice(caller)
     assert (answers, sent) == ([], ["done"])
 

@@ -2,29 +2,50 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
-from pathlib import Path
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
-from cw_snapshot.coordinator.cluster.loss.assessment import JobSurvey, assess
+from cw_snapshot.coordinator.cluster.loss.assessment import JobSurvey
 from cw_snapshot.coordinator.cluster.loss.proofs import JobKind
 from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord
-from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.standby import stay
+from cw_snapshot.coordinator.recovery.container_rollback import ContainerSurvey
+from cw_snapshot.coordinator.standby.waiting import stay
+from tests.support.coordinator.arbiters import Arbiters, caller_on
+
+OWN = TreeRecord("n1", 0, 0, "ended", 1, standby="7-1", trees=2)
+PEER = TreeRecord("n2", 1, 0, "running", standby="8-1", trees=2)
 
 
-def test_it_asks_again_while_its_own_agent_is_slow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without that agent's answer, the job seems to have gone on without this container."""
-    seen = [TreeRecord("n1", 0, 0, "ended", 1, standby="7-1", trees=2), TreeRecord("n2", 1, 0, "lost")]
-    slow = SimpleNamespace(errors={"n1": None}, loss=None, stopped=False)
-    whole = SimpleNamespace(errors={}, loss=assess(JobSurvey(JobKind.CONTAINERS, 2, seen)), stopped=False)
-    surveys = SimpleNamespace(survey=iter([slow, slow, whole]).__next__)
-    monkeypatch.setattr(stay, "_rollback", lambda _: surveys)
-    monkeypatch.setattr(deadlines, "RETRY", timedelta())
-    caller, record = (
-        SimpleNamespace(node="n1", tree=0, key="7-1"),
-        SimpleNamespace(status=tmp_path / "status", labels={}),
-    )
-    assert stay.reason_to_stay(caller, record) == "it has lost rank 1"
+def survey(*seen):
+    job = JobSurvey(JobKind.CONTAINERS, 2, seen, hosts_known=True)
+    return ContainerSurvey(job, [], [], [], {}, migrating=False, stopped_up_to=-1, unused=1)
+
+
+WHOLE = survey(OWN, PEER)
+DOWN = survey(OWN, TreeRecord("n2", 1, 0, "lost"))
+UNHEARD = replace(survey(PEER), silent=["n1"])
+
+
+@pytest.mark.parametrize(
+    ("at_first", "seconds", "stays"),
+    [
+        pytest.param(WHOLE, 1, True, id="the peer's node notices the loss a moment later"),
+        pytest.param(WHOLE, 3, False, id="it has failed by itself"),
+        pytest.param(UNHEARD, 20, True, id="its own agent is slow"),
+        pytest.param(UNHEARD, 40, False, id="its own agent stays silent"),
+        pytest.param(replace(DOWN, stopped_up_to=0), 1, False, id="stopped"),
+        pytest.param(survey(OWN, TreeRecord("n2", 1, 0, "ended", 3)), 1, False, id="the peer has failed"),
+        pytest.param(survey(OWN, replace(PEER, incarnation=1, restored_from="s")), 1, False, id="replaced"),
+    ],
+)
+def test_it_stays_only_for_a_loss(tmp_path, monkeypatch, at_first, seconds, stays):
+    """After `seconds`, the nodes report the loss of rank 1."""
+    cluster = Arbiters(monkeypatch)
+    changes = cluster.now + seconds
+    rollback = SimpleNamespace(survey=lambda: at_first if cluster.now < changes else DOWN)
+    monkeypatch.setattr(stay, "_rollback", lambda _: rollback)
+    monkeypatch.setattr(stay, "cluster_of", lambda _: cluster)
+    record = SimpleNamespace(status=tmp_path / "status", labels={})
+    assert stay.reason_to_stay(caller_on("n1"), record) == ("it has lost rank 1" if stays else "")

@@ -8,7 +8,8 @@ from unittest.mock import MagicMock
 import pytest
 
 from cw_snapshot.coordinator.records.jobs.standbys import Standby, TargetContainer
-from cw_snapshot.coordinator.standby import on_begin, stay
+from cw_snapshot.coordinator.standby import on_begin
+from cw_snapshot.coordinator.standby.waiting import stay
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 

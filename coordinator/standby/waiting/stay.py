@@ -13,7 +13,6 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from datetime import timedelta
 
-from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.leases import LeaseStatus
 from cw_snapshot.coordinator.cluster.loss.assessment import JobAssessment
 from cw_snapshot.coordinator.host import runtime
@@ -21,6 +20,7 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.same_step.answers import replay_refusal
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
+from cw_snapshot.coordinator.protocol.messages.surveys import LossSummary
 from cw_snapshot.coordinator.protocol.wire.remote_errors import error_document
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.local import JobRecord
@@ -30,15 +30,21 @@ from cw_snapshot.coordinator.records.operations.abort import (
     abort_remote_takes_and_migrations,
     abort_takes_and_migrations,
 )
-from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback, ContainerSurvey
+from cw_snapshot.coordinator.recovery.container_rollback import (
+    ContainerRollback,
+    ContainerSurvey,
+    choose_replacements,
+)
 from cw_snapshot.coordinator.recovery.decision import Knowledge, Role
 from cw_snapshot.coordinator.recovery.driver import Effects, JobChangedError, Party, drive
 from cw_snapshot.coordinator.recovery.same_step import has_hook
 from cw_snapshot.coordinator.standby import container_lease
 from cw_snapshot.coordinator.standby.cached_restore import own_snapshots
 from cw_snapshot.coordinator.standby.client import StandbyClient
+from cw_snapshot.coordinator.standby.peers import cluster_of
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError
-from cw_snapshot.coordinator.standby.same_step import StandbyReplay
+from cw_snapshot.coordinator.standby.shared_survey import SharedSurvey
+from cw_snapshot.coordinator.standby.waiting.same_step import StandbyReplay
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.commit import Commit
@@ -55,12 +61,10 @@ class NoRollbackError(CwError):
 
 
 def _rollback(caller: StandbyClient, lease: LeaseStatus | None = None) -> ContainerRollback:
-    """The cluster file is read each time, because nodes come and go while containers wait."""
-    settings, request = caller.settings, caller.request
-    assert settings.cluster is not None
-    cluster, jobs = Cluster.load(settings.cluster), caller.records.cluster
     owner = caller.container.owner
-    return ContainerRollback(caller.job, owner, request.trees, settings, jobs, cluster, lease=lease)
+    trees = caller.request.trees
+    jobs = caller.records.cluster
+    return ContainerRollback(caller.job, owner, trees, caller.settings, jobs, cluster_of(caller), lease=lease)
 
 
 def _why(loss: JobAssessment) -> str:
@@ -70,39 +74,68 @@ def _why(loss: JobAssessment) -> str:
     return f"rank {ranks} is on a node that does not answer" if loss.unproven else f"it has lost rank {ranks}"
 
 
+def _summary_of(survey: ContainerSurvey, obstacle: str = "") -> LossSummary:
+    loss = survey.loss or JobAssessment()
+    why_ended = f"rank {loss.ended[0].tree} has ended by itself" if loss.ended else ""
+    standbys = {f"{tree.node}/{tree.standby}" for tree in survey.seen if tree.standby}
+    surviving = {f"{tree.node}/{tree.standby}" for tree in loss.survivors.values()}
+    chosen = choose_replacements(loss, survey.waiting)
+    return LossSummary(
+        why_over="it was stopped" if survey.stopped else why_ended,
+        why_down=_why(loss) if loss.is_down else "",
+        obstacle=obstacle,
+        unheard=survey.silent,
+        left_behind=sorted(standbys - surviving),
+        first_replacement=chosen[min(chosen)].place if chosen else "",
+    )
+
+
+def _loss_survey(caller: StandbyClient) -> SharedSurvey[LossSummary]:
+    # Only a standby with --lease takes the lease's end as proof.
+    return SharedSurvey(caller, LossSummary, bool(caller.request.lease))
+
+
 def reason_to_stay(caller: StandbyClient, record: JobRecord) -> str:
     """Return why a container stays although its tree has failed or was killed; "" if that is the job's end.
 
     A dying container closes its connections before its node counts it as gone, so this looks for a moment.
     """
-    if (order := rollback_order(record)) is not None:
-        return "" if caller.node in order.get("broken", ()) else "it was ended for a recovery"
-    if wants_same_step(record.labels) and (why := replay_refusal(caller.settings, caller.job, caller.tree)):
-        return f"its replay has failed: {why}"
-    begun = runtime.monotonic()
+    shared = _loss_survey(caller)
+    ended = shared.began
     while True:
-        waited = timedelta(seconds=runtime.monotonic() - begun)  # read first: the last look must begin late
+        order = rollback_order(record)
+        if order is not None:
+            return "" if caller.node in order.get("broken", ()) else "it was ended for a recovery"
+        refusal = wants_same_step(record.labels) and replay_refusal(caller.settings, caller.job, caller.tree)
+        if refusal:
+            return f"its replay has failed: {refusal}"
+        pause = (deadlines.RETRY + deadlines.arbiter_round(caller.request.trees)).total_seconds()
         try:
-            found = _rollback(caller).survey()
+            summary = shared.look(cluster_of(caller), lambda: _summary_of(_rollback(caller).survey()), pause)
         except CwError as error:
             caller.log(f"the job's other nodes can't be asked: {error.message}")
             return ""
-        if caller.node in found.errors and waited < deadlines.GIVE_UP:  # our own agent is slow
-            runtime.sleep(deadlines.RETRY.total_seconds())
-            continue
-        if (loss := found.loss) is None or loss.ended or found.stopped:
-            return ""
-        if (own := loss.survivors.get(caller.tree)) is None or (own.node, own.standby) != _place(caller):
-            return ""  # the job has gone on without this container
-        if loss.is_down:
-            return _why(loss)
-        if waited > deadlines.SILENCE:
-            return ""
-        runtime.sleep(deadlines.RETRY.total_seconds())
+        waited = timedelta(seconds=shared.began - ended)
+        reason = _reason_in(summary, caller, waited, is_own=shared.is_surveyor) if summary else None
+        if reason is not None:
+            return reason
+        runtime.sleep(pause)
 
 
-def _place(caller: StandbyClient) -> tuple[str, str]:
-    return caller.node, caller.key
+def _reason_in(summary: LossSummary, caller: StandbyClient, waited: timedelta, *, is_own: bool) -> str | None:
+    """Return what :func:`reason_to_stay` does, or None if only a later survey can tell.
+
+    :param waited: the time from the tree's end to the survey's beginning.
+    """
+    if summary["why_over"] or caller.place in summary["left_behind"]:
+        return ""
+    if caller.node in summary["unheard"]:
+        if waited < deadlines.GIVE_UP:  # our own agent may be slow, and its silence looks like a loss
+            return None
+        return "" if is_own else summary["why_down"]  # cut off from the surveyor, as the tree may have been
+    if summary["why_down"] or waited > deadlines.SILENCE:
+        return summary["why_down"]
+    return None
 
 
 @contextmanager
@@ -111,18 +144,21 @@ def watch_for_loss(caller: StandbyClient) -> Iterator[None]:
     over = runtime.new_event()
 
     def watch() -> None:
-        logged, nodes = "", 0
+        shared = _loss_survey(caller)
+        logged = ""
+        pause = deadlines.loss_poll_seconds(0, caller.request.trees)
         for looks in itertools.count():
             try:
-                rollback = _rollback(caller, container_lease.read(caller))
-                nodes = len(rollback.cluster.nodes)
-                _look(caller, rollback)
-                logged = ""
+                cluster = cluster_of(caller)
+                pause = deadlines.loss_poll_seconds(looks, len(cluster.nodes))
+                summary = shared.look(cluster, lambda: _survey_and_act(caller), pause)
+                obstacle = _follow(caller, summary, is_own=shared.is_surveyor) if summary else logged
             except CwError as error:
-                if logged != (logged := f"waiting: {error}"):
-                    caller.log(logged)
-            sharing = caller.request.trees if caller.stayed else 1
-            if over.wait(deadlines.loss_poll_seconds(looks, nodes, sharing)):
+                obstacle = str(error)
+            if obstacle and obstacle != logged:
+                caller.log(f"waiting: {obstacle}")
+            logged = obstacle
+            if over.wait(pause):
                 return
 
     runtime.start_thread(watch, name="loss")
@@ -132,10 +168,21 @@ def watch_for_loss(caller: StandbyClient) -> Iterator[None]:
         over.set()
 
 
+def _follow(caller: StandbyClient, summary: LossSummary, *, is_own: bool) -> str:
+    """Do a waiting standby's part after a survey, and return what holds up the rollback, or ""."""
+    caller.is_first_replacement = summary["first_replacement"] == caller.place
+    if caller.is_first_replacement and not is_own:
+        # Only this standby may rescue. It may also reach a node or a store that the surveyor can't.
+        summary = _survey_and_act(caller)
+    if caller.stayed and summary["why_over"]:
+        refusal = NoRollbackError(job=caller.job, why=summary["why_over"])
+        caller.standbys.answer(caller.key, {"error": error_document(refusal)})
+    return summary["obstacle"]
+
+
 class _StandbySteps(Party, Effects):
     """The steps of one look of a waiting standby."""
 
-    latest: ContainerSurvey
     _newest: Commit
 
     def __init__(self, caller: StandbyClient, rollback: ContainerRollback, held: ExitStack) -> None:
@@ -143,15 +190,11 @@ class _StandbySteps(Party, Effects):
         self._rollback = rollback
         self._held = held
         self._no_replay = ""
+        self.latest = rollback.survey()
 
     def survey(self) -> Knowledge:
-        caller = self._caller
-        survey = self._rollback.survey()
+        survey = self.latest
         loss = survey.loss or JobAssessment()  # without a container, nothing is left to roll back
-        if caller.stayed and (loss.ended or survey.stopped):
-            why = "it was stopped" if survey.stopped else f"rank {loss.ended[0].tree} has ended by itself"
-            refusal = NoRollbackError(job=caller.job, why=why)
-            caller.standbys.answer(caller.key, {"error": error_document(refusal)})
         if survey.stopped:
             loss = replace(loss, is_over=True, is_stopped=True)
         elif loss.unproven:
@@ -196,10 +239,8 @@ class _StandbySteps(Party, Effects):
             raise JobChangedError
         self.latest = now
         chosen = self._rollback.plan(now)
-        if known.needs_rescue:
-            rescuer = chosen[min(chosen)]
-            if (rescuer.node, rescuer.target.key) != _place(caller):
-                return replace(known, others_end_survivors=True)
+        if known.needs_rescue and chosen[min(chosen)].place != caller.place:
+            return replace(known, others_end_survivors=True)
         trail = audit.action(caller.settings, "recover", job=caller.job, owner=caller.container.owner)
         self._held.enter_context(trail)
         return known
@@ -221,10 +262,16 @@ class _StandbySteps(Party, Effects):
             abort_remote_takes_and_migrations(settings, job, deadlines.HURRIED_ABORT)
 
 
-def _look(caller: StandbyClient, rollback: ContainerRollback) -> None:
-    with dropping(JobChangedError), ExitStack() as held:  # the next look sees what it has become
-        steps = _StandbySteps(caller, rollback, held)
-        drive(caller.job, steps, lambda _: steps)
+def _survey_and_act(caller: StandbyClient) -> LossSummary:
+    """Ask all nodes, and end the job's survivors if it can be rolled back."""
+    held = ExitStack()
+    steps = _StandbySteps(caller, _rollback(caller, container_lease.read(caller)), held)
+    try:
+        with dropping(JobChangedError), held:  # the next look sees what it has become
+            drive(caller.job, steps, lambda _: steps)
+    except CwError as error:
+        return _summary_of(steps.latest, obstacle=str(error))
+    return _summary_of(steps.latest)
 
 
 def gather_for_rollback(
@@ -247,7 +294,7 @@ def gather_for_rollback(
         if not one.runs and (stayed := waiting.get((one.node, one.standby))):
             chosen[tree] = stayed
     faults = [f"rank {tree} does not wait yet" for tree in range(rollback.trees) if tree not in chosen]
-    if not faults and (chosen[0].node, chosen[0].target.key) != _place(caller):
+    if not faults and chosen[0].place != caller.place:
         faults = [f"rank 0 goes to another container, on {chosen[0].node}"]
     if faults:
         raise ContainersIncompleteError(job=caller.job, trees=rollback.trees, evidence=faults[:8])

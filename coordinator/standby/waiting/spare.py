@@ -1,7 +1,7 @@
 """How a spare follows its job, to wait as long as that lives and no longer.
 
-While the job runs, the spare asks one of its nodes every few seconds, whatever the job's size. It asks all
-nodes only when that one no longer says yes.
+While the job runs, the spare asks one of its nodes every few seconds, whatever the job's size. Only when that
+one no longer says yes does one of the job's spares ask all nodes, for the others too.
 """
 
 from __future__ import annotations
@@ -18,12 +18,15 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.containers import CONTAINER, ContainerQuestion
+from cw_snapshot.coordinator.protocol.messages.surveys import PresenceSummary
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError
 from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.standby.client import StandbyClient
+from cw_snapshot.coordinator.standby.peers import cluster_of
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError
+from cw_snapshot.coordinator.standby.shared_survey import SharedSurvey
 from cw_snapshot.errors import CwError
 
 
@@ -42,25 +45,33 @@ class ObservedJobState(Enum):
     """It has run, and been absent for longer than its containers need to ask for a restore."""
 
 
-def sight_of(
-    spare: Standby, answers: Mapping[str, wire.NodeFacts | CwError], hosts: Collection[str]
-) -> tuple[ObservedJobState, list[str]]:
-    """Return the state of a spare's job by all nodes' answers, and the nodes that run it.
+def _presence_in(spare: Standby, answers: Mapping[str, wire.NodeFacts | CwError]) -> PresenceSummary:
+    awake = {node: facts for node, facts in answers.items() if not isinstance(facts, CwError)}
+    slurm_job = spare.target.labels.get(JOB_LABEL, "")
+    ours = (standby for standby in standbys_in(awake) if standby.target.owner == spare.target.owner)
+    ranks = [standby.tree for standby in ours if not (standby.spare or standby.other_slurm_job(slurm_job))]
+    return PresenceSummary(
+        awake=list(awake),
+        running=[node for node, facts in awake.items() if spare.job in facts.running_jobs],
+        first_nodes=[node for node, facts in awake.items() if 0 in facts.running_trees],
+        gathers=any(facts.restores for facts in awake.values()) or 0 in ranks,
+        has_waiting_ranks=bool(ranks),
+    )
+
+
+def _sight_of(presence: PresenceSummary, hosts: Collection[str]) -> ObservedJobState:
+    """Return the state of a spare's job.
 
     :param hosts: the nodes on which the job was last seen; none if it has not been.
     """
-    awake = {node: facts for node, facts in answers.items() if not isinstance(facts, CwError)}
-    if running := [node for node, facts in awake.items() if spare.job in facts.running_jobs]:
-        return ObservedJobState.RUNS, running
-    ours = (one for one in standbys_in(awake) if one.target.owner == spare.target.owner and not one.spare)
-    ranks = [one for one in ours if not one.other_slurm_job(spare.target.labels.get(JOB_LABEL, ""))]
-    if any(facts.restores for facts in awake.values()) or any(one.tree == 0 for one in ranks):
-        return ObservedJobState.GATHERS, []
-    if ranks:
-        return ObservedJobState.LACKS_FIRST if hosts else ObservedJobState.GATHERS, []
-    return ObservedJobState.SILENT if hosts and awake.keys().isdisjoint(
-        hosts
-    ) else ObservedJobState.ABSENT, []
+    if presence["running"]:
+        return ObservedJobState.RUNS
+    if presence["gathers"]:
+        return ObservedJobState.GATHERS
+    if presence["has_waiting_ranks"]:
+        return ObservedJobState.LACKS_FIRST if hosts else ObservedJobState.GATHERS
+    are_silent = hosts and set(hosts).isdisjoint(presence["awake"])
+    return ObservedJobState.SILENT if are_silent else ObservedJobState.ABSENT
 
 
 class SpareWatch:
@@ -74,11 +85,25 @@ class SpareWatch:
         self._sight, self._hosts = ObservedJobState.ABSENT, list[str]()
         self.since = runtime.monotonic()
         """Since when the job has been as it was last seen, on the monotonic clock."""
+        self._shared = self._new_survey()
         self._saw(caller.standbys.hosts(caller.key))
 
-    def look(self) -> ObservedJobState:
-        """Ask the nodes about the job.
+    @property
+    def may_lead(self) -> bool:
+        """Whether this spare tries to take the place of tree 0. Each that does asks all nodes."""
+        return self._shared.is_surveyor or self._caller.is_first_replacement
 
+    def _new_survey(self) -> SharedSurvey[PresenceSummary]:
+        """Only spares that could equally lead a restore share a survey, since the surveyor leads it."""
+        caller = self._caller
+        slurm_job = caller.standby.target.labels.get(JOB_LABEL, "")
+        abilities = (caller.request.stay, bool(caller.request.lease), bool(self._hosts))
+        return SharedSurvey(caller, PresenceSummary, slurm_job, *abilities)
+
+    def look(self, pause: float) -> ObservedJobState | None:
+        """Return the job's state; None while another spare is finding it out.
+
+        :param pause: about how many seconds pass until the next look.
         :raises ContainersIncompleteError: it has not begun within --wait.
         :raises NodesMayRunJobError: its nodes have been silent for as long.
         :raises RemoteError: tree 0's standby could neither start nor restore it.
@@ -89,7 +114,10 @@ class SpareWatch:
         if "error" in answer:
             raise RemoteError(answer["error"], "container 0")
         self._saw(answer.get("nodes", []))
-        if (sight := self._ask()) is not self._sight:
+        sight = self._ask(pause)
+        if sight is None:
+            return None
+        if sight is not self._sight:
             self._sight, self.since = sight, runtime.monotonic()
         lasted = runtime.monotonic() - self.since
         if sight is ObservedJobState.SILENT and lasted > caller.request.wait.total_seconds():
@@ -102,24 +130,27 @@ class SpareWatch:
         patience = min(deadlines.GONE, caller.request.wait / 4).total_seconds()
         return ObservedJobState.ENDED if self._hosts and lasted > patience else sight
 
-    def _ask(self) -> ObservedJobState:
-        job, spare, path = self._caller.job, self._caller.standby, self._caller.settings.cluster
-        assert path is not None
+    def _ask(self, pause: float) -> ObservedJobState | None:
+        job = self._caller.job
+        spare = self._caller.standby
         try:
-            cluster = Cluster.load(path)  # nodes come and go while a spare waits
+            cluster = cluster_of(self._caller)
         except CwError:  # the file is being replaced, or its store is away
             return self._sight if self._sight is not ObservedJobState.ABSENT else ObservedJobState.SILENT
         if self._sight is ObservedJobState.RUNS:
-            one = [node for node in self._hosts if node in cluster.nodes][:1]
-            if sight_of(spare, describe_nodes(job, cluster.only(one), one), one)[0] is ObservedJobState.RUNS:
+            asked = [node for node in self._hosts if node in cluster.nodes][:1]
+            if _presence_in(spare, describe_nodes(job, cluster.only(asked), asked))["running"]:
+                self._shared = self._new_survey()  # all surveys until now are out of date
                 return ObservedJobState.RUNS
-        answers = describe_nodes_patiently(job, cluster)[0]
-        sight, running = sight_of(spare, answers, self._hosts)
-        for node, facts in answers.items():
-            if not isinstance(facts, CwError) and 0 in facts.running_trees:
-                self._require_same_slurm_job(cluster, node)
-        self._saw(running)
-        return sight
+        presence = self._shared.look(
+            cluster, lambda: _presence_in(spare, describe_nodes_patiently(job, cluster)[0]), pause
+        )
+        if presence is None:
+            return None
+        for node in presence["first_nodes"]:
+            self._require_same_slurm_job(cluster, node)
+        self._saw(presence["running"])
+        return _sight_of(presence, self._hosts)
 
     def _require_same_slurm_job(self, cluster: Cluster, first_node: str) -> None:
         caller = self._caller
@@ -141,5 +172,6 @@ class SpareWatch:
         caller = self._caller
         if hosts and hosts != self._hosts:
             self._hosts = hosts
+            self._shared = self._new_survey()
             caller.standbys.remember_hosts(caller.key, hosts)
             caller.standbys.announce(replace(caller.standby, has_seen_job=True))

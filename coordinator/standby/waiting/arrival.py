@@ -59,5 +59,5 @@ class ArrivalWatch:
         caller = self._caller
         with dropping(CwError):  # the job's next pod then asks the nodes
             if caller.container.namespace and (hosts := PodHosts.read(caller.settings, caller.job)):
-                writer = f"{caller.node}/{caller.key}" if caller.tree == 0 else hosts.standby
+                writer = caller.place if caller.tree == 0 else hosts.standby
                 hosts.replace([*hosts.nodes, caller.node], writer)

@@ -1,0 +1,73 @@
+"""How the standbys of a job share one survey of its nodes. See "Surveys" in docs/internals/standby.md."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NotRequired, TypedDict
+
+from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, Topic
+
+
+class SurveyReport(TypedDict):
+    began: float
+    """When the survey's turn was given, on the monotonic clock of the agent that has given it."""
+    summary: Mapping[str, Any]
+
+
+class TurnQuestion(JobQuestion):
+    """Asks for the turn to survey, unless another standby has it."""
+
+    subject: str
+    """Standbys share a survey only if this is equal."""
+    standby: str
+    """The one that asks, as NODE/PID-STARTTIME."""
+    seconds: float
+    """When its turn ends, unless it asks again."""
+    report: NotRequired[SurveyReport]
+
+
+class TurnAnswer(TypedDict):
+    surveyor: str
+    """The standby that has the turn."""
+    now: float
+    """The agent's monotonic time."""
+    newest: SurveyReport | None
+
+
+SURVEY_TURN = Topic[TurnQuestion, TurnAnswer]("survey-turn")
+
+
+class LossSummary(TypedDict):
+    """What standbys with `--stay` are told. It names standbys as NODE/PID-STARTTIME."""
+
+    why_over: str
+    """Why the job must not be rolled back any more; empty if it may."""
+    why_down: str
+    """Why it needs a rollback; empty if it does not."""
+    obstacle: str
+    """The error that holds up the rollback, if any."""
+    unheard: list[str]
+    """The nodes that did not answer."""
+    left_behind: list[str]
+    """The standbys without which the job has gone on."""
+    first_replacement: str
+    """The standby that gets the first lost tree, if any."""
+
+
+class PresenceSummary(TypedDict):
+    """What spares are told."""
+
+    awake: list[str]
+    running: list[str]
+    """The nodes that run a tree."""
+    first_nodes: list[str]
+    """Those that run tree 0."""
+    gathers: bool
+    """The job is being restored, or the standby of its tree 0 waits."""
+    has_waiting_ranks: bool
+
+
+class NoticeSummary(TypedDict):
+    """What standbys with a preemption notice are told."""
+
+    forwarded: bool

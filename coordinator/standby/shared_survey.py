@@ -1,0 +1,117 @@
+"""Lets one standby of a job survey the nodes, and tells the others what it has seen (P12).
+
+An agent, the arbiter, gives the turn and keeps the summary. The turn only saves work: whoever kills or
+restores a tree has asked the nodes itself, so two surveyors at once do no harm (P10).
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+from collections.abc import Callable, Mapping
+from typing import Any, Generic, TypeVar, cast
+
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.loss.evidence import marked_off
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.checks import check
+from cw_snapshot.coordinator.protocol.messages.surveys import (
+    SURVEY_TURN,
+    SurveyReport,
+    TurnAnswer,
+    TurnQuestion,
+)
+from cw_snapshot.coordinator.standby.client import StandbyClient
+from cw_snapshot.errors import CwError
+
+_ARBITERS = 3
+"""How many agents are tried before a standby surveys without a turn."""
+_SummaryT = TypeVar("_SummaryT", bound=Mapping[str, Any])
+_log = logging.getLogger(__name__)
+
+
+class SharedSurvey(Generic[_SummaryT]):
+    """One standby's part in the surveys that give one type of summary.
+
+    :param conditions: all else on which the summary depends. Standbys that differ in it share nothing.
+    """
+
+    def __init__(self, caller: StandbyClient, summary_type: type[_SummaryT], *conditions: object) -> None:
+        self._caller = caller
+        self._summary_type = summary_type
+        subject = [summary_type.__name__, caller.container.owner, caller.request.trees, *conditions]
+        self._subject = json.dumps(subject)
+        self._arbiter = ""
+        self._told: SurveyReport | None = None
+        self.began = runtime.monotonic()
+        """The monotonic time at which the last summary's survey began, at the earliest."""
+        self.is_surveyor = False
+        """Whether that survey was this standby's own."""
+
+    def look(self, cluster: Cluster, survey: Callable[[], _SummaryT], pause: float) -> _SummaryT | None:
+        """Return the summary of a new survey, this standby's or another's; None if there is none yet. It is
+        never of a survey that began before the last one, or before this object was made.
+
+        :param pause: the seconds until the next look, for which a surveyor keeps its turn.
+        :raises CwError: as `survey`.
+        """
+        asked = runtime.monotonic()
+        turn = self._ask_for_turn(cluster)
+        self.is_surveyor = turn is None or turn["surveyor"] == self._caller.place
+        if turn and not self.is_surveyor:
+            _log.debug("job %s: no survey, because %s has the turn", self._caller.job, turn["surveyor"])
+            return self._news_in(turn, asked)
+        self.began = runtime.monotonic()
+        if turn is None:
+            return survey()
+        try:
+            summary = survey()
+        except CwError:
+            self._ask(cluster, self._arbiter, 0)  # another standby may have more luck
+            raise
+        self._told = SurveyReport(began=turn["now"], summary=summary)
+        self._ask(cluster, self._arbiter, pause + deadlines.SILENCE.total_seconds(), self._told)
+        return summary
+
+    def _news_in(self, turn: TurnAnswer, asked: float) -> _SummaryT | None:
+        report = turn["newest"]
+        if report is None or report == self._told:
+            return None
+        # From the question, not the answer: a delay must not make a survey seem newer than it is.
+        began = asked - (turn["now"] - report["began"])
+        if began < self.began:
+            return None
+        check(report["summary"], self._summary_type, f"The survey of {turn['surveyor']}")
+        self._told = report
+        self.began = began
+        return cast("_SummaryT", report["summary"])
+
+    def _ask_for_turn(self, cluster: Cluster) -> TurnAnswer | None:
+        """Return the answer of the first arbiter that gives one. An agent of an older release gives none."""
+        nodes = list(cluster.nodes)
+        # Far apart in the cluster file, since neighbours often fail together.
+        arbiters = nodes[:: math.ceil(len(nodes) / _ARBITERS) or 1]
+        # The one that has answered last comes first, so that a dead one delays only one look.
+        for arbiter in sorted(arbiters, key=lambda node: node != self._arbiter):
+            if marked_off(self._caller.settings, [arbiter]):
+                continue
+            turn = self._ask(cluster, arbiter, deadlines.survey_turn_seconds(len(nodes)))
+            if turn:
+                self._arbiter = arbiter
+                return turn
+        return None
+
+    def _ask(
+        self, cluster: Cluster, arbiter: str, seconds: float, report: SurveyReport | None = None
+    ) -> TurnAnswer | None:
+        caller = self._caller
+        question = TurnQuestion(job=caller.job, subject=self._subject, standby=caller.place, seconds=seconds)
+        if report:
+            question["report"] = report
+        limit = deadlines.SILENCE + deadlines.arbiter_round(caller.request.trees)
+        with dropping(CwError), cluster.connect([arbiter]) as clients:
+            return clients[arbiter].ask(SURVEY_TURN, question, limit)
+        return None
