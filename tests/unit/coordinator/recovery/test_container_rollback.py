@@ -14,7 +14,9 @@ from cw_snapshot.coordinator.cluster.loss.assessment import JobSurvey
 from cw_snapshot.coordinator.cluster.loss.proofs import JobKind
 from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.jobs.standbys import Standby, StandbyRegistry, TargetContainer
+from cw_snapshot.coordinator.recovery import container_rollback
 from cw_snapshot.coordinator.recovery.container_rollback import (
     ContainerRollback,
     ContainerSurvey,
@@ -115,4 +117,65 @@ def test_the_first_node_may_be_silent_in_a_replay_but_not_for_ever(nodes):
     assert (trees, report.steps_lost) == (RESTORED, 0)
     ask.side_effect = SILENT
     with pytest.raises(NodeUnreachableError, match="the job was restored"):
+        nodes.rollback.await_replay(BEFORE, RESTORED)
+
+
+def test_a_job_that_is_restored_already_needs_no_rescue(nodes):
+    nodes.answers = lambda _: survey(SURVIVOR, *RESTORED)
+    assert (nodes.rollback.leave_rescue_to_standby(BEFORE), nodes.now) == (None, 0)
+
+
+def test_a_standby_may_not_rescue_for_ever(nodes):
+    rescuing = replace(BEFORE, rescuing=True)
+    limit = container_rollback.RESCUE_LIMIT.total_seconds()
+    nodes.answers = lambda now: rescuing if now < 2 * limit else BEFORE
+    assert nodes.rollback.leave_rescue_to_standby(BEFORE) == rescuing
+    assert limit < nodes.now < limit + 40
+
+
+def test_a_restore_is_awaited_for_as_long_as_it_is_under_way(nodes, monkeypatch):
+    lasts = 3 * deadlines.ROLLBACK.total_seconds()
+    monkeypatch.setattr(ContainerRollback, "is_restoring", lambda *_: nodes.now < lasts)
+    nodes.answers = lambda _: survey(*reversed(RESTORED))
+    assert (nodes.rollback.await_restore(BEFORE, "n1"), nodes.now) == (RESTORED, lasts)
+
+
+@pytest.mark.parametrize("left", [BEFORE, survey(RESTORED[0], LOST), survey(LOST)])
+def test_a_rollback_fails_without_a_restore_and_at_once_without_containers(nodes, left):
+    nodes.answers = lambda _: left
+    with pytest.raises(container_rollback.RollbackFailedError):
+        nodes.rollback.await_restore(BEFORE, "n1")
+    assert nodes.now == (deadlines.ROLLBACK.total_seconds() if left.loss else 0)
+
+
+def test_trees_of_a_restore_that_has_just_been_undone_are_no_success(nodes):
+    surveys = iter([survey(*RESTORED)])
+    nodes.answers = lambda _: next(surveys, BEFORE)
+    with pytest.raises(container_rollback.RollbackFailedError):
+        nodes.rollback.await_restore(BEFORE, "n1")
+
+
+@pytest.mark.parametrize("restored_at", [0, 5])
+def test_a_replay_that_ends_in_another_rollback_gives_its_trees(nodes, restored_at):
+    marked = [replace(tree, order={}) for tree in RESTORED]
+    again = [replace(tree, incarnation=2) for tree in RESTORED]
+    nodes.answers = lambda now: survey(*(marked if now < restored_at else again))
+    ask = nodes.rollback.cluster.connect().__enter__()["n1"].ask
+    ask.side_effect = [{"report": {"reason": why}, "traffic": {"disk_bytes": 3}} for why in ("a", "b")]
+    trees, report = nodes.rollback.await_replay(BEFORE, RESTORED)
+    assert (trees, report.reason, report.disk_bytes) == (again, "b", 3)
+
+
+def test_a_job_may_finish_right_after_its_replay(nodes):
+    nodes.answers = lambda _: survey(LOST)
+    nodes.rollback.cluster.connect().__enter__()["n1"].ask.return_value = {"report": {"steps_lost": 0}}
+    assert nodes.rollback.await_replay(BEFORE, RESTORED)[0] == RESTORED
+
+
+def test_a_signal_ends_the_waits_for_a_rescue_and_a_replay(nodes, monkeypatch):
+    monkeypatch.setattr(container_rollback, "raise_if_interrupted", MagicMock(side_effect=InterruptedError))
+    nodes.rollback.cluster.connect().__enter__()["n1"].ask.side_effect = [{"report": None}]
+    with pytest.raises(InterruptedError):
+        nodes.rollback.leave_rescue_to_standby(BEFORE)
+    with pytest.raises(InterruptedError):
         nodes.rollback.await_replay(BEFORE, RESTORED)

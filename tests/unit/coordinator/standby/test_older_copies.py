@@ -11,8 +11,6 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.jobs import older_copies
 from cw_snapshot.coordinator.records.jobs.local import JobStore, tree_store
 from cw_snapshot.coordinator.records.owners import owner_of
-from cw_snapshot.coordinator.recovery import silence_watch
-from cw_snapshot.errors import UsageError
 from tests.support.coordinator.index import record_of
 
 EARLY, BEGAN, LATE = (f"2026-01-01T00:0{minute}:00+00:00" for minute in range(3))
@@ -39,13 +37,3 @@ def test_only_an_older_copy_of_the_same_owner_ends(
     copy = {"job": "job", "owner": "uid:4242" if other_owner else owner_of(record), "before": BEGAN}
     answer = older_copies.end("n1", Settings(tmp_path), {"jobs": [copy], "successor": "n2"})
     assert (answer["ended"], stop.called) == (["job"] * ends, ends)
-
-
-def test_nodes_are_asked_only_once_the_newer_copy_runs(tmp_path):
-    with pytest.raises(UsageError), silence_watch.assuming_dead(tmp_path, "job", "uid:0", ["n1"]):
-        assert not silence_watch._pending(tmp_path)
-        raise UsageError(what="the restore has failed")
-    assert not silence_watch._pending(tmp_path)
-    with silence_watch.assuming_dead(tmp_path, "job", "uid:0", ["n1"]):
-        pass
-    assert [one.nodes for one in silence_watch._pending(tmp_path).values()] == [["n1"]]

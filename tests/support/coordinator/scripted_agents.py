@@ -1,0 +1,42 @@
+"""Agents whose answers a test writes down."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from copy import copy
+from functools import partial
+from types import SimpleNamespace
+
+from cw_snapshot.coordinator.cluster.agents import NodeUnreachableError
+
+
+class ScriptedAgents:
+    """Stands in for a `Cluster`. A node gives its entry in `answers` to any call, or is silent."""
+
+    def __init__(self, *nodes: str) -> None:
+        self.nodes = dict.fromkeys(nodes, "")
+        self.answers = {}
+        self.calls = []
+        """The node, the topic or method, and the arguments."""
+
+    def only(self, nodes):
+        part = copy(self)
+        part.nodes = dict.fromkeys(nodes, "")
+        return part
+
+    def connect(self, nodes):
+        assert set(nodes) <= self.nodes.keys()
+        return nullcontext({node: self._client(node) for node in nodes})
+
+    def _client(self, node):
+        return SimpleNamespace(
+            ask=lambda topic, question, _limit=None: self._call(node, topic, question),
+            end=partial(self._call, node, "End"),
+            describe=partial(self._call, node, "Describe"),
+        )
+
+    def _call(self, node, name, *arguments):
+        self.calls.append((node, name, *arguments))
+        if node not in self.answers:
+            raise NodeUnreachableError(node=node, address=node, why="timeout")
+        return self.answers[node]
