@@ -134,7 +134,12 @@ def test_by_default_nothing_is_written_while_a_job_may_be_paused(state: Path, ca
 
 
 @pytest.mark.parametrize("sign", ["\n", "\r", "\x1b[1A", "\x85", "\u2028", "\u202e", "\0", "\udcff"])
-def test_a_users_text_stays_in_its_line(state: Path, capsys: Capture, sign: str) -> None:
+def test_a_users_text_stays_in_its_line(state: Path, capsys: Capture, sign: str, monkeypatch) -> None:
+    # pytest's own handlers would put the raw text into a report, and xdist can't send a lone surrogate.
+    ours = [
+        handler for handler in logging.root.handlers if not type(handler).__module__.startswith("_pytest")
+    ]
+    monkeypatch.setattr(logging.root, "handlers", ours)
     forged = f"job{sign}FORGED"
     _log.warning("warning: %s", forged)
     log_unexpected(raised(ExceptionGroup(forged, [raised(ValueError(forged))])))
