@@ -84,6 +84,16 @@ def settle(
     return settled
 
 
+def repeat_outcome(migration: OpenMigration, cluster: Cluster) -> bool:
+    """Send a migration's recorded outcome to its nodes in `cluster`, and return whether all have applied it.
+
+    An outcome never changes, so this needs no lock.
+    """
+    outcome = MigrationOutcome(migration.verdict)
+    with cluster.connect([node for node in migration.nodes if node in cluster.nodes]) as clients:
+        return not _send_outcome(migration, outcome, clients, (), deadlines.SILENCE).waiting
+
+
 def _send_outcome(
     migration: OpenMigration,
     outcome: MigrationOutcome,
@@ -140,6 +150,11 @@ def _learn_outcome(
     return MigrationOutcome.ENDED
 
 
+def _ask_outcome(migration: OpenMigration, cluster: Cluster) -> MigrationOutcome:
+    with cluster.connect([node for node in migration.nodes if node in cluster.nodes]) as clients:
+        return MigrationOutcome(_learn_outcome(migration, clients, ()))
+
+
 def current_record(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster) -> ClusterJob:
     """Return the job's record with the nodes that it is on now. If a `migrate` command of the job has died,
     first finish that migration as committed or aborted.
@@ -149,9 +164,11 @@ def current_record(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster) -> 
     migration = jobs.open_migration(job.id)
     if migration is not None and not migration.verdict:
         try:
+            # Before the lock. Readers that held it while they wait for a dead node would keep `recover` out.
+            known = None if jobs.is_locked(job.id) else _ask_outcome(migration, cluster)
             with jobs.lock(job.id):
                 if jobs.open_migration(job.id) == migration:
-                    settle(jobs, migration, cluster)
+                    settle(jobs, migration, cluster, known=known)
         except (BusyError, ClusterStoreUnreachableError) as error:  # the record may lag behind the nodes
             log_dropped(error)
             with dropping(CwError), cluster.connect([migration.decider]) as clients:

@@ -160,7 +160,9 @@ def _lost_nodes(loss: JobLoss, nodes: Mapping[str, NodeOverview], of_policy: Seq
     silent = [nodes[name] for name in loss.suspects if name in nodes and not nodes[name].answers]
     # An agent that has lost its records answers, and knows nothing of the tree.
     has_forgotten = any(name in nodes and nodes[name].answers for name in set(of_policy) & set(loss.suspects))
-    if not (loss.has_stalled or has_forgotten or any(node.is_gone for node in silent)):
+    # A runner also waits for a migration's destination, which the job's record does not name.
+    has_node_gone = any(nodes[name].is_gone for name in (*loss.suspects, *of_policy) if name in nodes)
+    if not (loss.has_stalled or has_forgotten or has_node_gone):
         return []
     return list(dict.fromkeys([*(node.name for node in silent), *loss.lost_trees, *of_policy]))
 

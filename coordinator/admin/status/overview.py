@@ -123,6 +123,8 @@ class _OverviewReader:
         self._settings, self._limit = settings, limit
         self._jobs: dict[str, JobOverview] = {}
         self._on_nodes: list[ClusterJob] = []
+        self._healable: set[str] = set()
+        """The jobs on nodes that nobody has stopped."""
         self._owners: dict[str, str] = {}
         self._begun: dict[str, float] = {}
         """By snapshot id: when its take began, in seconds since 1970. The time in the snapshot's commit is
@@ -198,7 +200,7 @@ class _OverviewReader:
         job.stats = read_stats(documents, job.id)
         self._begun.setdefault(job.stats.newest, float(job.stats.newest_at))
         job.obstacles = job.stats.obstacles if job.may_run else []
-        if any(job.id == record.id and not record.stop_asked for record in self._on_nodes):
+        if job.id in self._healable:
             state = HealingStateStore(documents, boot_id()).load(job.id, Instant.now())
             job.obstacles = [*job.obstacles, *state.obstacles]
             if state.outage and (state.unfinished or state.outage.incarnation == job.incarnation):
@@ -290,6 +292,8 @@ class _OverviewReader:
             if is_recovered_by_us(record):
                 self._led.add(job.id)
             job.should_run = active and should_run(record)
+            if not (record.stopped or record.stop_asked):
+                self._healable.add(job.id)
             migration = store.cluster.open_migration(job.id)
             if record.stopped:
                 job.state = "ended"

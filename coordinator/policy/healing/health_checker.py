@@ -40,6 +40,7 @@ from cw_snapshot.coordinator.policy.healing.health_issues import (
     issues_from_readings,
     unchecked_warnings,
 )
+from cw_snapshot.coordinator.policy.healing.leftovers import CommandLeftovers
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import HealthQuestion, JobQuestion
@@ -114,6 +115,7 @@ class HealthChecker:
     def __init__(self, settings: Settings, read_at: dict[str, float]) -> None:
         self._settings, self._read_at = settings, read_at
         self._jobs = ClusterJobStore.of(settings)
+        self._leftovers = CommandLeftovers(self._jobs, self._cluster)
         self._open = ExitStack()
         self._clients: dict[str, AgentClient] = {}
         self._states: dict[int, wire.JobFacts] = {}
@@ -172,8 +174,8 @@ class HealthChecker:
         While all its trees run, this asks no agent: they report changes. If one is too old for that, it costs
         one call for each tree, on connections that stay open.
         """
-        if self._is_still_whole(job):
-            self._jobs.clear_intents(job)
+        if self._is_still_whole(job) and not self._leftovers.may_keep_paused(job):
+            self._leftovers.clear_intents(job)
             return Liveness(whole=True)
         self.close()
         cluster = self._cluster()

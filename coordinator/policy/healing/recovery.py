@@ -318,7 +318,7 @@ class AutoRecovery:
         )
         state = replace(supervisor.state, outage=outage.with_loss(job.nodes, lost, evidence))
         blocker = decisions.recovery_blocker(state, job.incarnation, rules, supervisor.ticks)
-        if blocker is None and not supervisor.lost and job.should_run is False:
+        if job.should_run is False and not supervisor.lost:
             blocker = Blocker("not-watched", "it had failed by itself before it lost its nodes")
             state = state.unwatched()
             supervisor.save_state(state)

@@ -128,15 +128,13 @@ def _down_jobs(
     return {job: outage.cause for job, outage in outages.items()}
 
 
-def _read_again(cluster: Cluster | None, jobs: ClusterJobStore, job: ClusterJob) -> ClusterJob:
-    """Return a job's record after its nodes were asked, which may have settled a migration."""
-    from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
-
+def _read_again(jobs: ClusterJobStore, job: ClusterJob, asked: _Asked) -> ClusterJob:
+    """Return a job's record after its nodes were asked. They may know of a migration that it lacks."""
     with suppress(CwError):
-        if cluster and jobs.outage(job.id):  # then only the nodes know of it
-            return current_record(jobs, job, cluster)
-        return jobs.find(job.id) or job
-    return job
+        record = jobs.find(job.id)
+        if record and record != job:
+            return record
+    return asked.job
 
 
 def _local_row(view: JobView) -> tuple[str, ...]:
@@ -241,7 +239,7 @@ def ps_command(context: CommandContext, everything: bool) -> None:
         store.index.add_missing(view.record.id for view in views if view.runs)
         running = {job for job, state in states.items() if state in ("running", "partial")}
         on_nodes.list_again(running - listed)
-    known = [_read_again(cluster, on_nodes, job) for job in known]
+    known = [_read_again(on_nodes, job, asked[job.id]) for job in known]
     cluster_jobs = [job for job in known if everything or states[job.id] not in ("ended", "lost")]
     outage = next(filter(None, map(on_nodes.outage, ["", *states])), None)
     down = _down_jobs(context, cluster, asked, listed, store_usable=outage is None)

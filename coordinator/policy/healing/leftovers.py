@@ -1,0 +1,75 @@
+"""Attends to what a command that has died leaves on a job whose trees all exist.
+
+The agents report no change in such a job, so the policy would otherwise never look at it again.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.interrupted_migration import repeat_outcome
+from cw_snapshot.coordinator.cluster.jobs import tree_states
+from cw_snapshot.coordinator.cluster.loss.node_survey import listed_state, survey_of_answers
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+
+_log = logging.getLogger(__name__)
+_MIGRATION_INTERVAL = 15.0
+"""Seconds between two looks for an unfinished migration. Each costs a read of the cluster's store."""
+_KILL_ARRIVES_WITHIN = 60.0
+"""For how many seconds after a command's death a node may still carry out its order to kill a tree."""
+
+
+class CommandLeftovers:
+    """The unfinished migration of one job, and the intents in its record."""
+
+    def __init__(self, jobs: ClusterJobStore, cluster: Callable[[], Cluster]) -> None:
+        self._jobs = jobs
+        self._cluster = cluster
+        self._look_at = runtime.monotonic() + _MIGRATION_INTERVAL
+        self._applied_migration = ""
+        self._abandoned: ClusterJob | None = None
+        """The record whose intents no command has been seen to work on since `_abandoned_at`."""
+        self._abandoned_at = 0.0
+
+    def may_keep_paused(self, job: ClusterJob) -> bool:
+        """Return whether the job may wait for a migration whose outcome is not recorded. If it is recorded,
+        make sure that the job's nodes know it.
+
+        A paused tree asks only the deciding node for the outcome, and that may be dead.
+        """
+        if runtime.monotonic() < self._look_at:
+            return False
+        self._look_at = runtime.monotonic() + _MIGRATION_INTERVAL
+        migration = self._jobs.open_migration(job.id)
+        if migration is None or migration.operation == self._applied_migration:
+            return False
+        if self._jobs.is_changing(job.id):
+            return False
+        _log.info("job %s: no command works on its unfinished migration %s", job.id, migration.operation)
+        if not migration.verdict:
+            return True
+        if repeat_outcome(migration, self._cluster().only(job.nodes)):
+            self._applied_migration = migration.operation
+        return False
+
+    def clear_intents(self, job: ClusterJob) -> None:
+        """Clear `leaving` and `stopping` once it is certain that their command has killed no tree.
+
+        Without them, trees that it has killed would seem to have failed by themselves, which no policy heals.
+        """
+        now = runtime.monotonic()
+        if not (job.leaving or job.stopping) or self._jobs.is_changing(job.id):
+            self._abandoned = None
+        elif job != self._abandoned:
+            self._abandoned = job
+            self._abandoned_at = now
+        elif now - self._abandoned_at > _KILL_ARRIVES_WITHIN and self._runs(job):
+            _log.info("job %s: it runs on, although a command was about to kill it", job.id)
+            self._jobs.clear_intents(job)
+
+    def _runs(self, job: ClusterJob) -> bool:
+        """Ask the nodes. What they report by themselves lags behind if this runner was suspended."""
+        return listed_state(survey_of_answers(job, tree_states(job, self._cluster()))) == "running"
