@@ -2,6 +2,7 @@
 
     python -m tests.support.simulation 17           # one seed, with its plan and its timeline
     python -m tests.support.simulation 0-4999       # a line for each seed that fails
+    python -m tests.support.simulation death death:0-9     # a story, with mean and with random durations
     python -m tests.support.simulation containers:0-49 containers-death:0   # the job runs in containers
 
 Each seed runs in a fork of this process, so that none leaves anything to the next.
@@ -15,23 +16,31 @@ import json
 import logging
 import os
 import pprint
+import resource
 import sys
 import tempfile
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
+from tests.support.mutation import executed_lines
 from tests.support.simulation import replacements
 from tests.support.simulation.plan import Plan, plan_of
 from tests.support.simulation.scheduler import scheduler
 from tests.support.simulation.stories import STORIES
+from tests.support.simulation.transcript import transcript_of
 
 _SHARED_MEMORY = Path("/dev/shm")
+_MOST_CPU_SECONDS = 60
+"""Ends a seed in which the product loops without ever waiting."""
 
 
-def _names(words: list[str]) -> Iterator[str]:
+def _names(words: Iterable[str]) -> Iterator[str]:
     for word in words:
+        if not word[-1].isdigit():
+            yield f"{word}:"
+            continue
         story, colon, seeds = word.rpartition(":")
         first, _, last = seeds.partition("-")
         yield from (f"{story}{colon}{seed}" for seed in range(int(first), int(last or first) + 1))
@@ -47,17 +56,23 @@ def _scenario_of(name: str) -> tuple[Plan, type]:
         from tests.support.simulation.containers.plan import plan_named
         from tests.support.simulation.containers.scenario import ContainerScenario
 
-        return plan_named(story, int(seed)), ContainerScenario
+        return plan_named(story, int(seed or 0)), ContainerScenario
     return STORIES[story] if story else plan_of(int(seed)), Scenario
 
 
 def _simulate(name: str, folder: Path, *, debug: bool) -> dict[str, Any]:
     """Run one seed or story in this process, which can do nothing else afterwards."""
     plan, scenario_type = _scenario_of(name)
-    scheduler.random.seed(int(name.rpartition(":")[2]))
+    seed = name.rpartition(":")[2]
+    if seed:
+        scheduler.random.seed(int(seed))
+    else:
+        # Every duration is the mean, so one more call in the product does not move all later events.
+        scheduler.random.random = lambda: 0.5
     replacements.replace_the_standard_library()
     logging.root.setLevel(logging.DEBUG if debug else logging.INFO)
     scenario = scenario_type(plan, folder)
+    executed_lines.start()
     try:
         scenario.run()
     except Exception:
@@ -69,6 +84,8 @@ def _simulate(name: str, folder: Path, *, debug: bool) -> dict[str, Any]:
         "seconds": round(scheduler.now),
         "faults": scenario.struck,
         "digest": hashlib.sha256(timeline.encode()).hexdigest(),
+        "transcript": "" if seed else transcript_of(scheduler.notes).replace(str(folder), ""),
+        "lines": executed_lines.stop(),
         "timeline": f"{pprint.pformat(plan, width=150)}\n{timeline}",
     }
 
@@ -80,6 +97,7 @@ def _in_a_fork(name: str, *, debug: bool) -> dict[str, Any]:
         reading, writing = os.pipe()
         child = os.fork()
         if not child:
+            resource.setrlimit(resource.RLIMIT_CPU, (_MOST_CPU_SECONDS,) * 2)
             try:
                 with os.fdopen(writing, "w") as pipe:
                     json.dump(_simulate(name, Path(folder), debug=debug), pipe)
@@ -90,15 +108,16 @@ def _in_a_fork(name: str, *, debug: bool) -> dict[str, Any]:
         os.close(writing)
         with os.fdopen(reading) as pipe:
             result = pipe.read()
-        os.waitpid(child, 0)
+        _, status = os.waitpid(child, 0)
+    if not result:
+        failure = f"defect: the seed's process has ended with {os.waitstatus_to_exitcode(status)}"
+        return {"seed": name, "failure": failure, "timeline": failure, "lines": []}
     return json.loads(result)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
-    parser.add_argument(
-        "seeds", nargs="+", help=f"N, FIRST-LAST, or STORY:N with one of {', '.join(STORIES)}"
-    )
+    parser.add_argument("seeds", nargs="+", help="N, FIRST-LAST, STORY or STORY:N; - reads them from stdin")
     parser.add_argument("--json", action="store_true", help="print a line of JSON for each seed")
     parser.add_argument(
         "--debug", action="store_true", help="put the product's debug lines into the timeline"
@@ -111,6 +130,10 @@ def main() -> int:
     os.umask(0o022)
     replacements.replace_runtime()
     replacements.replace_the_rest()
+    if options.seeds == ["-"]:
+        for name in _names(map(str.strip, sys.stdin)):
+            print(json.dumps(_in_a_fork(name, debug=options.debug)), flush=True)
+        return 0
     names = list(_names(options.seeds))
     failed = 0
     for name in names:

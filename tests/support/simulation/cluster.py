@@ -20,6 +20,7 @@ from cw_snapshot.coordinator.node.agent import Agent
 from cw_snapshot.coordinator.policy import metrics
 from cw_snapshot.storage.catalog.repository import Repository
 from tests.support.simulation import kernel
+from tests.support.simulation.job import JOB
 from tests.support.simulation.network import network
 from tests.support.simulation.plan import Setup
 from tests.support.simulation.repository import backend
@@ -80,9 +81,15 @@ class SimulatedCluster:
             "selector": {"job_id": "*"},
             "schedule": {"every": f"{setup.take_every}s", "start_after": "1s"},
             "on_node_loss": "recover",
-            "recover": {"tries": 50} | ({"lease": f"{setup.lease}s"} if setup.lease else {}),
+            "recover": {"tries": setup.tries} | ({"lease": f"{setup.lease}s"} if setup.lease else {}),
             "notify": {"webhook": "http://webhook.invalid/"},
         }
+        if not setup.recovers:
+            del policy["on_node_loss"], policy["recover"]
+        if setup.migrates:
+            # The alert about a failed migration stays for `window`, so that is short.
+            intervals = {"every": "3s", "window": "10s", "cool_down": "15s"}
+            policy["migrate"] = {"on": ["drain"], "per_hour": 50, **intervals}
         (self._folder / "states").mkdir()
         (self._folder / "config.yaml").write_text("{}")
         (self._folder / "cluster.json").write_text(json.dumps(cluster))
@@ -139,7 +146,7 @@ class SimulatedCluster:
 
     def _receive_event(self) -> int:
         event = json.loads(scheduler.process.stdin)["event"]
-        scheduler.note(event["text"], "webhook")
+        scheduler.note(f"{event['event']}: {event['text']}", "webhook")
         self.events.append(event)
         return 0
 
@@ -168,6 +175,13 @@ class SimulatedCluster:
 
     def is_confirmed_dead(self, machine: Machine) -> bool:
         return self._mark(machine).exists()
+
+    def record_file(self) -> Path:
+        """Return the job's record, in a cluster without a shared store."""
+        return self._folder / self.heads[0].name / "cluster-jobs" / f"{JOB}.json"
+
+    def drain_mark(self, machine: Machine) -> Path:
+        return self._folder / "states" / f"{machine.name}.drain"
 
     def _mark(self, machine: Machine) -> Path:
         return self._folder / "states" / f"{machine.name}.fenced"

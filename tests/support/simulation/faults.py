@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import signal
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from tests.support.simulation import views
 from tests.support.simulation.cluster import SimulatedCluster, document_of
-from tests.support.simulation.job import JOB, job
+from tests.support.simulation.job import JOB, Cause, job
 from tests.support.simulation.network import network
 from tests.support.simulation.plan import Episode, Fault, Trigger
 from tests.support.simulation.repository import backend
@@ -77,6 +79,8 @@ class Faults:
         if fault.target == "caller":
             return self._caller.machine
         cluster = self._cluster
+        if fault.text:
+            return next(machine for machine in (*cluster.nodes, *cluster.heads) if machine.name == fault.text)
         hosts = [tree.machine for tree in sorted(job.living(), key=lambda tree: tree.number)]
         fitting = {
             "job": hosts,
@@ -157,6 +161,20 @@ class Faults:
         what = f"the messages of {machine.name} take {network.delays[machine]} s"
         self._last(what, machine, fault.seconds, partial(network.delays.pop, machine, None))
 
+    def drain(self, fault: Fault) -> None:
+        """The scheduler drains a node until the episode ends."""
+        node = self._machine(fault)
+        mark = self._cluster.drain_mark(node)
+        mark.write_text("maintenance")
+        self._last(f"{node.name} is drained", node, None, mark.unlink)
+
+    def drain_unmigratable(self, fault: Fault) -> None:
+        """As `drain`, but the policy must stop and restore the job."""
+        self.drain(fault)
+        job.migratable = False
+        undo = partial(setattr, job, "migratable", True)
+        self._last("the job can't be migrated live", self._machine(fault), None, undo)
+
     # -- processes ----------------------------------------------------------------------
 
     def crash(self, fault: Fault) -> None:
@@ -226,6 +244,30 @@ class Faults:
         """The training reaches its last step."""
         job.length = min(job.length, max((tree.step for tree in job.living()), default=0) + 2)
 
+    def fail(self, fault: Fault) -> None:
+        """A tree exits with an error of its own. Only a person may bring the job back."""
+        self._safety.intent = Intent.EITHER
+        machine = self._machine(fault)
+        next(tree for tree in job.living() if tree.machine is machine).end(Cause.BUG, 3)
+
+    def lack_file(self, fault: Fault) -> None:
+        node = self._machine(fault)
+        job.unfit_nodes.add(node.name)
+        self._last(
+            f"{node.name} lacks a file", node, fault.seconds, partial(job.unfit_nodes.remove, node.name)
+        )
+
+    def lose_record(self, fault: Fault) -> None:
+        scheduler.note("the job's record is lost", "fault")
+        self._cluster.record_file().unlink()
+
+    def rewrite_as_older_release(self, fault: Fault) -> None:
+        scheduler.note("an older release rewrites the job's record", "fault")
+        path = self._cluster.record_file()
+        unknown = ("kind", "should_run", "exit_code", "stopping", "awaits_lease")
+        record = json.loads(path.read_text())
+        path.write_text(json.dumps({name: value for name, value in record.items() if name not in unknown}))
+
     # -- the operator -------------------------------------------------------------------
 
     def command(self, choice: int, *words: str) -> Process | None:
@@ -239,6 +281,17 @@ class Faults:
     def dead_nodes(self) -> list[str]:
         """Return the options that declare the nodes dead that are off."""
         return [word for node in self._cluster.nodes if not node.up for word in ("--assume-dead", node.name)]
+
+    def type_command(self, fault: Fault) -> None:
+        self.command(fault.choice, *fault.text.split())
+
+    def recover_broken(self, fault: Fault) -> None:
+        """The operator has a running job rolled back, so the end of its trees breaks no promise."""
+        self._change_intent(lambda *_: Intent.RUN, fault.choice, *fault.text.split())
+
+    def look(self, fault: Fault) -> None:
+        """Put what the views say now into the transcript."""
+        scheduler.start_process(Machine("", "127.77.2.2"), "look", lambda: views.note_all(self._cluster) or 0)
 
     def take(self, fault: Fault) -> None:
         self.command(fault.choice, "take", JOB)

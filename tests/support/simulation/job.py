@@ -24,6 +24,7 @@ class Cause(Enum):
 
     FINISHED = "it has finished"
     PEER_GONE = "it has crashed, since a peer is gone"
+    BUG = "it has failed by itself"
     NODE = "its node has died"
     CONTAINER = "its container has ended"
     LEASE = "its lease has run out"
@@ -136,6 +137,8 @@ class Tree:
 
     def make_step(self) -> None:
         self.step += 1
+        with self._log.open("a") as log:
+            log.write(f"step {self.step}\n")
         self._write_log()
         if self.step >= job.length + (0 if self.number else SAVING_STEPS):
             self.end(Cause.FINISHED, 0)
@@ -150,6 +153,8 @@ class Job:
     restorable: bool = True
     """False while a take would find something that stops a restore."""
     migratable: bool = True
+    unfit_nodes: set[str] = field(default_factory=set)
+    """The nodes that lack a file of the job's, and so refuse a restore."""
     trees: dict[int, Tree] = field(default_factory=dict)
     """By pid, also those that have ended."""
     incarnations: dict[str, Incarnation] = field(default_factory=dict)

@@ -7,7 +7,7 @@ product changes, although their exact instants move.
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 Target = Literal["job", "spare", "witness", "head", "caller"]
@@ -25,6 +25,11 @@ class Setup:
     trees: int = 2
     crashes_after: int | None = None
     """After how many seconds a tree exits when a peer is gone; None if it hangs."""
+    migrates: bool = False
+    """Whether the policy migrates the job off drained nodes."""
+    recovers: bool = True
+    """Whether the policy recovers the job. If not, a story's operator must."""
+    tries: int = 50
 
 
 @dataclass(frozen=True)
@@ -39,6 +44,8 @@ class Fault:
     seconds: float = 10.0
     """How long it lasts."""
     delay: float = 0.0
+    text: str = ""
+    """In a story: the command that the operator types, or a machine's name in place of `target`."""
 
 
 @dataclass(frozen=True)
@@ -96,6 +103,7 @@ _LOSSES = ("die", "die", "die_unconfirmed", "die_unconfirmed", "reboot", "cut_of
 _OF_NODES = (*_LOSSES, "restart_daemon", "stall_daemon", "delay", "cut_link")
 _OF_CALLERS = ("crash", "crash", "crash", "reboot", "stall", "cut_off", "lose_reply", "interrupt")
 _OF_SERVICES = ("store_away", "store_away", "repository_away", "damage_snapshot")
+_DRAINS = ("drain", "drain_unmigratable")
 _COMMANDS = {
     "take": "take",
     "take_and_stop": "take",
@@ -118,7 +126,9 @@ def plan_of(seed: int) -> Plan:
         trees=chance.choice([2, 2, 3]),
         crashes_after=chance.choice([None, 1, 5]),
     )
-    return Plan(setup, tuple(_episode(chance) for _ in range(chance.choice([1, 2, 2]))))
+    episodes = tuple(_episode(chance) for _ in range(chance.choice([1, 2, 2])))
+    drains = any(fault.kind in _DRAINS for episode in episodes for fault in episode.faults)
+    return Plan(replace(setup, migrates=drains), episodes)
 
 
 def _fault(chance: random.Random, kinds: tuple[str, ...], target: Target, delay: float = 0.0) -> Fault:
@@ -150,6 +160,7 @@ def _episode(chance: random.Random) -> Episode:
             *[([loss], ["recover"])] * 3,
             ([loss, Fault("recover", "head", loss.choice, delay=loss.delay)], ["recover"]),
             *[([command], [_COMMANDS[command.kind], "recover"])] * 4,
+            ([_fault(chance, _DRAINS, "job")], ["migrate", "recover"]),
             ([Fault("finish"), _fault(chance, _LOSSES, "job", chance.uniform(1, 9))], ["recover"]),
             ([loss, _fault(chance, ("reboot",), "witness")], ["recover"]),
         ]

@@ -188,6 +188,7 @@ def _stand_ins() -> dict[str, object]:
         "snapshot.migration.paused_peer:PausedPeer": trees.PausedPeer,
         "snapshot.migration.paused_tree:PausedTree": trees.PausedTree,
         "snapshot.migration.requirements:check_target": _no_findings,
+        "snapshot.preflight.restorability:predicted_findings": _no_findings,
         "snapshot.criu.binary:find_criu": _nothing,
         "snapshot.images.metadata.privileges:uids_of": _no_findings,
         "snapshot.preflight.prediction.tree_size:read": _returning(trees.TREE_SIZE),
@@ -231,6 +232,7 @@ def _stand_ins() -> dict[str, object]:
         "coordinator.dataplane.page_stream:PageStreamSender": trees.PageSender,
         "coordinator.dataplane.page_stream:PageStreamReceiver": trees.PageReceiver,
         # The kernel.
+        "_system.threads:in_daemon_thread": threads.in_background,
         "snapshot.kernel.procfs:boot_id": lambda: scheduler.process.machine.boot_id,
         "snapshot.kernel.procfs:is_running": kernel.is_running,
         "snapshot.kernel.procfs:read_stat": kernel.read_stat,
@@ -309,7 +311,9 @@ def replace_the_standard_library() -> None:
 
 class _Timeline(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
-        scheduler.note(self.format(record), scheduler.process)
+        scheduler.note_detail(self.format(record), scheduler.process)
+        if record.exc_info and record.levelno >= logging.ERROR:
+            scheduler.fail(f"defect: {scheduler.process} has logged a traceback:\n{self.format(record)}")
 
 
 def replace_the_rest() -> None:

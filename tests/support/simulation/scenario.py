@@ -57,7 +57,20 @@ class Scenario:
             self._faults.end_all()
             scheduler.note("all faults have ended", "scenario")
             self._require_healing()
+        self._require_take()
         return 0
+
+    def _require_take(self) -> None:
+        """A job that runs but can't be taken any more would lose all its further work at the next fault."""
+        deadline = scheduler.now + _HEALS_WITHIN
+        known = len(self._safety.snapshots)
+        while job.length == float("inf") and len(self._safety.snapshots) == known:
+            command = self._faults.command(0, "take", JOB)
+            scheduler.wait_for_exit(command, _HEALS_WITHIN)
+            if scheduler.now > deadline:
+                raise ViolationError(f"P14: the healed job can't be taken: {document_of(command)}")
+            if command.status:  # the policy's own take may have the job
+                scheduler.sleep(7)
 
     def _tick(self) -> None:
         job.tick()

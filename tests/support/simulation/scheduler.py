@@ -60,6 +60,7 @@ class Process:
     stalled: bool = False
     stdout: io.StringIO = field(default_factory=io.StringIO)
     stdin: str = ""
+    calls: list[str] = field(default_factory=list)
     main: Thread | None = None
     handlers: dict[int, object] = field(default_factory=dict)
     blocked_signals: set[int] = field(default_factory=set)
@@ -118,6 +119,7 @@ class Scheduler:
         self.process: Process | None = None
         self.processes: dict[int, Process] = {}
         self.timeline: list[str] = []
+        self.notes: list[tuple[object, str]] = []
         self.failure = ""
         self.on_call: Callable[[Process, str], None] = lambda _process, _call: None
         """Is told before each call that leaves a process. This is where faults strike."""
@@ -144,7 +146,14 @@ class Scheduler:
         self.fail("defect: the run does not end")
 
     def note(self, text: str, who: object = "") -> None:
-        self.timeline.append(f"{self.now:8.3f} {who!s:20} {text}")
+        """Add a line to the timeline and to the transcript."""
+        self.notes.append((who, text))
+        self.note_detail(text, who)
+
+    def note_detail(self, text: str, who: object) -> None:
+        line = f"{self.now:8.3f} {who!s:20} {text}"
+        if [line] != self.timeline[-1:]:  # the product logs what it prints
+            self.timeline.append(line)
 
     def fail(self, why: str) -> None:
         if not self.failure:
@@ -156,6 +165,7 @@ class Scheduler:
         self.on_call(self.process, name)
         if not self.process.alive or self.process.stalled:
             self.sleep(0)
+        self.process.calls.append(name)
 
     # -- threads ------------------------------------------------------------------------
 

@@ -211,6 +211,8 @@ class TreeRestore(_Builder):
         _work("plan", None)
         if not dumps[self._metadata["dump"]].restorable:
             raise FilesDifferError(count=1, evidence=["an input has changed"])
+        if scheduler.process.machine.name in job.unfit_nodes:
+            raise FilesDifferError(count=1, evidence=["an input is missing"])
         return [], []
 
     def image_sinks(self, _: object) -> dict[str, object]:
@@ -303,6 +305,9 @@ class MigrationSource(PausedPeer):
     def pre_copy(self, sender: PageSender, _: object) -> None:
         sender.tree = self._simulated
         _work("pre-copy", self._simulated, 2)
+
+    def sample_changes(self, _: object) -> int:
+        return 0
 
     def changed_bytes(self) -> int:
         return 0

@@ -1,0 +1,43 @@
+"""The promises hold in a simulated cluster, in whatever order faults come (docs/internals/simulation.md)."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from tests.support.simulation.seeds import simulate, simulator
+from tests.support.simulation.stories import STORIES
+
+TRANSCRIPTS = Path(__file__).with_name("transcripts")
+FAILED_ONCE: dict[int, str] = {}
+"""Each seed that has found a fault of the product, and that fault."""
+
+
+@pytest.fixture(scope="module")
+def run():
+    with simulator() as run_seed:
+        yield run_seed
+
+
+@pytest.mark.parametrize("seed", sorted({*range(200), *FAILED_ONCE}))
+def test_seeds(run, seed: int) -> None:
+    assert run(seed)["faults"]
+
+
+@pytest.mark.parametrize("story", STORIES)
+def test_story(run, story: str) -> None:
+    path = TRANSCRIPTS / f"{story}.txt"
+    transcript = run(story)["transcript"]
+    if os.environ.get("CW_TEST_RECORD"):
+        path.write_text(transcript)
+    assert transcript == path.read_text(), "if the change is meant, run this with CW_TEST_RECORD=1"
+
+
+def test_each_transcript_has_its_story() -> None:
+    assert {path.stem for path in TRANSCRIPTS.iterdir()} == STORIES.keys()
+
+
+def test_a_seed_replays_exactly_in_another_process(run) -> None:
+    timelines = [run(seed)["timeline"] for seed in range(3)]
+    assert [result["timeline"] for result in simulate(2, 1, 0)] == timelines[::-1]
+    assert len(set(timelines)) == 3
