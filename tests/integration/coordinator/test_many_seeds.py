@@ -1,0 +1,13 @@
+"""Many more seeds of the simulation than the unit tests have time for."""
+
+import pytest
+
+from tests.support.simulation.seeds import require_success
+
+BATCH = 250
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", range(0, 5000, BATCH))
+def test_the_promises_hold(first: int) -> None:
+    assert len(require_success(f"{first}-{first + BATCH - 1}")) == BATCH
