@@ -31,12 +31,14 @@ class Release:
         return json.loads((self.folder / f"{name}.json").read_text())
 
 
-_SINCE_THE_THIRD = ("metrics", "plugins", "chart", "tensors", "repository", "store")
+_SINCE_THE_FOURTH = ("trainers", "large")
+_SINCE_THE_THIRD = ("metrics", "plugins", "chart", "tensors", "repository", "store", *_SINCE_THE_FOURTH)
 _SCENARIOS = ("local", "maintenance", "nodes", "failures", "diagnostics")
 RELEASES = (
     Release("2a5e9ea", ("local", "nodes"), dependencies=("obstore<0.13",), lacks=_SINCE_THE_THIRD),
     Release("97428dd", _SCENARIOS, lacks=_SINCE_THE_THIRD),
-    Release("56b7c01c", (*_SCENARIOS, "administration", "network")),
+    Release("56b7c01c", (*_SCENARIOS, "administration", "network"), lacks=_SINCE_THE_FOURTH),
+    Release("a357bd17", (*_SCENARIOS, "administration", "network")),
 )
 """The oldest first. To add one, list it here and record it."""
 PROTOCOL_4 = "bca6b82"

@@ -32,5 +32,11 @@ def second(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="session")
 @shared
-def newest(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return built_release(RELEASES[-1].commit, tmp_path_factory.mktemp("newest"))
+def third(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return built_release(RELEASES[2].commit, tmp_path_factory.mktemp("third"))
+
+
+@pytest.fixture(scope="session")
+@shared
+def fourth(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return built_release(RELEASES[3].commit, tmp_path_factory.mktemp("fourth"))

@@ -105,14 +105,25 @@ class Recording:
         write(self.release, "torch", json.loads(program_output(self._python, "training", "write", folder)))
         program_output(self._python, "training", "read", shutil.copytree(folder, self._folder() / "copy"))
 
+    def trainers(self) -> None:
+        folder = self._emptied("trainers")
+        folder.mkdir()
+        program_output(self._python, "trainers", "write", cwd=folder)
+        program_output(self._python, "trainers", "read", cwd=shutil.copytree(folder, self._folder() / "copy"))
+
     def repository(self) -> None:
         """Follows `tensors`."""
+        self._take_snapshots("repository", "--history")
+        write(self.release, "repositories-as-read", scenario.read_repositories(self._fresh(), self.release))
+
+    def large(self) -> None:
+        self._take_snapshots("large", "--history", "--large")
+
+    def _take_snapshots(self, name: str, *options: str) -> None:
         command = self._python.with_name("cw-snapshot")  # where the tests' engine looks for it
         command.write_text(f'#!/bin/sh\nexec "{self._python}" -I -m cw_snapshot.cli "$@"\n')
         command.chmod(0o755)
-        folder = self._emptied("repository")
-        output_of(self._python, "-m", "tests.root.golden.make", folder, "--history")
-        write(self.release, "repositories-as-read", scenario.read_repositories(self._fresh(), self.release))
+        output_of(self._python, "-m", "tests.root.golden.make", self._emptied(name), *options)
 
     def store(self) -> None:
         cw = self._fresh()
@@ -138,6 +149,7 @@ class Recording:
 
 
 PARTS = ("surface", "metrics", "chart", "documents", "diagnostics", "tensors", "repository", "store")
+PARTS += ("trainers", "large")
 
 
 def record(release: Release, parts: Sequence[str]) -> None:

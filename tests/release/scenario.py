@@ -171,6 +171,9 @@ def failures(cw: Command) -> dict[str, Any]:
         eventually("all metrics", lambda: metrics.exists() and all(map(metrics.read_text().count, wanted)))
         found["metrics"] = metric_names(metrics.read_text())
         eventually("the hook has run", event.exists)
+        if not lab.has_etcd:  # retention follows the hook, and only then does the runner record the take
+            state = cw.engine.state / "policy/jobs/healed.json"
+            eventually("the take is recorded", lambda: json.loads(state.read_text())["runs"]["take"]["ended"])
     found |= {
         "policy event": json.loads(event.read_text()),
         "policy explain": cw("policy explain", policy),

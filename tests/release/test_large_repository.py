@@ -14,7 +14,7 @@ from tests.support.engine import Engine
 from tests.support.storage.doubles import SMALL_CHUNKS, random_pages
 from tests.support.storage.job_takes import store_job
 
-RELEASES = ["oldest", *(pytest.param(name, marks=pytest.mark.slow) for name in ("second", "newest"))]
+RELEASES = ["oldest", *(pytest.param(name, marks=pytest.mark.slow) for name in ("second", "third"))]
 
 
 @pytest.mark.parametrize("encrypted", [False, pytest.param(True, marks=pytest.mark.slow)])

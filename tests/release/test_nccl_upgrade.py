@@ -1,4 +1,4 @@
-"""Jobs with NCCL that the second release has started, under its agents and today's."""
+"""Jobs with NCCL that an earlier release has started, under its agents and today's."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import pytest
 
 from cw_snapshot.lab import network
 from tests.release.installation import Command, Installation, build_release
+from tests.support import real_nccl
 from tests.support.engine import Engine
 from tests.support.fake_nccl.harness import JOB, NcclJob, nccl_job
 from tests.support.release.upgrade import restart_agent
@@ -28,12 +29,16 @@ def before(with_gpu_parts: Path, lasting: Path, engine: Engine) -> Command:
     return Command(Installation(lasting, with_gpu_parts).python, engine)
 
 
-@pytest.fixture
-def job(before: Command, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> Iterator[NcclJob]:
+def start_jobs_with(before: Command, monkeypatch: pytest.MonkeyPatch) -> None:
     def run(name: str, command: list[str], *options: str) -> None:
         before("run", "--job-id", name, *options, "--", *command)
 
-    monkeypatch.setattr(engine, "job", run)
+    monkeypatch.setattr(before.engine, "job", run)
+
+
+@pytest.fixture
+def job(before: Command, engine: Engine, monkeypatch: pytest.MonkeyPatch) -> Iterator[NcclJob]:
+    start_jobs_with(before, monkeypatch)
     engine.environment["FAKE_NCCL_VERSION"] = "22907"
     with nccl_job(engine, monkeypatch) as made:
         yield made
@@ -64,4 +69,23 @@ def test_a_rolling_upgrade(job: NcclJob, before: Command) -> None:
         network.repair(lab.plan, lab.node("n2"), "eth0")
         job.trains()
         assert not job.take()["notes"]
+        job.ends_well()
+
+
+@real_nccl.needed
+def test_a_snapshot_with_kept_communicators(
+    engine: Engine, lasting: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It holds NCCL's memory and needs the same libraries, so it can't be a golden file."""
+    source = build_release(tmp_path_factory.mktemp("keeping"), "a357bd17", whole=True)
+    installation = Installation(lasting, source)
+    before = Command(installation.python, engine)
+    start_jobs_with(before, monkeypatch)
+    with nccl_job(engine, monkeypatch) as job:
+        job.keep_communicators()
+        job.start("dp", 2)
+        assert before("take --gpu --stop", JOB)["communicators"] == "kept"
+        installation.upgrade()
+        job.restore()
+        assert job.take()["communicators"] == "kept"
         job.ends_well()

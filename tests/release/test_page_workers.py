@@ -20,10 +20,11 @@ sys.exit(run())
 """
 
 
+@pytest.mark.parametrize("release", ["third", "fourth"])
 def test_the_release_stores_and_restores_through_todays_workers(
-    engine: Engine, lasting: Path, newest: Path
+    engine: Engine, lasting: Path, release: str, request: pytest.FixtureRequest
 ) -> None:
-    released = Command(Installation(lasting, newest).python, engine)
+    released = Command(Installation(lasting, request.getfixturevalue(release)).python, engine)
     started, python = engine.folder / "started", engine.folder / "python"
     python.write_text(f'#!/bin/sh\necho "$@" >>"{started}"\nexec "{TODAY}" "$@"\n')
     python.chmod(0o755)

@@ -21,14 +21,22 @@ from tests.support.release.documents import leaves
 from tests.support.release.todays_surface import facts
 
 
-@pytest.mark.parametrize("release", releases_with("tensors"), ids=str)
-def test_checkpoints_weights_and_their_api(release: Release, tmp_path: Path) -> None:
-    copy = shutil.copytree(release.folder / "tensors", tmp_path / "tensors")
-    api = json.loads(program_output(TODAY, "training", "read", copy))
-    lost = facts("torch", release.golden("torch")) - facts("torch", api)
-    # That default stored wrong weights if the program changed them after the call.
+def test_checkpoints_weights_and_their_api(tmp_path: Path) -> None:
+    """One program reads those of all releases, since its imports take most of the time."""
+    releases = releases_with("tensors")
+    copies = [shutil.copytree(release.folder / "tensors", tmp_path / release.commit) for release in releases]
+    today = facts("torch", json.loads(program_output(TODAY, "training", "read", *copies)))
+    lost = {fact for release in releases for fact in facts("torch", release.golden("torch")) - today}
+    # That default of 56b7c01c stored wrong weights if the program changed them after the call.
     classes = ("Writer", "Publisher", "RepositoryCheckpointIO")
     assert lost == {f"torch: {name}: __init__: defer defaults to True" for name in classes}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", releases_with("trainers"), ids=str)
+def test_trainers_resume_from_their_checkpoints(release: Release, tmp_path: Path) -> None:
+    copy = shutil.copytree(release.folder / "trainers", tmp_path / "trainers")
+    program_output(TODAY, "trainers", "read", cwd=copy)
 
 
 @pytest.mark.root

@@ -85,9 +85,9 @@ def test_nothing_that_is_listed_is_lost(run) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(1, 4))
-def test_nor_beside_older_releases(run, lasting: Path, second: Path, newest: Path, seed: int) -> None:
+def test_nor_beside_older_releases(run, lasting: Path, second: Path, third: Path, seed: int) -> None:
     without_locations = Installation(lasting / "second", second).python
-    with_checkpoints = Installation(lasting / "newest", newest).python
+    with_checkpoints = Installation(lasting / "third", third).python
     counts = run(
         seed,
         90,
@@ -112,7 +112,7 @@ def test_nor_in_a_large_repository_for_long(run) -> None:
 
 
 @pytest.mark.slow
-def test_nor_in_a_large_repository_to_which_an_older_release_writes(run, lasting: Path, newest: Path) -> None:
-    with_checkpoints = Installation(lasting / "newest", newest).python
+def test_nor_in_a_large_repository_to_which_an_older_release_writes(run, lasting: Path, third: Path) -> None:
+    with_checkpoints = Installation(lasting / "third", third).python
     counts = run(5, 150, (TODAY, "roles", LARGE_ROLES), (with_checkpoints, "roles", "take save"), large=True)
     assert min(counts[what] for what in ("take", "take_groups", "save", "prune", "deleted packs")) > 5

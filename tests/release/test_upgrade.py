@@ -16,6 +16,7 @@ from tests.release.installation import TODAY, Command, Installation
 from tests.release.scenario import NODES
 from tests.support.engine import Engine
 from tests.support.release.upgrade import COUNTER, assert_counts_on, restart_agent
+from tests.support.root.export import start
 
 pytestmark = pytest.mark.root
 
@@ -29,7 +30,7 @@ CONNECTED = (
 SWAPPED = ("--nodes", "n2,n1")
 RANKS = ("--nproc-per-node", "1")
 """Makes cw-ranks a part of the job. An upgrade replaces that file."""
-_LATER = ("second", "newest")
+_LATER = ("second", "third", "fourth")
 
 
 @pytest.fixture(params=["oldest", *(pytest.param(name, marks=pytest.mark.slow) for name in _LATER)])
@@ -83,6 +84,23 @@ def test_the_release_and_today_share_a_repository(installed: Command, engine: En
     installed("repo verify")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("installation", ["fourth"], indirect=True)
+@pytest.mark.parametrize("exporter", ["release", "today"])
+def test_exported_images_go_on_after_an_upgrade(
+    installation: Installation, installed: Command, engine: Engine, exporter: str
+) -> None:
+    installed("run", "--job-id", "job", "--", *COUNTER)
+    assert_counts_on(engine, 1)
+    installed("take --stop", "job")
+    cw = installed if exporter == "release" else Command(TODAY, engine)
+    cw("repo export", "latest:job", engine.folder / "export")
+    installation.upgrade()
+    (script,) = (engine.folder / "export").rglob("restore.sh")
+    start(engine, script)
+    assert_counts_on(engine, 1)
+
+
 def test_jobs_that_the_release_starts_beside_todays_index(installed: Command, engine: Engine) -> None:
     today = Command(TODAY, engine)
 
@@ -119,6 +137,10 @@ from cw_snapshot.coordinator.node import topics as handlers
 from cw_snapshot.coordinator.protocol.messages import checkup, containers, probes, same_step, topics
 print(flush=True)
 input()
+if hasattr(handlers, "ROUTES"):  # since a357bd17
+    for route in handlers.ROUTES.values():
+        route.load()
+    raise SystemExit
 for module in (checkup, containers, probes, same_step, topics):
     for topic in vars(module).values():
         if isinstance(topic, topics.Topic):
@@ -126,9 +148,12 @@ for module in (checkup, containers, probes, same_step, topics):
 """
 
 
-def test_a_running_agent_loads_every_handler_after_an_upgrade(lasting: Path, newest: Path) -> None:
+@pytest.mark.parametrize("release", ["third", pytest.param("fourth", marks=pytest.mark.slow)])
+def test_a_running_agent_loads_every_handler_after_an_upgrade(
+    lasting: Path, release: str, request: pytest.FixtureRequest
+) -> None:
     """It imports a topic's handler at the first question, and so from today's files."""
-    installation = Installation(lasting, newest)
+    installation = Installation(lasting, request.getfixturevalue(release))
     command = [installation.python, "-I", "-c", _ASKED_AFTER_AN_UPGRADE]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as agent:
         agent.stdout.readline()
@@ -170,7 +195,10 @@ def test_todays_command_with_nodes_of_the_release(
         today("take --plan", "job")
         found = {one["code"]: one for one in today("doctor", exits=None)["findings"]}
         assert found["agents"]["severity"] == "ok"
-        if request.node.callspec.params["installation"] != "newest":  # its agents say their versions
+        if request.node.callspec.params["installation"] in (
+            "oldest",
+            "second",
+        ):  # they don't say their versions
             assert "too old" in found["versions"]["what"]
         take_and_restore(today, *SWAPPED)
         today("stop", "job")

@@ -1,7 +1,7 @@
 """Uses the public `cw_snapshot.torch` of this interpreter, as a training does.
 
     training.py write FOLDER    saves checkpoints and weights into FOLDER/repository; prints the API's facts
-    training.py read FOLDER     loads all of them and compares them with what was saved; prints the same
+    training.py read FOLDER...  loads all of them and compares them with what was saved; prints the same
 
 It is one program, since importing torch, Lightning and torchtitan takes most of its time.
 """
@@ -168,5 +168,6 @@ def read(folder: Path) -> None:
 
 
 if __name__ == "__main__":
-    {"write": write, "read": read}[sys.argv[1]](Path(sys.argv[2]))
+    for argument in sys.argv[2:]:
+        {"write": write, "read": read}[sys.argv[1]](Path(argument))
     print(json.dumps(api()))

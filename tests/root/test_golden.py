@@ -56,6 +56,18 @@ def test_a_releases_snapshot_counts_on(place: None, engine: Engine, release: Rel
     assert_it_counts_on(engine, release.folder / "repository")
 
 
+@pytest.mark.parametrize("release", releases_with("large"), ids=str)
+def test_a_releases_large_repository_is_whole_and_can_be_pruned(
+    place: None, engine: Engine, release: Release
+) -> None:
+    copy = shutil.copytree(release.folder / "large", engine.folder / "large")
+    engine.ok("repo", "verify", "--read-data", "--repo", copy)
+    engine.ok("repo", "prune", "--keep-last", "1", "--alone", "--grace", "0", "--repo", copy)
+    assert_it_counts_on(engine, copy)
+    assert len(engine.snapshots()) == 2, "the pinned one and the newest"
+    engine.verify_all()
+
+
 def assert_it_counts_on(engine: Engine, repository: Path) -> None:
     shutil.rmtree(engine.repository)
     shutil.copytree(repository, engine.repository)

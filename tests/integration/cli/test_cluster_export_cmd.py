@@ -5,15 +5,18 @@ from __future__ import annotations
 import json
 import shutil
 
+import pytest
+
 from cw_snapshot.coordinator.protocol.messages.probes import ALWAYS_ON_KEY
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
-from tests.release import RELEASES
+from tests.release import releases_with
 from tests.support.cli.cluster_import_cmd import copy_state, steps
 
 
-def test_another_machine_gets_all_that_was_imported(run, state, etcd, monkeypatch):
+@pytest.mark.parametrize("release", releases_with("store"), ids=str)
+def test_another_machine_gets_all_that_was_imported(release, run, state, etcd, monkeypatch):
     monkeypatch.setenv("CW_SNAPSHOT_CLUSTER", str(etcd.cluster_file))
-    jobs = copy_state(RELEASES[-1], state)
+    jobs = copy_state(release, state)
     imported = steps(run("cluster", "import", "--json"))
     shutil.rmtree(state)
     local = ClusterJobStore(state)
@@ -21,7 +24,7 @@ def test_another_machine_gets_all_that_was_imported(run, state, etcd, monkeypatc
     assert steps(run("cluster", "export", "--json")) == imported
     assert {job: local.find(job) for job in local.names()} == jobs
     for key in ("policy/jobs/healed.json", "policy/healing/healed.json"):
-        golden = RELEASES[-1].folder / "state" / key
+        golden = release.folder / "state" / key
         assert json.loads((state / key).read_text()) == json.loads(golden.read_text())
     assert set(steps(run("cluster", "export", "--json")).values()) == {"kept"}
 

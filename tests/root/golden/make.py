@@ -1,6 +1,6 @@
 """Takes a golden snapshot in today's format, as root, from the project's folder:
 
-python -m tests.root.golden.make NAME [--encrypt] [--container] [--history]
+python -m tests.root.golden.make NAME [--encrypt | --large] [--container] [--history]
 
 NAME may be an absolute path. The key of an encrypted one is put beside it.
 """
@@ -74,11 +74,14 @@ def _make_history(engine: Engine) -> None:
     mark_bad(repository, repository.find(f"latest:{JOB}"))
 
 
-def main(name: str, *, encrypt: bool, contained: bool, history: bool) -> int:
+def main(name: str, *, encrypt: bool, contained: bool, history: bool, large: bool) -> int:
     put_program()
     engine, runtimes, where = Engine(PLACE), ExitStack(), []
     if encrypt:
         shutil.copyfile(engine.encrypt(), key_of(name))
+    elif large:
+        shutil.rmtree(engine.repository)
+        engine.ok("repo", "init", "--large")
     try:
         if contained:
             where = _start_contained(runtimes.enter_context(Podman()))
@@ -107,4 +110,5 @@ def main(name: str, *, encrypt: bool, contained: bool, history: bool) -> int:
 
 if __name__ == "__main__":
     encrypt, contained, history = (flag in sys.argv[2:] for flag in ("--encrypt", "--container", "--history"))
-    sys.exit(main(sys.argv[1], encrypt=encrypt, contained=contained, history=history))
+    large = "--large" in sys.argv[2:]
+    sys.exit(main(sys.argv[1], encrypt=encrypt, contained=contained, history=history, large=large))
