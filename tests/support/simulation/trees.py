@@ -50,8 +50,9 @@ def _work(name: str, tree: Tree | None, longest: float = 0.1) -> None:
 
 
 def _when_the_worker_dies(repair: Callable[[], None]) -> None:
-    """Start a tree's guard. Like the real one, it needs a moment."""
-    scheduler.process.at_exit.append(lambda: scheduler.after(0.05, repair))
+    """Start a tree's guard. Like the real one, it may be quicker or slower than the command."""
+    seconds = 0.05 if scheduler.process.pid % 2 else 0.0001
+    scheduler.process.at_exit.append(lambda: scheduler.after(seconds, repair))
 
 
 def launch_job(
