@@ -19,6 +19,7 @@ from tests.support.build import JOBS
 from tests.support.coordinator.health_issues import build_nvml
 from tests.support.engine import Engine, eventually
 from tests.support.lab.cluster import EXCHANGE, Cluster
+from tests.support.lab.faulty import FAULTS
 from tests.support.lab.healing import ONE_RANK, Runner
 from tests.support.lab.slow_ranks import PROFILED
 
@@ -59,6 +60,25 @@ def test_a_node_dies(cluster: Cluster, runner: Runner, undisturbed: Losses) -> N
     runner.says('recoveries_total{job_id="train",policy="p",result="ok"} 1', runner.metrics)
     assert runner.nodes == ["n1", "n4"]
     assert cluster.finish() == undisturbed
+
+
+@pytest.mark.quick("P14")
+def test_an_operators_recovery_is_killed(cluster: Cluster, runner: Runner) -> None:
+    """It leaves the record of an incarnation that the runner has never seen running."""
+    cluster.take(*PATIENT)
+    runner.start("on_node_loss: recover")
+    runner.says("watching n1, n2")
+    runner.process.send_signal(signal.SIGSTOP)  # so that the operator is quicker
+    try:
+        cluster.lab.kill("n2")
+        words = [sys.executable, FAULTS, "command", "kill", "before", "skeleton", "recover", "train"]
+        recovery = cluster.engine.other_process(words, env=cluster.engine.environment)
+        assert recovery.wait(120) == -signal.SIGKILL
+        assert runner.job.incarnation == 1
+    finally:
+        runner.process.send_signal(signal.SIGCONT)
+    runner.says("recovered from the durable snapshot")
+    cluster.wait_steps(3)
 
 
 def test_a_nic_flaps(cluster: Cluster, runner: Runner, undisturbed: Losses) -> None:

@@ -120,6 +120,7 @@ def test_preflight_names_all_that_no_restore_brings_back(engine: Engine, lasting
     is_right(engine, lasting)
 
 
+@pytest.mark.quick("P6")
 def test_a_take_keeps_alive_what_only_its_images_show(engine: Engine, lasting: Path) -> None:
     start(engine, lasting, ["signals_to_init"])
     done = engine.run("take", "mix", "--stop", "--force")

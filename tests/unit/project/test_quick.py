@@ -6,21 +6,14 @@ import ast
 import re
 from pathlib import Path
 
-PROMISES = {
-    "P1": "a take that fails leaves the job running and unharmed, whoever is killed",
-    "P2": "no rank goes on before every rank is dumped",
-    "P3": "a snapshot exists only when all that it names is durable",
-    "P4": "when criu is killed, the report says that the job may be harmed",
-    "P5": "a restored training computes bit-identical losses",
-    "P6": "--stop kills a job only when its snapshot is durable and restorable",
-    "P7": "damaged or foreign data gives an error before a task runs",
-    "P8": "a user reaches only their own jobs and files",
-    "P9": "what a take accepts, a restore brings back",
-    "P10": "a tree runs at most once",
-    "P11": "a running job needs no agent, runner or store",
-    "P12": "an operation's cost does not grow with the history or with other users' jobs",
-    "P13": "what we can't see or prove counts as unsafe",
-}
+import pytest
+
+from tests.support import slow_list
+
+PROJECT = Path(__file__).parents[3]
+_SECTIONS = (PROJECT / "docs/reference/promises.md").read_text().split("\n## ")[1:]
+PROMISES = {section.partition(":")[0]: re.findall(r"`(tests/.*?)`", section) for section in _SECTIONS}
+"""The ids of the tests that the page names for each promise."""
 FEATURES = {
     "api", "cache", "certificates", "cluster", "containers", "drill", "encryption", "etcd", "export", "files",
     "gpu", "migration", "nccl", "network", "old-snapshots", "page-workers", "policy", "recovery", "report",
@@ -42,3 +35,23 @@ def test_each_promise_and_feature_has_a_quick_test() -> None:
         for arguments in re.findall(r"^@pytest\.mark\.quick\((.*)\)$", path.read_text(), re.MULTILINE):
             covered.update(ast.literal_eval(f"[{arguments}]"))
     assert covered == PROMISES.keys() | FEATURES
+
+
+def marks_of(test: str) -> str:
+    """Return the source of a test's decorators and of its file's marks. Fails if there is no such test."""
+    path, name = test.split("::")
+    body = ast.parse((PROJECT / path).read_text()).body
+    functions = {node.name: node for node in body if isinstance(node, ast.FunctionDef)}
+    assert name in functions, f"there is no {test}"
+    assignments = [ast.unparse(node) for node in body if isinstance(node, ast.Assign)]
+    of_file = [line for line in assignments if line.startswith("pytestmark")]
+    return "\n".join([*map(ast.unparse, functions[name].decorator_list), *of_file])
+
+
+@pytest.mark.parametrize("promise", PROMISES)
+def test_a_promises_tests_exist_and_a_quick_one_is_not_slow(promise: str) -> None:
+    marks = {test: marks_of(test) for test in PROMISES[promise]}
+    quick = {test for test in marks if re.search(rf"mark\.quick\(.*'{promise}'", marks[test])}
+    # A mark inside `parametrize` makes only some cases slow.
+    slow = {test for test in marks if re.search(r"(?m)^(pytestmark.*)?pytest\.mark\.slow", marks[test])}
+    assert quick - slow - slow_list.listed()
