@@ -104,6 +104,9 @@ def survey_of_answers(job: ClusterJob, answers: Mapping[int, JobFacts | CwError]
     for number, facts in answers.items():
         if not isinstance(facts, CwError):
             state = _TREE_STATES.get(facts.state, "lost")
+            # A node that has undone a restore shows the end of the tree before, which is not this one's.
+            if state == "ended" and facts.incarnation < job.incarnation:
+                state = "lost"
             exit_code = (facts.exit_code or facts.signal) if state == "ended" else None
             trees.append(TreeRecord(job.nodes[number], number, job.incarnation, state, exit_code))
     answered = {tree.tree for tree in trees}

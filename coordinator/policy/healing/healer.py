@@ -39,6 +39,7 @@ from cw_snapshot.coordinator.records.directory import NoStateDirError, StateDama
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.leader import NotLeaderError
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding
 
 _POLL_INTERVAL = timedelta(seconds=0.5)
@@ -246,6 +247,7 @@ class Healer:
         if supervisor.released and supervisor.state.outage:  # this tells the webhook that the outage is over
             supervisor.save_state(supervisor.state.unwatched())
         await _send_events(supervisor)
+        await _resolve_unrecorded_loss(supervisor)
         await supervisor.in_thread(supervisor.checker.close)
         del self._shared.supervisors[supervisor.job]
         if self._left is not None:
@@ -298,7 +300,25 @@ async def _send_events(supervisor: JobSupervisor) -> None:
         try:
             await supervisor.in_thread(supervisor.shared.state_store.documents.confirm)
         except NotLeaderError:
+            if event[0] == "lost":
+                supervisor.unrecorded_loss = ()
             continue
         await supervisor.executor.send_event(supervisor.job, supervisor.rules, *event)
     if supervisor.state.unsent:
         supervisor.save_state(replace(supervisor.state, unsent=None))
+
+
+async def _resolve_unrecorded_loss(supervisor: JobSupervisor) -> None:
+    """End an event `lost` that the next leader does not know of. A leader that is cut off misses all nodes,
+    and can't record that. If the job is really down, the next leader reports that itself.
+    """
+    if not supervisor.unrecorded_loss:
+        return
+    with dropping(CwError):
+        job = await supervisor.in_thread(supervisor.checker.find_job, supervisor.job)
+        liveness = job and await supervisor.in_thread(supervisor.checker.liveness, job)
+        if liveness and (liveness.whole or liveness.ended):
+            more = {"nodes": list(supervisor.unrecorded_loss), "running": liveness.whole}
+            await supervisor.executor.send_event(
+                supervisor.job, supervisor.rules, "resolved", "node loss", more
+            )

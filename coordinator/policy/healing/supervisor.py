@@ -125,6 +125,8 @@ class JobSupervisor:
     queued_at: float | None = None
     """Since when a migration has been waiting for the job's lock, on the monotonic clock."""
     lost: Sequence[str] = ()
+    unrecorded_loss: Sequence[str] = ()
+    """The nodes of an event `lost` of which the saved state knows nothing, and so no other runner."""
     issues: Sequence[HealthIssue] = ()
     straggler: Straggler | None = None
     rails: Sequence[NicUse] = ()
@@ -176,6 +178,7 @@ class JobSupervisor:
             self.state, self._unsaved = state, None
             try:
                 self.shared.state_store.save(self.job, state, self.shared.now())
+                self.unrecorded_loss = ()
                 self.reset_log_topics("save")
             except (NotLeaderError, ClusterStoreUnreachableError) as error:  # the election logs these
                 self.open &= not isinstance(error, NotLeaderError)
@@ -258,6 +261,7 @@ class JobSupervisor:
             return
         self.state = replace(self.state, outage_is_unannounced=not self.lost)
         if self.lost:
+            self.unrecorded_loss = nodes
             self.events.put_nowait(("lost", "node loss", {"nodes": list(nodes), "evidence": list(evidence)}))
 
     def _announce_end_of_outage(self, state: HealingState) -> HealingState:

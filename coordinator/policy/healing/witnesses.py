@@ -9,6 +9,7 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.policy.healing.outages import STORE_FAULTS
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor, blocker_from_error
 from cw_snapshot.coordinator.policy.healing.witness_checks import SharedWitnessCheck
+from cw_snapshot.coordinator.protocol.lease_rules import remaining
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError
 
@@ -34,6 +35,7 @@ class WitnessWatch:
         self._supervisor = supervisor
         self._job: ClusterJob | None = None
         self._arm_at = 0.0
+        self._held_until = 0.0
         self._send_at = 0.0
         self._warned = False
         self._outage: tuple[int, float, WitnessHealth] | None = None
@@ -44,6 +46,7 @@ class WitnessWatch:
         if job != self._job:
             self._job = job
             self._arm_at = 0.0
+            self._held_until = 0.0
         supervisor = self._supervisor
         if job is None or not job.lease:
             supervisor.witness_margin = None
@@ -66,13 +69,23 @@ class WitnessWatch:
             if not job.lease:
                 await supervisor.in_thread(supervisor.shared.state_store.documents.confirm)
                 await supervisor.in_thread(supervisor.checker.arm_lease, job, rules.lease)
+                if supervisor.listed:  # or the new lease goes unwatched until the record is next read
+                    supervisor.listed = await supervisor.in_thread(supervisor.checker.find_job, job.id)
         except CwError as error:
-            if error.code not in ("busy", *STORE_FAULTS):
+            if not self._passes_by_itself(error, rules.lease.total_seconds()):
                 supervisor.alert(
                     "lease", "its lease can't be armed", blocker_from_error(error), error.evidence
                 )
         else:
             supervisor.log_once("lease", "its lease is armed")
+
+    def _passes_by_itself(self, error: CwError, term: float) -> bool:
+        if error.code != "lease-held":
+            return error.code in ("busy", *STORE_FAULTS)
+        # A witness that has restarted counts the job's earlier lease as alive for one more term.
+        now = self._supervisor.ticks
+        self._held_until = self._held_until or now + remaining(term, 0)
+        return now < self._held_until
 
     async def _send_missed_lease(self, job: ClusterJob) -> None:
         """Send the lease to the witnesses that lack it, whoever has given it to the job."""

@@ -51,8 +51,10 @@ def mutations_of(file: str, source: bytes) -> list[Mutation]:
 
 
 def _code_in_functions(node: ast.AST, *, inside: bool) -> Iterator[ast.AST]:
-    is_log_line = isinstance(node, ast.Expr) and ast.unparse(node).startswith("_log.")
-    if is_log_line or isinstance(node, ast.Assert | ast.JoinedStr):
+    statement = ast.unparse(node) if isinstance(node, ast.Expr | ast.Raise) else ""
+    if statement.startswith(("_log.", "raise NotImplementedError")) or isinstance(
+        node, ast.Assert | ast.JoinedStr
+    ):
         return
     if inside:
         yield node

@@ -295,6 +295,7 @@ def replace_the_standard_library() -> None:
         raise_signal=kernel.raise_signal,
         pidfd_send_signal=kernel.pidfd_send_signal,
     )
+    socket.gethostname = lambda: scheduler.process.machine.name
     fcntl.flock = kernel.flock
     grpc.server = network.GrpcServer
     # A run is short, and a collection could run the `finally` block of a generator at any moment.
@@ -362,4 +363,6 @@ def replace_the_rest() -> None:
     scheduler.process_globals += [
         (signals, name, list) for name in ("_received", "_deferred", "_from_recovery", "_entered")
     ]
+    shared = _product("coordinator.records.jobs.storage.shared")
+    scheduler.process_globals.append((shared, "_entries_of", lambda: cache(shared.JobEntries)))
     logging.root.handlers = [_Timeline()]

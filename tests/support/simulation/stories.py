@@ -74,6 +74,7 @@ _OF_THE_POLICY = {
     ),
     "stop-in-an-outage": story(_PLAIN, _SILENT_DEATH, at(8, "stop"), types(25, "recover job"), seconds=30),
     "record-of-older-release": story(_PLAIN, at(0, "rewrite_as_older_release"), at(3, "die", "n2")),
+    "leader-is-cut-off": story(_SHARED, at(0, "cut_off", "head1", lasts=14), seconds=30),
     "store-away": story(_SHARED, _DEATH, at(0, "store_away", lasts=25), seconds=50),
     "lease-lost-and-armed-again": story(
         Setup(lease=8), _DEATH, at(0, "restart_daemon", "n3", lasts=40), at(32, "look"), seconds=100
@@ -118,6 +119,7 @@ _OF_RECOVER = {
     "recover-healthy-job": story(
         _BY_HAND, types(0, "recover job --broken n5"), types(2, "recover other"), seconds=4
     ),
+    "recover-partly-failed-job": story(_BY_HAND, at(0, "fail", "n2"), _RECOVER, seconds=3),
     "recover-plan": story(
         _SHARED_BY_HAND,
         types(0, "recover job --plan"),
@@ -318,6 +320,13 @@ _OF_MIGRATIONS = {
     ),
     "restart-fails-everywhere": story(
         _PLAIN, at(0, "lack_file", "n2", lasts=9), at(0, "migrate_or_restart"), seconds=25
+    ),
+    "restart-dies-when-one-node-has-completed": story(
+        Setup(crashes_after=1, recovers=False),
+        at(0, "migrate_or_restart"),
+        before("migrate", "complete n2", _CRASH),
+        at(8, "look"),
+        types(10, "recover job"),
     ),
     "restart-without-snapshot": story(
         _BY_HAND, at(0, "migrate_or_restart"), before("worker", "vote shadow", _CRASH), seconds=8

@@ -9,7 +9,11 @@ from tests.support.simulation.seeds import simulate, simulator
 from tests.support.simulation.stories import STORIES
 
 TRANSCRIPTS = Path(__file__).with_name("transcripts")
-FAILED_ONCE: dict[int, str] = {}
+FAILED_ONCE = {
+    346: "a leader that was cut off sent `lost`, and nobody ended that",
+    610: "a lease that the policy had just armed went unwatched",
+    761: "the exit status of the incarnation before an undone restore counted as the job's failure",
+}
 """Each seed that has found a fault of the product, and that fault."""
 
 
