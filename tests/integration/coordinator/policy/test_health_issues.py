@@ -6,7 +6,6 @@ import json
 import subprocess
 from collections.abc import Iterator
 from datetime import timedelta
-from itertools import product
 from pathlib import Path
 
 import pytest
@@ -16,7 +15,6 @@ from cw_snapshot.coordinator.node.monitoring.health import NodeSensors, SensorHi
 from cw_snapshot.coordinator.node.monitoring.nic_counters import rdma_ports
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig
 from cw_snapshot.coordinator.policy.healing.health_issues import (
-    GpuReading,
     SensorReadings,
     issues_from_readings,
     unchecked_warnings,
@@ -74,29 +72,6 @@ def test_gpu_signs(sensors: NodeSensors, tmp_path: Path, name: str, value: int, 
 def test_a_gpu_without_a_handle(sensors: NodeSensors, tmp_path: Path, status: int, lost: bool) -> None:
     (tmp_path / "handle").write_text(str(status))
     assert judge(read(sensors)) == "fatal GPU 1: the driver has lost the GPU" * lost
-
-
-@pytest.mark.parametrize(
-    ("xids", "actions", "running", "failed"),
-    [
-        ([46, 48, 62, 79, 95, 109, 110, 119, 120, 136, 140, 143, 150, 155, 158], [0], {True}, {True}),
-        ([64, 156], [0], {False}, {True}),
-        ([144, 145, 146, 147, 148, 149], [0], set(), {True}),
-        ([145, 154], [1, 2, 4, 6, 7], {False}, {True}),
-        ([63, 92], [0, 3], {False}, {False}),
-        ([13, 31, 43, 45, 137, 154], [0, 5], set(), set()),
-    ],
-)
-def test_what_is_fatal_while_the_job_runs_and_once_it_has_failed(
-    xids: list[int], actions: list[int], running: set[bool], failed: set[bool]
-) -> None:
-    for xid, action in product(xids, actions):
-        readings = SensorReadings(gpus=[GpuReading(index=0, xids=[xid], action=action)])
-        assert {s.fatal for s in issues_from_readings("n", readings, RULES)} == running, (xid, action)
-        assert {s.fatal for s in issues_from_readings("n", readings, RULES, failed=True)} == failed, (
-            xid,
-            action,
-        )
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import timedelta
 from itertools import pairwise
+from unittest.mock import Mock, call
 
 import pytest
 
@@ -18,11 +19,11 @@ from cw_snapshot.coordinator.host.signals import InterruptedBySignalError, inter
 from cw_snapshot.coordinator.operations.phase_driver import PhaseDriver
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import RESTORE, TAKE, Barrier, BarrierOutcome, Phase
-from cw_snapshot.coordinator.protocol.transport import BytesDone, InboxMessage, StreamEnded
+from cw_snapshot.coordinator.protocol.transport import BytesDone, InboxMessage, RoundReport, StreamEnded
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.node_requests import answer_of
 from cw_snapshot.coordinator.protocol.wire.remote_errors import error_document
-from cw_snapshot.errors import InternalError
+from cw_snapshot.errors import InternalError, UsageError
 
 EPOCH = 7
 NODES = ("n1", "n2")
@@ -222,3 +223,35 @@ def test_restored_trees_are_told_to_wait_for_a_slow_one(monkeypatch: pytest.Monk
     assert links.outcome(RESTORE, monkeypatch) is BarrierOutcome.DONE
     gaps = [later - earlier for earlier, later in pairwise([0.0, *links.advances, links.now])]
     assert max(gaps) < deadlines.HOLD.total_seconds() / 2 and len(gaps) < 50
+
+
+def test_a_round_is_answered_once_every_node_has_reported() -> None:
+    links = Links()
+    links.reply = Mock()
+    progress = Mock()
+    for message in [
+        ("n1", RoundReport(1)),
+        ("n2", BytesDone(3, 4)),
+        ("n2", RoundReport(2)),
+        ("n1", RoundReport(3)),
+    ]:
+        links.inbox.put(InboxMessage(*message))
+    limits = dict.fromkeys(TAKE, timedelta(seconds=5))
+    PhaseDriver(Barrier(EPOCH, NODES, TAKE), links, limits, progress, lambda reports, _: reports).run()
+    assert links.reply.mock_calls == [call({"n1": 1, "n2": 2})]
+    assert progress.mock_calls == [call("n2", 3, 4)]
+
+
+@pytest.mark.parametrize("succeeds", [True, False])
+def test_errors_after_the_last_phase(succeeds: bool) -> None:
+    """A node's worst error counts. A refusal after a success may have left its tree in any state."""
+    links = Links(yes if succeeds else lambda *_: [])
+    driver, _ = lead(links, 5 if succeeds else 0)
+    driver.run()
+    worse = UsageError(what="worse")
+    for node in NODES:
+        links.inbox.put(InboxMessage(node, answer_of(no(Phase.ABORT, "late"), node)))
+    links.inbox.put(InboxMessage("n2", StreamEnded(worse)))
+    assert driver.wait_for_participants(timedelta(seconds=5)) == ({"n1", "n2"} if succeeds else {"n2"})
+    assert "late" in driver.result.errors["n1"].message
+    assert driver.result.errors["n2"] is worse
