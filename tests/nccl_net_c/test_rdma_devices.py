@@ -378,8 +378,13 @@ def test_addresses_on_infiniband(make: Make) -> None:
     fabric.set_gids("b/mlx5_1", [("fe80::b", 1), ("fec0:0:88:2::b", 1)])
     handle, _ = connection.receiver.listen(1)
     connection.sender.connect(handle, 1)
-    until(lambda: [x for x in fabric.calls("modify_qp", "a/mlx5_1") if x["state"] == READY_TO_SEND] or None)
-    way = connected(cluster, "a/mlx5_1")
+
+    def routed() -> dict[str, Any] | None:
+        """The earlier connections may have made their backups on this port meanwhile."""
+        ready = (call for call in fabric.calls("modify_qp", "a/mlx5_1") if call["state"] == READY_TO_SEND)
+        return next((call for call in ready if call["dlid"] == 0x88), None)
+
+    way = until(routed)
     assert (way["dlid"], way["is_global"], way["sgid_index"], way["dgid"]) == (0x88, 1, 1, "fec0:0:88:2::b")
 
 
