@@ -5,13 +5,14 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 
 from cw_snapshot.coordinator.cluster.loss.proofs import JobKind
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.recovery.decision import Action, Knowledge, next_action
 
 _log = logging.getLogger(__name__)
+_Step = Callable[[Knowledge], Knowledge | None]
 
 
 class JobChangedError(Exception):
@@ -83,10 +84,29 @@ class Effects:
         raise NotImplementedError
 
 
-_PARTY_STEPS = (
-    *(Action.ASK_AGAIN, Action.GIVE_UP, Action.RECORD_STOP),
-    *(Action.SETTLE, Action.CHOOSE_SNAPSHOT, Action.CONFIRM),
-)
+def _step_for(action: Action, party: Party, get_effects: Callable[[], Effects]) -> _Step:
+    of_party: dict[Action, _Step] = {
+        Action.ASK_AGAIN: party.ask_again,
+        Action.GIVE_UP: party.give_up,
+        Action.RECORD_STOP: party.record_stop,
+        Action.SETTLE: party.settle,
+        Action.CHOOSE_SNAPSHOT: party.choose_snapshot,
+        Action.CONFIRM: party.confirm,
+    }
+    if action in of_party:
+        return of_party[action]
+    # Only now: the effects keep the survey that they are made with, and `settle` may replace it.
+    effects = get_effects()
+    of_effects: dict[Action, _Step] = {
+        Action.CHOOSE_REPLACEMENTS: effects.choose_replacements,
+        Action.PREPARE: effects.prepare,
+        Action.RESCUE: effects.rescue,
+        Action.FENCE: effects.fence,
+        Action.END_SURVIVORS: effects.end_survivors,
+        Action.RESTORE: effects.restore,
+        Action.REPLAY: effects.replay,
+    }
+    return of_effects[action]
 
 
 def drive(
@@ -109,7 +129,6 @@ def drive(
         if action is Action.WAIT_FOR_LEASE:
             runtime.sleep(decision.seconds)
         else:
-            actor = party if action in _PARTY_STEPS else effects(known.kind)
-            learnt = getattr(actor, action.name.lower())(known)
-            known = replace(learnt or known, done=known.done)
+            step = _step_for(action, party, partial(effects, known.kind))
+            known = replace(step(known) or known, done=known.done)
         known = replace(known, done=known.done | {action})

@@ -42,6 +42,7 @@ _PRESENT_NAMES = {
     "coordinator.protocol.epochs": "coordinator.records.epochs",
     "coordinator.protocol.page_stream": "coordinator.dataplane.page_stream",
     "coordinator.protocol.wire.broker": "legacy.coordinator_claims",
+    "coordinator.protocol.wire.event_loop": "coordinator.host.runtime",
     "coordinator.records.cluster_jobs.": "coordinator.records.jobs.storage.",
     "coordinator.records.index.": "coordinator.records.jobs.index.",
     "coordinator.recovery.container_loss": "coordinator.cluster.loss.assessment",

@@ -13,6 +13,7 @@ import inspect
 import logging
 import os
 import pkgutil
+import platform
 import random
 import secrets
 import signal
@@ -295,7 +296,7 @@ def replace_the_standard_library() -> None:
         raise_signal=kernel.raise_signal,
         pidfd_send_signal=kernel.pidfd_send_signal,
     )
-    socket.gethostname = lambda: scheduler.process.machine.name
+    platform.node = lambda: scheduler.process.machine.name
     fcntl.flock = kernel.flock
     grpc.server = network.GrpcServer
     # A run is short, and a collection could run the `finally` block of a generator at any moment.

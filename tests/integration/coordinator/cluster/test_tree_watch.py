@@ -89,9 +89,8 @@ class Scene:
         held.callback(over.set)
         cluster = Cluster({"n1": f"127.0.0.1:{listener.getsockname()[1]}"}, ours)
         monkeypatch.setattr(HealthChecker, "_cluster", lambda _: cluster)
-        monkeypatch.setattr(
-            health_checker, "lost_nodes", lambda *_: {"n1": "silent"} if self.silent.is_set() else {}
-        )
+        down = Liveness(lost=["n1"], causes={"n1": "silent"})
+        monkeypatch.setattr(HealthChecker, "_if_down", lambda *_: down if self.silent.is_set() else None)
         # Only pings may reveal the silence, and a busy machine must not pass for it.
         for module, name in (
             (service, "WATCH_REPEAT"),
