@@ -1,4 +1,4 @@
-"""Containers of the second release migrate once all agents are upgraded, and are refused until then."""
+"""Containers of earlier releases migrate once all agents are upgraded. They are rolled back before that."""
 
 from __future__ import annotations
 
@@ -11,9 +11,10 @@ import pytest
 from cw_snapshot.coordinator.records.jobs.local import tree_store
 from cw_snapshot.lab import namespaces
 from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
-from tests.release.conftest import second  # noqa: F401
+from tests.release.conftest import fourth, second  # noqa: F401
 from tests.release.installation import TODAY, Command, Installation
 from tests.support.containers.image import JOBS
+from tests.support.containers.lost_nodes import Ranks
 from tests.support.containers.moves import MovingPods
 from tests.support.containers.pods import NOTICE
 from tests.support.containers.runtimes import Box
@@ -25,7 +26,7 @@ from tests.support.lab.faulty import FAULTS
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, pytest.mark.timeout(600)]
 
 
-class MixedPods(MovingPods):
+class MixedAgents:
     def serve(self, python: Path, *nodes: str) -> None:
         """Restart agents with the cw-snapshot of an interpreter. Each installs its own cw-standby."""
         for node in nodes:
@@ -35,6 +36,12 @@ class MixedPods(MovingPods):
             agent.program = [*inside, python, "-I", "-m", "cw_snapshot.cli"]
             agent.start()
 
+
+class MixedRanks(MixedAgents, Ranks):
+    pass
+
+
+class MixedPods(MixedAgents, MovingPods):
     def assert_too_old(self, node: str, *words: str) -> None:
         done = self.move("n1", *words)
         assert done.code == 3, done
@@ -108,3 +115,16 @@ def test_a_released_agent_refuses_a_job_of_one_container(pods, released):
     done = pods.move("n1", "--from", "n1", job="one")
     assert done.code == 6 and "the agent of n1 is too old" in str(done.json["evidence"]), done
     assert counts(box), box.logs()
+
+
+@pytest.mark.parametrize("old", ["n1", "n3"], ids=["survivor", "spare"])
+def test_a_rollback_with_a_released_agent(engine, make_lab, podman, lasting, fourth, undisturbed, old):  # noqa: F811
+    """That agent gives no turns to survey, and its standby asks for none."""
+    job = MixedRanks(engine, make_lab(nodes=3, nics=1), podman)
+    job.serve(Installation(lasting, fourth).python, old)
+    first, lost, spare = (job.rank(rank, f"n{rank + 1}", "--stay") for rank in range(3))
+    snapshot = job.snapshot()
+    job.power_off("n2", lost)
+    spare.await_log(f"goes on from {snapshot}")
+    assert job.finish() == undisturbed
+    assert [first.wait(), spare.wait()] == [0, 0]

@@ -107,6 +107,16 @@ STORIES = {
         ContainerSetup(),
         (Episode((_DEATH,), (Trigger("attendant", "End", 0, (Fault("crash", "caller"),)),), seconds=10),),
     ),
+    "surveyor-dies": Plan(
+        ContainerSetup(spares=2, restarts_after=3600),
+        (
+            Episode(
+                (Fault("kill_container", choice=1),),
+                (Trigger("attendant", "roll-back", 0, (Fault("die", "caller", seconds=1),)),),
+                seconds=5,
+            ),
+        ),
+    ),
     "migration": Plan(_SHARED, (Episode((Fault("migrate"),), seconds=5),)),
 }
 

@@ -69,9 +69,22 @@ class ContainerFaults(Faults):
         ]
 
 
+def _is_restart(tree: Tree) -> bool:
+    """Return whether a tree's incarnation is all in unused containers, which are not all spares.
+
+    To start a rank's container is to ask for the job, as when a pod replaces one that is still being saved.
+    So that resumes a stopped job too (docs/guides/containers.md). Spares and survivors must not.
+    """
+    own = [container_with(peer) for peer in tree.incarnation.trees]
+    are_unused = not any(earlier.released for container in own for earlier in container.trees)
+    return are_unused and any(container.rank < job.size for container in own)
+
+
 class ContainerSafety(Safety):
     def _on_resume(self, tree: Tree) -> None:
         container = container_with(tree)
+        if self.intent is Intent.STOPPED and _is_restart(tree):
+            self.intent = Intent.EITHER
         container.rank = tree.number
         if tree is container.child and not tree.released and self.snapshots:
             scheduler.fail(f"P14: {tree} starts from the beginning, although the job has a snapshot")
