@@ -11,3 +11,9 @@ BATCH = 250
 @pytest.mark.parametrize("first", range(0, 5000, BATCH))
 def test_the_promises_hold(first: int) -> None:
     assert len(require_success(f"{first}-{first + BATCH - 1}")) == BATCH
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", range(0, 500, BATCH))
+def test_the_promises_hold_in_containers(first: int) -> None:
+    assert len(require_success(f"containers:{first}-{first + BATCH - 1}")) == BATCH

@@ -1,16 +1,33 @@
 """The promises hold for a job in containers under `cw-standby --stay` (docs/internals/simulation.md)."""
 
-from tests.support.simulation.containers.plan import STORIES
-from tests.support.simulation.seeds import require_success
+import pytest
+
+from tests.support.simulation.containers.plan import SIZES, STORIES
+from tests.support.simulation.seeds import simulator
+
+FAILED_ONCE = {20: "a spare and a second container of a rank resume a job after `take --stop`"}
+"""Each seed that has failed, and what it has shown."""
 
 
-def test_stories() -> None:
-    assert len(require_success(*(f"containers-{story}:0" for story in STORIES))) == len(STORIES)
+@pytest.fixture(scope="module")
+def run():
+    with simulator() as run_seed:
+        yield run_seed
 
 
-def test_an_ordinary_agent_has_a_few_callers_at_any_size() -> None:
-    """P12, for jobs of 6 and 18 containers: at their start, and in a rollback."""
-    for result in require_success("containers-of-4:0", "containers-of-12:0"):
-        start, rollback = result["timeline"].split("an episode begins")
-        callers = [part.count("is a new caller") for part in (start, rollback)]
-        assert all(1 <= count <= 5 for count in callers), (result["seed"], callers)
+@pytest.mark.parametrize("seed", sorted({*range(10), *FAILED_ONCE}))
+def test_seeds(run, seed: int) -> None:
+    assert run(f"containers:{seed}")["faults"]
+
+
+@pytest.mark.parametrize("story", STORIES)
+def test_stories(run, story: str) -> None:
+    assert run(f"containers-{story}:0")["faults"]
+
+
+@pytest.mark.parametrize("size", SIZES)
+def test_an_ordinary_agent_has_a_few_callers_at_any_size(run, size: str) -> None:
+    """P12, for jobs of 6 and 18 containers."""
+    start, rollback = run(f"containers-{size}:0")["timeline"].split("an episode begins")
+    assert 1 <= start.count("is a new caller") <= 5
+    assert 1 <= rollback.count("is a new caller") <= 5
