@@ -250,6 +250,11 @@ class Faults:
         machine = self._machine(fault)
         next(tree for tree in job.living() if tree.machine is machine).end(Cause.BUG, 3)
 
+    def run_out_of_memory(self, fault: Fault) -> None:
+        """The kernel kills a tree. That gives the same exit status as `take --stop`."""
+        machine = self._machine(fault)
+        next(tree for tree in job.living() if tree.machine is machine).end(Cause.BUG)
+
     def lack_file(self, fault: Fault) -> None:
         node = self._machine(fault)
         job.unfit_nodes.add(node.name)

@@ -51,6 +51,7 @@ def _stall(seconds: float) -> Fault:
 
 _OF_THE_POLICY = {
     "death": story(_PLAIN, _DEATH),
+    "death-and-killed-survivor": story(_PLAIN, _DEATH, at(1, "run_out_of_memory", "n1"), seconds=10),
     "death-with-lease": story(Setup(shared_store=True, lease=8), _SILENT_DEATH, seconds=30),
     "death-without-proof": story(_PLAIN, _SILENT_DEATH, at(45, "look"), at(55, "die", "n2"), seconds=75),
     "reboot": story(

@@ -97,6 +97,12 @@ def test_the_nodes_know_more_than_the_snapshot():
     assert lineage(restarted, [commit(1, JOB)]) == []
 
 
+def test_of_two_restores_since_the_snapshot_the_later_counts():
+    first = TreeRecord("c", 0, 2, "lost", started="2002", restored_from="x")
+    second = TreeRecord("d", 0, 3, "running", started="2003", restored_from="y")
+    assert reconstruct_job(commit(1, JOB), [second, first]).restored_from == "y"
+
+
 def test_an_earlier_run_elsewhere_does_not_hide_a_dead_node():
     seen = [replace(ended(A, 0), node="c", started="2000"), B]
     assert assess_loss(reconstruct_job(commit(1, JOB), seen), seen, ["b", "c"]).suspects == ["a"]
