@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import pytest
 
 from cw_snapshot.coordinator.cluster.loss.assessment import JobSurvey
 from cw_snapshot.coordinator.cluster.loss.proofs import JobKind
 from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord
+from cw_snapshot.coordinator.records.jobs.standbys import Standby, TargetContainer
 from cw_snapshot.coordinator.recovery.container_rollback import ContainerSurvey
 from cw_snapshot.coordinator.standby.waiting import stay
+from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from tests.support.coordinator.arbiters import Arbiters, caller_on
 
 OWN = TreeRecord("n1", 0, 0, "ended", 1, standby="7-1", trees=2)
@@ -49,3 +52,15 @@ def test_it_stays_only_for_a_loss(tmp_path, monkeypatch, at_first, seconds, stay
     monkeypatch.setattr(stay, "cluster_of", lambda _: cluster)
     record = SimpleNamespace(status=tmp_path / "status", labels={})
     assert stay.reason_to_stay(caller_on("n1"), record) == ("it has lost rank 1" if stays else "")
+
+
+@pytest.mark.parametrize(("node", "is_own", "acts"), [("n3", False, 1), ("n3", True, 0), ("n4", False, 0)])
+def test_of_those_that_are_told_only_the_one_that_may_rescue_acts(monkeypatch, node, is_own, acts):
+    target = TargetContainer(Placeholder(7, 1), "", None)
+    spares = [Standby("a", 2, 2, "n3", target), Standby("a", 3, 2, "n4", target)]
+    summary = stay._summary_of(replace(DOWN, waiting=spares))
+    monkeypatch.setattr(stay, "_survey_and_act", MagicMock(return_value=summary))
+    caller = caller_on(node)
+    caller.stayed = None
+    stay._follow(caller, summary, is_own=is_own)
+    assert (stay._survey_and_act.call_count, caller.is_first_replacement) == (acts, node == "n3")
