@@ -54,6 +54,7 @@ def test_which_facts_let_a_job_come_back(kind):
     ("kind", "left", "proofs"),
     [
         pytest.param(JobKind.PROCESSES, {0: 9, 1: 0}, {"b": Proof.LEASE}, id="run out"),
+        pytest.param(JobKind.CONTAINERS, {0: 9, 1: 0}, {"b": Proof.LEASE}, id="run out in containers"),
         pytest.param(JobKind.PROCESSES, {0: 9, 1: 9}, {}, id="it may only be slow"),
         pytest.param(JobKind.PROCESSES, {1: 0}, {}, id="a tree has no lease"),
         pytest.param(JobKind.PODS, {0: 9, 1: 0}, {}, id="pods have no guards"),
