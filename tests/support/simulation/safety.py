@@ -89,10 +89,12 @@ class Safety:
         scheduler.note(f"{ref.snapshot} is committed, at step {taken[0].step}", "repository")
 
     def _on_end(self, tree: Tree) -> None:
-        if tree.cause is Cause.TAKE or (tree.cause is Cause.SIGNAL and self._is_in_a_take(tree)):
+        # A take's worker kills the tree. If it does not confirm that, the command has the agent do it.
+        by_worker = scheduler.thread is not None and scheduler.process.role == "worker"
+        if tree.cause in (Cause.TAKE, Cause.SIGNAL) and self._is_in_a_take(tree):
             if self._is_saved(tree):
                 return
-            if tree.cause is Cause.TAKE or self._was_healthy(tree):
+            if by_worker or self._was_healthy(tree):
                 scheduler.fail(f"P6: {tree} is killed without a durable snapshot that can be restored")
         if not self._was_healthy(tree):
             return
