@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.release.installation import Command, Installation
+from tests.release.installation import TODAY, Command, Installation
 from tests.release.scenario import NODES
 from tests.support.engine import Engine
 from tests.support.lab.cluster import Cluster
@@ -22,6 +22,7 @@ _LEASE = "10s"
 
 @pytest.fixture
 def released(engine: Engine, lasting: Path, fourth: Path) -> Command:
+    engine.environment["PATH"] += f":{TODAY.parent}"  # for etcd
     return Command(Installation(lasting, fourth).python, engine)
 
 
