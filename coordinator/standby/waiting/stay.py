@@ -180,6 +180,11 @@ def _follow(caller: StandbyClient, summary: LossSummary, *, is_own: bool) -> str
     return summary["obstacle"]
 
 
+def _is_changing(rollback: ContainerRollback, survey: ContainerSurvey) -> bool:
+    """Return whether a tree is being restored, or has been restored or migrated since a survey."""
+    return rollback.is_restoring(survey) or rollback.survey(survey.silent).seen != survey.seen
+
+
 class _StandbySteps(Party, Effects):
     """The steps of one look of a waiting standby."""
 
@@ -210,8 +215,7 @@ class _StandbySteps(Party, Effects):
     def settle(self, known: Knowledge) -> None:
         job = self._caller.job
         survey = self.latest
-        # The nodes did not answer at one instant: a tree may just have been restored or migrated.
-        if self._rollback.is_restoring(survey) or self._rollback.survey(survey.silent).seen != survey.seen:
+        if _is_changing(self._rollback, survey):
             raise JobChangedError
         if survey.migrating and not known.others_end_survivors:
             error = NoRollbackError(job=job, why="the outcome of an interrupted migration is not known yet")
@@ -296,6 +300,10 @@ def gather_for_rollback(
     faults = [f"rank {tree} does not wait yet" for tree in range(rollback.trees) if tree not in chosen]
     if not faults and chosen[0].place != caller.place:
         faults = [f"rank 0 goes to another container, on {chosen[0].node}"]
+    # The lease may be that of a rival's restore. To fence it would kill the job that the rival brings back.
+    will_fence = lease is not None and not faults
+    if will_fence and _is_changing(rollback, found):
+        faults = ["another container is restoring the job"]
     if faults:
         raise ContainersIncompleteError(job=caller.job, trees=rollback.trees, evidence=faults[:8])
     if files := (loss.order or {}).get("files"):

@@ -5,7 +5,10 @@ import pytest
 from tests.support.simulation.containers.plan import SIZES, STORIES
 from tests.support.simulation.seeds import simulator
 
-FAILED_ONCE = {20: "a spare and a second container of a rank resume a job after `take --stop`"}
+FAILED_ONCE = {
+    20: "a spare and a second container of a rank resume a job after `take --stop`",
+    151: "a new container of rank 0 fenced the lease of a spare's restore",
+}
 """Each seed that has failed, and what it has shown."""
 
 
