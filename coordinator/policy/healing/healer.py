@@ -316,8 +316,10 @@ async def _resolve_unrecorded_loss(supervisor: JobSupervisor) -> None:
         return
     with dropping(CwError):
         job = await supervisor.in_thread(supervisor.checker.find_job, supervisor.job)
-        liveness = job and await supervisor.in_thread(supervisor.checker.liveness, job)
-        if liveness and (liveness.whole or liveness.ended):
+        if job is None:
+            return
+        liveness = await supervisor.in_thread(supervisor.checker.liveness, job)
+        if liveness.whole or liveness.ended:
             more = {"nodes": list(supervisor.unrecorded_loss), "running": liveness.whole}
             await supervisor.executor.send_event(
                 supervisor.job, supervisor.rules, "resolved", "node loss", more
