@@ -21,6 +21,7 @@ from cw_snapshot.coordinator.protocol.messages.surveys import NoticeSummary
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
+from cw_snapshot.coordinator.records.operation_records import JobBeingRestoredError
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.coordinator.standby.pod_hosts import PodHosts
 from cw_snapshot.coordinator.standby.restart_proof import RestartProof
@@ -48,6 +49,7 @@ def find_remote_standbys(
 
     :param lease: the job's lease, if its end counts as proof of death.
     :raises ClusterJobRunsError: the job still runs on some node.
+    :raises JobBeingRestoredError: another container is restoring it, and it has a lease.
     :raises NodesMayRunJobError, PodNodeSilentError: it may still run on an unreachable node.
     """
     cluster = cluster_of(caller)
@@ -56,6 +58,10 @@ def find_remote_standbys(
     seen = [] if pod_hosts or caller.request.spare else _last_seen_on(caller, awake, running)
     if running:
         raise ClusterJobRunsError(job=caller.job, nodes=", ".join(running))
+    restores = [operation for facts in awake.values() for operation in facts.restores]
+    # The caller would fence the lease, which may be that restore's, and so kill the job that it brings back.
+    if lease and restores:
+        raise JobBeingRestoredError(job=caller.job, operation=restores[0])
     silent = [node for node in cluster.nodes if node not in awake]
     RestartProof(caller, cluster, lease).require(awake, silence, pod_hosts, seen)
     return standbys_in({node: facts for node, facts in awake.items() if node != caller.node}), silent
