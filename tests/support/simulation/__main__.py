@@ -97,6 +97,7 @@ def _in_a_fork(name: str, *, debug: bool) -> dict[str, Any]:
         reading, writing = os.pipe()
         child = os.fork()
         if not child:
+            os.dup2(os.open(os.devnull, os.O_RDONLY), 0)  # `run` warns if its input is a pipe
             resource.setrlimit(resource.RLIMIT_CPU, (_MOST_CPU_SECONDS,) * 2)
             try:
                 with os.fdopen(writing, "w") as pipe:
