@@ -135,7 +135,12 @@ def main() -> int:
         for name in _names(map(str.strip, sys.stdin)):
             print(json.dumps(_in_a_fork(name, debug=options.debug)), flush=True)
         return 0
-    names = list(_names(options.seeds))
+    try:
+        names = list(_names(options.seeds))
+        for name in names:
+            _scenario_of(name)
+    except (KeyError, ValueError) as error:
+        parser.error(f"no such seed or story: {error}. The stories are: {', '.join(STORIES)}")
     failed = 0
     for name in names:
         result = _in_a_fork(name, debug=options.debug)
