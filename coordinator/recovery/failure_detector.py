@@ -207,7 +207,11 @@ class FailureDetector:
 
     def _is_outdated(self, job: ClusterJob, found: NodeSurvey, migrating: Sequence[str]) -> bool:
         """While a command changes the job, trees differ from its record for a good reason."""
-        return is_outdated(job, found.seen) and not (migrating or self.jobs.is_locked(self.job))
+        # A failed restore puts the record back and withdraws its lease, but a worker that has died in it
+        # leaves a lost tree. Only in a shared store would the restore of another machine show in the record.
+        was_rolled_back = self.jobs.shared and bool(job.leaving)
+        trees = [tree for tree in found.seen if not (was_rolled_back and tree.state == "lost")]
+        return is_outdated(job, trees) and not (migrating or self.jobs.is_locked(self.job))
 
     def _reconstruct(self, found: NodeSurvey, lease: leases.LeaseStatus | None) -> ClusterJob:
         members = [one.node for one in found.seen if one.state != "lost"]

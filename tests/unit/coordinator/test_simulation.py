@@ -13,6 +13,7 @@ FAILED_ONCE = {
     346: "a leader that was cut off sent `lost`, and nobody ended that",
     610: "a lease that the policy had just armed went unwatched",
     761: "the exit status of the incarnation before an undone restore counted as the job's failure",
+    2996: "a lost tree of a failed restore passed for a later incarnation, whose death nothing could prove",
 }
 """Each seed that has found a fault of the product, and that fault."""
 

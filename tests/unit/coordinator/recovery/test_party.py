@@ -97,3 +97,18 @@ def test_a_lease_that_a_failed_restore_has_left_hides_no_proof(
     monkeypatch.setattr(failure_detector.leases, "lease_status", lambda *_: own)
     trees.remove(B)
     assert command.survey().loss.dead_by_lease == proven
+
+
+@pytest.mark.parametrize(
+    ("shared", "state", "incarnation"), [(True, "lost", 1), (True, "running", 2), (False, "lost", 2)]
+)
+def test_a_failed_restores_tree_is_no_later_incarnation(
+    command, trees, monkeypatch, shared, state, incarnation
+):
+    command.jobs.save(replace(JOB, leaving=["b"]))
+    monkeypatch.setattr(type(command.jobs), "shared", shared)
+    monkeypatch.setattr(
+        failure_detector.FailureDetector, "_reconstruct", lambda *_: replace(JOB, incarnation=2)
+    )
+    trees[:] = [TreeRecord("a", 0, 2, state, started="2002", restored_from="x")]
+    assert command.survey().loss.incarnation == incarnation
