@@ -331,6 +331,8 @@ class AutoRecovery:
             if supervisor.ticks >= decisions.retry_at(supervisor.state):
                 blocker = self._cannot_stay or await self._still_unproven(job)
                 blocker = blocker or await self._recover(job, evidence, rules)
+            else:
+                blocker = self._unexplained_wait(job)
             state = supervisor.state
         else:
             by_hand = " ".join(["cw-snapshot recover", job.id, *self._broken_option()])
@@ -345,6 +347,19 @@ class AutoRecovery:
             supervisor.alert(_REASON, "not recovered", blocker, evidence)
         else:  # an old job is no reason to wake anybody
             supervisor.log_once(_REASON, f"not recovered ({blocker.code}): {blocker.text}")
+
+    def _unexplained_wait(self, job: ClusterJob) -> Blocker | None:
+        """Return why the job waits long for its next try, if no alert says so. Only the runner that has made
+        the last try knows how that has ended.
+        """
+        supervisor = self._supervisor
+        seconds = decisions.retry_at(supervisor.state) - supervisor.ticks
+        if seconds < _SLOW_INTERVAL or supervisor.obstacles:
+            return None
+        if supervisor.checker.is_locked(job.id):  # that try may still be at work
+            return None
+        what = f"try {supervisor.state.tries} has not brought it back, and the next is due in {seconds:.0f} s"
+        return Blocker("interrupted", what, f"wait, or run `cw-snapshot recover {job.id}`")
 
     async def _still_unproven(self, job: ClusterJob) -> Blocker | None:
         """Return why the last `recover` was refused, if it lacked a proof of death and there still is none.

@@ -14,6 +14,7 @@ FAILED_ONCE = {
     610: "a lease that the policy had just armed went unwatched",
     761: "the exit status of the incarnation before an undone restore counted as the job's failure",
     2996: "a lost tree of a failed restore passed for a later incarnation, whose death nothing could prove",
+    3803: "a new leader waited for minutes for its next try, without an alert",
 }
 """Each seed that has found a fault of the product, and that fault."""
 

@@ -155,3 +155,17 @@ def test_only_a_node_that_we_have_found_sick_is_drained(tmp_path, drains, sign, 
     ward.sign = sign
     ward.wait()
     assert ("--drain" in ward.commands[0][1]) is option
+
+
+@pytest.mark.parametrize(
+    ("tries", "locked", "events"), [(3, False, ["interrupted"]), (3, True, []), (2, False, [])]
+)
+def test_a_new_runner_says_why_it_waits_long(tmp_path, tries, locked, events):
+    ward = Ward(tmp_path, "on_node_loss: recover, recover: {tries: 9}")
+    ward.wait()
+    ward.dead = {"b"}
+    ward.result = "killed"
+    ward.wait(times=tries)
+    ward.locked = locked
+    ward.wait(10, times=2)
+    assert ward.events() == events
