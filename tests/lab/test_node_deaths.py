@@ -80,6 +80,7 @@ def test_go_comes_when_a_node_has_just_gone_by_itself(faulty: Faulty, undisturbe
     assert faulty.finish() == undisturbed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("victim", "phases"),
     [("cut", ("stop", "shadow", "pages")), ("agent-hang", ("skeleton", "go")), ("hang-command", ("shadow",))],
@@ -149,6 +150,7 @@ def test_somebody_dies_in_a_restore(faulty: Faulty, undisturbed: Losses, victim:
     assert faulty.finish() == undisturbed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("victim", "phases"), [("cut", ("skeleton", "go")), ("agent-hang", ("pages",)), ("hang-command", ("go",))]
 )
