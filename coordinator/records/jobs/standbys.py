@@ -249,6 +249,7 @@ class StandbyRegistry:
         """Write the file that tells a waiting standby to start its tree from the beginning, or why its job
         won't run. The node with the job's tree 0 makes that decision for all of the job's standbys.
         """
+        make_private_dir(self._folder)  # this node may have rebooted since the standby was seen
         write_json(self._folder / f"{check_name('standby', key)}.answer", answer, durable=False)
 
     def pop_answer(self, key: str) -> dict[str, Any] | None:
