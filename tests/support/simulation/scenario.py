@@ -17,8 +17,8 @@ from tests.support.simulation.safety import Intent, Safety
 from tests.support.simulation.scheduler import Machine, Process, ViolationError, scheduler
 from tests.support.simulation.store import store
 
-_HEALS_WITHIN = 400.0
-"""Seconds after the last fault. They allow for the policy's growing waits after three failed tries."""
+_HEALS_WITHIN = 800.0
+"""Seconds after the last fault. They allow for the policy's longest wait between two tries."""
 _ALERTS_WITHIN = 90.0
 _VIEWS_FOLLOW_WITHIN = 25.0
 

@@ -13,10 +13,13 @@ FAILED_ONCE = {
     346: "a leader that was cut off sent `lost`, and nobody ended that",
     610: "a lease that the policy had just armed went unwatched",
     761: "the exit status of the incarnation before an undone restore counted as the job's failure",
+    770: "simulated processes shared what one had learnt of the store's outage",
+    803: "likewise",
     2996: "a lost tree of a failed restore passed for a later incarnation, whose death nothing could prove",
     3803: "a new leader waited for minutes for its next try, without an alert",
+    4860: "the simulation did not allow for the policy's longest wait",
 }
-"""Each seed that has found a fault of the product, and that fault."""
+"""Each seed that has failed, and why."""
 
 
 @pytest.fixture(scope="module")

@@ -9,6 +9,7 @@ FAILED_ONCE = {
     20: "a spare and a second container of a rank resume a job after `take --stop`",
     151: "a new container of rank 0 fenced the lease of a spare's restore",
     292: "an answer for a standby whose node had rebooted was an internal error",
+    **dict.fromkeys((364, 386, 392), "likewise"),
 }
 """Each seed that has failed, and what it has shown."""
 
