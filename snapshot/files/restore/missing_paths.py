@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import errno
 import os
+import secrets
 import stat
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from cw_snapshot._system.libc import rename_if_absent
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
@@ -146,12 +148,28 @@ def resolve_socket_names(folder: Path, root: Root) -> None:
 
 
 def _create_one(place: RequiredPath, parent: int, name: str) -> None:
-    if place.need is PathKind.FIFO:
-        os.mkfifo(name, 0o600, dir_fd=parent)
-        flags = os.O_RDWR | os.O_NONBLOCK
+    """Create a folder or FIFO, and give it its name only when it has its owner and mode.
+
+    The restore of another tree may need the same folder, and begins to fill it as soon as it exists.
+    """
+    draft = f".cw-snapshot-{secrets.token_hex(8)}"
+    is_fifo = place.need is PathKind.FIFO
+    if is_fifo:
+        os.mkfifo(draft, 0o600, dir_fd=parent)
     else:
-        os.mkdir(name, 0o700, dir_fd=parent)
-        flags = os.O_RDONLY | os.O_DIRECTORY
+        os.mkdir(draft, 0o700, dir_fd=parent)
+    try:
+        _give_to_owner(place, parent, draft)
+        rename_if_absent(parent, draft, name)
+    except OSError:
+        remove = os.unlink if is_fifo else os.rmdir
+        with suppress(OSError):  # the first error is the cause
+            remove(draft, dir_fd=parent)
+        raise
+
+
+def _give_to_owner(place: RequiredPath, parent: int, name: str) -> None:
+    flags = os.O_RDWR | os.O_NONBLOCK if place.need is PathKind.FIFO else os.O_RDONLY | os.O_DIRECTORY
     made = os.open(name, flags | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
     try:
         now = os.fstat(made)

@@ -7,6 +7,7 @@ it only inside the functions that need it.
 from __future__ import annotations
 
 import ctypes
+import errno
 import os
 
 LIBC = ctypes.CDLL(None, use_errno=True)
@@ -16,6 +17,7 @@ a failure is an error.
 
 CLONE_NEWNS, CLONE_NEWNET = 0x20000, 0x40000000
 _CLONE_FS = 0x200
+_RENAME_NOREPLACE = 1
 _PIDFD_GETFD = 438
 """The system call number of pidfd_getfd(2), which is the same on all architectures."""
 
@@ -51,3 +53,15 @@ def enter_mount_namespace(fd: int) -> None:
 def pidfd_getfd(pidfd: int, fd: int) -> int:
     """Return a duplicate of another process's descriptor (pidfd_getfd(2))."""
     return check(LIBC.syscall(_PIDFD_GETFD, pidfd, fd, 0))
+
+
+def rename_if_absent(folder: int, old: str, new: str) -> None:
+    """Rename within an open folder (renameat2(2)). NFS can't refuse to replace, and does a plain rename.
+
+    :raises FileExistsError: the new name exists.
+    """
+    result = LIBC.renameat2(folder, os.fsencode(old), folder, os.fsencode(new), _RENAME_NOREPLACE)
+    if result < 0 and ctypes.get_errno() == errno.EINVAL:
+        os.rename(old, new, src_dir_fd=folder, dst_dir_fd=folder)
+    else:
+        check(result, "renameat2")

@@ -77,6 +77,26 @@ def test_they_are_made_with_owner_and_mode(top: Path) -> None:
     assert "2 file(s) that it had are not in the snapshot" in notes[1]
 
 
+def test_two_restores_make_the_same_folders_at_once(top: Path, monkeypatch) -> None:
+    places = [
+        RequiredPath(f"{top}/{name}", PathKind.FOLDER, 0o750, os.getuid(), os.getgid(), made=True)
+        for name in ("a", "a/b")
+    ]
+    decided = missing_paths.decide_all(places)
+
+    def list_after_other_restore(folder):
+        monkeypatch.undo()
+        missing_paths.create_missing(places, decided, [])
+        return os.listdir(folder)
+
+    monkeypatch.setattr(os, "listdir", list_after_other_restore)
+    notes: list[str] = []
+    missing_paths.create_missing(places, decided, notes)
+    assert notes == [], "the other restore was the first"
+    modes = {str(path): stat.S_IMODE(path.stat().st_mode) for path in top.rglob("*")}
+    assert modes == {place.path: 0o750 for place in places}
+
+
 def test_no_link_is_followed_that_somebody_has_put_in_the_way(top: Path) -> None:
     elsewhere = top / "elsewhere"
     elsewhere.mkdir()
