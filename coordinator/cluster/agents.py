@@ -244,14 +244,23 @@ class AgentClient:
         return processes
 
     def end(
-        self, job: str, tree: int, grace: timedelta, incarnation: int | None = None, epoch: int = 0
+        self,
+        job: str,
+        tree: int,
+        grace: timedelta,
+        incarnation: int | None = None,
+        epoch: int = 0,
+        *,
+        stops_job: bool = False,
     ) -> wire.JobFacts:
         """Stop a tree, with SIGKILL after `grace`.
 
         :param incarnation: stop only this one; None for any. Older agents take 0 for any too.
         :param epoch: the node refuses if it has seen a higher one; 0 for no check.
+        :param stops_job: the whole job is being stopped, so its containers must not roll it back.
         """
         request = wire.EndRequest(job=job, grace_seconds=grace.total_seconds(), tree=tree, epoch=epoch)
+        request.stops_job = stops_job
         request.incarnation, request.exact = incarnation or 0, incarnation is not None
         facts: wire.JobFacts = self._call("End", request, CALL_TIMEOUT + 2 * grace)
         return facts

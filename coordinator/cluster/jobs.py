@@ -398,7 +398,11 @@ def _end_trees(
     ends: dict[tuple[int, str], wire.JobFacts | CwError] = {}
     while trees:
         with cluster.connect([node for _, node in trees]) as clients:
-            ends |= ask_all({(t, n): partial(clients[n].end, job, t, grace, epoch=epoch) for t, n in trees})
+            calls = {
+                (tree, node): partial(clients[node].end, job, tree, grace, epoch=epoch, stops_job=True)
+                for tree, node in trees
+            }
+            ends |= ask_all(calls)
         trees = _migrated_away(job, ends, reached)
     return ends
 

@@ -59,6 +59,7 @@ from cw_snapshot.coordinator.records.jobs.local import (
     check_name,
     tree_stores,
 )
+from cw_snapshot.coordinator.records.jobs.rollback_marks import mark_job_stopped
 from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry, pid_of
 from cw_snapshot.coordinator.records.jobs.termination import stop
 from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
@@ -336,6 +337,9 @@ class Agent:
             return found
         self._refuse_if_fenced(request.job, request.epoch)
         with audit.action(self._settings, "stop", job=request.job, nodes=[self._node], who=CALLER.get({})):
+            if request.stops_job:
+                with dropping(OSError):  # a full disk must not keep a job from being stopped
+                    mark_job_stopped(store.find(request.job).record)
             facts = _job_facts(stop(store, request.job, grace))
         self.forget_old_addresses()
         return facts

@@ -142,14 +142,23 @@ class ContainerRollback:
         told = {node: answer for node, answer in answers.items() if not isinstance(answer, CwError)}
         known = self.jobs.find(self.job)
         standbys = [Standby.from_json(entry) for answer in told.values() for entry in answer["waiting"]]
+        job = self._job_survey(told, known)
+        # A tree without a container may be of an earlier run, whose incarnations have other numbers.
+        stopped = [
+            tree.incarnation
+            for tree in job.trees
+            if tree.has_container and tree.tree in told[tree.node].get("stopped", ())
+        ]
+        if known and known.stop_asked:
+            stopped.append(known.incarnation)
         return ContainerSurvey(
-            job=self._job_survey(told, known),
+            job=job,
             waiting=list(filter(self._waits_for_job, standbys)),
             awake=list(told),
             silent=[node for node in self.cluster.nodes if node not in told],
             errors={node: answer for node, answer in answers.items() if isinstance(answer, CwError)},
             migrating=any(answer["migrating"] for answer in told.values()),
-            stopped_up_to=known.incarnation if known and known.stop_asked else -1,
+            stopped_up_to=max(stopped, default=-1),
             unused=max((answer["unused"] for answer in told.values()), default=0),
             rescuing=any(answer.get("rescuing") for answer in told.values()),
         )

@@ -139,7 +139,7 @@ class FailureDetector:
         lease = self._read_lease(job, found)
         migrating = undecided_migration_nodes(self.jobs, self.job)
         others = migrating
-        if job is None or self._is_outdated(job, found, migrating):
+        if job is None or self._is_outdated(job, found, migrating, lease):
             job = self._reconstruct(found, lease)
             off = self._nodes_off(job)
             others = list(self.cluster.nodes)  # without its record, the job may be anywhere
@@ -147,7 +147,7 @@ class FailureDetector:
         if lease and lease.incarnation > job.incarnation and not any(lease.left_on.values()):
             # A failed restore has put the record back, and could not withdraw its own lease.
             lease = leases.lease_status(self.job, with_witnesses_of(job, self.cluster), job.incarnation)
-        if lease and (lease.incarnation, lease.started) != (job.incarnation, job.started):
+        if lease and not _is_lease_of(job, lease):
             lease = None  # of another run
 
         survey = JobSurvey.of_record(job, found.seen, found.awake, others)
@@ -205,11 +205,14 @@ class FailureDetector:
         has_quorum = len(leased.witnesses.keys() & found.awake) >= majority(leased.witnesses)
         return leases.lease_status(self.job, leased) if has_quorum else None
 
-    def _is_outdated(self, job: ClusterJob, found: NodeSurvey, migrating: Sequence[str]) -> bool:
+    def _is_outdated(
+        self, job: ClusterJob, found: NodeSurvey, migrating: Sequence[str], lease: leases.LeaseStatus | None
+    ) -> bool:
         """While a command changes the job, trees differ from its record for a good reason."""
         # A failed restore puts the record back and withdraws its lease, but a worker that has died in it
-        # leaves a lost tree. Only in a shared store would the restore of another machine show in the record.
-        was_rolled_back = self.jobs.shared and bool(job.leaving)
+        # leaves a lost tree. Another machine's restore would show in a shared record, or as a newer lease.
+        is_newest = self.jobs.shared or (lease is not None and _is_lease_of(job, lease))
+        was_rolled_back = is_newest and bool(job.leaving)
         trees = [tree for tree in found.seen if not (was_rolled_back and tree.state == "lost")]
         return is_outdated(job, trees) and not (migrating or self.jobs.is_locked(self.job))
 
@@ -226,6 +229,10 @@ class FailureDetector:
                         job = replace(job, started=lease.started, nodes=nodes)
                     return job
             raise JobNotFoundError(job=self.job, evidence=[*offered.notes, "the job has no snapshot either"])
+
+
+def _is_lease_of(job: ClusterJob, lease: leases.LeaseStatus) -> bool:
+    return (lease.incarnation, lease.started) == (job.incarnation, job.started)
 
 
 def _why_no_lease_proof(found: NodeLossReport) -> str:

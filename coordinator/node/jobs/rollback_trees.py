@@ -15,7 +15,12 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
 )
 from cw_snapshot.coordinator.records.jobs.local import JobView, tree_store, tree_stores
 from cw_snapshot.coordinator.records.jobs.migration_files import PREPARED_FILE
-from cw_snapshot.coordinator.records.jobs.rollback_marks import has_left, order_rollback, rollback_order
+from cw_snapshot.coordinator.records.jobs.rollback_marks import (
+    has_left,
+    is_job_stopped,
+    order_rollback,
+    rollback_order,
+)
 from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry, job_incarnation
 
 
@@ -36,6 +41,7 @@ def describe(_node: str, settings: Settings, question: JobQuestion) -> Container
         "migrating": any((store.folder(job) / PREPARED_FILE).exists() for store in stores.values()),
         "unused": max((store.free_incarnation(job, 0) for store in stores.values()), default=0),
         "rescuing": registry.is_rescuing(job),
+        "stopped": [tree for tree, view in views.items() if is_job_stopped(view.record)],
     }
 
 

@@ -151,6 +151,8 @@ class ContainerTreesAnswer(TypedDict):
     """An incarnation number above those of all the job's records here."""
     rescuing: NotRequired[bool]
     """A standby here is rescuing the job's survivors, and will then end them."""
+    stopped: NotRequired[list[int]]
+    """The trees here that `stop` has reached."""
 
 
 class RollbackQuestion(JobQuestion):

@@ -162,20 +162,22 @@ class LinkFacts(_message.Message):
     def __init__(self, processes: _Optional[str] = ...) -> None: ...
 
 class EndRequest(_message.Message):
-    __slots__ = ("job", "grace_seconds", "tree", "incarnation", "epoch", "exact")
+    __slots__ = ("job", "grace_seconds", "tree", "incarnation", "epoch", "exact", "stops_job")
     JOB_FIELD_NUMBER: _ClassVar[int]
     GRACE_SECONDS_FIELD_NUMBER: _ClassVar[int]
     TREE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     EXACT_FIELD_NUMBER: _ClassVar[int]
+    STOPS_JOB_FIELD_NUMBER: _ClassVar[int]
     job: str
     grace_seconds: float
     tree: int
     incarnation: int
     epoch: int
     exact: bool
-    def __init__(self, job: _Optional[str] = ..., grace_seconds: _Optional[float] = ..., tree: _Optional[int] = ..., incarnation: _Optional[int] = ..., epoch: _Optional[int] = ..., exact: bool = ...) -> None: ...
+    stops_job: bool
+    def __init__(self, job: _Optional[str] = ..., grace_seconds: _Optional[float] = ..., tree: _Optional[int] = ..., incarnation: _Optional[int] = ..., epoch: _Optional[int] = ..., exact: bool = ..., stops_job: bool = ...) -> None: ...
 
 class SettleRequest(_message.Message):
     __slots__ = ("operation", "verdict")

@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.records.jobs.standbys import pid_of, process_key
 from cw_snapshot.snapshot.kernel import procfs
 
 _ORDER, _STAYED, _LEFT = "rollback.json", "stayed", "left"
+_STOPPED = "stopped"
 _REPLAY = "replay.json"
 
 
@@ -42,6 +43,19 @@ def mark_left(record: JobRecord) -> None:
 
 def has_left(record: JobRecord) -> bool:
     return Path(record.status).with_name(_LEFT).exists()
+
+
+def mark_job_stopped(record: JobRecord) -> None:
+    """Note that a user stops the job of a tree in a container.
+
+    The job's record says so too. But without a cluster store that is on one node, which may die.
+    """
+    if record.standby:
+        Path(record.status).with_name(_STOPPED).touch()
+
+
+def is_job_stopped(record: JobRecord) -> bool:
+    return Path(record.status).with_name(_STOPPED).exists()
 
 
 def save_replay_outcome(

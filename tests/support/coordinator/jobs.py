@@ -36,7 +36,7 @@ class Agent:
         self.describe("")
         return SimpleNamespace(verdict="")
 
-    def end(self, job: str, tree: int, grace: timedelta, epoch: int = 0) -> wire.JobFacts:
+    def end(self, job: str, tree: int, grace: timedelta, epoch: int = 0, *, stops_job=False) -> wire.JobFacts:
         if self.facts is None:
             raise NodeUnreachableError(node="it", address="nowhere", why="it is dead")
         self.ended.append(tree)

@@ -10,6 +10,7 @@ FAILED_ONCE = {
     151: "a new container of rank 0 fenced the lease of a spare's restore",
     292: "an answer for a standby whose node had rebooted was an internal error",
     **dict.fromkeys((364, 386, 392), "likewise"),
+    436: "a stopped job was revived when the node with its record died",
 }
 """Each seed that has failed, and what it has shown."""
 
