@@ -13,7 +13,7 @@ from typing import Any
 
 HIDDEN = "<redacted>"
 
-_NAME = "KEY|TOKEN|SECRET|PASS|[_-]PWD|CREDENTIAL|AUTH|COOKIE|SESSION|PRIVATE|SIGNATURE|WEBHOOK"
+_NAME = "KEY|TOKEN|SECRET|PASS|[_-]PWD|CREDENTIAL|AUTH(?!ORITIES)|COOKIE|SESSION|PRIVATE|SIGNATURE|WEBHOOK"
 _SECRET_NAME = re.compile(_NAME, re.IGNORECASE)
 _MIN_KNOWN_LENGTH = 8
 """The minimum length, in characters, of a secret that is also hidden wherever else its value appears. Shorter

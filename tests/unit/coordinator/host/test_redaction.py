@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import re
 import string
 import time
+from pathlib import Path
 
 import pytest
 from hypothesis import assume, given
@@ -159,3 +161,11 @@ def test_spellings_that_once_leaked(text: str) -> None:
 def test_words_after_other_flags_stay() -> None:
     for text in ("train --steps 300", "two-key thing", "PWD=/srv/llama", "--width 256 --times"):
         assert Redactor().text(text) == text
+
+
+def test_our_own_log_messages_do_not_look_like_secrets() -> None:
+    sources = "".join(path.read_text() for path in (Path(__file__).parents[4] / "coordinator").rglob("*.py"))
+    formats = re.findall(r'\.(?:debug|info|warning|error)\(\s*"([^"]*%[^"]*)"', sources)
+    assert len(formats) > 20
+    lines = [re.sub(r"%[\d.]*[sdfgr]", "1", text) for text in formats]
+    assert [Redactor().text(line) for line in lines] == lines
