@@ -19,7 +19,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from datetime import timedelta
 from typing import Literal
 
-from cw_snapshot.coordinator.protocol import keeping
+from cw_snapshot.coordinator.protocol import keeping, recreating
 from cw_snapshot.coordinator.protocol.messages.quiesce import (
     FailureReply,
     QuiesceReply,
@@ -143,7 +143,7 @@ class QuiesceSearch:
             return "target", lagging
         if keeping.all_can_keep(statuses):
             return "arm", keeping.arm_arguments(self._take, statuses)
-        return _prepare_or_arm(statuses)
+        return recreating.prepare_or_arm(statuses)
 
     def _try_again(self) -> Literal["retry", "fail"]:
         if self._tries == _TRIES:
@@ -164,16 +164,3 @@ class QuiesceSearch:
             ]
             found += [f"{who} is inside an NCCL call or group, or a graph's capture"] * status["busy"]
         return found[:_MAX_REASONS]
-
-
-def _prepare_or_arm(statuses: Sequence[RankStatus]) -> tuple[RankStep, Sequence[Mapping[str, int | str]]]:
-    """Return the next step for ranks that all stand at the quiesce point."""
-    ids = {c["id"]: c.get("fresh", "") for status in statuses for c in status["comms"] if c["rank"] == 0}
-    if not all(ids.values()):
-        return "prepare", []
-    # A rank that connects its peers in UP would wait in vain for one with an older library.
-    connects: list[bool] = [status.get("connects", False) for status in statuses]
-    how: dict[str, int | str] = {"connect": 1} if all(connects) else {}
-    # Destroying and creating are collective. Any order will do, if it is the same on all ranks.
-    orders = [sorted(comm["id"] for comm in status["comms"]) for status in statuses]
-    return "arm", [how | {comm: ids[comm] for comm in order} for order in orders]

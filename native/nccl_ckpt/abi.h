@@ -34,6 +34,7 @@ CW_EXPORT Result ncclGetVersion(int*);
 CW_EXPORT Result ncclGetUniqueId(UniqueId*);
 CW_EXPORT Result ncclCommInitRank(Handle*, int size, UniqueId, int rank);
 CW_EXPORT Result ncclCommInitRankConfig(Handle*, int size, UniqueId, int rank, void* config);
+CW_EXPORT Result ncclCommInitRankScalable(Handle*, int size, int rank, int count, UniqueId*, void* config);
 CW_EXPORT Result ncclCommFinalize(Handle);
 CW_EXPORT Result ncclCommDestroy(Handle);
 CW_EXPORT Result ncclCommAbort(Handle);

@@ -39,7 +39,9 @@ union SocketAddress {
   }
 };
 
-Endpoint root_of(const UniqueId& id) { return SocketAddress(id.bytes + 8, sizeof id - 8).endpoint(); }
+constexpr size_t kRootOffset = 8;  // in a unique id, after its magic number
+
+Endpoint root_of(const UniqueId& id) { return SocketAddress(id.bytes + kRootOffset, sizeof id - kRootOffset).endpoint(); }
 
 const Address* look_up(const Table& table, const Endpoint& endpoint) {
   auto found = table.find(endpoint);
@@ -107,7 +109,8 @@ void follow(const AddressMap& moves, sockaddr* address) {
 
 void arm(const std::vector<Armed>& plan) {
   delete std::exchange(roots, new Table);
-  for (const Armed& armed : plan) roots->emplace(root_of(armed.id), root_of(armed.id).first);
+  for (const Armed& armed : plan)
+    for (const UniqueId& id : armed.ids) roots->emplace(root_of(id), root_of(id).first);
 }
 
 void move(const AddressMap& moves) {
@@ -127,6 +130,14 @@ void move(const AddressMap& moves) {
 void seek_root(const UniqueId* id) {
   const auto root = id ? roots->find(root_of(*id)) : roots->end();
   for_connect = root != roots->end() && root->second != root->first.first ? new Table{*root} : nullptr;
+}
+
+UniqueId with_present_root(UniqueId id) {
+  SocketAddress root(id.bytes + kRootOffset, sizeof id - kRootOffset);
+  const Address& now = roots->at(root.endpoint());
+  now.copy(root.bytes(), now.size());
+  memcpy(id.bytes + kRootOffset, &root, sizeof root);
+  return id;
 }
 
 }  // namespace cwsnap::addresses

@@ -36,6 +36,9 @@ std::string usual();
 [[nodiscard]] bool use(const Address&);
 // Only the root of the communicator being made is translated: its old address may be another node's now.
 void seek_root(const UniqueId* or_null);
+// For a communicator's further roots, whose ids NCCL does not hash. To translate their connects instead would multiply
+// the chance that a new listener has the old address and port of some root.
+UniqueId with_present_root(UniqueId);
 
 // Set while this thread makes a unique id, whose listener will be in the snapshot.
 inline thread_local bool making_root;

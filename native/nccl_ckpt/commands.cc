@@ -6,6 +6,7 @@
 #include <stdexcept>
 
 #include "addresses.h"
+#include "driver/shared_objects.h"
 #include "graphs/graphs.h"
 #include "keep/keep.h"
 #include "keep/moves.h"
@@ -58,6 +59,31 @@ addresses::Address address(Text text) {
   const bool v6 = text.find(':') != Text::npos;
   require(inet_pton(v6 ? AF_INET6 : AF_INET, std::string(text).c_str(), bytes) == 1, "bad address: ", text);
   return {bytes, v6 ? 16u : 4u};
+}
+
+// Parses one whole id, or several with commas between them. Those may leave out the zeros at their ends.
+std::vector<UniqueId> unique_ids(Text text, Text comm) {
+  constexpr size_t kDigits = 2 * sizeof(UniqueId);
+  require(text.size() == kDigits || text.find(',') != Text::npos, "bad unique id for ", comm);
+  std::vector<UniqueId> ids;
+  while (!text.empty()) {
+    const Text digits = next(text, ',');
+    require(!digits.empty() && digits.size() <= kDigits && digits.size() % 2 == 0, "bad unique id for ", comm);
+    UniqueId& id = ids.emplace_back();
+    for (size_t i = 0; 2 * i < digits.size(); ++i) id.bytes[i] = number(digits.substr(2 * i, 2), 255, 16);
+  }
+  return ids;
+}
+
+void prepare_roots(Process& self, Text words) {
+  int ranks_per_root = INT32_MAX;
+  if (!words.empty()) {
+    const Text name = next(words, '=');
+    require(name == "ranks_per_root", "unknown word: ", name);
+    ranks_per_root = number(words, INT32_MAX);
+    require(ranks_per_root, "a root needs a rank");
+  }
+  require(self.state != State::frozen || prepare(self, ranks_per_root), kNoThread);
 }
 
 void target(Process& self, Text words) {
@@ -139,10 +165,7 @@ void arm(Process& self, Text words) {
     }
     const auto ranks = left.extract(comm_id(name));
     require(!ranks.empty(), "it has no communicator ", name);
-    require(value.size() == 2 * sizeof(UniqueId), "bad unique id for ", name);
-    UniqueId id;
-    for (size_t i = 0; i < sizeof id; ++i) id.bytes[i] = number(value.substr(2 * i, 2), 255, 16);
-    plan.push_back({ranks.mapped(), id});
+    plan.push_back({ranks.mapped(), unique_ids(value, name)});
   }
   require(left.empty(), "it has made a communicator since the quiesce point");
   addresses::arm(plan);
@@ -232,6 +255,8 @@ std::string status(Process& self, bool verbs, const std::string& keep_obstacle) 
          "},\"refusals\":[" + refusals + "],\"verbs\":" + (verbs ? "true" : "false") +
          ",\"connects\":true,\"release\":" + to_string(self.release) + ",\"settings\":{" + settings +
          "},\"address\":" + json(addresses::usual()) + ",\"why_no_rdma\":" + json(network::why_no_rdma()) +
+         ",\"fabric\":" + (sharing::nccl_uses_fabric() ? "true" : "false") +
+         ",\"ranks_per_root\":" + to_string(self.ranks_per_root) +
          steps_field(self.steps) + keep_field(self, keep_obstacle) + "}";
 }
 
@@ -251,8 +276,8 @@ void Commands::execute(Process& self, Text line) {
     trim(self);
   } else if (command == "target") {
     target(self, line);
-  } else if (whole == "prepare") {
-    require(self.state != State::frozen || prepare(self), kNoThread);
+  } else if (command == "prepare") {
+    prepare_roots(self, line);
   } else if (command == "arm") {
     arm(self, line);
   } else if (whole == "down") {

@@ -90,7 +90,8 @@ void Call::makes(CommRank* made) { self.effects.push_back({&thread, made, Effect
 void Call::destroys() { self.effects.push_back({&thread, comm, Effect::destroyed, nullptr}); }
 
 LocalCall::LocalCall(Handle ours, Kind kind) {
-  for (look_up(ours); kind == when_up && !result && !real; look_up(ours)) self.changed.wait(lock_);
+  const auto must_wait = [&] { return kind == when_up ? !real : kind == unless_kept && comm->kept; };
+  for (look_up(ours); !result && must_wait(); look_up(ours)) self.changed.wait(lock_);
   ++self.visitors;
 }
 

@@ -53,7 +53,11 @@ bool may_pass(const Process&, Call::Kind);
 // A local call. It does not delay a take, and only keeps `real` from being destroyed.
 class LocalCall : public Access {
  public:
-  enum Kind { at_once /* `real` is null while down */, when_up };
+  enum Kind {
+    at_once,  // `real` is null while down
+    when_up,
+    unless_kept,  // at once, but it waits while a take has set the communicator aside to keep it
+  };
   LocalCall(Handle ours, Kind);
   ~LocalCall();
 };

@@ -12,6 +12,7 @@ namespace cwsnap {
 namespace {
 
 constexpr int kNoColor = -1;
+constexpr int kFirstWithSeveralRoots = 22304;
 constexpr int kShrinkAborts = 1;  // NCCL_SHRINK_ABORT
 constexpr uint64_t kFixedMagic = 0x0280028002800280;  // of an id from NCCL_COMM_ID (NCCL's bootstrap.cc)
 
@@ -38,8 +39,16 @@ bool wraps_handles(Call& call, size_t comms) {
   return refusals.empty();
 }
 
+// As torch chooses it for the job's own communicators.
+int ranks_per_root() {
+  constexpr int kTorchsDefault = 128;
+  const char* chosen = getenv("TORCH_NCCL_RANKS_PER_ROOT");
+  return chosen && atoi(chosen) > 0 ? atoi(chosen) : kTorchsDefault;
+}
+
 void remember_settings(Process& self) {
   if (self.release || REAL(ncclGetVersion)(&self.release)) return;
+  if (self.release >= kFirstWithSeveralRoots) self.ranks_per_root = ranks_per_root();
   for (const char* name : {"NCCL_NET_PLUGIN", "NCCL_NET_PLUGIN_REF_COUNT", "NCCL_RUNTIME_CONNECT",
                            "NCCL_SOCKET_IFNAME", "CWSNAP_NET_IFNAME"})
     if (const char* value = getenv(name)) self.settings[name] = value;

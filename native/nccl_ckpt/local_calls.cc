@@ -1,4 +1,5 @@
-// Wraps the NCCL calls that must never wait for a take, because watchdogs and allocators hold locks in them.
+// Wraps the NCCL calls that involve no peer. They avoid waiting for a take, because watchdogs and allocators hold
+// locks in them.
 #include "gate.h"
 #include "rescue.h"
 
@@ -80,12 +81,12 @@ CW_EXPORT Result ncclCommRegister(Handle handle, void* buffer, size_t size, void
 CW_EXPORT Result ncclCommDeregister(Handle handle, void* registration) {
   auto& real = REAL(ncclCommDeregister);
   if (!is_ours(handle)) return real(handle, registration);
-  LocalCall visit(handle, LocalCall::at_once);
+  // The job frees the memory next, and a kept communicator needs it to come up: our net plugin registers it again,
+  // and peers import it. That free would wait for the driver's lock anyway.
+  LocalCall visit(handle, LocalCall::unless_kept);
   if (!visit.comm || !registration) return visit.result;
   const auto found = visit.comm->registrations.extract(reinterpret_cast<uintptr_t>(registration));
   if (!found) return kInvalidUsage;
-  if (visit.comm->kept && found.mapped().real)
-    visit.comm->postponed.push_back([&real, made = found.mapped().real](Handle kept) { real(kept, made); });
   if (visit.result || !visit.real || !found.mapped().real) return kSuccess;
   return visit.run([&] { return real(visit.real, found.mapped().real); });
 }

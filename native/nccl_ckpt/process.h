@@ -72,10 +72,10 @@ struct CommRank {
   Result poll();
 };
 
-// The ranks that this process has of one communicator, and the id with which they come up.
+// The ranks that this process has of one communicator, and the id of each root with which they come up.
 struct Armed {
   std::vector<CommRank*> ranks;
-  UniqueId id;
+  std::vector<UniqueId> ids;
 };
 
 // Communicator, sender, receiver.
@@ -131,6 +131,7 @@ struct Process {
   // As NCCL has read them for the first communicator: the job and nccl.conf may have set them.
   std::map<std::string, std::string> settings;
   int release = 0;
+  int ranks_per_root = 0;  // 0 if this NCCL has only one root for a communicator
 
   Counts targets;
   std::vector<Armed> plan;

@@ -13,6 +13,7 @@
 
 #include "addresses.h"
 #include "keep/keep.h"
+#include "left_imports.h"
 #include "sockets.h"
 #include "threads.h"
 #include "verbs_calls.h"
@@ -176,12 +177,16 @@ Result complete(const Armed& armed, const Slots& slots, int64_t limit_ms, Done& 
 }
 
 Result init(const Armed& armed, const Slots& slots, int64_t limit_ms, Done& done) {
-  addresses::seek_root(&armed.id);
-  const Result result = complete(armed, slots, limit_ms, done, [=](size_t i) {
+  std::vector<UniqueId> ids = armed.ids;
+  std::transform(ids.begin() + 1, ids.end(), ids.begin() + 1, addresses::with_present_root);
+  addresses::seek_root(&ids[0]);
+  const Result result = complete(armed, slots, limit_ms, done, [=](size_t i) mutable {
     const CommRank& comm = *armed.ranks[i];
     Handle* to = &(*slots)[i].value;
-    if (!comm.config) return REAL(ncclCommInitRank)(to, comm.size, armed.id, comm.rank);
-    return REAL(ncclCommInitRankConfig)(to, comm.size, armed.id, comm.rank, comm.config->data());
+    void* config = comm.config ? comm.config->data() : nullptr;
+    if (ids.size() > 1) return REAL(ncclCommInitRankScalable)(to, comm.size, comm.rank, ids.size(), ids.data(), config);
+    if (!config) return REAL(ncclCommInitRank)(to, comm.size, ids[0], comm.rank);
+    return REAL(ncclCommInitRankConfig)(to, comm.size, ids[0], comm.rank, config);
   });
   addresses::seek_root(nullptr);
   return result;
@@ -321,6 +326,8 @@ void run_down(Process& self) {
   if (!wants_up()) {
     self.verbs_closed = true;
     note(verbs::down());
+    // After a failure or the job's own abort, NCCL may still be freeing.
+    if (locked([&] { return self.why.empty(); })) note(release_left_imports());
   }
   Lock lock(self.mutex);
   if (!self.wants_up) return self.enter(State::down);
@@ -329,11 +336,11 @@ void run_down(Process& self) {
   run_up(self, done);
 }
 
-void make_ids(Process& self) {
+void make_ids(Process& self, int ranks_per_root) {
   addresses::making_root = true;
   Lock lock(self.mutex);
   for (CommRank* comm : std::vector(self.living)) {
-    if (self.state != State::frozen || !comm->ready || comm->rank || comm->fresh) continue;
+    if (self.state != State::frozen || !comm->ready || comm->rank % ranks_per_root || comm->fresh) continue;
     UniqueId id{};
     lock.unlock();
     const Result failed = REAL(ncclGetUniqueId)(&id);
@@ -348,8 +355,8 @@ void make_ids(Process& self) {
 
 }  // namespace
 
-bool prepare(Process& self) {
-  if (!self.preparing) self.preparing = spawn([&self] { make_ids(self); });
+bool prepare(Process& self, int ranks_per_root) {
+  if (!self.preparing) self.preparing = spawn([&self, ranks_per_root] { make_ids(self, ranks_per_root); });
   return self.preparing;
 }
 

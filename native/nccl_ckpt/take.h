@@ -5,7 +5,7 @@
 
 namespace cwsnap {
 
-bool prepare(Process&);
+bool prepare(Process&, int ranks_per_root);
 bool go_down(Process&);
 // `lease_expired`: no command asked for this, so nobody has confirmed that the GPUs are back.
 bool resume(Process&, bool lease_expired);

@@ -83,9 +83,10 @@ def test_any_lines_get_an_answer_and_leave_a_way_on(start: Start) -> None:
     rank("a = init(); 0")
     words = prepare([rank])[0]
     right = [f"freeze {LONG_MS}", f"arm {LONG_MS} {words}", "down", "resume", "thaw", "prepare"]
-    pieces = [words, words[:16], *" =:/[]-01", "9" * 20, "65536", "127.0.0.1", "::1"]
+    pieces = [words, words[:16], *" =:/[]-01,", "9" * 20, "65536", "127.0.0.1", "::1"]
     piece = st.sampled_from(pieces).map(str.encode) | st.binary(max_size=4).filter(lambda b: b"\n" not in b)
-    head = st.sampled_from(["", "freeze ", "target ", f"arm {LONG_MS} ", "move "]).map(str.encode)
+    heads = ["", "freeze ", "target ", f"arm {LONG_MS} ", "move ", "prepare ranks_per_root="]
+    head = st.sampled_from(heads).map(str.encode)
     odd = st.builds(lambda first, rest: first + b"".join(rest), head, st.lists(piece, max_size=8))
 
     @settings(max_examples=80, deadline=None, derandomize=True, database=None)
@@ -100,3 +101,9 @@ def test_any_lines_get_an_answer_and_leave_a_way_on(start: Start) -> None:
         assert rank("reduce(a)") == 0
 
     check()
+
+
+@pytest.mark.parametrize("ids", [",", "00,,00", "00,0", "00,zz", "00," + "0" * 258, "00"])
+def test_bad_ids_of_several_roots(lone: Rank, ids: str) -> None:
+    name = prepare([lone])[0][:16]
+    assert "bad" in lone.raw(f"arm {LONG_MS} {name}={ids}".encode())["error"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import select
 from collections.abc import Sequence
 
 import pytest
@@ -47,8 +48,12 @@ def test_local_calls_are_made_up_for(kept: list[Rank]) -> None:
     done = [(0, 0)] * 2
     assert each(kept, make.format(2)) == each(kept, make.format(3)) == done
     go_down(kept)
-    assert each(kept, make.format(4)) == each(kept, drop.format(2)) == done
+    assert each(kept, make.format(4)) == done
+    assert each(kept, "call('RedOpDestroy', op2, a)") == [0, 0]
+    kept[0].begin("call('CommDeregister', a, r2)")
+    assert not select.select([kept[0].process.stdout], [], [], 0.3)[0], "the job would free that memory now"
     up(kept)
+    assert kept[0].value() == 0
     assert each(kept, "total(a, 10, op3), total(a, 10, op4)") == [(60, 80)] * 2
     assert each(kept, drop.format(3)) == each(kept, drop.format(4)) == done
 

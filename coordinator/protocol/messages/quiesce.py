@@ -61,7 +61,7 @@ class CommunicatorStatus(TypedDict):
     rank: int
     size: int
     fresh: NotRequired[str]
-    """The ncclUniqueId with which the communicator will be recreated. Only its rank 0 reports one, after the
+    """The ncclUniqueId with which the communicator will be recreated. Only its roots report one, after the
     step `prepare`.
     """
 
@@ -85,6 +85,8 @@ class RankStatus(TypedDict):
     """True if our preloaded NCCL wrapper (libcwnccl.so) in this process can connect the ranks of a recreated
     communicator at once. Older releases leave that to the first NCCL call that needs a connection.
     """
+    ranks_per_root: NotRequired[int]
+    """How many ranks of a recreated communicator may share a root; 0 if it can have only one."""
     steps: NotRequired[StepsStatus]
     """Only from a process with the hook of `--between-steps`, after its first step."""
     refusals: NotRequired[list[str]]
@@ -165,7 +167,7 @@ RankStep = Literal["target", "retry", "prepare", "arm"]
 
 - `target`: let each rank run until it has made as many NCCL calls as the rank that is furthest ahead.
 - `retry`: let the ranks make NCCL calls freely for a moment, then hold the calls back again for a new try.
-- `prepare`: have rank 0 of each NCCL communicator make the ncclUniqueId with which it will be recreated.
+- `prepare`: have the roots of each NCCL communicator make the ncclUniqueIds with which it will be recreated.
 - `arm`: the point is reached. Give all ranks the ncclUniqueIds with which they can recreate their
   communicators; or tell them to keep their communicators.
 """

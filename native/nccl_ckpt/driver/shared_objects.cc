@@ -18,7 +18,10 @@ namespace {
 
 using Guard = std::lock_guard<std::mutex>;
 
+constexpr int kFabricHandle = 8;  // CU_MEM_HANDLE_TYPE_FABRIC
+
 std::atomic<uint64_t> last_allocation;
+std::atomic<bool> fabric_used;
 
 // Memory of cuMemCreate or of an import. Private memory is followed too: it may be exported after it was
 // mapped.
@@ -26,6 +29,7 @@ struct Allocation {
   const uint64_t number = ++last_allocation;
   Address address = 0;  // of its oldest mapping, or of one that has ended
   std::vector<std::unique_ptr<Counted>> shared;
+  std::optional<Context> imported_by_nccl_in;
 
   // Counts once for each way and library, however often the memory is exported.
   void share(std::unique_ptr<Counted> counted) {
@@ -95,8 +99,10 @@ void add_reference(Objects& self, MemoryHandle handle, std::shared_ptr<Allocatio
 }
 
 template <typename Call>
-CuResult make_handle(std::unique_ptr<Counted> counted, const MemoryHandle* handle, Call call) {
+CuResult make_handle(std::unique_ptr<Counted> counted, const MemoryHandle* handle, Call call,
+                     std::optional<Context> imported_by_nccl_in = {}) {
   auto allocation = std::make_shared<Allocation>();
+  allocation->imported_by_nccl_in = imported_by_nccl_in;
   allocation->share(std::move(counted));
   if (const CuResult failed = call()) return failed;
   const Guard guard(objects().mutex);
@@ -149,14 +155,35 @@ Address start_of_allocation(Address address) {
 CuResult import_memory(Driver<MemoryHandle*, void*, int> real, MemoryHandle* handle, void* shareable,
                        int type) {
   auto counted = std::make_unique<Counted>(Kind::imported);
-  return make_handle(std::move(counted), handle, [&] { return real(handle, shareable, type); });
+  const auto call = [&] { return real(handle, shareable, type); };
+  if (!counted->by_nccl()) return make_handle(std::move(counted), handle, call);
+  if (type == kFabricHandle) fabric_used = true;
+  cuda::find();  // NCCL imports before its first communicator is complete
+  return make_handle(std::move(counted), handle, call, cuda::current());
 }
 
 CuResult import_memory_for_nccl(Driver<MemoryHandle*, void*, int> real, MemoryHandle* handle, void* shareable,
                                 int type) {
   auto counted = std::make_unique<Counted>(Kind::imported, path_of(nccl_symbol("ncclGetErrorString")), true);
-  return make_handle(std::move(counted), handle, [&] { return real(handle, shareable, type); });
+  return make_handle(std::move(counted), handle, [&] { return real(handle, shareable, type); }, cuda::current());
 }
+
+std::map<uint64_t, NcclImport> imports_of_nccl() {
+  std::map<uint64_t, NcclImport> imports;
+  const auto import_of = [&](const Allocation& allocation) -> NcclImport& {
+    imports[allocation.number].context = *allocation.imported_by_nccl_in;
+    return imports[allocation.number];
+  };
+  const Guard guard(objects().mutex);
+  for (const auto& [address, mapping] : objects().mappings)
+    if (mapping.allocation->imported_by_nccl_in) import_of(*mapping.allocation).mappings[address] = mapping.size;
+  for (const auto& [handle, entry] : objects().handles)
+    for (int i = 0; entry.allocation->imported_by_nccl_in && i < entry.references; ++i)
+      import_of(*entry.allocation).references.push_back(handle);
+  return imports;
+}
+
+bool nccl_uses_fabric() { return fabric_used; }
 
 CuResult create_multicast(Driver<MemoryHandle*, const void*> real, MemoryHandle* handle,
                           const void* properties) {

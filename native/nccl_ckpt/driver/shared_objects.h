@@ -8,7 +8,11 @@
 
 #include <cstddef>
 #include <cstdint>
+#include <map>
 #include <optional>
+#include <vector>
+
+#include "../abi.h"
 
 namespace cwsnap::sharing {
 
@@ -38,6 +42,16 @@ CuResult unmap_memory(Driver<Address, size_t>, Address, size_t size);
 
 // An import that one of our threads makes in NCCL's place.
 CuResult import_memory_for_nccl(Driver<MemoryHandle*, void*, int>, MemoryHandle*, void* shareable, int type);
+
+// What keeps one of NCCL's imports alive.
+struct NcclImport {
+  Context context;
+  std::map<Address, size_t> mappings;
+  std::vector<MemoryHandle> references;  // each must be released once
+};
+std::map<uint64_t, NcclImport> imports_of_nccl();  // by the allocation's number
+// Whether NCCL has ever imported by a fabric handle, which it does only for multi-node NVLink.
+bool nccl_uses_fabric();
 
 // Unlike a handle or an address, the number never comes to mean other memory.
 struct MappedAllocation {

@@ -87,10 +87,11 @@ uint32_t* count_in_row(Kind kind, std::string name, bool by_nccl) {
 Counted::Counted(Kind kind) {
   const Caller caller = find_caller();
   count_ = count_in_row(kind, caller.path, caller.is_nccl);
+  by_nccl_ = caller.is_nccl;
 }
 
 Counted::Counted(Kind kind, const std::string& name, bool by_nccl)
-    : count_(count_in_row(kind, name, by_nccl)) {}
+    : count_(count_in_row(kind, name, by_nccl)), by_nccl_(by_nccl) {}
 
 Counted::~Counted() { __atomic_sub_fetch(count_, 1, __ATOMIC_SEQ_CST); }
 

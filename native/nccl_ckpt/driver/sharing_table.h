@@ -32,9 +32,11 @@ class Counted {
   ~Counted();
 
   bool has_row_of(const Counted& other) const { return count_ == other.count_; }
+  bool by_nccl() const { return by_nccl_; }
 
  private:
   uint32_t* count_;
+  bool by_nccl_;
 };
 
 // Whether the call of the driver on this thread is NCCL's.

@@ -184,4 +184,12 @@ std::string map_again(int64_t limit_ms) {
   return why;
 }
 
+void forget() {
+  ImportTable& table = import_table();
+  const TableLock lock(table.mutex);
+  table.imports.clear();
+  table.mappings.clear();
+  table.lasting_obstacle.clear();
+}
+
 }  // namespace cwsnap::keep::imports

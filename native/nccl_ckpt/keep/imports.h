@@ -14,5 +14,7 @@ std::string obstacle();
 std::string release();
 // Maps what was released. Waits up to `limit_ms` in all: for our exporters to resume, and for our importers.
 std::string map_again(int64_t limit_ms);
+// Stops following all imports, since NCCL will never use them again. The caller ends them.
+void forget();
 
 }  // namespace cwsnap::keep::imports

@@ -8,8 +8,10 @@
 
 namespace cwsnap::keep {
 
-// Whether the job was started with `--keep-communicators`.
+// Whether the job was started to keep its communicators.
 bool wanted();
+// Whether keeping was chosen by a verdict of `gpu-check`, and this process has another NCCL than those checked.
+bool has_unchecked_nccl();
 
 // Why this process can't keep its communicators; empty if it can. Takes the loader's lock, so not under ours.
 std::string obstacle();

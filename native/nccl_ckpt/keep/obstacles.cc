@@ -37,6 +37,12 @@ std::string old_driver() {
   return module && module < kFirstDriver ? "the kernel has driver " + std::to_string(module) + needed : "";
 }
 
+std::string nccl_version() {
+  int code = 0;
+  REAL(ncclGetVersion)(&code);
+  return std::to_string(code / 10000) + "." + std::to_string(code / 100 % 100) + "." + std::to_string(code % 100);
+}
+
 bool is_zero(const char* variable) {
   const char* value = getenv(variable);
   char* end = nullptr;
@@ -50,10 +56,16 @@ bool wanted() {
   return is_set;
 }
 
+bool has_unchecked_nccl() {
+  const char* checked = getenv("CWSNAP_NCCL_CHECKED");  // versions with commas between them
+  return checked && ("," + std::string(checked) + ",").find("," + nccl_version() + ",") == std::string::npos;
+}
+
 std::string obstacle() {
   // A process that only ends steps, or only monitors GPUs, has nothing to keep.
   if (!nccl_symbol("ncclGetUniqueId") || !driver::library()) return "";
   if (const std::string why = old_driver(); !why.empty()) return why;
+  if (has_unchecked_nccl()) return "`gpu-check` has stored no verdict for its NCCL " + nccl_version();
   if (!is_zero("NCCL_NVLS_ENABLE")) return "NCCL_NVLS_ENABLE is not 0, and multicast objects can't be kept";
   if (!is_zero("NCCL_GRAPH_REGISTER"))
     return "NCCL_GRAPH_REGISTER is not 0, and buffers that graphs register can't be kept";

@@ -67,7 +67,7 @@ Plan plan_for(int release) {
   if (obstacle.empty() && release >= kFirstUntested) obstacle = "our verbs library is tested up to NCCL 2.32";
   const char* references = getenv("NCCL_NET_PLUGIN_REF_COUNT");
   const bool plugin_stays = references && strtol(references, nullptr, 0) > 0;
-  if (obstacle.empty() && keep::wanted() && plugin_stays)
+  if (obstacle.empty() && keep::wanted() && !keep::has_unchecked_nccl() && plugin_stays)
     obstacle = "--keep-communicators needs connections that can be reopened";
   if (obstacle.empty()) return {Way::verbs, ""};
   if (!plugin_stays)

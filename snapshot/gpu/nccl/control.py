@@ -41,7 +41,7 @@ _NEWER_FIELDS = {"connects": bool, "release": int, "settings": dict, "address": 
 """The fields that older versions of libcwnccl.so, our wrapper of NCCL, leave out when they report a rank's
 status.
 """
-_OPTIONAL_FIELDS = {"why_no_rdma": str, "steps": dict, "keep": dict}
+_OPTIONAL_FIELDS = {"why_no_rdma": str, "steps": dict, "keep": dict, "fabric": bool, "ranks_per_root": int}
 """The fields that still later versions have added, each by itself."""
 _STEPS_FIELDS = {
     **dict.fromkeys(("number", "longest_ms", "before", "after", "live"), int),
@@ -104,6 +104,16 @@ def _is_keep(keep: Mapping[str, object]) -> bool:
 def can_keep(status: NcclStatus) -> bool:
     """Return whether a process was started with `--keep-communicators`, and nothing stands against that."""
     return "keep" in status and not status["keep"]["obstacle"]
+
+
+def version_text(code: int) -> str:
+    """Return a result of ncclGetVersion as people write it, such as 2.29.7."""
+    return f"{code // 10000}.{code // 100 % 100}.{code % 100}"
+
+
+def nccl_versions(statuses: Iterable[NcclStatus]) -> set[str]:
+    """Return the versions of NCCL with which these processes have made communicators."""
+    return {version_text(status["release"]) for status in statuses if status.get("release")}
 
 
 def refusals_of(status: NcclStatus) -> list[str]:

@@ -26,7 +26,10 @@ _NOUNS = {
     SharingKind.MANAGED: "managed allocation",
 }
 _EXPORTS = (SharingKind.EXPORTED, SharingKind.IPC_EXPORTED)
-_NCCL_FIX = "start the job with `run --gpu`, leave NCCL_NVLS_ENABLE unset, and use none of NCCL's windows"
+_NCCL_FIX = (
+    "start the job with `run --gpu`, leave NCCL_NVLS_ENABLE and NCCL_SET_THREAD_NAME unset, and use "
+    "none of NCCL's windows"
+)
 
 
 class GpuMemorySharedError(CwError):
@@ -42,7 +45,7 @@ class GpuMemorySharedError(CwError):
 
 def findings(process: ProcessInfo) -> Iterator[Finding]:
     """Yield the findings for a running process that uses CUDA. What NCCL has made is left out, because it
-    goes with the communicators.
+    goes with the communicators, or our library releases it after them.
     """
     pid = process.member.pid
     who = f"pid {pid} ({process.comm})"

@@ -348,7 +348,7 @@ static int train(const char *program)
 	bool threads = !strcmp(program, "threads"), replays = !strcmp(program, "graphs");
 	void (*work)(uint64_t) = work_of(program);
 	pthread_t watching, working;
-	struct comm *hidden;
+	struct comm *hidden = NULL;
 	void *window;
 
 	MUST(cuCtxSetCurrent(CONTEXT_OF(rank)));
@@ -384,6 +384,8 @@ static int train(const char *program)
 	for (uint64_t step = 1; !replays && goes_on(world, 0); step++) {
 		if (!threads)
 			work(step);
+		if (hidden)
+			sum(hidden, ~0, step, 2);
 		usleep(NAP_US / (1 + (rank + step) % size)); /* so that ranks are rarely at the same call */
 		if (!rank && told("stick"))
 			for (puts("stuck"); told("stick");)

@@ -102,6 +102,7 @@ CuResult on_import(Driver<MemoryHandle*, void*, int> real, MemoryHandle* handle,
   if (!wanted() || !sharing::called_by_nccl()) return run();
   const bool is_descriptor = type == vmm::kFileDescriptor;
   const auto ticket = is_descriptor ? tickets::of(reinterpret_cast<intptr_t>(shareable)) : std::nullopt;
+  cuda::find();  // NCCL imports before its first communicator is complete
   const Context context = cuda::current();
   ImportCall call;
   if (const CuResult failed = call.unlocked(run)) return failed;
