@@ -1,5 +1,3 @@
 """The name of `tests.support.fake_gpu` in 56b7c01c, for scripts that reproduce faults of that release."""
 
-from tests.support.fake_gpu import Machine
-
-__all__ = ["Machine"]
+from tests.support.fake_gpu import *  # noqa: F403

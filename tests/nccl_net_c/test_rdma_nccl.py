@@ -41,22 +41,6 @@ VARIABLES = {
     "NCCL_RAS_ENABLE": "0",
     "NCCL_SOCKET_IFNAME": "lo",
 }
-_PCI = 'link_speed="16.0 GT/s PCIe" link_width="16"'
-
-
-def topology() -> str:
-    """Two GPUs with NVLink, each beside a NIC. A rank then sends through the GPU and NIC of its peer's rail
-    (PXN), and only so does NCCL group the receives from several ranks.
-    """
-    switches = [
-        f'<pci busid="0000:0{gpu + 1}:00.0" class="0x060400" {_PCI}>'
-        f'<pci busid="0000:1{gpu}:00.0" class="0x030200" {_PCI}><gpu dev="{gpu}" sm="80">'
-        f'<nvlink target="0000:1{1 - gpu}:00.0" count="12" tclass="0x030200"/></gpu></pci>'
-        f'<pci busid="0000:2{gpu}:00.0" class="0x020700" {_PCI}><nic><net name="mlx5_{gpu}"/></nic></pci>'
-        "</pci>"
-        for gpu in range(GPUS)
-    ]
-    return f'<system version="1"><cpu numaid="0" {real_nccl.PROCESSOR}>{"".join(switches)}</cpu></system>'
 
 
 @pytest.fixture(scope="module")
@@ -94,12 +78,11 @@ class RunningJob:
 @contextmanager
 def running(program: Path, folder: Path, fabric: Fabric, **variables: str) -> Iterator[RunningJob]:
     job = RunningJob(folder)
-    (folder / "topology.xml").write_text(topology())
     common = {
         **VARIABLES,
         "NCCL_DEBUG": os.environ.get("NCCL_DEBUG", "WARN"),
         "NCCL_DEBUG_FILE": str(folder / "nccl-%p.err"),
-        "NCCL_TOPO_FILE": str(folder / "topology.xml"),
+        "NCCL_TOPO_FILE": real_nccl.write_rails(folder, GPUS),
     }
     size = len(HOSTS) * GPUS
     with ExitStack() as stack:

@@ -54,10 +54,12 @@ def without_choice(variables: dict[str, str]) -> dict[str, str]:
     return {name: value for name, value in variables.items() if name not in CHOICE}
 
 
-def connect(lab: Lab, folder: Path, link: str) -> tuple[Fabric, dict[str, str]]:
+def connect(
+    lab: Lab, folder: Path, link: str, devices: dict[str, str] = DEVICES
+) -> tuple[Fabric, dict[str, str]]:
     """Give the nodes their RDMA devices. Returns them, and the variables with which a job uses them."""
     hosts = {
-        node.name: [Nic(name, rail=rail, link=link) for rail, name in enumerate(DEVICES[node.name].split())]
+        node.name: [Nic(name, rail=rail, link=link) for rail, name in enumerate(devices[node.name].split())]
         for node in lab.plan.members
     }
     fabric = Fabric(folder / "fabric", hosts=hosts)

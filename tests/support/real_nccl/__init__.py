@@ -9,6 +9,7 @@ its PCI tree (host_topology.cc).
 
 FAKE_CUDA_DEVICE  a device file: with its first CUDA call the process becomes one of the fake driver's
 FAKE_CUDA_DMABUF  if set, GPUs export dma-bufs; with `pcie` also those that are mapped through PCIe
+FAKE_CUDA_FABRIC  a folder that all nodes see: GPUs have fabric handles, as with multi-node NVLink (memory.cc)
 FAKE_CUDA_FAULTS  a file of faults (fake_faults.c) for export, import, map, access, unmap, release and dmabuf
 FAKE_CUDA_VERSION from 99000 on, cuGetProcAddress has a made-up variant of an import (lookup.cc)
 FAKE_NCCL_TRACE   a folder: each collective or transfer adds a numbered line to the file named as $RANK
@@ -43,6 +44,7 @@ VARIABLES = {
     # What kernel.cc can do.
     "NCCL_ALGO": "Ring",
     "NCCL_PROTO": "^LL128",
+    "NCCL_ALLGATHERV_ENABLE": "0",
     # Small enough for many ranks on two cores.
     "NCCL_MAX_CTAS": "2",
     "NCCL_BUFFSIZE": str(1 << 20),
@@ -108,6 +110,26 @@ def missing() -> str:
 
 needed = pytest.mark.skipif(not there(), reason=missing())
 """Marks a test that our own stand-in for NCCL can't serve."""
+
+
+def write_rails(folder: Path, gpus: int = 2) -> str:
+    """Write the topology of an HGX board, and return its path for NCCL_TOPO_FILE.
+
+    Each GPU has NVLink to a switch, and a NIC beside it. A rank then sends through the GPU and NIC of its
+    peer's rail (PXN), and only so does NCCL group the receives from several ranks.
+    """
+    link = 'link_speed="16.0 GT/s PCIe" link_width="16"'
+    switches = [
+        f'<pci busid="0000:0{gpu + 1}:00.0" class="0x060400" {link}>'
+        f'<pci busid="0000:1{gpu}:00.0" class="0x030200" {link}><gpu dev="{gpu}" sm="80">'
+        '<nvlink target="0000:30:00.0" count="12" tclass="0x068000"/></gpu></pci>'
+        f'<pci busid="0000:2{gpu}:00.0" class="0x020700" {link}><nic><net name="mlx5_{gpu}"/></nic></pci>'
+        "</pci>"
+        for gpu in range(gpus)
+    ]
+    path = folder / "topology.xml"
+    path.write_text(f'<system version="1"><cpu numaid="0" {PROCESSOR}>{"".join(switches)}</cpu></system>')
+    return str(path)
 
 
 def shared_memory() -> set[Path]:

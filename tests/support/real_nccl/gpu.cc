@@ -79,6 +79,8 @@ int attribute(int which) {
     case CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_SUPPORTED:
     case CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WITH_CUDA_VMM_SUPPORTED:
       return 1;
+    case CU_DEVICE_ATTRIBUTE_HANDLE_TYPE_FABRIC_SUPPORTED:
+      return getenv("FAKE_CUDA_FABRIC") != nullptr;
     case CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED:
       return getenv("FAKE_CUDA_DMABUF") != nullptr;
     default:

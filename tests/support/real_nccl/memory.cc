@@ -5,6 +5,8 @@
 //                           memory never gets the value that its last import had
 //   a mapping               allows no access before cuMemSetAccess
 //   an exported descriptor  can't be imported after the exporter's next checkpoint
+//   a fabric handle         is plain bytes that any node can import, until the memory is freed. An import of the
+//                           process's own export counts as any other
 //   a dma-buf               can't be registered after the next checkpoint (fake_gpu/fake_dmabuf.h)
 //
 // criu can dump neither kind of descriptor on a real GPU. Here both are memfds, so a checkpoint reports the open ones.
@@ -143,6 +145,23 @@ void end_descriptors() {
 
 [[gnu::constructor]] void watch_checkpoints() { fake_at_checkpoint = end_descriptors; }
 
+// Memory that can have a fabric handle is a file in the folder FAKE_CUDA_FABRIC, and the handle is its name. Other
+// nodes have other pid namespaces, so they could not reach a memfd.
+std::string fabric_path(const std::string& name) { return getenv("FAKE_CUDA_FABRIC") + ("/" + name); }
+
+bool is_on_fabric(int types) { return (types & CU_MEM_HANDLE_TYPE_FABRIC) && getenv("FAKE_CUDA_FABRIC"); }
+
+Reference new_physical(const CUmemAllocationProp& properties) {
+  if (!is_on_fabric(properties.requestedHandleTypes))
+    return std::make_shared<gpu::Physical>(new_memory(kMemoryName), properties);
+  std::string path = fabric_path(kMemoryName + std::string("-XXXXXX"));
+  auto* const physical = new gpu::Physical(mkostemp(path.data(), O_CLOEXEC), properties);
+  return Reference(physical, [path](gpu::Physical* freed) {
+    unlink(path.c_str());
+    delete freed;
+  });
+}
+
 // The content of a CUipcMemHandle.
 struct IpcHandle {
   pid_t pid;
@@ -160,7 +179,7 @@ CUresult cuMemGetAllocationGranularity(size_t* to, const CUmemAllocationProp*, C
 
 CUresult cuMemCreate(Handle* to, size_t bytes, const CUmemAllocationProp* properties, unsigned long long) {
   gpu::enter();
-  const auto physical = std::make_shared<gpu::Physical>(new_memory(kMemoryName), *properties);
+  const auto physical = new_physical(*properties);
   if (ftruncate(physical->fd, static_cast<off_t>(bytes))) return CUDA_ERROR_OUT_OF_MEMORY;
   return reply(to, handle_for(physical));
 }
@@ -247,18 +266,29 @@ CUresult cuMemGetAllocationPropertiesFromHandle(CUmemAllocationProp* to, Handle 
   return physical ? reply(to, physical->properties) : CUDA_ERROR_INVALID_VALUE;
 }
 
-CUresult cuMemExportToShareableHandle(void* to, Handle handle, CUmemAllocationHandleType, unsigned long long) {
+CUresult cuMemExportToShareableHandle(void* to, Handle handle, CUmemAllocationHandleType type, unsigned long long) {
   if (const CUresult error = enter_or_fail("export")) return error;
   const Reference physical = reference_of(handle);
   if (!physical) return CUDA_ERROR_INVALID_VALUE;
+  if (type == CU_MEM_HANDLE_TYPE_FABRIC) {
+    if (!is_on_fabric(physical->properties.requestedHandleTypes)) return CUDA_ERROR_INVALID_VALUE;
+    const std::string name = std::filesystem::path(name_of(physical->fd)).filename();
+    snprintf(static_cast<char*>(to), sizeof(CUmemFabricHandle), "%s", name.c_str());
+    return CUDA_SUCCESS;
+  }
   const int fd = open(path_of(physical->fd).c_str(), O_RDWR | O_CLOEXEC);
   if (fd < 0) return CUDA_ERROR_OUT_OF_MEMORY;
   lseek(fd, 0, SEEK_END);
   return reply(static_cast<int*>(to), fd);
 }
 
-CUresult cuMemImportFromShareableHandle(Handle* to, void* shared, CUmemAllocationHandleType) {
+CUresult cuMemImportFromShareableHandle(Handle* to, void* shared, CUmemAllocationHandleType type) {
   if (const CUresult error = enter_or_fail("import")) return error;
+  if (is_on_fabric(type)) {
+    const int own = open(fabric_path(static_cast<char*>(shared)).c_str(), O_RDWR | O_CLOEXEC);
+    if (own < 0) return CUDA_ERROR_INVALID_VALUE;
+    return reply(to, handle_for(std::make_shared<gpu::Physical>(own, on_device(), FAKE_IMPORT)));
+  }
   const int fd = static_cast<int>(reinterpret_cast<intptr_t>(shared));
   if (!is_export(fd) || lseek(fd, 0, SEEK_CUR) != size_of(fd)) return CUDA_ERROR_INVALID_VALUE;
   const int own = open(path_of(fd).c_str(), O_RDWR | O_CLOEXEC);

@@ -14,6 +14,7 @@
  * FAKE_CUDA_DEVICE  the device file; without it none is opened. /dev/nvidiaN stands for any such file that exists
  * FAKE_NVML_NODE    a file that nvmlInit reads: "FIRST COUNT", the number in the first GPU's UUID and how many there
  *                   are. With a COUNT of 0, nvmlInit fails
+ * FAKE_CUDA_FABRIC  a folder, in which the file clique-N has the NVLink clique of the network namespace N
  * FAKE_NVML_CALL_US how long nvmlDeviceGetTemperature lasts
  * FAKE_NVML_LEAKS   nvmlShutdown leaves the device file open
  */
@@ -26,6 +27,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
 #include <unistd.h>
 
 enum { SUCCESS, UNINITIALIZED, INVALID_ARGUMENT, NOT_SUPPORTED, NOT_FOUND = 6, DRIVER_NOT_LOADED = 9, TIMEOUT, UNKNOWN = 999 };
@@ -197,6 +199,33 @@ int nvmlDeviceGetPciInfoExt(char *gpu, struct pci_info *info)
 	return failure_of(gpu);
 }
 
+/* nvmlGpuFabricInfo_v2_t. */
+struct fabric_info {
+	unsigned int version;
+	unsigned char cluster[16];
+	unsigned int status, clique;
+	unsigned char state;
+	unsigned int health;
+};
+
+int nvmlDeviceGetGpuFabricInfoV(char *gpu, struct fabric_info *info)
+{
+	enum { COMPLETED = 3 };
+	const char *folder = getenv("FAKE_CUDA_FABRIC");
+	struct stat network;
+	char path[4096];
+
+	if (!folder || stat("/proc/self/ns/net", &network))
+		return failure() ?: NOT_SUPPORTED;
+	snprintf(path, sizeof(path), "%s/clique-%lu", folder, network.st_ino);
+	FILE *file = fopen(path, "re");
+
+	*info = (struct fabric_info){ .version = info->version, .cluster = { file ? 0x72 : 0 }, .state = COMPLETED };
+	if (file && (fscanf(file, "%u", &info->clique) != 1 || fclose(file)))
+		abort();
+	return failure_of(gpu);
+}
+
 /* 40 degrees, plus the GPU's number. */
 int nvmlDeviceGetTemperature(char *gpu, int sensor, unsigned int *to)
 {
@@ -338,7 +367,6 @@ UNSUPPORTED(nvmlDeviceGetClockInfo)
 UNSUPPORTED(nvmlDeviceGetComputeRunningProcesses_v3)
 UNSUPPORTED(nvmlDeviceGetFanSpeed_v2)
 UNSUPPORTED(nvmlDeviceGetFieldValues)
-UNSUPPORTED(nvmlDeviceGetGpuFabricInfoV)
 UNSUPPORTED(nvmlDeviceGetGraphicsRunningProcesses_v3)
 UNSUPPORTED(nvmlDeviceGetMemoryErrorCounter)
 UNSUPPORTED(nvmlDeviceGetMemoryInfo_v2)
