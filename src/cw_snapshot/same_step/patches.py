@@ -283,6 +283,20 @@ class _Patches:
         self._wrappers.update((get.__code__, assign.__code__))
         return property(get, assign, doc=plain.__doc__)
 
+    def as_capture(self, plain: Callable[..., Any]) -> Any:
+        """A graph's launches pass no operator that we see, and our copies would invalidate its capture."""
+
+        @self._wraps(plain)
+        def patched(*args: Any, **kwargs: Any) -> Any:
+            if self.in_glue:  # a region, such as a compiled model, is skipped as a whole
+                with self.region("a capture"), self.hook.log.guard:
+                    self.hook.log.forbid("the script captures a CUDA graph")
+                    self.hook.state.await_copy()
+                    self.hook.state.copied = []  # a captured step must not wait for them again
+            return plain(*args, **kwargs)
+
+        return patched
+
     def as_swap(self, plain: Callable[..., Any]) -> Any:
         @functools.wraps(plain)
         def patched(*tensors: Any, **named: Any) -> Any:
@@ -326,6 +340,7 @@ def install() -> RankHook:
     torch.save = patches.as_save("torch.save", torch.save, "obj", "f")
     torch.serialization.save = torch.save
     torch.Tensor.data = patches.as_data(torch._C.TensorBase.data)
+    torch.cuda.CUDAGraph.capture_begin = patches.as_capture(torch.cuda.CUDAGraph.capture_begin)
     torch.utils.swap_tensors = patches.as_swap(torch.utils.swap_tensors)
     torch.distributed.Work.wait = patches.as_wait(torch.distributed.Work.wait)
     os.register_at_fork(after_in_child=patches.after_fork)
