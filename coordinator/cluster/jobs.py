@@ -23,6 +23,7 @@ from cw_snapshot.coordinator.cluster.loss.assessment import assess
 from cw_snapshot.coordinator.cluster.loss.node_survey import survey_of_answers
 from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.resource_limits import callers_limits
@@ -32,7 +33,6 @@ from cw_snapshot.coordinator.node.jobs.secret_variables import with_net_key, wit
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, is_torchrun, job_environment
 from cw_snapshot.coordinator.node.same_step.injection import zone_variables
 from cw_snapshot.coordinator.protocol.messages.mirror import with_mirror
-from cw_snapshot.coordinator.protocol.messages.quiesce import wants_keeping
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs import running_findings
@@ -45,7 +45,7 @@ from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, for_snapshots
+from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES
 from cw_snapshot.snapshot.process.attributes import inherited
 
 _INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
@@ -566,7 +566,7 @@ def _start_request(
     for variable in _INTERFACE_VARIABLES:
         job.setdefault(variable, interface)
     if request.gpu:
-        job |= for_snapshots(request.job, rank, job, keep=wants_keeping(request.labels))
+        job |= choice.job_variables(request.job, rank, job, request.labels)
         job[WANTS_LIBRARIES] = "1"
     if request.hide_gap:
         job[wall_clock.VARIABLE] = request.hide_gap

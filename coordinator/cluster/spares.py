@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 
+from cw_snapshot.coordinator.cluster import gpu_nodes
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes, vacant_nodes
 from cw_snapshot.coordinator.cluster.loss.node_survey import (
@@ -27,6 +28,7 @@ from cw_snapshot.coordinator.cluster.loss.node_survey import (
     undecided_migration_nodes,
 )
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
@@ -68,6 +70,22 @@ def spare_candidates(
     ]
     awaited = {node for other in waiting for node in other.nodes}
     return {n: reasons[n] for n in sorted(reasons, key=lambda n: (n in awaited, n in left, n in named))}
+
+
+def for_gpus_of(
+    job: ClusterJob, candidates: dict[str, str], cluster: Cluster, settings: Settings
+) -> dict[str, str]:
+    """Return :func:`spare_candidates` with a reason for each that lacks the verdict which a GPU job needs,
+    and with those outside its NVLink domains last.
+    """
+    if not choice.uses_gpus(job.labels):
+        return candidates
+    free = [node for node, why in candidates.items() if not why]
+    reasons = candidates | gpu_nodes.lacking_verdict(
+        choice.checked_abilities(job.labels), cluster, free, settings
+    )
+    outside = gpu_nodes.outside_domains(cluster, free, [node for node in job.nodes if node in cluster.nodes])
+    return {node: reasons[node] for node in sorted(reasons, key=lambda node: node in outside)}
 
 
 def require_no_other_job(job: str, cluster: Cluster, nodes: Collection[str]) -> None:
@@ -117,6 +135,7 @@ class NodeReplacement:
     ) -> None:
         self._job, self._jobs, self._cluster, self._notes = job, jobs, cluster, notes
         self._plan_only, self._if_idle = plan_only, if_idle
+        self._settings = settings
         self._members = Membership.of(settings)
         self._scheduler = scheduler_of(job, settings)
         self._holds: list[Hold] = []
@@ -193,7 +212,12 @@ class NodeReplacement:
         self, old: Sequence[str], named: Sequence[str], found: NodeSurvey, held: ExitStack
     ) -> list[str]:
         """Choose spares until all of one choice can be held, and leave their holds in `held`."""
-        unfit = {} if named else spare_candidates(self._job, self._jobs, found, self._cluster.nodes)
+        if named:
+            checked = choice.checked_abilities(self._job.labels)
+            unfit = gpu_nodes.lacking_verdict(checked, self._cluster, named, self._settings)
+        else:
+            candidates = spare_candidates(self._job, self._jobs, found, self._cluster.nodes)
+            unfit = for_gpus_of(self._job, candidates, self._cluster, self._settings)
         while True:
             new = self._pick_named(old, named, unfit) if named else self._pick_idle(len(old), unfit)
             # A named node that was busy before is shared on purpose.

@@ -176,6 +176,17 @@ def _parse_owners(given: Any) -> tuple[str, ...]:
     return owners
 
 
+def _parse_gpu_features(given: Any) -> tuple[str, ...] | None:
+    words = tuple(word.lower().replace("_", "-") for word in _words(given))
+    if words == ("auto",):
+        return None
+    if words == ("none",):
+        return ()
+    if not set(words) <= {"keep-communicators", "between-steps"}:
+        raise ValueError(f"{given!r} is not auto, none, or a list of keep-communicators and between-steps")
+    return words
+
+
 def _parse_cpu_flags(given: Any) -> tuple[str, ...]:
     flags = tuple(flag.lower() for flag in _words(given))
     for flag in flags:
@@ -221,6 +232,10 @@ class Settings:
     """
     gpu_custom_storage: bool = False
     """Whether a take copies GPU memory itself, into pinned memory outside the job. It needs driver 615."""
+    gpu_features: tuple[str, ...] | None = None
+    """The features that `--gpu` turns on, whatever the nodes' verdicts say; None to choose by those."""
+    ignore_nvlink_domains: bool = False
+    """Restore and migrate ranks that shared a domain of multi-node NVLink onto nodes that share none."""
     nccl_timeout: timedelta = timedelta(seconds=60)
     """The time limit for each of: one attempt to quiesce NCCL, destroying its communicators,
     recreating them.
@@ -371,6 +386,8 @@ _PARSERS: dict[str, Callable[[Any], Any]] = {
     "max_pause": parse_duration,
     "carry_size": parse_size,
     "gpu_custom_storage": _parse_switch,
+    "gpu_features": _parse_gpu_features,
+    "ignore_nvlink_domains": _parse_switch,
     "nccl_timeout": parse_duration,
     "step_wait": partial(parse_duration, longest=timedelta(days=1)),
     "threads": partial(_parse_number, _MAX_THREADS),
@@ -437,6 +454,14 @@ def with_container_strictness(settings: Settings, environment: Mapping[str, str]
     variable = f"{_PREFIX}STRICT_START"
     asked = _parse_all({"strict_start": (environment.get(variable, ""), variable)})["strict_start"]
     return replace(settings, strict_start=settings.strict_start or asked)
+
+
+def with_jobs_gpu_features(settings: Settings, environment: Mapping[str, str]) -> Settings:
+    """Return the settings with the `gpu_features` of a container's or an ordinary user's environment."""
+    variable = f"{_PREFIX}GPU_FEATURES"
+    if variable not in environment:
+        return settings
+    return replace(settings, **_parse_all({"gpu_features": (environment[variable], variable)}))
 
 
 def _config_file(environment: Mapping[str, str]) -> Path:

@@ -10,6 +10,7 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol.messages import (
     checkup,
     containers,
+    gpu,
     mirror,
     probes,
     prune,
@@ -70,6 +71,10 @@ ROUTES: dict[str, TopicRoute] = {
     surveys.SURVEY_TURN: TopicRoute("node.jobs.survey_turns:answer"),
     topics.CONTAINERS: TopicRoute("node.jobs.rollback_trees:describe"),
     topics.ROLL_BACK: TopicRoute("node.jobs.rollback_trees:mark"),
+    # GPUs
+    gpu.GPU_VERDICTS: TopicRoute("gpu.stored_verdicts:answer", for_users=True),
+    gpu.NVLINK_DOMAIN: TopicRoute("gpu.nvlink_domains:answer", for_users=True),
+    gpu.STORE_GPU_VERDICT: TopicRoute("gpu.stored_verdicts:store", needs_caller=True),
     # Leases and caches
     topics.CACHE: TopicRoute("node.cache_topic:answer", for_users=True),
     topics.GUARD: TopicRoute("node.lease_guard_start:guard"),

@@ -34,7 +34,7 @@ from cw_snapshot.coordinator.diagnostics.cluster_checks import repository_findin
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError
-from cw_snapshot.coordinator.operations import failures, incarnations
+from cw_snapshot.coordinator.operations import failures, gpu_targets, incarnations
 from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
 from cw_snapshot.coordinator.operations.containers import old_tree, place_into
 from cw_snapshot.coordinator.operations.executor import Executor, RestorePlacement
@@ -52,7 +52,12 @@ from cw_snapshot.coordinator.protocol.messages.records import (
     lease_json,
 )
 from cw_snapshot.coordinator.protocol.messages.restore import FetchInput
-from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary, summary_of, summary_of_records
+from cw_snapshot.coordinator.protocol.messages.summary import (
+    CommitSummary,
+    job_of,
+    summary_of,
+    summary_of_records,
+)
 from cw_snapshot.coordinator.protocol.messages.take import ShadowInput
 from cw_snapshot.coordinator.protocol.messages.topics import ListenersQuestion, TreeQuestion
 from cw_snapshot.coordinator.protocol.node_requests import GroupRequest, NodeRequest, NodeRestoreRequest
@@ -491,6 +496,9 @@ class ClusterExecutor(Executor):
         former = job.former_addresses
         placement = place_into(old, nodes, self.interfaces, former, request.into, management=management)
         gpu = any("gpu" in tree for _, tree in taken)
+        gpu_targets.require_verdicts(job_of(summary).get("labels", {}), self.cluster, nodes, self.settings)
+        domains = [tree.get("nvlink_domain", "") for _, tree in taken]
+        gpu_targets.require_nvlink_domains(domains, self.cluster, nodes, self.settings)
         outside = resets.external_connections([tree.sockets for tree in old])
         placement = placement.after_migrations(job, old)
         if all(target.interfaces is None for target in request.into):  # else addresses are not the nodes'

@@ -1,14 +1,21 @@
-"""Choose whether a take or a restore runs in this process, or through the agents on nodes of the cluster."""
+"""Choose how a take or a restore runs: in this process or through the agents, and with or without GPUs."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.gpu import choice
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.operations.executor import Executor
 from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import TakeRequest
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.gpu.cuda import CudaBackend
+from cw_snapshot.snapshot.kernel import tree
+from cw_snapshot.snapshot.kernel.process_info import gather
 
 
 def executor_on(nodes: Sequence[str] | None, store: JobRecords, settings: Settings) -> Executor:
@@ -32,3 +39,16 @@ def executor_for(request: TakeRequest, store: JobRecords, settings: Settings) ->
     executor = executor_on(known.nodes if known else None, store, settings)
     executor.check_take(request)
     return executor
+
+
+def with_gpus_of_job(request: TakeRequest, store: JobRecords) -> TakeRequest:
+    """Return the request with `gpu` set if the job's record, or the tree of its `pid`, shows GPUs."""
+    return replace(request, gpu=request.gpu or _uses_gpus(request.job, request.pid, store))
+
+
+def _uses_gpus(job: str, pid: int, store: JobRecords) -> bool:
+    with dropping(CwError):  # the take names what is wrong with the job
+        if pid:
+            return bool(CudaBackend.find(gather(tree.find(pid))))
+        return choice.uses_gpus((store.on_nodes(job) or store.find(job).record).labels)
+    return False

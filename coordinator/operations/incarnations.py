@@ -15,6 +15,7 @@ from dataclasses import replace
 from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster.jobs import nodes_that_may_run
+from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, with_allocation_labels
@@ -23,8 +24,7 @@ from cw_snapshot.coordinator.operations.containers import container_fields
 from cw_snapshot.coordinator.operations.executor import RestorePlacement
 from cw_snapshot.coordinator.operations.failures import RestoreInDoubtError
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
-from cw_snapshot.coordinator.protocol.messages.records import JobFields
-from cw_snapshot.coordinator.protocol.messages.summary import summary_of
+from cw_snapshot.coordinator.protocol.messages.summary import job_of, summary_of
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, first_start_of
 from cw_snapshot.coordinator.records.jobs.local import now_text
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError, HoldLostError
@@ -52,8 +52,7 @@ def new_record(
 ) -> ClusterJob:
     """Return the record of the incarnation that this restore begins."""
     assert placed.placement is not None
-    summary = summary_of(commit)
-    before: JobFields = summary.get("cluster_job") or summary.get("job") or {}
+    before = job_of(summary_of(commit))
     taken = ClusterJob.of_commit(commit)
     record = ClusterJob(
         id=commit.job,
@@ -77,6 +76,8 @@ def new_record(
     )
     if request.replaces:
         record = replace(record, labels=request.replaces.labels, ends=request.replaces.ends)
+    if placed.gpu:
+        record = replace(record, labels=choice.as_gpu_job(record.labels))
     if request.into:
         record = replace(record, **container_fields(request.into[0], record.labels, placed.placement))
     return record

@@ -20,11 +20,12 @@ from cw_snapshot.coordinator.node.participants import participant_for
 from cw_snapshot.coordinator.node.phases.participant import OperationContext, Participant
 from cw_snapshot.coordinator.operations.containers import old_tree, place_into
 from cw_snapshot.coordinator.operations.executor import Executor, RestorePlacement
+from cw_snapshot.coordinator.operations.gpu_targets import require_verdict_here
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult
 from cw_snapshot.coordinator.operations.reports import TakeReport
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.protocol.barrier import Phase, Vote
-from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary, summary_of
+from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary, job_of, summary_of
 from cw_snapshot.coordinator.protocol.node_requests import NodeRequest
 from cw_snapshot.coordinator.protocol.transport import (
     InboxMessage,
@@ -274,6 +275,7 @@ class LocalExecutor(Executor):
     def place_restore(
         self, request: RestoreRequest, commit: Commit, repository: Repository
     ) -> Iterator[RestorePlacement]:
+        require_verdict_here(job_of(summary_of(commit)).get("labels", {}), self.settings)
         incarnation = self.store.free_incarnation(commit.job, commit.incarnation + 1) if self.op else 0
         placement = None
         if request.into and request.into[0].interfaces:

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import cached_property, partial
 
+from cw_snapshot.coordinator.cluster import gpu_nodes
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all, ask_each
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes, nodes_that_may_run
 from cw_snapshot.coordinator.cluster.leases import LeaseStatus
@@ -100,6 +101,8 @@ class ContainerSurvey:
     """Whether a standby is rescuing the survivors."""
     doubts: Mapping[str, str] | None = None
     """Why Kubernetes has not given up silent nodes. None until the proofs have been gathered."""
+    unfit: Mapping[str, str] = field(default_factory=dict)
+    """The nodes whose standbys are left out of `waiting`, with the reason."""
 
     @property
     def seen(self) -> Sequence[TreeRecord]:
@@ -139,37 +142,47 @@ class ContainerRollback:
         with self.cluster.connect([node for node in self.cluster.nodes if node not in skipped]) as clients:
             questions = {node: (client, JobQuestion(job=self.job)) for node, client in clients.items()}
             answers = ask_each(topics.CONTAINERS, questions, deadlines.SILENCE, only_reads=True)
-        told = {node: answer for node, answer in answers.items() if not isinstance(answer, CwError)}
+        answered = {node: answer for node, answer in answers.items() if not isinstance(answer, CwError)}
         known = self.jobs.find(self.job)
-        standbys = [Standby.from_json(entry) for answer in told.values() for entry in answer["waiting"]]
-        job = self._job_survey(told, known)
-        # A tree without a container may be of an earlier run, whose incarnations have other numbers.
-        stopped = [
-            tree.incarnation
-            for tree in job.trees
-            if tree.has_container and tree.tree in told[tree.node].get("stopped", ())
-        ]
-        if known and known.stop_asked:
-            stopped.append(known.incarnation)
+        standbys = [Standby.from_json(entry) for answer in answered.values() for entry in answer["waiting"]]
+        job = self._job_survey(answered, known)
+        waiting = list(filter(self._waits_for_job, standbys))
+        unfit = self._lacking_gpu_verdict(job, answered, {standby.node for standby in waiting})
         return ContainerSurvey(
             job=job,
-            waiting=list(filter(self._waits_for_job, standbys)),
-            awake=list(told),
-            silent=[node for node in self.cluster.nodes if node not in told],
+            waiting=[standby for standby in waiting if standby.node not in unfit],
+            unfit=unfit,
+            awake=list(answered),
+            silent=[node for node in self.cluster.nodes if node not in answered],
             errors={node: answer for node, answer in answers.items() if isinstance(answer, CwError)},
-            migrating=any(answer["migrating"] for answer in told.values()),
-            stopped_up_to=max(stopped, default=-1),
-            unused=max((answer["unused"] for answer in told.values()), default=0),
-            rescuing=any(answer.get("rescuing") for answer in told.values()),
+            migrating=any(answer["migrating"] for answer in answered.values()),
+            stopped_up_to=_stopped_up_to(job, answered, known),
+            unused=max((answer["unused"] for answer in answered.values()), default=0),
+            rescuing=any(answer.get("rescuing") for answer in answered.values()),
         )
+
+    def _lacking_gpu_verdict(
+        self, job: JobSurvey, answered: Mapping[str, topics.ContainerTreesAnswer], nodes: set[str]
+    ) -> dict[str, str]:
+        """Return why the restore would refuse some of these nodes. By then the survivors would be dead."""
+        checked: dict[str, list[str]] = {}
+        for tree in job.trees:
+            if tree.has_container:
+                checked |= answered[tree.node].get("gpu_abilities", {}).get(str(tree.tree), {})
+        # Nodes ask their drivers for that, which the polls of a healthy job must not make them do.
+        if not (checked and assess(job).is_down):
+            return {}
+        return gpu_nodes.lacking_verdict(checked, self.cluster, sorted(nodes), self.settings)
 
     def _waits_for_job(self, standby: Standby) -> bool:
         return standby.target.owner == self.owner and standby.trees == self.trees
 
     def _job_survey(
-        self, told: Mapping[str, topics.ContainerTreesAnswer], known: ClusterJob | None
+        self, answered: Mapping[str, topics.ContainerTreesAnswer], known: ClusterJob | None
     ) -> JobSurvey:
-        records = [TreeRecord(node, **entry) for node, answer in told.items() for entry in answer["trees"]]
+        records = [
+            TreeRecord(node, **entry) for node, answer in answered.items() for entry in answer["trees"]
+        ]
         # Only a record in a shared store can't be out of date. Without one, any node may run the job.
         hosts_known = known is not None and self.jobs.shared and not self.jobs.outage(self.job)
         hosts = nodes_that_may_run(self.jobs, known) if hosts_known else self.cluster.nodes
@@ -177,7 +190,7 @@ class ContainerRollback:
             JobKind.of_containers(self.owner),
             self.trees,
             trees=[record for record in records if record.owner == self.owner],
-            silent={node: SilentNode() for node in hosts if node not in told},
+            silent={node: SilentNode() for node in hosts if node not in answered},
             hosts_known=hosts_known,
             order=self.declared,
         )
@@ -209,6 +222,7 @@ class ContainerRollback:
                 for one in found.waiting
                 if (other := one.other_slurm_job(slurm_job))
             ]
+            foreign += [f"a container waits on {node}, which {why}" for node, why in found.unfit.items()]
             raise NoReplacementContainerError(
                 job=self.job, ranks=", ".join(lacking[:_SHOWN]), evidence=foreign[:_SHOWN]
             )
@@ -365,6 +379,18 @@ class ContainerRollback:
             if loss is None or (loss.incarnation == trees[0].incarnation and loss.order is None):
                 return trees, SameStepReport(**report)
             trees = self.await_restore(before, node, ended=trees[0].incarnation)
+
+
+def _stopped_up_to(
+    job: JobSurvey, answered: Mapping[str, topics.ContainerTreesAnswer], known: ClusterJob | None
+) -> int:
+    # A tree without a container may be of an earlier run, whose incarnations have other numbers.
+    marked = [
+        tree.incarnation
+        for tree in job.trees
+        if tree.has_container and tree.tree in answered[tree.node].get("stopped", ())
+    ]
+    return max([*marked, known.incarnation if known and known.stop_asked else -1])
 
 
 def _slurm_job(loss: JobAssessment) -> str:

@@ -9,7 +9,11 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
-from cw_snapshot.coordinator.config.settings import Settings, with_container_strictness
+from cw_snapshot.coordinator.config.settings import (
+    Settings,
+    with_container_strictness,
+    with_jobs_gpu_features,
+)
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, with_allocation_labels
 from cw_snapshot.coordinator.node.jobs import start_checks
@@ -59,6 +63,7 @@ class StandbyClient:
         variables = os.fsdecode((procfs.PROC / str(peer.pid) / "environ").read_bytes()).split("\0")
         self.environment = dict(variable.partition("=")[::2] for variable in variables)
         peer.confirm()
+        settings = with_jobs_gpu_features(settings, self.environment)
         self.settings = with_container_strictness(settings, self.environment)
         self.request = request = parse(message, self.environment)
         namespace = self.container.namespace  # it has no dots, so two namespaces never share a job id

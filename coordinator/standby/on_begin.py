@@ -21,6 +21,8 @@ from typing import TYPE_CHECKING
 from cw_snapshot.coordinator.cluster.loss.silence import SilentNodes
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.dataplane.cache.agent_cache import AgentCache
+from cw_snapshot.coordinator.gpu import choice
+from cw_snapshot.coordinator.gpu.stored_verdicts import THIS_NODE, holding_here
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
@@ -32,7 +34,6 @@ from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.policy.jobs.starts import mirror_policy, same_step_policy
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.mirror import mirror_budget, with_mirror
-from cw_snapshot.coordinator.protocol.messages.quiesce import wants_keeping
 from cw_snapshot.coordinator.protocol.messages.same_step import with_same_step
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, error_document
 from cw_snapshot.coordinator.records import audit
@@ -58,7 +59,7 @@ from cw_snapshot.coordinator.standby.waiting.arrival import ArrivalWatch
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.errors.handling import Retry
 from cw_snapshot.snapshot import wall_clock
-from cw_snapshot.snapshot.gpu.environment import for_snapshots, with_libraries
+from cw_snapshot.snapshot.gpu.environment import with_libraries
 from cw_snapshot.snapshot.kernel import rseq
 from cw_snapshot.snapshot.network.translation import remembered
 from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
@@ -157,9 +158,9 @@ def _wait_for_decision(caller: StandbyClient, arrival: ArrivalWatch, deadline: f
     if "error" in answer:
         raise RemoteError(answer["error"], "container 0")
     early, hook = answer.get("connects_early", False), answer.get("same_step", False)
-    _start(
-        caller, answer["why"], answer["incarnation"], early=early, hook=hook, mirror=answer.get("mirror", 0)
-    )
+    mirror = answer.get("mirror", 0)
+    gpu = answer.get("gpu", {}) if caller.request.gpu else {}
+    _start(caller, answer["why"], answer["incarnation"], gpu, early=early, hook=hook, mirror=mirror)
 
 
 def _coordinate(caller: StandbyClient, arrival: ArrivalWatch, deadline: float) -> None:
@@ -438,18 +439,19 @@ def _resume_or_start(
         raise ContainerTaintedError(job=job)
     elif caller.alone:
         with _leased_start(caller, _single_container(caller), silent), replacing():
-            _start(caller, done.why, 0, early=True, hook=False)
+            _start(caller, done.why, 0, _gpu_choice(caller, nodes), early=True, hook=False)
     else:
         incarnation, own = max(known.incarnation + 1 if known else 0, least), targets[0]
         kept = start_findings.to_record(job, found, strict=settings.strict_start)
         hook = _gets_hook(caller, standbys)
+        gpu = _gpu_choice(caller, nodes)
         record = ClusterJob(
             job,
             incarnation,
             nodes,
             caller.request.command,
             now_text(),
-            labels=with_same_step(own.labels, on=hook),
+            labels=with_same_step(own.labels | gpu, on=hook),
             ends=own.ends,
             owner=own.owner,
             start_findings=kept,
@@ -469,8 +471,23 @@ def _resume_or_start(
                 connects_early=early,
                 same_step=hook,
                 mirror=mirror,
+                gpu=gpu,
             )
-            _start(caller, done.why, incarnation, early=early, hook=hook, mirror=mirror)
+            _start(caller, done.why, incarnation, gpu, early=early, hook=hook, mirror=mirror)
+
+
+def _gpu_choice(caller: StandbyClient, nodes: Sequence[str]) -> dict[str, str]:
+    """Return the labels that `--gpu` adds for a job whose trees start on these nodes."""
+    if not caller.request.gpu:
+        return {}
+    if caller.alone:
+        verdicts = {THIS_NODE: holding_here(caller.settings)}
+    else:
+        from cw_snapshot.coordinator.cluster.gpu_nodes import verdicts_of  # gRPC is slow to import
+        from cw_snapshot.coordinator.standby.peers import cluster_of
+
+        verdicts = verdicts_of(cluster_of(caller), nodes)
+    return choice.choose(caller.request.labels, verdicts, len(nodes), caller.settings)
 
 
 def _with_its_mirror(caller: StandbyClient, standbys: Sequence[Standby], job: ClusterJob) -> ClusterJob:
@@ -519,18 +536,26 @@ def _gets_hook(caller: StandbyClient, standbys: Sequence[Standby]) -> bool:
 
 
 def _start(
-    caller: StandbyClient, why: str, incarnation: int, *, early: bool, hook: bool, mirror: int = 0
+    caller: StandbyClient,
+    why: str,
+    incarnation: int,
+    gpu: dict[str, str],
+    *,
+    early: bool,
+    hook: bool,
+    mirror: int = 0,
 ) -> None:
     """Have the standby fork the job's command, record the job, and only then let it run.
 
     :param incarnation: the job's. As in a restore, the trees of several containers all get it, even on a node
         that has used the number: policies take a tree with another for a different run of the job.
+    :param gpu: the labels that `--gpu` has chosen.
     """
     job, store, peer, target = caller.job, caller.store, caller.peer, caller.standby.target
     trail = audit.action(caller.settings, "run", job=job, owner=target.owner)
     with trail, job_lock(store.lock_path(job), job):
         unused, own = store.next_incarnation(job, incarnation)
-        variables = _variables(caller, early=early, hook=hook, mirror=mirror)
+        variables = _variables(caller, gpu, early=early, hook=hook, mirror=mirror)
         for name, value in variables.items() - caller.environment.items():
             send(caller.connection, f"env {name}={value}")
         send(caller.connection, "fork")
@@ -547,7 +572,7 @@ def _start(
             folder="",
             log=container_log(own),
             status=own / "status.json",
-            labels=with_mirror(with_same_step(target.labels, on=hook), mirror),
+            labels=with_mirror(with_same_step(target.labels | gpu, on=hook), mirror),
             ends=target.ends,
             owner=target.owner,
             standby=caller.key,
@@ -555,20 +580,24 @@ def _start(
         )
         store.save(record)
     caller.warn(caller.findings)
+    for line in choice.describe(job, record.labels):
+        caller.log(line)
     caller.log(f"{job} starts from the beginning: {why}")
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the standby hangs up now, and our holds must be released
     send(caller.connection, "go")
     start_watcher(store, record, caller.settings, caller.environment, gpu=caller.request.gpu)
 
 
-def _variables(caller: StandbyClient, *, early: bool, hook: bool, mirror: int = 0) -> dict[str, str]:
+def _variables(
+    caller: StandbyClient, gpu: dict[str, str], *, early: bool, hook: bool, mirror: int = 0
+) -> dict[str, str]:
     """Return the job's environment, with the variables added that takes need.
 
     :param early: whether to set NCCL_RUNTIME_CONNECT=0 for a GPU job. True only if the agents of all trees
         can set it, because ranks that differ in it hang.
     """
     variables = caller.environment | rseq.job_variables(caller.environment)
-    labels = with_mirror(with_same_step(caller.request.labels, on=hook), mirror)
+    labels = with_mirror(with_same_step(caller.request.labels | gpu, on=hook), mirror)
     variables = with_hooks(variables, labels, caller.request.folder)
     if mirror:
         from cw_snapshot.coordinator.standby import peers
@@ -581,6 +610,6 @@ def _variables(caller: StandbyClient, *, early: bool, hook: bool, mirror: int = 
         variables = wall_clock.with_library(variables, library)
     if not caller.request.gpu:
         return variables
-    added = for_snapshots(caller.job, caller.request.tree, variables, keep=wants_keeping(labels))
+    added = choice.job_variables(caller.job, caller.request.tree, variables, labels)
     variables |= {name: value for name, value in added.items() if early or name != "NCCL_RUNTIME_CONNECT"}
     return with_libraries(variables, libraries_for(caller.peer.pid, caller.request.folder, caller.settings))

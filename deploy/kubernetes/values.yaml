@@ -23,7 +23,7 @@ podMonitor: false
 podMonitorLabels: {}
 
 # The kustomize components of these names.
-# The driver's libraries, all GPUs, and `gpu: true` in the default policy. Your own policy needs that line too.
+# The driver's libraries, all GPUs, and `gpu: true` in the default policy.
 # It can't be combined with leastPrivilege. `nvidia-smi -L` in an agent's pod must list all GPUs of the node.
 gpu: false
 # The rights to migrate pods and to write Events.

@@ -36,6 +36,7 @@ LAG = timedelta(seconds=3)
 """How long the driver may still count memory that a process has given up. A user of driver 595 measured about
 a second after a checkpoint.
 """
+_MODULE_VERSION = Path("/sys/module/nvidia/version")
 _FIELDS = "uuid,name,memory.total,memory.used,memory.free,mig.mode.current"
 _NVML = (sys.executable, "-I", "-S", nvml_queries.__file__)
 _NOT_FOUND = 6
@@ -247,18 +248,42 @@ def links(uuids: Sequence[str]) -> dict[str, str]:
     """Return how each two of these GPUs reach each other, such as `NVLink`. A key is both UUIDs with a space
     between. Pairs that NVML does not tell are missing.
     """
+    return dict(re.findall(r"^(\S+ \S+), (.+)$", _ask_nvml(f"links {' '.join(uuids)}"), re.MULTILINE))
+
+
+def nvlink_domain() -> str:
+    """Return this node's domain of multi-node NVLink; empty if it has none, or if NVML does not tell."""
+    return "+".join(sorted(set(_ask_nvml("domains").split())))
+
+
+def _ask_nvml(query: str) -> str:
     with suppress(OSError, subprocess.SubprocessError):
-        answer = subprocess.run(
+        return subprocess.check_output(
             _NVML,
-            input=f"links {' '.join(uuids)}",
-            capture_output=True,
+            input=query,
+            stderr=subprocess.DEVNULL,
             text=True,
             errors="replace",
-            check=True,
             timeout=_LIMIT.total_seconds(),
         )
-        return dict(re.findall(r"^(\S+ \S+), (.+)$", answer.stdout, re.MULTILINE))
-    return {}
+    return ""
+
+
+def driver_version() -> str:
+    """:raises NoInventoryError: the driver does not tell it."""
+    with suppress(OSError):  # this works with a GPU off the bus too
+        return _MODULE_VERSION.read_text().strip()
+    answer = _query("--query-gpu=driver_version", "driver")
+    if answer.returncode or not answer.stdout.strip():
+        raise NoInventoryError(why=_complaint(answer))
+    return answer.stdout.split()[0].rstrip(",")
+
+
+def pci_addresses() -> dict[str, str]:
+    """Return the PCI address of each GPU that the driver's folder in /proc shows, by UUID."""
+    pattern = r"^GPU UUID:\s*(\S+)$.*^Bus Location:\s*(\S+)$"
+    matches = (re.search(pattern, text, re.MULTILINE | re.DOTALL) for text in descriptions(DRIVER))
+    return {match[1]: match[2] for match in matches if match}
 
 
 class OpenNvmlInventory:

@@ -1,8 +1,9 @@
 """A program that answers queries about the GPUs from NVML, in the format of nvidia-smi.
 
 It runs in a process of its own, since a sick driver hangs or crashes its callers, and needs only the standard
-library. Each line on stdin is a query: `gpus`, `processes` or `links UUID...`. The answer is its rows and an
-empty line. If a query can't be answered, the program prints why to stderr and exits with status 1.
+library. Each line on stdin is a query: `gpus`, `processes`, `driver`, `domains` or `links UUID...`. The
+answer is its rows and an empty line. If a query can't be answered, the program prints why to stderr and exits
+with status 1.
 
 Numbers and layouts are those of nvml.h. Every driver that can checkpoint has these functions.
 """
@@ -13,14 +14,16 @@ import ctypes
 import itertools
 import os
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from ctypes import byref, c_uint, c_uint64, c_void_p
+from uuid import UUID
 
 _NO_PERMISSION = 4
 _INSUFFICIENT_SIZE = 7
 _TEXT_BYTES = 96
 _UNKNOWN_SIZE = (1 << 64) - 1
 _UNKNOWN = "[N/A]"
+_FABRIC_COMPLETED = 3
 _P2P_READ = 0
 _P2P_WRITE = 1
 _P2P_NVLINK = 2
@@ -41,6 +44,15 @@ class _NvmlProcess(ctypes.Structure):
     """nvmlProcessInfo_t."""
 
     _fields_ = (("pid", c_uint), ("used", c_uint64), ("instances", c_uint * 2))
+
+
+class _NvmlFabric(ctypes.Structure):
+    """nvmlGpuFabricInfo_v2_t."""
+
+    _fields_ = (
+        ("version", c_uint), ("cluster", ctypes.c_ubyte * 16), ("status", c_uint), ("clique", c_uint),
+        ("state", ctypes.c_ubyte), ("health", c_uint),
+    )  # fmt: skip
 
 
 def _require(status: int, what: str) -> None:
@@ -128,16 +140,37 @@ def _link_rows(nvml: ctypes.CDLL, *uuids: str) -> Iterator[str]:
             yield f"{one} {other}, {link}"
 
 
+def _driver_rows(nvml: ctypes.CDLL) -> Iterator[str]:
+    text = ctypes.create_string_buffer(_TEXT_BYTES)
+    _require(nvml.nvmlSystemGetDriverVersion(text, len(text)), "reading the driver's version")
+    yield text.value.decode(errors="replace")
+
+
+def _domain_rows(nvml: ctypes.CDLL) -> Iterator[str]:
+    """Yield CLUSTER.CLIQUE for each GPU with multi-node NVLink, by the rule of NCCL's mnnvl.cc."""
+    for device, lost in _devices(nvml):
+        fabric = _NvmlFabric(ctypes.sizeof(_NvmlFabric) | 2 << 24)
+        is_told = not (lost or nvml.nvmlDeviceGetGpuFabricInfoV(device, byref(fabric)))
+        if is_told and fabric.state == _FABRIC_COMPLETED and any(fabric.cluster):
+            yield f"{UUID(bytes=bytes(fabric.cluster))}.{fabric.clique}"
+
+
+_QUERIES: dict[str, Callable[..., Iterator[str]]] = {
+    "gpus": _gpu_rows,
+    "processes": _process_rows,
+    "driver": _driver_rows,
+    "domains": _domain_rows,
+    "links": _link_rows,
+}
+
+
 def main() -> None:
     try:
         nvml = ctypes.CDLL(os.environ.get("CW_SNAPSHOT_LIBNVML") or "libnvidia-ml.so.1")
         _require(nvml.nvmlInit_v2(), "nvmlInit")
         for query in sys.stdin:
             name, *uuids = query.split()
-            if name == "links":
-                rows = _link_rows(nvml, *uuids)
-            else:
-                rows = {"gpus": _gpu_rows, "processes": _process_rows}[name](nvml)
+            rows = _QUERIES[name](nvml, *uuids)
             print("".join(f"{row}\n" for row in rows), flush=True)
     except (OSError, AttributeError) as error:  # ctypes raises the second for a missing function
         sys.exit(str(error))

@@ -12,10 +12,11 @@ import stat
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TypedDict
 
 from cw_snapshot.snapshot.kernel.access.roots import Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path, resolve
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, open_path, resolve
 
 FILES, CLASS = "/dev/infiniband", "/sys/class/infiniband_verbs"
 OPEN_FILES = (f"{FILES}/", "anon_inode:[infinibandevent]")
@@ -135,6 +136,22 @@ def ports(root: Root) -> list[RdmaPort] | None:
                 break
             found.append(RdmaPort(device, number, _word(f"{folder}/link_layer", root), state == b"4: ACTIVE"))
     return found
+
+
+def port_models() -> list[str]:
+    """Return the PCI id and the link layer of each RDMA port of this node.
+
+    An agent in a pod may lack their device files, so only sysfs counts. Virtual functions come and go.
+    """
+    models = []
+    for port in Path("/sys/class/infiniband").glob("*/ports/*"):
+        device = port.parents[1] / "device"
+        if not (device / "physfn").exists():
+            pci_id = ":".join(
+                filter(None, (_word(f"{device}/{name}", ROOT) for name in ("vendor", "device")))
+            )
+            models.append(f"{pci_id} {_word(f'{port}/link_layer', ROOT)}".strip())
+    return models
 
 
 def rail_requirement(rails: Collection[str], hca: str, here: Iterable[RdmaPort]) -> RailRequirement:

@@ -94,7 +94,7 @@ class KeptLayoutDiffersError(RestoreRefusedError):
     This node's differ; nothing was started.
 
     Fix: choose a node of the same kind, and give the job the GPUs in the same places. `nvidia-smi topo -m`
-    shows a node's layout. A job that is started without `--keep-communicators` can move to other layouts.
+    shows a node's layout. A job that is started with `gpu_features: none` can move to other layouts.
     """
 
     code = "kept-layout-differs"
@@ -241,6 +241,28 @@ def _check_kept_layout(
     return warnings
 
 
+def check_pci_addresses(
+    metadata: Mapping[str, Any], pairs: Mapping[str, str], here: Mapping[str, str]
+) -> list[Finding]:
+    """Warn if a tree with NCCL gets GPUs in other slots, or may. CUDA goes on to report the old addresses
+    (NVIDIA/cuda-checkpoint#48), by which a new communicator looks up its links and NICs.
+    """
+    before = dict(zip(metadata.get("job_gpus", ()), metadata.get("pci_addresses", ()), strict=False))
+    moved = [
+        f"{address or 'an unknown address'} -> {here.get(pairs[uuid], 'an unknown address')}"
+        for uuid, address in before.items()
+        if pairs.get(uuid, uuid) != uuid and address != here.get(pairs[uuid])
+    ]
+    if not moved:
+        return []
+    what = (
+        "the job's GPUs may be at other PCI addresses, while CUDA reports the old ones; NCCL may then choose "
+        "slow paths, or fail and end the job"
+    )
+    fix = "give the job the GPUs in the same slots, or try `cw-snapshot gpu-check --only other-gpu` first"
+    return [Finding("gpu-pci-address", Severity.WARNING, what, ", ".join(dict.fromkeys(moved)), fix)]
+
+
 def check_gpus(
     metadata: Mapping[str, Any], root: roots.Root, read: Callable[[], list[GpuDevice]] | None = None
 ) -> tuple[dict[str, str], list[Finding]]:
@@ -259,15 +281,16 @@ def check_gpus(
     if divided := [f"{one.uuid} is partitioned (MIG)" for one in now if one.mig and one.uuid in used]:
         raise GpusDifferError(evidence=divided)
     check_driver_version(other_gpus=bool(pairs), arenas=bool(gpu.get("arenas")), kept="kept" in gpu)
-    found = []
+    warnings = []
     if rails := metadata.get("rdma_rails"):
-        found += check_rails(rails, rdma.ports(root))
+        warnings += check_rails(rails, rdma.ports(root))
     else:
         _check_rdma_devices(metadata.get("rdma_devices", ()), root)
-    found += _check_kept_layout(metadata, pairs, root)
+    warnings += _check_kept_layout(metadata, pairs, root)
     if pairs:
+        warnings += check_pci_addresses(metadata, pairs, gpu_inventory.pci_addresses())
         evidence = ", ".join(f"{old} -> {new}" for old, new in pairs.items() if old != new)
-        found.append(
+        warnings.append(
             Finding("gpus", Severity.WARNING, "the job gets other GPUs than it had at the take", evidence)
         )
     if busy := [f"{one.uuid}: {one.used >> 20} MiB" for one in now if one.uuid in used and one.used >= BUSY]:
@@ -275,8 +298,10 @@ def check_gpus(
             "other processes use GPUs that the job gets; the job will be slower, "
             "and fails if those processes allocate more GPU memory"
         )
-        found.append(Finding("gpus-in-use", Severity.WARNING, what, ", ".join(busy), "see nvidia-smi there"))
-    return pairs, found
+        warnings.append(
+            Finding("gpus-in-use", Severity.WARNING, what, ", ".join(busy), "see nvidia-smi there")
+        )
+    return pairs, warnings
 
 
 class GpuTreeRestore(TreeRestore):

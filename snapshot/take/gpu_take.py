@@ -44,7 +44,7 @@ from cw_snapshot.snapshot.gpu.cuda import CudaBackend, without_cuda
 from cw_snapshot.snapshot.gpu.inventory import GpuContext, GpuDevice, GpuMemoryGoneError, NoInventoryError
 from cw_snapshot.snapshot.gpu.monitors import TreeMonitors
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
-from cw_snapshot.snapshot.gpu.nccl.control import KEPT, NcclRanks, can_keep
+from cw_snapshot.snapshot.gpu.nccl.control import KEPT, NcclRanks, NcclStatus, can_keep
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.kernel.timing import PauseTimes, gpu_copy_limit
 from cw_snapshot.snapshot.memory.shadows.shadow_pages import TakeStream
@@ -107,6 +107,10 @@ class GpuTreeTake(TreeTake):
     """What the communicators need of a node if they are kept."""
     _may_keep = False
     """Whether all ranks of this tree could keep their communicators at preflight."""
+    _nvlink_domain = ""
+    """The node's domain of multi-node NVLink, if the tree's NCCL uses it."""
+    _pci_addresses: Mapping[str, str] | None = None
+    """By UUID, as far as they are known; None unless the tree has communicators."""
     _cuda_processes = 0
     _ended = False
     _restored = False
@@ -154,7 +158,10 @@ class GpuTreeTake(TreeTake):
             found += driver_findings.check_breakpoints(facts)
             self._gpus = gpu_inventory.attribute_to_job([gpu for gpu in gpus if gpu.uuid], running, users)
             self.gpu_bytes, self._cuda_processes = sum(gpu.used for gpu in self._gpus), len(users)
-            found += self._record_layout(users)
+            statuses = NcclRanks(users).send("status")
+            found += [*self._record_layout(statuses), *self._record_nvlink_domain(statuses)]
+            if any(status["comms"] for status in statuses):
+                self._pci_addresses = gpu_inventory.pci_addresses()
             found += gpu_findings.check_driver()
             found += self._choose_storage(users, running)
             rewritable = 0 if self._limits.pause is None else job.private_bytes
@@ -167,9 +174,14 @@ class GpuTreeTake(TreeTake):
         needs = [rdma.rail_requirement(rails, hca, ports or ()) for rails, hca in users]
         return [need for place, need in enumerate(needs) if need not in needs[:place]]
 
-    def _record_layout(self, users: Sequence[int]) -> list[Finding]:
+    def _record_nvlink_domain(self, statuses: Sequence[NcclStatus]) -> list[Finding]:
+        if not any(status.get("fabric") for status in statuses):
+            return []
+        self._nvlink_domain = gpu_inventory.nvlink_domain()
+        return [nccl_findings.multi_node_nvlink(self._nvlink_domain)]
+
+    def _record_layout(self, statuses: Sequence[NcclStatus]) -> list[Finding]:
         """Only the quiesce point tells whether the communicators are kept, and by then the job is paused."""
-        statuses = NcclRanks(users).send("status")
         if not any("keep" in status for status in statuses):
             return []
         self._may_keep = all(map(can_keep, statuses))
@@ -200,7 +212,19 @@ class GpuTreeTake(TreeTake):
             "job_gpus": list(self.bytes_by_gpu),
         }
         rails = {"rdma_rails": list(self._rails)} if self._rails else {}
-        return {**found, "rdma_devices": list(self._rdma), **rails} if gpus else {}
+        return {**found, "rdma_devices": list(self._rdma), **rails, **self._places()} if gpus else {}
+
+    def _places(self) -> dict[str, Any]:
+        """Return the metadata that says where NCCL has found the tree's GPUs."""
+        places: dict[str, Any] = {"nvlink_domain": self._nvlink_domain} if self._nvlink_domain else {}
+        if self._pci_addresses is not None:
+            places["pci_addresses"] = [self._pci_addresses.get(gpu.uuid, "") for gpu in self._gpus]
+        return places
+
+    @property
+    def uses_rdma(self) -> bool:
+        """Known after :meth:`preflight`."""
+        return bool(self._rdma or self._rails)
 
     def _start_cuda(self, users: Sequence[int]) -> GpuBackend:
         return CudaBackend(users, self._guard_log)
@@ -407,26 +431,27 @@ class GpuTreeTake(TreeTake):
         return super().metadata() | self._gpu_metadata()
 
     def _gpu_metadata(self) -> dict[str, Any]:
-        found: dict[str, Any] = {}
+        metadata: dict[str, Any] = {}
         if self._to_restore:
             # If the driver has shown nothing as freed yet, the figures of the lock are all that we have.
             held = self._wanted if any(self._wanted.values()) else self.bytes_by_gpu
-            found["gpu"] = {
+            metadata["gpu"] = {
                 "processes": self._to_restore,
                 "gpus": [{"uuid": g.uuid, "name": g.name, "total": g.total} for g in self._node_gpus],
                 "bytes": {uuid: max(size, self.bytes_with_cache.get(uuid, 0)) for uuid, size in held.items()},
             }
             if self.communicators == KEPT:  # within `gpu`, so that agents which can't compare it refuse
-                found["gpu"]["kept"] = self._layout
+                metadata["gpu"]["kept"] = self._layout
             if self.communicators:
-                found["communicators"] = self.communicators
+                metadata["communicators"] = self.communicators
             # Beside `gpu`: older agents refuse a new name within it, and expect the node's GPUs there.
-            found["job_gpus"] = [gpu.uuid for gpu in self._gpus]
+            metadata["job_gpus"] = [gpu.uuid for gpu in self._gpus]
+            metadata |= self._places()
             if self._rdma:
-                found["rdma_devices"] = list(self._rdma)
+                metadata["rdma_devices"] = list(self._rdma)
             if self._rails:  # older agents ignore it, and ask for the same names
-                found["rdma_rails"] = list(self._rails)
-        return found
+                metadata["rdma_rails"] = list(self._rails)
+        return metadata
 
     def end(self) -> None:
         """Remove the take's shadows and temporary files, then raise :class:`GpuLostError` if the job's GPU

@@ -12,29 +12,34 @@ import pytest
 from cw_snapshot.lab import namespaces
 from tests.lab.conftest import make_lab  # noqa: F401 - a fixture
 from tests.support import fake_gpu, real_nccl
+from tests.support.between_steps import cuts
 from tests.support.containers.gpu_migration import WAIT, Sums, make, waiting
 from tests.support.containers.gpu_training import EPOCH_STEPS, Training, gpus_of, mapped, rank_in
 from tests.support.containers.runtimes import Box
 from tests.support.engine import losses
+from tests.support.gpu_verdicts import store_verdict
 from tests.support.lab.cluster import by_step
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow, pytest.mark.timeout(900), real_nccl.needed]
 
+DRIVER_615 = {"FAKE_CUDA_VERSION": "13040"}
 
-def migrate(job: Training, rank: int, source: str, node: str, gpu: int, *, first: str) -> None:
+
+def migrate(job: Training, rank: int, source: str, node: str, gpu: int, *, first: str) -> dict:
     """:param first: the node of rank 0, which has the job's record."""
     old, staying = job.boxes[rank], rank_in(job.boxes[1 - rank])
     library, new = mapped(rank_in(old), "libcwnccl.so"), waiting(job, rank, node, gpu)
-    words = ["migrate", "train", "--gpu", "--from", source, "--to", node, "--json"]
+    words = ["migrate", "train", "--from", source, "--to", node, "--json"]
     words += ["--state-dir", job.lab.folder / "nodes" / first]
     assert job.engine.ok(*words, "--plan").json["predicted_parts_seconds"]["nccl"] > 0
-    print(job.engine.ok(*words).json["pause_seconds"], "s of pause")
+    report = job.engine.ok(*words).json
     assert old.wait() == 0, old.logs()
     job.boxes[rank] = new
     job.wait_steps(2)
     assert gpus_of(rank_in(new)) == {f"/dev/nvidia{gpu}"}
     assert mapped(rank_in(new), "libcwnccl.so") == library
     assert rank_in(job.boxes[1 - rank]) == staying
+    return report
 
 
 def power_off(job: Training, node: str, box: Box) -> None:
@@ -83,6 +88,45 @@ def test_torch(engine, make_lab, podman, cuda_torch) -> None:  # noqa: F811
     job.undisturbed(steps := int(found[0]["final"]))
     assert found == by_step(engine.folder / "reference")
     assert len(set(found[0].values())) > steps, "the job computes nothing"
+
+
+class TrainingWithOptimizers(Training):
+    def rank_command(self, rank: int) -> tuple[list[str], list[str], dict[str, str]]:
+        command, volumes, env = super().rank_command(rank)
+        # As an image would set it: `env` in the command would replace the hook's folder.
+        (path,) = (word for word in command if word.startswith("PYTHONPATH="))
+        command.remove(path)
+        return [*command, "--optimizers"], volumes, env | DRIVER_615 | {"PYTHONPATH": path.partition("=")[2]}
+
+
+def test_what_a_verdict_chooses(engine, make_lab, podman, cuda_torch) -> None:  # noqa: F811
+    engine.environment |= DRIVER_615
+    job = make(TrainingWithOptimizers, engine, make_lab, podman, cuda_torch)
+    store_verdict(engine, job.lab, "n1,n2,n3")
+    job.start(*WAIT, n1=0, n2=1)
+    job.wait_steps(3)
+    migrated = migrate(job, 1, "n2", "n3", gpu=3, first="n1")
+    job.gpus.show({0: 1, 3: 1}, apps=[(0, rank_in(job.boxes[0]), 1), (3, rank_in(job.boxes[1]), 1)])
+    taken = job.take_from("n1", "--gpu-custom-storage")
+    assert "gpu-custom-storage" not in str(taken["findings"])
+    for report in (migrated, taken):
+        assert report["communicators"] == "kept"
+        assert {code for code, _ in cuts(report)} == {"cut-between-steps"}
+
+    spare = waiting(job, 2, "n4", gpu=4)
+    power_off(job, "n3", job.boxes[1])
+    job.boxes[1] = spare
+    recover = ["recover", "train", "--assume-dead", "n3", "--state-dir", job.lab.folder / "nodes" / "n1"]
+    refused = engine.run(*recover)
+    assert refused.code == 3 and "n4, which has no stored verdict" in refused.err
+    store_verdict(engine, job.lab, "n4")
+    reached = len(by_step(job.out)[0])
+    engine.ok(*recover)
+    while len(by_step(job.out)[0]) <= reached:
+        job.wait_steps(1)
+    ended = job.finish()
+    job.undisturbed(int(ended[0]["final"]))
+    assert ended == by_step(engine.folder / "reference")
 
 
 def test_exact_sums(engine, make_lab, podman) -> None:  # noqa: F811

@@ -10,7 +10,8 @@ import pytest
 from tests.support import real_nccl
 from tests.support.between_steps import JOB, assert_undisturbed, cuts, python_with, with_kernels
 from tests.support.engine import eventually, losses
-from tests.support.lab.nccl_torch import Training, job
+from tests.support.gpu_verdicts import store_verdict
+from tests.support.lab.nccl_torch import TWO_NODES, Training, job
 
 __all__ = ["job"]  # fixtures
 
@@ -73,3 +74,28 @@ def test_with_fsdp2(job: Training) -> None:
     job.restore("latest:train", "n3,n1")
     job.wait_steps(5)
     assert_undisturbed(job.out)
+
+
+@pytest.mark.parametrize(
+    ("training", "communicators"), [("graph", "kept"), ("pipeline", "kept"), ("pipeline", "recreated")]
+)
+def test_chosen_by_a_verdict(job: Training, training: str, communicators: str) -> None:
+    store_verdict(job.engine, job.lab, without=["keep-communicators"] * (communicators != "kept"))
+    if training == "graph":
+        job.use_graph()
+    else:
+        job.program += ("--optimizers",)
+    for report in job.disturb(TWO_NODES, world=2, takes=3, restore_every=2):
+        assert len(set(steps_of_cut(report))) == 1
+        assert report["communicators"] == communicators
+    job.assert_undisturbed()
+
+
+def test_a_capture_turns_the_same_step_hook_off(job: Training) -> None:
+    store_verdict(job.engine, job.lab)
+    job.use_graph()
+    job.run_options += ("--same-step",)
+    (report,) = job.disturb(TWO_NODES, world=2, takes=1, restore_every=2)
+    assert "--same-step with NCCL calls in CUDA graphs" in str(report["findings"])
+    assert "the script captures a CUDA graph" in job.engine.ok("ps").err
+    job.assert_undisturbed()

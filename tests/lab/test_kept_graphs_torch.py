@@ -11,17 +11,10 @@ __all__ = ["job"]  # a fixture
 pytestmark = [pytest.mark.lab, pytest.mark.root, pytest.mark.slow]
 
 
-@pytest.fixture(autouse=True)
-def new_driver(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Before the lab is made: a restore asks the agents' driver too."""
-    monkeypatch.setenv("FAKE_CUDA_VERSION", "13030")
-
-
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize(("takes", "restore_every"), [(3, 2), (50, 10)])
 def test_takes_at_random_moments(job: Training, takes: int, restore_every: int) -> None:
     job.use_graph()
     job.run_options += ("--keep-communicators",)
-    job.variables["FAKE_CUDA_VERSION"] = "13030"
     job.disturb(TWO_NODES, world=2, takes=takes, restore_every=restore_every)
     job.assert_undisturbed()

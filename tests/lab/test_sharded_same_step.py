@@ -7,6 +7,7 @@ import random
 import sys
 import time
 from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from huggingface_hub import snapshot_download
 
 from tests.support.build import JOBS
 from tests.support.engine import eventually, losses
+from tests.support.gpu_verdicts import store_verdict
 from tests.support.lab.cluster import Cluster, by_step
 from tests.support.lab.nccl_torch import job
 
@@ -32,6 +34,8 @@ class PacedTraining(Cluster):
     """A job that makes only the steps which the test allows, since each step of distilgpt2 is costly."""
 
     step = 0
+    steps_in_take = False
+    """A take that cuts between steps needs a step to end."""
 
     def allow(self, step: int, *, end: bool = False) -> None:
         self.step = step
@@ -62,9 +66,14 @@ class PacedTraining(Cluster):
         self.allow(TAKEN_AT)
         self.start("train", self.out, NODES, "--mirror", "4GiB", *options)
         self.advance(TAKEN_AT)
-        self.take("--max-pause", "120s", *options)
-        while self.step < MIRRORED_AT or (status := self.status())["same_step"] != "ready":
-            assert self.step < MOST_STEPS, status["same_step"]
+        with ThreadPoolExecutor() as pool:
+            taking = pool.submit(self.take, "--max-pause", "120s")
+            while self.steps_in_take and not taking.done():
+                self.advance(self.step + 1)
+            self.taken = taking.result()
+        later = self.step - TAKEN_AT
+        while self.step < MIRRORED_AT + later or (status := self.status())["same_step"] != "ready":
+            assert self.step < MOST_STEPS + later, status["same_step"]
             began = time.monotonic()
             self.advance(self.step + 1)
             seconds = time.monotonic() - began
@@ -100,8 +109,13 @@ def test_no_step_is_lost(engine, make_lab, framework, model):
 
 
 @pytest.mark.parametrize("job", [len(NODES) + 1], indirect=True)
-def test_no_step_is_lost_over_nccl(job):
-    # The hook's folder must stay on the path.
-    with_torch = ("sh", "-c", 'PYTHONPATH="${PYTHONPATH:+$PYTHONPATH:}$0" exec "$@"')
-    program = (*with_torch, job.variables.pop("PYTHONPATH"), *job.python("calls"), JOBS / "sharded_nccl.py")
-    PacedTraining(job.engine, job.lab, program).survive_a_death("nccl", "--gpu")
+@pytest.mark.parametrize("communicators", ["recreated", "kept"])
+def test_no_step_is_lost_over_nccl(job, communicators):
+    if communicators == "kept":
+        store_verdict(job.engine, job.lab)
+    program = (*job.python("calls"), JOBS / "sharded_nccl.py")
+    training = PacedTraining(job.engine, job.lab, program)
+    training.steps_in_take = communicators == "kept"
+    training.survive_a_death("nccl", "--gpu")
+    assert training.taken["communicators"] == communicators
+    assert ("cut-between-steps" in str(training.taken["findings"])) == (communicators == "kept")

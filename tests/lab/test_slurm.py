@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import json
 import re
+import shlex
 import signal
 import subprocess
 import sys
@@ -18,10 +19,15 @@ import pytest
 
 from cw_snapshot.lab import namespaces
 from tests.lab.conftest import MakeLab
+from tests.support import real_nccl
 from tests.support.engine import COMMAND, Engine, consecutive, eventually
+from tests.support.gpu_verdicts import store_verdict
+from tests.support.lab.gpu_cluster import GpuCluster, gpu_cluster
 from tests.support.lab.slurm import JOB, PAGE, numbers, start_now, wait_numbers
 from tests.support.slurm import Slurm
 from tests.support.users import Users, becoming
+
+__all__ = ["gpu_cluster"]  # a fixture
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 
@@ -182,6 +188,33 @@ def test_on_several_nodes(engine: Engine, make_lab: MakeLab, make_slurm: MakeSlu
     slurm.run("scancel", str(job))
     slurm.wait_state(job, "CANCELLED")
     eventually("every process has ended", lambda: not slurm.processes(job))
+
+
+@real_nccl.needed
+@pytest.mark.parametrize("communicators", ["recreated", "kept"])
+def test_a_gpu_job_on_rails(
+    gpu_cluster: GpuCluster, cuda_torch, make_slurm: MakeSlurm, communicators: str
+) -> None:
+    """Its notice saves it, and it goes on when it is queued again."""
+    cluster = gpu_cluster
+    cluster.add_rails()
+    store_verdict(cluster.engine, cluster.lab, without=["keep-across-nodes"] * (communicators != "kept"))
+    slurm = make_slurm(lab=cluster.lab.plan)
+    command = shlex.join(map(str, cluster.torch_command(cuda_torch, 0.5)))
+    script = documented(NOTICE, f"--gpu --nproc-per-node 2 {SEVERAL}", command)
+    job = slurm.submit(script, "--nodes=2", "--exclusive", environment=cluster.engine.environment)
+    name = f"slurm-{job}"
+    cluster.wait_steps(3, name)
+    slurm.run("scancel", "--batch", "--signal=USR1", str(job))
+    start_now(slurm, job)
+    eventually("it goes on", lambda: "goes on from" in slurm.output(job), 240)
+    cluster.wait_steps(3, name)
+    assert f"NCCL's communicators: {communicators}" in cluster.engine.ok("show", f"latest:{name}").out
+    report = cluster.engine.ok("take", name, "--json").json
+    assert report["communicators"] == communicators and "cut-between-steps" in str(report["findings"])
+    slurm.run("scancel", str(job))
+    eventually("every process has ended", lambda: not slurm.processes(job))
+    cluster.assert_undisturbed(cuda_torch, name)
 
 
 def test_ranks_on_shared_nodes_get_a_warning(

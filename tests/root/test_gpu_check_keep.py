@@ -17,6 +17,7 @@ __all__ = ["libraries", "machine"]  # fixtures
 pytestmark = pytest.mark.root
 
 ON_NODES = {KeepStepName.NODES_PAUSES, KeepStepName.NODES_GRAPH, KeepStepName.GPU_DIRECT}
+WITH_TORCH = {KeepStepName.PARALLEL, KeepStepName.NODES_PARALLEL}
 
 
 @pytest.fixture
@@ -56,7 +57,7 @@ def test_one_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FAKE_CUDA_VERSION", "13040")
     steps = check("--only=keep", "--cycles=3", "--limit=60")
     assert not judged(steps, "FAILED")
-    assert judged(steps, "skipped").keys() == {*ON_NODES, KeepStepName.MULTICAST}
+    assert judged(steps, "skipped").keys() == {*ON_NODES, *WITH_TORCH, KeepStepName.MULTICAST}
     pauses = steps[KeepStepName.PAUSES]["facts"]
     assert [pauses[way]["communicators"] for way in ("kept", "recreated")] == ["kept", "recreated"]
     assert len(steps[KeepStepName.CYCLES]["facts"]["pause_seconds"]) == 3

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 
-from cw_snapshot.coordinator.admin.gpu_check import parts
+from cw_snapshot.coordinator.admin.gpu_check import parallel, parts
 from cw_snapshot.coordinator.admin.gpu_check.questions import Facts, KeepStepName
 from cw_snapshot.coordinator.admin.gpu_check.step_runner import (
     JOB,
@@ -25,6 +25,8 @@ from cw_snapshot.snapshot.gpu.cuda import CudaBackend
 from cw_snapshot.snapshot.gpu.nccl.control import KEPT
 from cw_snapshot.snapshot.kernel.process_info import gather
 
+_Step = tuple[KeepStepName, Callable[[Facts], object], str]
+"""A step's name, its work, and what the machine lacks for it."""
 _KEEP = ("--gpu", "--keep-communicators")
 _GRAPH = "--nccl-graph"
 _CYCLES_MIB = 16
@@ -52,7 +54,7 @@ class KeepSteps:
         in_shm = self._local("NCCL_P2P_DISABLE=1")
         # NCCL sends small sums with its protocol LL, whose buffers may be in host memory.
         over_rdma = self._on_nodes("rdma", "NCCL_PROTO=Simple")
-        steps: list[tuple[KeepStepName, Callable[[Facts], object], str]] = [
+        steps: list[_Step] = [
             (KeepStepName.EXPORTED, partial(self._import_later, "exported"), driver),
             (KeepStepName.RELEASED, partial(self._import_later, "released"), driver),
             (KeepStepName.PAUSES, partial(self._compare_pauses, local), nccl),
@@ -61,6 +63,8 @@ class KeepSteps:
             (KeepStepName.GRAPH, partial(self._take_and_restore, _with_graph(local)), nccl),
             (KeepStepName.STORAGE, self._with_custom_storage, storage),
             (KeepStepName.CYCLES, self._cycles, nccl),
+            self._parallel_step(KeepStepName.PARALLEL, None, driver),
+            self._parallel_step(KeepStepName.NODES_PARALLEL, runner.options.nodes, driver),
             (KeepStepName.NODES_PAUSES, partial(self._compare_pauses, self._on_nodes("tcp")), nodes),
             (
                 KeepStepName.NODES_GRAPH,
@@ -76,6 +80,10 @@ class KeepSteps:
         for step, work, lacks in steps:
             runner.do(step.value, work, lacks)
 
+    def _parallel_step(self, name: KeepStepName, nodes: Sequence[str] | None, old_driver: str) -> _Step:
+        work = partial(parallel.take_and_compare, self._runner, nodes, _KEEP, self._take)
+        return name, work, old_driver or parallel.lacking(self._runner, nodes)
+
     def _command(self, settings: Sequence[str], mib: int = 0) -> list[str]:
         """The steps read in NCCL's log which way its data goes."""
         job = [*map(str, JOB), "--mib", str(mib or self._runner.mib // 8), "--nccl", self._runner.nccl]
@@ -88,7 +96,7 @@ class KeepSteps:
         return Training("keep", command, max(count, 2), run_options=_KEEP)
 
     def _on_nodes(self, transport: str, *settings: str) -> Training:
-        # Nodes must reach each other through their NICs, even if NVLink joins them.
+        # These steps ask about our plugin, so NVLink must not join the nodes. `parallel` has NCCL's defaults.
         command = self._command(
             [*plugin_settings("cwsnap", "cwsnap", transport), "NCCL_MNNVL_ENABLE=0", *settings]
         )

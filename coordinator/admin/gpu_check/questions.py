@@ -48,6 +48,8 @@ class KeepStepName(StrEnum):
     GRAPH = "keep: a graph with NCCL"
     STORAGE = "keep: custom storage"
     CYCLES = "keep: many takes"
+    PARALLEL = "keep: parallel training on all GPUs"
+    NODES_PARALLEL = "keep: parallel training on several nodes"
     NODES_PAUSES = "keep: both pauses on several nodes"
     NODES_GRAPH = "keep: a graph across nodes"
     GPU_DIRECT = "keep: GPUDirect after a restore"
@@ -65,6 +67,7 @@ _KEEP_FIXES: Mapping[str, str] = {
     KeepStepName.SHM: "give jobs that keep communicators NCCL_SHM_DISABLE=1",
     KeepStepName.GRAPH: "turn your framework's CUDA graphs off",
     KeepStepName.STORAGE: "leave `gpu_custom_storage` off for jobs that keep communicators",
+    KeepStepName.NODES_PARALLEL: "start jobs on several nodes without `--keep-communicators`",
     KeepStepName.NODES_PAUSES: "start jobs on several nodes without `--keep-communicators`",
     KeepStepName.NODES_GRAPH: "on several nodes, turn your framework's CUDA graphs off",
     KeepStepName.GPU_DIRECT: "give jobs that keep communicators NCCL_NET_GDR_LEVEL=LOC",
@@ -88,6 +91,9 @@ QUESTIONS = {
     "gpus": GpuQuestion("takes", "NCCL on all GPUs", f"on several GPUs, {_NO_TAKES}"),
     "torchrun": GpuQuestion("stacks", "torchrun", "start the ranks with `run --nproc-per-node` instead"),
     "torch-nccl": GpuQuestion("stacks", "torch with NCCL", f"on several GPUs, {_NO_TAKES}"),
+    "parallel": GpuQuestion(
+        "stacks", "tensor parallelism, FSDP2, all-to-all and DCP", f"for such jobs, {_NO_TAKES}"
+    ),
     "monitor": GpuQuestion(
         "stacks",
         "monitors of GPUs, such as wandb's",

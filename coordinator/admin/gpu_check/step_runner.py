@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.admin.gpu_check.questions import CYCLES, Facts
 from cw_snapshot.coordinator.admin.gpu_check.trainings import Training, Trainings
 from cw_snapshot.coordinator.admin.gpu_check.verdicts import Verdicts
 from cw_snapshot.snapshot.gpu.inventory import GpuDevice
+from cw_snapshot.snapshot.gpu.nccl.control import version_text
 from cw_snapshot.snapshot.native import native_dir
 
 PROGRAMS = Path(__file__).resolve().parent / "programs"
@@ -26,6 +27,10 @@ _WHEELS_NCCL = """import os, sys
 files = (os.path.join(folder, "nvidia/nccl/lib/libnccl.so.2") for folder in sys.path if folder)
 print(next(filter(os.path.exists, files), ""))"""
 _SYSTEMS_NCCL = "import ctypes; print(ctypes.CDLL('libnccl.so.2')._name)"
+_NCCL_VERSION = """import ctypes, sys
+code = ctypes.c_int()
+ctypes.CDLL(sys.argv[1]).ncclGetVersion(ctypes.byref(code))
+print(code.value)"""
 EXPANDABLE = tuple(f"PYTORCH_{name}_CONF=expandable_segments:True" for name in ("CUDA_ALLOC", "ALLOC"))
 """Arguments of `env` that turn on torch's expandable segments. torch 2.9 has renamed the variable."""
 _QUERY_SECONDS = 120
@@ -112,6 +117,11 @@ class StepRunner:
             or printed(sys.executable, "-c", _SYSTEMS_NCCL)
         )
         self.no_nccl = "" if self.nccl else "no NCCL was found: pass --nccl or --python"
+
+    def nccl_version(self) -> str:
+        """Return the version of the NCCL that is checked; empty if there is none."""
+        code = printed(sys.executable, "-c", _NCCL_VERSION, self.nccl) if self.nccl else ""
+        return version_text(int(code)) if code.isdecimal() else ""
 
     @cached_property
     def torch_python(self) -> str:

@@ -40,6 +40,7 @@ from cw_snapshot.coordinator.admin.gpu_check.step_runner import (
 )
 from cw_snapshot.coordinator.admin.gpu_check.trainings import Training
 from cw_snapshot.coordinator.admin.gpu_check.verdicts import StepFailedError
+from cw_snapshot.coordinator.gpu.machine import this_machine
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu.backend import DriverFeature
@@ -274,6 +275,8 @@ class DriverSteps:
             lane = _PCIE_GB_S[int(facts["pcie.link.gen.max"])]
             facts["pcie_gb_s"] = round(lane * int(facts["pcie.link.width.max"]), 1)
         (self._jobs.evidence / "topology.txt").write_text(printed("nvidia-smi", "topo", "-m"))
+        facts["binds"] = this_machine()
+        facts["nccl_version"] = self._runner.nccl_version()
         facts["rdma"] = rdma_devices()
         facts["cw-gpu"] = printed(program("cw-gpu"), "driver")
         cpu = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())

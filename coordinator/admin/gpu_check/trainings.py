@@ -74,6 +74,7 @@ class Trainings:
             "NCCL_DEBUG": "INFO",
             **{k: v for k, v in os.environ.items() if k.startswith(_OWN) or not k.startswith("CW_SNAPSHOT_")},
             "CW_SNAPSHOT_CONFIG": str(folder / "config.yaml"),
+            "CW_SNAPSHOT_GPU_FEATURES": "none",  # a verdict that is stored already must not change the steps
             "CW_SNAPSHOT_STATE_DIR": str(folder / "state"),
             "CW_SNAPSHOT_REPOSITORY": str(folder / "repository"),
         }

@@ -16,8 +16,10 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from cw_snapshot.coordinator.admin.gpu_check.questions import CheckStep, Facts, answers
+from cw_snapshot.coordinator.admin.gpu_check.storing import verdict_of
 from cw_snapshot.coordinator.admin.status.report_bundle import write_private
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
+from cw_snapshot.coordinator.protocol.messages.gpu import GpuVerdict
 from cw_snapshot.coordinator.records.directory import sync_folder
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding
@@ -51,11 +53,20 @@ class GpuCheckReport:
     def findings(self) -> dict[str, list[Finding]]:
         return answers(self.groups, self.steps)
 
+    @property
+    def begun(self) -> str:
+        return datetime.fromtimestamp(self.at, UTC).isoformat(timespec="seconds")
+
+    @property
+    def verdict(self) -> GpuVerdict | None:
+        return verdict_of(self.steps, self.begun)
+
     def to_json(self) -> Facts:
         findings = [one.to_json() | {"part": part} for part, own in self.findings.items() for one in own]
         return {
             "check": "gpu",
-            "begun": datetime.fromtimestamp(self.at, UTC).isoformat(timespec="seconds"),
+            "begun": self.begun,
+            "verdict": self.verdict,
             "steps": [asdict(step) for step in self.steps],
             "findings": findings,
         }

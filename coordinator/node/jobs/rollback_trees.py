@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL
 from cw_snapshot.coordinator.protocol.messages.topics import (
     ContainerTreeJson,
@@ -42,6 +43,9 @@ def describe(_node: str, settings: Settings, question: JobQuestion) -> Container
         "unused": max((store.free_incarnation(job, 0) for store in stores.values()), default=0),
         "rescuing": registry.is_rescuing(job),
         "stopped": [tree for tree, view in views.items() if is_job_stopped(view.record)],
+        "gpu_abilities": {
+            str(tree): choice.checked_abilities(view.record.labels) for tree, view in views.items()
+        },
     }
 
 

@@ -12,6 +12,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.host.dropped_errors import log_dropped
 from cw_snapshot.coordinator.host.resource_limits import callers_limits
@@ -20,7 +21,6 @@ from cw_snapshot.coordinator.node.jobs import start_checks
 from cw_snapshot.coordinator.node.jobs.secret_variables import without_store_keys
 from cw_snapshot.coordinator.node.jobs.stdin import NO_INPUT, JobInput
 from cw_snapshot.coordinator.node.same_step.injection import with_hooks
-from cw_snapshot.coordinator.protocol.messages.quiesce import wants_keeping
 from cw_snapshot.coordinator.records.directory import job_lock
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, new_record
 from cw_snapshot.coordinator.records.jobs.start_findings import to_record
@@ -28,7 +28,7 @@ from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot import wall_clock
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, for_snapshots, with_libraries
+from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, with_libraries
 from cw_snapshot.snapshot.kernel import rseq
 from cw_snapshot.snapshot.native import program
 from cw_snapshot.snapshot.process.attributes.inherited import InheritedSettings
@@ -147,7 +147,7 @@ def start_job(store: JobStore, request: StartRequest, environment: Mapping[str, 
         environment, nnodes=1, node_rank=0, address="127.0.0.1", port=free_port(store.folder(request.job))
     )
     if request.gpu:
-        job |= for_snapshots(request.job, 0, job, keep=wants_keeping(request.labels))
+        job |= choice.job_variables(request.job, 0, job, request.labels)
     found = [*request.findings, *start_checks.on_node(job, gpu=request.gpu)]
     return start_tree(
         store, request, job, TreePosition(), to_record(request.job, found, strict=request.strict)

@@ -4,11 +4,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from datetime import timedelta
 from typing import cast
 
+from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.phases.refusals import remaining_refusals
@@ -19,6 +20,7 @@ from cw_snapshot.coordinator.protocol.messages.quiesce import (
     QuiesceReport,
     RankGroupJson,
     RankStatus,
+    wants_between_steps,
 )
 from cw_snapshot.coordinator.protocol.nic_choice import BUSY_REPORT, QuiesceRounds
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
@@ -34,6 +36,7 @@ from cw_snapshot.snapshot.gpu.nccl.control import (
     NcclRanks,
     NcclStatus,
     describe_statuses,
+    nccl_versions,
     polls,
     refusals_of,
 )
@@ -138,6 +141,8 @@ class TreeCommunicators:
         """The ranks keep their communicators. Known after :meth:`quiesce`."""
         self.treatment: str | None = None
         """The same for reports: `kept` or `recreated`; None if the tree has no communicator."""
+        self.at_preflight: list[NcclStatus] = []
+        """The ranks' statuses, after :meth:`filter_findings`."""
         self._if_destroyed: list[Finding] = []
         self._step_end = TreeStepEnd()
         self._destroying = False
@@ -155,6 +160,7 @@ class TreeCommunicators:
         :param plan_only: :meth:`quiesce` won't follow, which tells the obstacles to keeping.
         """
         statuses = self._find_ranks().send("status")
+        self.at_preflight = statuses
         found = nccl_findings.before_teardown(findings, statuses)
         found, self._if_destroyed = nccl_findings.split_for_keeping(found, statuses)
         return [*found, *nccl_findings.predict_not_kept(statuses)] if plan_only else found
@@ -182,13 +188,19 @@ class TreeCommunicators:
             group.bind(nic)
         return list(nccl_findings.check_nics(reply.get("avoided", ()), reply.get("unchecked", ())))
 
-    def seek_step_end(self, *, wanted: bool) -> None:
+    def seek_step_end(self, labels: Mapping[str, str]) -> None:
         """Let the ranks run until all stand at the end of a training step, if the job asks for that and gets
         there in time. They stand there until they resume.
 
-        :param wanted: this tree was started with `--between-steps`.
+        :param labels: the job's.
         """
         self.ranks = self._find_ranks()
+        wanted = wants_between_steps(labels)
+        checked = choice.checked_abilities(labels).get(choice.Ability.BETWEEN_STEPS)
+        if checked:
+            # Nobody has asked for it, so a job without optimizers or with another NCCL gets no warning.
+            statuses = self.ranks.send("status")
+            wanted = any("steps" in status for status in statuses) and nccl_versions(statuses) <= set(checked)
         # A tree without a GPU has no memory to leave out, so its cut needs no search and no finding.
         self._step_end = TreeStepEnd(wanted=wanted and (bool(self.ranks.pids) or self._has_gpu_open()))
         self._step_end.seek(self.ranks, self._confer, _ms(self._lease))

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
+from cw_snapshot.coordinator.gpu import combinations
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.phases.communicators import NcclLostError, TreeCommunicators
 from cw_snapshot.coordinator.node.phases.gpu_take import GpuTakeParticipant
@@ -10,13 +13,14 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages import take as take_messages
 from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseHandler
-from cw_snapshot.coordinator.protocol.messages.quiesce import wants_between_steps
 from cw_snapshot.coordinator.protocol.messages.take import DumpResult, PagesResult, PauseEndResult
 from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
 from cw_snapshot.snapshot.findings import BETWEEN_STEPS, WITHIN_STEP, Finding
 from cw_snapshot.snapshot.kernel import tree as trees
-from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError
+from cw_snapshot.snapshot.kernel.procfs import ProcessGoneError, meminfo
 from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.take.gpu_take import GpuTreeTake
+from cw_snapshot.snapshot.take.tree_take import TreeTake
 
 
 class NcclTakeParticipant(GpuTakeParticipant):
@@ -49,12 +53,26 @@ class NcclTakeParticipant(GpuTakeParticipant):
             raise ProcessGoneError(pid=self._root)
         return trees.find(self._root)
 
-    def _filter_findings(self, findings: list[Finding]) -> list[Finding]:
-        return self._nccl.filter_findings(findings, plan_only=self._request.plan_only)
+    @property
+    def _labels(self) -> Mapping[str, str]:
+        return self._record.labels if self._record else {}
+
+    def _filter_findings(self, node: TreeTake, findings: list[Finding]) -> list[Finding]:
+        assert isinstance(node, GpuTreeTake)
+        remaining = self._nccl.filter_findings(findings, plan_only=self._request.plan_only)
+        tree = combinations.GpuTreeFacts(
+            self._labels,
+            self._nccl.at_preflight,
+            uses_rdma=node.uses_rdma,
+            in_container=node.container is not None,
+            gpu_bytes=node.gpu_bytes,
+            host_bytes=meminfo()["MemTotal"],
+        )
+        return [*remaining, *combinations.findings(tree)]
 
     def _quiesce(self) -> None:
         self._tree_take.notes += self._nccl.choose_nics(force=self._request.stop and self._request.force)
-        self._nccl.seek_step_end(wanted=bool(self._record and wants_between_steps(self._record.labels)))
+        self._nccl.seek_step_end(self._labels)
         self._cut_findings = self._nccl.quiesce(self._tree_take.gpu_bytes, force=self._request.force)
         self._with_gpus.communicators = self._nccl.treatment
         self.report.communicators = self._nccl.treatment

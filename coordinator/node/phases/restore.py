@@ -14,6 +14,7 @@ from cw_snapshot.coordinator.dataplane.manifests import open_tree
 from cw_snapshot.coordinator.dataplane.page_workers.parallel_restore import ParallelRestore
 from cw_snapshot.coordinator.dataplane.prefetch_threads import prefetch_threads
 from cw_snapshot.coordinator.dataplane.request_limits import restore_memory
+from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.host import caller_context, runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, step_daemon, with_allocation_labels
@@ -355,6 +356,8 @@ class RestoreParticipant(Participant):
             owner=self._record.get("owner", ""),
             start_findings=self._start_findings,
         )
+        if "gpu" in reader.metadata:
+            record = replace(record, labels=choice.as_gpu_job(record.labels))
         if into := self._request.into:
             record = replace(
                 record,

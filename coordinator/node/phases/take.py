@@ -173,7 +173,7 @@ class TakeParticipant(Participant):
             carry_size=self._settings.carry_size,
             library_bytes=self._settings.library_copies,
         )
-        findings = self._filter_findings(node.preflight(facts))
+        findings = self._filter_findings(node, node.preflight(facts))
         if self._settings.trusts(node.container):
             findings = [one for one in findings if one.code != preflight_checks.PTRACE_CODE]
         return node, facts, findings
@@ -219,7 +219,7 @@ class TakeParticipant(Participant):
         """A hook for adding to a tree's size how its GPU memory is copied."""
         return facts
 
-    def _filter_findings(self, findings: list[Finding]) -> list[Finding]:
+    def _filter_findings(self, node: TreeTake, findings: list[Finding]) -> list[Finding]:
         """A hook for dropping preflight findings that don't apply to this take. This class keeps all; the
         subclass for NCCL drops those that destroying the communicators will resolve.
         """

@@ -11,7 +11,7 @@ from datetime import timedelta
 from functools import cache, cached_property, partial
 from typing import TYPE_CHECKING, Any
 
-from cw_snapshot.coordinator.cluster import jobs, mirrors, wait
+from cw_snapshot.coordinator.cluster import gpu_nodes, jobs, mirrors, wait
 from cw_snapshot.coordinator.cluster.agents import Cluster, ask_all
 from cw_snapshot.coordinator.cluster.fencing import doubt_about_copy, fence_nodes
 from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndecidedError, current_record
@@ -119,6 +119,8 @@ class ClusterJobHandle(JobHandle):
         self, request: StartRequest, interface: str | None = None, assume_dead: Sequence[str] = ()
     ) -> JobReport:
         cluster, nodes = self._cluster, self._target_nodes
+        if request.gpu:
+            request = self._with_gpu_choice(request, gpu_nodes.verdicts_of(cluster, nodes))
         with audit.action(self.environment.settings, "run", job=self.id, nodes=nodes):
             job = jobs.start(
                 cluster,

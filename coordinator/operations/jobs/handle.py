@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
+
+from cw_snapshot.coordinator.gpu import choice
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.agents import Cluster
@@ -15,6 +17,7 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.links.straggler_rules import Straggler
     from cw_snapshot.coordinator.node.jobs.logs import ReadLog
     from cw_snapshot.coordinator.node.jobs.start import StartRequest
+    from cw_snapshot.coordinator.protocol.messages.gpu import NodeVerdicts
     from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 
 LOCAL_NODE = "-"
@@ -64,6 +67,16 @@ class JobHandle(ABC):
     def __init__(self, job: str, environment: JobEnvironment) -> None:
         self.id = job
         self.environment = environment
+
+    def _with_gpu_choice(self, request: StartRequest, nodes: Mapping[str, NodeVerdicts]) -> StartRequest:
+        """Add what `--gpu` chooses for a start on these nodes, and tell the user."""
+        labels = {
+            **request.labels,
+            **choice.choose(request.labels, nodes, len(nodes), self.environment.settings),
+        }
+        for line in choice.describe(self.id, labels):
+            self.environment.log(line)
+        return replace(request, labels=labels)
 
     @property
     @abstractmethod

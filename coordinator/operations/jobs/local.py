@@ -69,6 +69,10 @@ class LocalJobHandle(JobHandle):
         from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 
         store, settings, variables = self.environment.store, self.environment.settings, caller_environment()
+        if request.gpu:
+            from cw_snapshot.coordinator.gpu.stored_verdicts import THIS_NODE, holding_here
+
+            request = self._with_gpu_choice(request, {THIS_NODE: holding_here(settings)})
         with audit.action(settings, "run", job=self.id):
             record = start_job(store, request, variables)
         start_watcher(store, record, settings, variables, gpu=request.gpu)

@@ -12,6 +12,7 @@ from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
 from cw_snapshot.coordinator.cluster.loss.node_survey import survey_nodes
 from cw_snapshot.coordinator.cluster.spares import NodeReplacement, NoSpareError, require_no_other_job
 from cw_snapshot.coordinator.config.open_repository import open_repository
+from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.connections import LateOutsideConnectionError
@@ -34,6 +35,7 @@ from cw_snapshot.storage.format.commit import SnapshotRef
 _RESTART_WOULD_FAIL = (
     *("busy", "container-stays", "restore-refused", "placement"),
     *("gpus-differ", "gpu-driver-too-old", "rdma-devices-differ", "rdma-ports-missing"),
+    *("gpu-verdict-missing", "nvlink-domain-split"),
 )
 """The error codes of a refused migration after which the fallback, stopping the job and restoring it on the
 spares, would fail too.
@@ -80,6 +82,7 @@ def evacuate(
     if not alone and jobs.open_migration(job.id):
         job = current_record(jobs, job, site.cluster)
     request.check(job)
+    request, how = _with_gpus_of(job, request, how)
     if job.in_containers:
         try:
             if namespace_of(job.owner):
@@ -104,6 +107,16 @@ def evacuate(
                 report = _restart(saving, spares, site, progress)
     report.notes += notes
     return report
+
+
+def _with_gpus_of(
+    job: ClusterJob, request: MigrationRequest, how: EvacuationOptions
+) -> tuple[MigrationRequest, EvacuationOptions]:
+    """Return the options for a job that uses GPUs by its record, or by the user's word."""
+    if not (how.gpu or choice.uses_gpus(job.labels)):
+        return request, how
+    # With --or-restart the job is in a snapshot before it leaves its GPUs. A live migration can't offer that.
+    return replace(request, gpu=request.gpu or not how.or_restart), replace(how, gpu=True)
 
 
 def _into_standbys(

@@ -7,14 +7,14 @@ from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, NoReturn
 
-from cw_snapshot.coordinator.cluster import leases, mirrors
+from cw_snapshot.coordinator.cluster import gpu_nodes, leases, mirrors
 from cw_snapshot.coordinator.cluster.interrupted_migration import SettledMigration, current_record, settle
 from cw_snapshot.coordinator.cluster.jobs import job_addresses, tree_states
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.signals import defer_signals
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.node.phases.refusals import MigrationRefusedError, remaining_refusals
-from cw_snapshot.coordinator.operations import connections, failures, terminals
+from cw_snapshot.coordinator.operations import connections, failures, gpu_targets, terminals
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.executor import ProgressSink
 from cw_snapshot.coordinator.operations.migration.commit import (
@@ -180,6 +180,7 @@ class _Migration:
         facts = executor.connect(job.id, self._nodes)
         if request.gpu or containers:
             executor.refuse_old_agents(self._nodes, GPU_MIGRATION_PROTOCOL)
+        gpu_targets.require_verdicts(job.labels, executor.cluster, [*self._to.values()], executor.settings)
         executor.fit_pause_limit(job.id, job.nodes, moving=True, gpu=request.gpu)
         self._rerouting = (
             containers.rerouting(facts) if containers else Rerouting(job, moves, executor.interfaces)
@@ -386,6 +387,8 @@ class _Migration:
     def _check_plans(self) -> None:
         """Refuse the migration if the nodes' plans together show that it would harm the job."""
         planned = self._of_sources(migration_messages.PLAN)
+        if any("nvlink_domain" in plan["outline"] for plan in planned.values()):
+            self._check_nvlink_domains()
         sockets = {t: f["outline"]["sockets"] for t, f in planned.items()}
         self._findings = self._rerouting.findings(sockets, resets_idle=self._request.resets_idle)
         if self._containers:
@@ -400,6 +403,13 @@ class _Migration:
         self._update_report()
         if bad := remaining_refusals(self._report.findings, force=self._request.force):
             raise MigrationRefusedError(bad)
+
+    def _check_nvlink_domains(self) -> None:
+        cluster = self._executor.cluster
+        domains = gpu_nodes.domains_of(cluster, self._job.nodes)
+        before = [domains[node] for node in self._job.nodes]
+        nodes = [self._to.get(tree, node) for tree, node in enumerate(self._job.nodes)]
+        gpu_targets.require_nvlink_domains(before, cluster, nodes, self._executor.settings)
 
     def _before_precopy(self) -> None:
         """Give each destination its source's plan."""

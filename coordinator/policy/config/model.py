@@ -285,7 +285,7 @@ class MigrateConfig(_Section):
     """A health check that prints `NODE REASON` for each unhealthy node."""
     live_gpu: bool = False
     """Migrate jobs on GPUs live, instead of stopping and restoring them. If that loses the job, its newest
-    snapshot is restored. Needs `gpu: true` and a schedule.
+    snapshot is restored. Needs a schedule.
     """
     gpu_max_pause: Interval | None = None
     """The longest pause of such a migration; by default 10m. The policy's `max_pause` does not apply."""
@@ -318,7 +318,7 @@ class PolicyOptions(_Section):
     carry_size: Annotated[int, BeforeValidator(parse_size), _duration_schema("256M")] | None = None
     """How much of the large files that a job writes is copied in the pause."""
     gpu: bool | None = None
-    """The jobs may use GPUs, as with `take --gpu`."""
+    """The jobs may use GPUs. Not needed for those that this release starts with `--gpu`."""
     retention: RetentionConfig | None = None
     verify: VerifyConfig | None = None
     drill: DrillConfig | None = None

@@ -102,9 +102,8 @@ def _needs_more(policy: JobPolicy, defaults: PolicyOptions) -> Iterator[tuple[Ke
     watches_gpus = moves and "gpu" in moves.on
     if recovers and recover and recover.failed_gpus and not watches_gpus:
         yield ("recover",), "failed_gpus needs `migrate: {on: [gpu]}` to watch them"
-    gpu = defaults.gpu if policy.gpu is None else policy.gpu
-    if moves and moves.live_gpu and not (gpu and schedule):
-        yield ("migrate",), "live_gpu needs `gpu: true`, and a schedule for snapshots"
+    if moves and moves.live_gpu and not schedule:
+        yield ("migrate",), "live_gpu needs a schedule for snapshots"
 
 
 def _does_nothing(policy: JobPolicy, defaults: PolicyOptions) -> Iterator[tuple[KeyPath, str]]:

@@ -12,6 +12,7 @@ from fnmatch import fnmatchcase
 from typing import Any, TypeVar
 from zoneinfo import ZoneInfo
 
+from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.host import slurm_allocation
 from cw_snapshot.coordinator.policy.config.model import (
     FREE_AFTER,
@@ -262,7 +263,8 @@ def assign_rules(document: PolicyDocument, jobs: Iterable[RunningJob]) -> dict[s
         for policy in document.policies:
             selected = selects(policy.selector, job)
             if selected:
-                found[job.id] = rules[policy.name]
+                own = rules[policy.name]
+                found[job.id] = replace(own, gpu=True) if choice.uses_gpus(job.labels) else own
             if selected is not False:
                 break
     return found

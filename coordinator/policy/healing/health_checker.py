@@ -371,8 +371,11 @@ class HealthChecker:
         """
         cluster = self._cluster()
         nodes = [node for node in named or cluster.nodes if node not in job.nodes]
-        found = spares.spare_candidates(job, self._jobs, survey_nodes(job.id, cluster, nodes), nodes)
-        return found | {node: "is not in the cluster file" for node in nodes if node not in cluster.nodes}
+        candidates = spares.spare_candidates(job, self._jobs, survey_nodes(job.id, cluster, nodes), nodes)
+        candidates = spares.for_gpus_of(job, candidates, cluster, self._settings)
+        return candidates | {
+            node: "is not in the cluster file" for node in nodes if node not in cluster.nodes
+        }
 
     def waiting_standbys(self, job: ClusterJob) -> list[Standby]:
         """Return the containers that wait for a tree of this job."""

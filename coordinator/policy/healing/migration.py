@@ -223,7 +223,8 @@ class AutoMigration:
                 kind, other = "pod", "use `triggers: [on_drain]` with `after_notice: stop`"
             what = f"{kind}s with GPUs can only migrate live"
             return Blocker(f"{kind}-gpus", what, f"set `migrate.live_gpu`, or {other}")
-        if rules.live_gpu and not await supervisor.in_thread(supervisor.checker.has_snapshot, job):
+        is_live_gpu = supervisor.rules.gpu and rules.live_gpu
+        if is_live_gpu and not await supervisor.in_thread(supervisor.checker.has_snapshot, job):
             what = "a live migration of GPUs may lose the job, and the job has no snapshot yet"
             return Blocker("no-snapshot", what, f"`cw-snapshot take {job.id} --gpu`")
         pairs, blocker = dict.fromkeys(sources, _NEW_POD), None
@@ -255,7 +256,8 @@ class AutoMigration:
         words += [] if namespace_of(job.owner) else ["--to", ",".join(spares.values())]
         words += ["--or-restart"] if job.in_containers else ["--if-idle", "--or-restart"]
         words += ["--json", "--gpu"] if supervisor.rules.gpu else ["--json"]
-        if rules.live_gpu and await supervisor.in_thread(supervisor.checker.has_snapshot, job):
+        is_live_gpu = supervisor.rules.gpu and rules.live_gpu
+        if is_live_gpu and await supervisor.in_thread(supervisor.checker.has_snapshot, job):
             limit = rules.gpu_max_pause or GPU_PAUSE_LIMIT
             words += ["--live-gpu", "--max-pause", f"{limit.total_seconds():f}"]
         if rules.drain_source and (ours := [str(s) for s in issues if s.sign != "drain"]):

@@ -103,6 +103,11 @@ def summary_of_records(records: Sequence[JobRecordJson | None]) -> CommitSummary
     return {"records": stored, "shared_command": shared}
 
 
+def job_of(summary: CommitSummary) -> JobFields:
+    """Return the job's record, in a cluster or on one machine; empty after `take --pid`."""
+    return summary.get("cluster_job") or summary.get("job") or {}
+
+
 def records_of(summary: CommitSummary) -> list[JobRecordJson | None]:
     """Return the trees' records, each with its whole command; none for a snapshot of one machine."""
     shared = summary.get("shared_command", [])

@@ -153,6 +153,8 @@ class ContainerTreesAnswer(TypedDict):
     """A standby here is rescuing the job's survivors, and will then end them."""
     stopped: NotRequired[list[int]]
     """The trees here that `stop` has reached."""
+    gpu_abilities: NotRequired[dict[str, dict[str, list[str]]]]
+    """By tree number, what a spare's verdict of `gpu-check` must have passed, with the versions of NCCL."""
 
 
 class RollbackQuestion(JobQuestion):

@@ -35,7 +35,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.storage.format.commit import Commit
 
-_NODE_DOES_NOT_FIT = ("files-differ", "restore-refused", "placement")
+_NODE_DOES_NOT_FIT = ("files-differ", "restore-refused", "placement", "nvlink-domain-split")
 """The error codes of a refused restore after which a recovery leaves the surviving trees where they were."""
 _TAKEN_OVER = ("hold-lost", "old-epoch")
 

@@ -148,7 +148,8 @@ NVIDIA = _refused(
     "gpu",
     "NVIDIA device, without `--gpu`",
     "the job uses GPUs",
-    "read docs/guides/gpu.md, then pass `--gpu`, or set `gpu: true` in a policy",
+    "start such jobs with `run --gpu` (docs/guides/gpu.md). For this one, pass `--gpu`, or set `gpu: true` "
+    "in a policy",
 )
 AMD = _refused("gpu-amd", "AMD GPU", *AmdBackend.missing_support(DriverFeature.CHECKPOINTS))
 RDMA = _refused(

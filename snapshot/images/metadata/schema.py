@@ -215,6 +215,8 @@ _TREE: Shape = {
     },
     "communicators?": _text,
     "job_gpus?": [_text],
+    "pci_addresses?": [_text],
+    "nvlink_domain?": _text,
     "rdma_devices?": [_text],
     "rdma_rails?": [{"hca": _text, "ports": _id, "active": _id, "links": [_text]}],
     "*": lambda _: True,

@@ -112,7 +112,7 @@ def _feature_refusal(status: NcclStatus, feature: str) -> Finding:
             evidence += f"; it can't keep its communicators: {status['keep']['obstacle'][:200]}"
             fix = f"remove that obstacle; or {fix}"
         else:
-            fix += "; or start the job with `--keep-communicators`"
+            fix += "; or start the job with a stored verdict of `gpu-check` or `--keep-communicators`"
     elif feature.startswith(GRAPHS):
         switches = framework_switches.against_graphs(_command_and_files(pid))
         fix = f"a take can't count such calls, even with `--keep-communicators`: avoid them; or {switches}"
@@ -187,8 +187,16 @@ def check_kept(obstacles: Sequence[str]) -> Iterator[Finding]:
     """Yield a warning if a job that has asked to keep its communicators gets them destroyed."""
     if obstacles:
         what = "the job's communicators can't be kept, so they are destroyed and recreated in the pause"
-        fix = "remove that obstacle, or start the job without `--keep-communicators`"
+        fix = "remove that obstacle; or turn keeping off for such jobs, with the setting `gpu_features`"
         yield Finding("nccl-not-kept", Severity.WARNING, what, "; ".join(obstacles), fix)
+
+
+def multi_node_nvlink(domain: str) -> Finding:
+    """Return the warning for a tree whose NCCL shares memory by fabric handles."""
+    what = "the job uses multi-node NVLink (MNNVL), with which no take has been tried on hardware yet"
+    evidence = f"domain {domain}" if domain else "NVML does not tell the domain, so a restore can't check it"
+    fix = "run `cw-snapshot gpu-check --nodes` on two such nodes, and keep the job's own checkpoints"
+    return Finding("multi-node-nvlink", Severity.WARNING, what, evidence, fix)
 
 
 def check_rails(needs: Sequence[rdma.RailRequirement]) -> Iterator[Finding]:

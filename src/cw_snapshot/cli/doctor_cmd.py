@@ -80,6 +80,8 @@ def doctor_command(context: CommandContext, fix: bool) -> int:
     other nodes. It also checks that all nodes reach the same repository, and that enough witnesses renew
     each job's lease.
 
+    On a node with GPUs, it reports those, the driver, the RDMA devices and the stored verdict of `gpu-check`.
+
     Without root, doctor runs the checks that need no root, and says whether an agent serves ordinary users.
 
     \b
@@ -91,9 +93,10 @@ def doctor_command(context: CommandContext, fix: bool) -> int:
         check_job_leases,
         check_repository,
     )
+    from cw_snapshot.coordinator.gpu import doctor as gpu_doctor
     from cw_snapshot.snapshot.preflight.machine.machine_checks import all_checks
 
-    findings = all_checks()
+    findings = [*all_checks(), *gpu_doctor.findings(context.settings)]
     if os.geteuid() != 0 and (agent := _agent_for_users()):
         # The agent runs this user's commands with root's settings, so only root can check those.
         findings = [agent if finding.code == "root" else finding for finding in findings]

@@ -2,23 +2,31 @@
 
 from __future__ import annotations
 
+import shlex
 import shutil
 import time
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
+from cw_snapshot._text import first_names
 from cw_snapshot.cli.base.command import CommandContext, absolute, command, note, settings_options
 from cw_snapshot.cli.base.nodes_option import NodeNames
 from cw_snapshot.cli.base.parameters import parse_seconds
 from cw_snapshot.cli.base.path_option import GivenPath
+from cw_snapshot.cli.base.tables import printable
 from cw_snapshot.coordinator.admin.gpu_check.questions import CYCLES, GROUPS, PARTS
 from cw_snapshot.errors import ExitCode, UsageError
 
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.messages.gpu import GpuVerdict
+
+_NAMED_NODES = 8
 ARCHIVE_NAME = "gpu-check-%Y%m%dT%H%M%SZ.tar.gz"
 _MEANINGS = {
     ExitCode.OK: "all chosen steps ran and passed",
-    ExitCode.REFUSED: "there is no nvidia-smi, or the file of --output exists",
+    ExitCode.REFUSED: "there is no nvidia-smi, the file of --output exists, or a verdict was not stored",
     ExitCode.ABORTED: "interrupted; the archive has the steps so far",
     ExitCode.WARNINGS: "no step has failed, but some were skipped",
     ExitCode.FAILURES: "a step has failed",
@@ -67,6 +75,13 @@ def _existing(option: str, path: Path | None) -> Path | None:
 @click.option("--archive", type=GivenPath(), help="The file for verdicts and logs (gpu-check-TIME.tar.gz).")
 @click.option("--output", metavar="PAGE", help="Also write the verdict as a page, to this file or folder.")
 @click.option("--force", is_flag=True, help="Replace the page or archive if it exists.")
+@click.option(
+    "--store",
+    type=GivenPath(),
+    metavar="ARCHIVE",
+    help="Run no steps, but store the verdict of an earlier check on this node, or else on --nodes. "
+    "`run --gpu` then chooses the faster ways that have passed.",
+)
 def gpu_check_command(
     context: CommandContext,
     only: tuple[str, ...],
@@ -80,6 +95,7 @@ def gpu_check_command(
     archive: Path | None,
     output: str | None,
     force: bool,
+    store: Path | None,
 ) -> int:
     """Find out which GPU jobs can be taken and restored on this machine, and how fast.
 
@@ -88,6 +104,7 @@ def gpu_check_command(
 
     \b
     cw-snapshot gpu-check --python /opt/env/bin/python --output verdict.html
+    cw-snapshot gpu-check --store gpu-check-TIME.tar.gz --nodes "gpu[001-128]"
     """
     from cw_snapshot.cli.doctor_cmd import exit_code, print_parts
     from cw_snapshot.cli.status_page.findings_page import verdict_text
@@ -97,15 +114,13 @@ def gpu_check_command(
     from cw_snapshot.coordinator.admin.gpu_check.step_runner import GpuCheckOptions
     from cw_snapshot.coordinator.admin.status.report_bundle import write_private
 
+    if store:
+        if any((only, python, nccl, libcuda, work, archive, output)):
+            raise UsageError(what="--store runs no steps: run the check first, then give --store its archive")
+        return _store_verdict(context, store, nodes)
     if nodes and not (context.settings.cluster and work):
         raise UsageError(what="--nodes needs --cluster, and --work with a folder that all nodes share")
-    if limit <= 0:
-        raise UsageError(what="--limit must be positive")
-    # Otherwise a typing mistake would only skip steps, and waste the time for which the node was drained.
-    if python and not shutil.which(python):
-        raise UsageError(what=f"{python}, which --python names, is not a program that can be run")
-    if work and work.exists() and not work.is_dir():
-        raise UsageError(what=f"{work}, which --work names, is not a folder")
+    _check_options(limit, python, work)
     page = page_file(output, "cw-snapshot-gpu-check.html", force=force)
     archive = _archive_file(archive, force=force)
     options = GpuCheckOptions(
@@ -126,6 +141,7 @@ def gpu_check_command(
     if not context.json:  # first, so that a page that can't be written does not cost the verdict
         print_parts(report.findings, PARTS)
         click.echo(f"{verdict_text(findings)}: {subject(report)}")
+        _offer_to_store(report.verdict, options.archive)
     note(
         f"verdicts and logs are in {options.archive}; please send that archive to cw-snapshot's "
         "maintainers, whatever the verdict"
@@ -136,6 +152,48 @@ def gpu_check_command(
     files = {"archive": str(options.archive), "page": page and str(page)}
     context.emit("gpu-check", report.to_json() | files | {"exit_code": int(code)}, lambda: None)
     return int(code)
+
+
+def _check_options(limit: float, python: str | None, work: Path | None) -> None:
+    if limit <= 0:
+        raise UsageError(what="--limit must be positive")
+    # Otherwise a typing mistake would only skip steps, and waste the time for which the node was drained.
+    if python and not shutil.which(python):
+        raise UsageError(what=f"{python}, which --python names, is not a program that can be run")
+    if work and work.exists() and not work.is_dir():
+        raise UsageError(what=f"{work}, which --work names, is not a folder")
+
+
+def _note_consequences(verdict: GpuVerdict) -> None:
+    from cw_snapshot.coordinator.admin.gpu_check.storing import consequences
+
+    for line in consequences(verdict):
+        note(printable(line))
+
+
+def _offer_to_store(verdict: GpuVerdict | None, archive: Path) -> None:
+    if verdict and verdict["passed"]:
+        _note_consequences(verdict)
+        note(f"To accept that: cw-snapshot gpu-check --store {shlex.quote(str(archive))} [--nodes A,B]")
+
+
+def _store_verdict(context: CommandContext, archive: Path, nodes: list[str] | None) -> int:
+    from cw_snapshot.coordinator.admin.gpu_check import storing
+    from cw_snapshot.coordinator.gpu import stored_verdicts
+    from cw_snapshot.coordinator.records.directory import require_root
+
+    require_root()
+    _existing("--store", archive)
+    verdict = storing.read_verdict(absolute(archive))
+    _note_consequences(verdict)
+    if nodes:
+        storing.store_on_nodes(verdict, context.cluster(), nodes)
+    else:
+        stored_verdicts.store("", context.settings, {"verdict": verdict})
+    where = first_names(nodes, _NAMED_NODES) if nodes else stored_verdicts.THIS_NODE
+    text = f"the verdict is stored on {where}; running jobs stay as they are"
+    context.emit("gpu-verdict", {"verdict": verdict, "nodes": nodes}, lambda: click.echo(text))
+    return 0
 
 
 def _archive_file(archive: Path | None, *, force: bool) -> Path:

@@ -61,12 +61,13 @@ if TYPE_CHECKING:
 @click.option(
     "--gpu",
     is_flag=True,
-    help=(
-        "The job may use GPUs and NCCL. With --or-restart, such a job is taken and restored instead of "
-        "migrated live."
-    ),
+    help="The job may use GPUs. Not needed if it was started with `--gpu` by this release.",
 )
-@click.option("--live-gpu", is_flag=True, help="With --or-restart and --gpu: try a live migration first.")
+@click.option(
+    "--live-gpu",
+    is_flag=True,
+    help="With --or-restart, a job on GPUs is taken and restored. This tries a live migration first.",
+)
 @click.option(
     "--drain", metavar="REASON", help="Afterwards, have the scheduler drain the nodes that the job has left."
 )
@@ -103,8 +104,10 @@ def migrate_command(
     """
     if or_restart or drain:
         _refuse_with_restart(settle=settle, plan=plan)
-    if live_gpu and not (gpu and or_restart):
-        raise UsageError(what="--live-gpu needs --gpu and --or-restart; --gpu alone migrates live")
+    if live_gpu and not or_restart:
+        raise UsageError(
+            what="--live-gpu needs --or-restart; without that, a job on GPUs migrates live anyway"
+        )
     if settle:
         if sources or destinations or plan:
             raise UsageError(what="--settle finishes the last migration; omit --from, --to and --plan")
@@ -123,11 +126,10 @@ def migrate_command(
     from cw_snapshot.coordinator.operations.migration.plan import MigrationRequest
 
     site = ClusterExecutor(context.store(), context.settings, [*nodes, *new])
-    # With --or-restart the job is in a snapshot before it leaves its GPUs. A live migration can't offer that.
-    live = live_gpu or (gpu and not or_restart)
-    request = MigrationRequest(job, old, new, interfaces, force, gpu=live, resets_idle=or_restart)
+    request = MigrationRequest(job, old, new, interfaces, force, gpu=live_gpu, resets_idle=or_restart)
+    how = EvacuationOptions(or_restart, gpu or live_gpu, drain, plan, if_idle)
     with TerminalProgress() as display:
-        report = evacuate(request, EvacuationOptions(or_restart, gpu, drain, plan, if_idle), site, display)
+        report = evacuate(request, how, site, display)
     if plan and not force and (bad := refusals(report.findings)):
         raise MigrationRefusedError(bad)
     _note_remarks(report)

@@ -11,10 +11,11 @@ import click
 from cw_snapshot._text import first_names
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.tables import print_table, printable, truncate
+from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.records.jobs import running_findings, start_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, JobRecords
-from cw_snapshot.coordinator.records.jobs.local import JobState, JobView, read_records, to_json
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobView, read_records, to_json
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.kernel import tree
@@ -200,14 +201,15 @@ def _note_same_step(job: str, state: Readiness) -> None:
         note("  this is not certain: the job's hook or agents are of an older release, which checks less")
 
 
-def _warn(job: str, at_start: list[dict[str, Any]], found: list[Finding]) -> None:
+def _note_job(job: JobRecord | ClusterJob, found: list[Finding]) -> None:
+    at_start = job.start_findings
     later = running_findings.to_json(running_findings.since_start(found, at_start))
-    for line in start_findings.warnings(job, [*at_start, *later]):
+    for line in [*choice.describe(job.id, job.labels), *start_findings.warnings(job.id, [*at_start, *later])]:
         note(printable(line))
 
 
-def _findings_field(found: list[Finding]) -> dict[str, Any]:
-    return {"running_findings": running_findings.to_json(found)}
+def _noted_fields(job: JobRecord | ClusterJob, found: list[Finding]) -> dict[str, Any]:
+    return {"running_findings": running_findings.to_json(found), "gpu": choice.to_json(job.labels)}
 
 
 def _read_jobs(store: JobRecords, *, everything: bool) -> tuple[list[JobView], list[ClusterJob]]:
@@ -226,7 +228,8 @@ def ps_command(context: CommandContext, everything: bool) -> None:
     """List the jobs of this node, and those that were started on nodes of a cluster.
 
     Warnings follow the table, on stderr. They come from the checks at each job's start and since. Another
-    warning says if a job's lease would end with the death of one more witness.
+    warning says if a job's lease would end with the death of one more witness. A line for each GPU job says
+    what `--gpu` has chosen, and why.
     """
     store = context.store()
     on_nodes = store.cluster
@@ -251,20 +254,20 @@ def ps_command(context: CommandContext, everything: bool) -> None:
         rows = [*map(_local_row, views), *_cluster_rows(cluster_jobs, states | dict.fromkeys(down, "down"))]
         print_table(("JOB", "STATE", "INCARNATION", "PID OR NODES", "PROCESSES", "STARTED", "COMMAND"), rows)
         for record in (view.record for view in views if view.runs):
-            _warn(record.id, record.start_findings, found_here[record.id])
+            _note_job(record, found_here[record.id])
         for job in live_jobs:
-            _warn(job.id, job.start_findings, asked[job.id].findings)
+            _note_job(job, asked[job.id].findings)
         for name, state in same_step.items():
             _note_same_step(name, state)
 
     context.answer(
         "ps",
         {
-            "jobs": [to_json(v) | _findings_field(found_here.get(v.record.id, [])) for v in views],
+            "jobs": [to_json(v) | _noted_fields(v.record, found_here.get(v.record.id, [])) for v in views],
             "cluster_jobs": [
                 {**asdict(job), "state": states[job.id], "down": down.get(job.id)}
                 | _same_step_fields(same_step.get(job.id))
-                | _findings_field(asked[job.id].findings)
+                | _noted_fields(job, asked[job.id].findings)
                 for job in cluster_jobs
             ],
         },

@@ -12,6 +12,7 @@ from cw_snapshot.cli.base.command import CommandContext, command, settings_optio
 from cw_snapshot.cli.base.tables import printable, size_text, truncate
 from cw_snapshot.cli.base.take_output import compared_lines
 from cw_snapshot.cli.list_cmd import describe
+from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.host.redaction import HIDDEN, Redactor
 from cw_snapshot.coordinator.node.jobs.secret_variables import NET_KEY
 from cw_snapshot.coordinator.records import audit
@@ -116,6 +117,7 @@ def show_command(context: CommandContext, environment: bool, secrets: bool, snap
     cw-snapshot show latest:llama
     """
     from cw_snapshot.coordinator.admin.status.tree_document import tree_documents
+    from cw_snapshot.coordinator.protocol.messages.summary import job_of, summary_of
     from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
     from cw_snapshot.storage.catalog.pins import is_pinned
 
@@ -132,10 +134,9 @@ def show_command(context: CommandContext, environment: bool, secrets: bool, snap
         trees = tree_documents(repository, commit, None if secrets else Redactor())
     for document in trees.values():
         _hide_net_key(document)
+    labels = job_of(summary_of(commit)).get("labels", {})
 
     def text() -> None:
-        from cw_snapshot.coordinator.protocol.messages.summary import summary_of
-
         click.echo(f"{commit.snapshot} of job {commit.job}, incarnation {commit.incarnation}")
         click.echo(
             f"taken {commit.created:%Y-%m-%d %H:%M:%S} UTC"
@@ -145,7 +146,10 @@ def show_command(context: CommandContext, environment: bool, secrets: bool, snap
         )
         for line in compared_lines(summary_of(commit).get("take", {}).get("compared", {})):
             click.echo(line)
+        for line in choice.describe(commit.job, labels):
+            click.echo(printable(line))
         for node, tree in trees.items():
             _print_tree(node, tree, environment=environment)
 
-    context.answer("show", {**describe(commit, pinned=pinned, marked=marked), "trees": trees}, text)
+    about = describe(commit, pinned=pinned, marked=marked)
+    context.answer("show", {**about, "gpu": choice.to_json(labels), "trees": trees}, text)

@@ -59,7 +59,7 @@ def _refuse_start_options(*, between_steps: bool, keep_communicators: bool) -> N
         if given:
             raise UsageError(
                 what=f"{option} is chosen when a job starts: give it to `run` or `resume-or-run`. "
-                f"`take --gpu` then {effect}"
+                f"`take` then {effect}"
             )
 
 
@@ -105,9 +105,8 @@ def _refuse_start_options(*, between_steps: bool, keep_communicators: bool) -> N
 @click.option(
     "--gpu",
     is_flag=True,
-    help="The job may use NVIDIA GPUs. Not yet tried on a real GPU; see docs/guides/gpu.md. To cut between "
-    "steps, start the job with `run --gpu --between-steps`; to keep NCCL's communicators, with "
-    "`run --gpu --keep-communicators`.",
+    help="The job may use GPUs. Not needed with --pid, --container or --pod, or if it was started with "
+    "`--gpu` by this release.",
 )
 @click.option("--between-steps", is_flag=True, hidden=True)  # only to say where it belongs
 @click.option("--keep-communicators", is_flag=True, hidden=True)
@@ -151,7 +150,7 @@ def take_command(
     """
     with heavy_imports():
         from cw_snapshot.coordinator.node.jobs.containers import job_in
-        from cw_snapshot.coordinator.operations.executor_choice import executor_for
+        from cw_snapshot.coordinator.operations.executor_choice import executor_for, with_gpus_of_job
         from cw_snapshot.coordinator.operations.requests import TakeRequest
         from cw_snapshot.coordinator.operations.take import plan_take, take
         from cw_snapshot.snapshot.runtimes.lookup import by_name, by_pod
@@ -178,6 +177,7 @@ def take_command(
     request = TakeRequest(
         job or f"pid-{pid}", pid or 0, stop=stop_job, name=name, force=force, collapse=collapse, gpu=gpu
     )
+    request = with_gpus_of_job(request, store)
     site = executor_for(request, store, context.settings)
     if plan:
         planned = plan_take(request, site)

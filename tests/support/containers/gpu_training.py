@@ -93,8 +93,8 @@ class Training(Pods):
         self.gpus.show({gpu: 70_000}, apps=[(gpu, box.pid, 70_000)])
         return box
 
-    def take_from(self, node: str) -> dict:
-        return self.take("--gpu", "--state-dir", self.lab.folder / "nodes" / node, "--max-pause", "60s")
+    def take_from(self, node: str, *options: str) -> dict:
+        return self.take(*options, "--state-dir", self.lab.folder / "nodes" / node, "--max-pause", "60s")
 
     def undisturbed(self, steps: int) -> dict[int, list[str]]:
         """The losses on the host, without takes and without our library."""

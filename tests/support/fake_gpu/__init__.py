@@ -72,6 +72,7 @@ def uuid(number: int) -> str:
 
 
 _SMI = """#!/bin/sh
+[ "$1" != --query-gpu=driver_version ] || exec echo 610.43
 case "$1" in --query-gpu=*) rows={folder}/gpus ;; *) rows={folder}/apps ;; esac
 lost=$(cat {folder}/lost)
 if [ -n "$lost" ] && [ "${{4:-$lost}}" = "$lost" ]; then

@@ -9,12 +9,13 @@ its calls mean something. Ranks write `rank step losses`, as those of examples/t
 from __future__ import annotations
 
 import argparse
+import functools
 import gc
 import itertools
 import os
 import random
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 gc.disable()  # imports make many objects and little garbage: searching them costs each rank a second
@@ -40,6 +41,9 @@ parser.add_argument(
     "--eager", action="store_true", help="with `device_id`, torch splits its communicators off"
 )
 parser.add_argument("--workers", type=int, help="DDP's inputs come from a DataLoader with so many workers")
+parser.add_argument(
+    "--optimizers", action="store_true", help="step as torch's optimizers do, which import more"
+)
 length = parser.add_mutually_exclusive_group(required=True)
 length.add_argument("--steps", type=int)
 length.add_argument("--slow-while", type=Path, help="train slowly until this file is gone")
@@ -82,9 +86,26 @@ def loss_of(outputs: torch.Tensor) -> torch.Tensor:
     return outputs.cpu().square().mean()
 
 
-def learn(model: nn.Module) -> None:
-    for weight in model.parameters():
+def descend(weights: Iterable[torch.Tensor]) -> None:
+    for weight in weights:
         weight.data.copy_(weight.data.cpu() - 0.01 * weight.grad.cpu())
+
+
+class Descent(torch.optim.Optimizer):
+    def step(self) -> None:
+        descend(self.param_groups[0]["params"])
+
+
+@functools.cache
+def optimizer_of(model: nn.Module) -> Descent:
+    return Descent(model.parameters(), {})
+
+
+def learn(model: nn.Module) -> None:
+    if args.optimizers:
+        optimizer_of(model).step()
+    else:
+        descend(model.parameters())
     model.zero_grad()
 
 

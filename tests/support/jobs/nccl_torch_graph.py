@@ -67,6 +67,7 @@ def main() -> None:
     torch.default_generator.manual_seed(RANK)
     dist.init_process_group("nccl")
     weight = torch.eye(WIDTH, requires_grad=True)
+    optimizer = torch.optim.SGD([weight], lr=0.01)
     gradient = torch.zeros(WIDTH, WIDTH).cuda()
     dist.all_reduce(gradient)  # torch makes the communicator in its first call, which can't be captured
     args.out.mkdir(parents=True, exist_ok=True)
@@ -79,7 +80,8 @@ def main() -> None:
             dawdle()
             graph.replay()
             dawdle()
-            weight.data -= 0.01 * summed.cpu()
+            weight.grad = summed.cpu()
+            optimizer.step()
             out.write(f"{RANK} {step} {loss.item()},{summed.cpu().sum().item()}\n")
             if is_last(step):
                 break

@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 import os
 import random
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,8 +13,10 @@ import pytest
 
 from tests.lab.conftest import MakeLab
 from tests.support import fake_gpu
+from tests.support.between_steps import python_with
 from tests.support.build import JOBS
 from tests.support.engine import Engine, whole_lines
+from tests.support.gpu_verdicts import DRIVER_610
 from tests.support.lab.cluster import Cluster, by_step
 
 JOB = JOBS / "nccl_torch.py"
@@ -46,13 +47,13 @@ class Training(Cluster):
         self.calls = frozenset({"ncclAllReduce", "ncclBroadcast"})
 
     def python(self, trace: str) -> tuple[str, ...]:
-        """`env`, because only the job may see these libraries."""
         folder = self.engine.folder / trace
         folder.mkdir()
-        variables = {**self.variables, "FAKE_NCCL_TRACE": folder}
-        return ("env", *(f"{name}={value}" for name, value in variables.items()), sys.executable)
+        return tuple(python_with({**self.variables, "FAKE_NCCL_TRACE": str(folder)}))
 
-    def disturb(self, places: tuple[str, ...], world: int, takes: int, restore_every: int) -> None:
+    def disturb(self, places: tuple[str, ...], world: int, takes: int, restore_every: int) -> list:
+        """Return the takes' reports."""
+        reports = []
         chance, place = random.Random(takes * world), itertools.cycle(places)  # noqa: S311
         per_node = str(world // len(places[0].split(",")))
         self.reference_nodes = places[0]
@@ -62,7 +63,8 @@ class Training(Cluster):
         self.train(next(place), *launcher, run=(*self.run_options, *ranks), world=world)
         for number in range(1, takes + 1):
             time.sleep(chance.uniform(0, STEP_SECONDS))
-            report = self.take("--gpu")
+            report = self.take()
+            reports.append(report)
             for times in report["node_times"].values():
                 assert 0 < times["cut"] < times["down"] < times["locked"]
             self.wait_steps(1)
@@ -73,6 +75,7 @@ class Training(Cluster):
                 while len(by_step(self.out)[0]) <= reached:
                     self.wait_steps(1)
             print(f"take {number}: paused for {report['pause_seconds']} s", flush=True)
+        return reports
 
     def assert_undisturbed(self) -> None:
         """Compare with as many steps of a job that has neither takes nor our library."""
@@ -109,7 +112,9 @@ def job(
     smi.write_text(f"#!/bin/sh\necho {fake_gpu.GPU}, Fake 1, 1024, 0, 1024, Disabled\n")
     smi.chmod(0o755)
     # The agents are started with these.
-    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    for name, value in {"PATH": f"{tmp_path}:{os.environ['PATH']}", **DRIVER_610}.items():
+        monkeypatch.setenv(name, value)
+        engine.environment[name] = value
     monkeypatch.setenv("CW_SNAPSHOT_LIBCUDA", str(fake_gpu.build(tmp_path)["driver"]))
     made = Training(engine, make_lab(nodes=getattr(request, "param", 3), nics=1), (JOB,))
     with fake_gpu.device(Path(f"/dev/nvidia-cw-torch-{os.getpid()}")) as device:

@@ -101,6 +101,19 @@ class SumCommunicator:
         total = bytes(array("q", [step * WORLD * (WORLD + 1) // 2])) * self._count
         expect(self._gpu.holds(self._numbers, total), f"wrong sum at step {step}")
 
+    def exchange(self, step: int) -> None:
+        """Send a number to each rank. Unlike a sum, that may go through a neighbour's NIC (PXN)."""
+        start = self._numbers.value or 0
+        self._gpu.write(self._numbers, bytes(array("q", [step * (RANK + 1)])))
+        call(self._nccl, "ncclGroupStart")
+        for peer in range(WORLD):
+            for function, place in (("ncclSend", 0), ("ncclRecv", 1 + peer)):
+                number = c_void_p(start + 8 * place)
+                call(self._nccl, function, number, c_size_t(1), NCCL_INT64, peer, self._handle, None)
+        call(self._nccl, "ncclGroupEnd")
+        right = bytes(array("q", [step * (peer + 1) for peer in range(WORLD)]))
+        expect(self._gpu.holds(c_void_p(start + 8), right), f"wrong all-to-all at step {step}")
+
     def capture(self) -> Callable[[], None]:
         """Capture a sum in a CUDA graph, and return the function that launches that."""
         driver = self._gpu.driver
@@ -244,6 +257,8 @@ def chosen_works(gpu: Gpu, options: argparse.Namespace) -> list[Callable[[int], 
     if options.nccl:
         peers = SumCommunicator(gpu, options.nccl)
         works.append(peers.add_up)
+        if options.spread:
+            works.append(peers.exchange)
         if options.nccl_graph:
             works.append(partial(peers.add_up, launch=peers.capture()))
     if options.workers:  # after NCCL, so that they inherit its files too

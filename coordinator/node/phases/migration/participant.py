@@ -37,7 +37,6 @@ from cw_snapshot.coordinator.protocol.messages.migration import (
     RebuildInput,
 )
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject, PhaseHandler
-from cw_snapshot.coordinator.protocol.messages.quiesce import wants_between_steps
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.protocol.node_requests import MigrationRole, NodeMigrationRequest
 from cw_snapshot.coordinator.records.directory import job_lock
@@ -215,7 +214,7 @@ class MigrationParticipant(Participant):
         self._findings += self._nccl.choose_nics()
         runs_here = self._request.role is not MigrationRole.DESTINATION
         labels = self._store.running(self._request.job).labels if runs_here else {}
-        self._nccl.seek_step_end(wanted=wants_between_steps(labels))
+        self._nccl.seek_step_end(labels)
         self._begin_pause()
         self._findings += self._nccl.quiesce(self._most_gpu_bytes)
         return {"ranks": len(self._nccl.ranks.pids), "communicators": self._nccl.treatment}

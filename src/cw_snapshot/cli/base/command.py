@@ -23,7 +23,7 @@ from cw_snapshot.cli.base.parameters import Decorator, RenamedOption, SettingOpt
 from cw_snapshot.cli.base.path_option import GivenPath
 from cw_snapshot.cli.base.streams import CommandOutput, print_json_error
 from cw_snapshot.cli.base.tables import printable
-from cw_snapshot.coordinator.config.settings import Settings, load_settings
+from cw_snapshot.coordinator.config.settings import Settings, load_settings, with_jobs_gpu_features
 from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.host.logs.setup import set_up_logging
 from cw_snapshot.coordinator.host.unexpected_errors import FILE_ONLY
@@ -267,6 +267,13 @@ def command(
     return decorate
 
 
+def _callers_settings(overrides: Mapping[str, Any], config: Path | None) -> Settings:
+    """Return our settings, with `gpu_features` of the ordinary user for whom this command runs."""
+    settings = load_settings(os.environ, overrides, config)
+    user = caller_context.current
+    return with_jobs_gpu_features(settings, user.environment) if user else settings
+
+
 def settings_options(*names: str) -> Decorator:
     """Add --json, --state-dir, --config, and an option for each of the settings `names`.
 
@@ -349,7 +356,7 @@ def settings_options(*names: str) -> Decorator:
             if own := _own_settings(overrides, config):
                 _set_up_logging(own, to_files=False)
                 return function(CommandContext(own, as_json, config, own_repository=True), **values)
-            context = CommandContext(load_settings(os.environ, overrides, config), as_json, config)
+            context = CommandContext(_callers_settings(overrides, config), as_json, config)
             # Another user could still make a state directory that is missing now.
             has_state = os.geteuid() == 0 and os.path.isdir(context.settings.state_dir)  # noqa: PTH112 - never raises
             if os.geteuid() == 0:

@@ -61,21 +61,21 @@ _OPTIONS = (
     click.option(
         "--gpu",
         is_flag=True,
-        help="The job uses NVIDIA GPUs: set the environment variables that its snapshots need, unless "
-        "already set. See docs/guides/gpu.md.",
+        help="The job uses NVIDIA GPUs: prepare it for takes, in the fastest way that `gpu-check` has passed "
+        "on its nodes. Later commands need no option for that. See docs/guides/gpu.md.",
     ),
     click.option(
         "--between-steps",
         is_flag=True,
         help="With --gpu: takes and migrations of a torch job wait for the end of a step, and leave out the "
-        "free blocks of its GPU memory. Run `gpu-check` first. See docs/reference/gpu.md.",
+        "free blocks of its GPU memory, even without a stored verdict. See docs/reference/gpu.md.",
     ),
     click.option(
         "--keep-communicators",
         is_flag=True,
-        help="With --gpu: takes and migrations keep NCCL's communicators instead of recreating them, which "
-        "NCCL calls in CUDA graphs need. Needs driver 610. It has run only on a stand-in for the driver: run "
-        "`gpu-check` first. See docs/reference/gpu.md.",
+        help="With --gpu: takes and migrations keep NCCL's communicators instead of recreating them, even "
+        "without a stored verdict. Needs driver 610. It has run only on a stand-in for the driver. "
+        "See docs/reference/gpu.md.",
     ),
     click.option(
         "--same-step",

@@ -1,0 +1,150 @@
+"""Make a verdict that nodes can store out of a check's steps, and say what storing it would change."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import os
+import tarfile
+import zlib
+from collections.abc import Sequence
+from pathlib import Path
+
+from cw_snapshot.coordinator.admin.gpu_check.questions import AFTER, BEFORE, CheckStep, KeepStepName
+from cw_snapshot.coordinator.cluster.agents import Cluster, ask_each
+from cw_snapshot.coordinator.gpu.choice import Ability
+from cw_snapshot.coordinator.host.trusted_paths import check_file
+from cw_snapshot.coordinator.protocol.messages.checks import check
+from cw_snapshot.coordinator.protocol.messages.gpu import (
+    STORE_GPU_VERDICT,
+    GpuMachine,
+    GpuVerdict,
+    StoreVerdictQuestion,
+)
+from cw_snapshot.errors import CwError, ExitCode
+
+_MOST_BYTES = 64 << 20
+"""Of a check.json that is read. A real one has less than a megabyte."""
+_COSTS = {
+    Ability.KEEP: (
+        "gains: the pause has no start-up of NCCL, and NCCL calls in CUDA graphs can be taken",
+        "costs: RDMA goes through our net plugin, and graphs copy through NCCL's buffers. A job moves only "
+        "to nodes with a verdict and the same layout",
+        "risks: if the driver does not give back shared memory after a take, the job is killed",
+    ),
+    Ability.BETWEEN_STEPS: (
+        "gains: a torch job's activations and cache are neither copied nor stored",
+        "costs: a take waits for up to three steps, and the next step allocates its cache again. Jobs get a "
+        "hook on their PYTHONPATH",
+        "risks: libraries that choose algorithms by the free memory, such as cuDNN, may change the losses",
+    ),
+}
+
+
+class NoVerdictInArchiveError(CwError):
+    """{archive} has no verdict that can be stored: {why}.
+
+    Fix: give the archive of a run of this release's `cw-snapshot gpu-check` that has found your jobs' NCCL.
+    """
+
+    code = "no-gpu-verdict"
+    exit_code = ExitCode.REFUSED
+
+
+class VerdictNotStoredError(CwError):
+    """The verdict was stored on {stored} of {asked} nodes. The others are unchanged.
+
+    Fix: see each node's reason. A node of another kind needs its own run of `cw-snapshot gpu-check`.
+    """
+
+    code = "gpu-verdict-not-stored"
+    exit_code = ExitCode.REFUSED
+
+
+def _needed(machine: GpuMachine) -> dict[Ability, list[str]]:
+    """Return the steps and groups that each ability needs: all that ask about hardware that this node has."""
+    step = KeepStepName
+    local: list[str] = [step.EXPORTED, step.RELEASED, step.PAUSES, step.GRAPH, step.CYCLES]
+    if sum(machine["gpus"].values()) > 1:
+        local += [step.P2P, step.SHM, step.PARALLEL]
+    across: list[str] = [step.NODES_PAUSES, step.NODES_GRAPH, step.NODES_PARALLEL]
+    if machine["nics"]:
+        across.append(step.GPU_DIRECT)
+    return {
+        Ability.KEEP: local,
+        Ability.KEEP_ACROSS_NODES: [*local, *across],
+        Ability.KEEP_WITH_CUSTOM_STORAGE: [*local, step.STORAGE],
+        Ability.BETWEEN_STEPS: ["between-steps"],
+    }
+
+
+def _first_not_passed(needed: Sequence[str], steps: Sequence[CheckStep]) -> str:
+    for name in (BEFORE, *needed, AFTER):
+        own = [step for step in steps if name in (step.name, step.group)] or [CheckStep(name)]
+        for step in own:
+            if step.verdict != "ok":
+                outcome = {"FAILED": "has failed", "skipped": f"was skipped ({step.why[:100]})"}
+                return f"`{step.name}` {outcome.get(step.verdict, 'was not done')}"
+    return ""
+
+
+def verdict_of(steps: Sequence[CheckStep], begun: str) -> GpuVerdict | None:
+    """Return what the steps have shown; None if they have not identified the machine and its NCCL."""
+    facts = next((step.facts for step in steps if step.group == BEFORE), {})
+    if not (facts.get("binds") and facts.get("nccl_version")):
+        return None
+    reasons = {
+        ability.value: _first_not_passed(needed, steps) for ability, needed in _needed(facts["binds"]).items()
+    }
+    return {
+        "machine": facts["binds"],
+        "nccl": facts["nccl_version"],
+        "checked": begun,
+        "passed": [ability for ability, why in reasons.items() if not why],
+        "not_passed": {ability: why for ability, why in reasons.items() if why},
+    }
+
+
+def consequences(verdict: GpuVerdict) -> list[str]:
+    """Return lines that say what `--gpu` chooses with a verdict, and what each faster way costs and risks."""
+    lines = [f"With this verdict stored, `run --gpu` chooses for new jobs with NCCL {verdict['nccl']}:"]
+    for ability in Ability:
+        if ability in verdict["passed"]:
+            lines += [f"yes   {ability}", *(f"        {line}" for line in _COSTS.get(ability, ()))]
+        else:
+            lines.append(f"no    {ability}: {verdict['not_passed'].get(ability, 'it was not checked')}")
+    return lines
+
+
+def read_verdict(archive: Path) -> GpuVerdict:
+    """:raises NoVerdictInArchiveError: the file is no archive of a check, or has no verdict."""
+    check_file(archive)
+    try:
+        with gzip.open(archive) as unpacked, tarfile.open(fileobj=unpacked, mode="r:") as files:
+            member = files.extractfile("gpu-check/check.json")
+            document = json.loads(member.read(_MOST_BYTES) if member else b"")
+            unpacked.seek(0, os.SEEK_END)  # gzip compares its checksum there
+    except (OSError, EOFError, KeyError, ValueError, RecursionError, tarfile.TarError, zlib.error) as error:
+        why = "it is damaged, or no archive of `gpu-check`"
+        raise NoVerdictInArchiveError(
+            archive=archive, why=why, evidence=str(error).splitlines()[:1]
+        ) from error
+    verdict: GpuVerdict | None = document.get("verdict") if isinstance(document, dict) else None
+    if not verdict:
+        raise NoVerdictInArchiveError(
+            archive=archive, why="its check has not identified the machine and NCCL"
+        )
+    check(verdict, GpuVerdict, f"The verdict in {archive}")
+    return verdict
+
+
+def store_on_nodes(verdict: GpuVerdict, cluster: Cluster, nodes: Sequence[str]) -> None:
+    """:raises VerdictNotStoredError: some nodes differ from the checked one, or don't answer."""
+    question = StoreVerdictQuestion(verdict=verdict)
+    with cluster.connect(nodes) as clients:
+        answers = ask_each(STORE_GPU_VERDICT, {node: (clients[node], question) for node in nodes})
+    refusals = [answer.message for answer in answers.values() if isinstance(answer, CwError)]
+    if refusals:
+        raise VerdictNotStoredError(
+            stored=len(answers) - len(refusals), asked=len(answers), evidence=refusals
+        )

@@ -1,0 +1,51 @@
+"""Check that ranks which have shared a domain of multi-node NVLink share one again.
+
+Otherwise NCCL sends their data through the NICs. That is several times slower, and sums in another order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.protocol.messages.gpu import DomainAnswer, DomainQuestion
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame
+from cw_snapshot.snapshot.gpu import inventory
+
+_SHOWN = 8
+
+
+class NvlinkDomainSplitError(CwError):
+    """Ranks that shared a domain of multi-node NVLink would no longer share one. Nothing was started.
+
+    Fix: choose nodes with the same ClusterUUID and CliqueId in `nvidia-smi -q`. To accept a slower job whose
+    losses may differ in their last bits, set `ignore_nvlink_domains`.
+    """
+
+    code = "nvlink-domain-split"
+    exit_code = ExitCode.REFUSED
+    blames = Blame.NODE
+
+
+def require_shared_again(before: Sequence[str], nodes: Sequence[str], after: Sequence[str]) -> None:
+    """Compare each tree's old domain with that of its new node. An empty one is shared with no other node.
+
+    :raises NvlinkDomainSplitError: two trees of one domain would be in different ones.
+    """
+    first_in: dict[str, int] = {}
+    evidence = []
+    for tree, domain in enumerate(before):
+        peer = first_in.setdefault(domain, tree)
+        is_shared = nodes[tree] == nodes[peer] or (after[tree] and after[tree] == after[peer])
+        if domain and not is_shared:
+            places = [
+                f"{nodes[number]} is in {after[number] or 'no known domain'}" for number in (peer, tree)
+            ]
+            evidence.append(f"trees {peer} and {tree} shared {domain}; {', and '.join(places)}")
+    if evidence:
+        raise NvlinkDomainSplitError(evidence=evidence[:_SHOWN])
+
+
+def answer(_node: str, _settings: Settings, _question: DomainQuestion) -> DomainAnswer:
+    return {"domain": inventory.nvlink_domain()}

@@ -1,0 +1,62 @@
+"""Refuse nodes that lack what a GPU job's restore or migration needs of all its nodes together."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.gpu import choice
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Blame
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.cluster.agents import Cluster
+
+_SHOWN = 8
+
+
+class GpuVerdictMissingError(CwError):
+    """The job uses features that `--gpu` chose by its first nodes' verdicts, and a new node has no such
+    verdict. Nothing was started.
+
+    Fix: store one there with `cw-snapshot gpu-check --store ARCHIVE`, or choose other nodes. To go on without
+    it, repeat this command with CW_SNAPSHOT_GPU_FEATURES=keep-communicators,between-steps.
+    """
+
+    code = "gpu-verdict-missing"
+    exit_code = ExitCode.REFUSED
+    blames = Blame.NODE
+
+
+def require_verdict_here(labels: Mapping[str, str], settings: Settings) -> None:
+    checked = choice.checked_abilities(labels)
+    if not checked or settings.gpu_features is not None:
+        return
+    from cw_snapshot.coordinator.gpu.stored_verdicts import THIS_NODE, holding_here  # slow to import
+
+    why = choice.why_unfit(checked, holding_here(settings, any_release=True))
+    if why:
+        raise GpuVerdictMissingError(evidence=[f"{THIS_NODE} {why}"])
+
+
+def require_verdicts(
+    labels: Mapping[str, str], cluster: Cluster, nodes: Sequence[str], settings: Settings
+) -> None:
+    from cw_snapshot.coordinator.cluster.gpu_nodes import lacking_verdict  # gRPC is slow to import
+
+    lacking = lacking_verdict(choice.checked_abilities(labels), cluster, nodes, settings)
+    if lacking:
+        raise GpuVerdictMissingError(evidence=[f"{node} {why}" for node, why in lacking.items()][:_SHOWN])
+
+
+def require_nvlink_domains(
+    before: Sequence[str], cluster: Cluster, nodes: Sequence[str], settings: Settings
+) -> None:
+    """Check the new node of each tree against the domain that the tree has used `before`."""
+    from cw_snapshot.coordinator.cluster.gpu_nodes import domains_of
+    from cw_snapshot.coordinator.gpu.nvlink_domains import require_shared_again
+
+    if any(before) and not settings.ignore_nvlink_domains:
+        domains = domains_of(cluster, nodes)
+        require_shared_again(before, nodes, [domains[node] for node in nodes])

@@ -1,0 +1,66 @@
+"""The verdicts of `gpu-check` that nodes store, and the questions to an agent about its GPUs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, NotRequired, TypedDict
+
+from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer, Topic
+
+
+class GpuMachine(TypedDict):
+    """The kind of node for which a verdict holds."""
+
+    driver: str
+    gpus: dict[str, int]
+    """How many of each model."""
+    nics: dict[str, int]
+    """How many RDMA ports of each model and link layer."""
+    release: str
+    """Our version, with a digest of the libraries that run inside a job."""
+
+
+class GpuVerdict(TypedDict):
+    """What one run of `gpu-check` has shown."""
+
+    machine: GpuMachine
+    nccl: str
+    """NCCL's version, such as 2.29.7."""
+    checked: str
+    """When the check began."""
+    passed: list[str]
+    """Values of `choice.Ability`."""
+    not_passed: dict[str, str]
+    """For each of the others, the first step that has failed or was not made."""
+
+
+class VerdictsQuestion(TypedDict):
+    any_release: bool
+    """For a job that has started already. It brings its own copies of our libraries."""
+
+
+class NodeVerdicts(TypedDict):
+    """The stored verdicts that hold for a node as it is now."""
+
+    verdicts: list[GpuVerdict]
+    why_none: str
+
+
+class StoreVerdictQuestion(TypedDict):
+    verdict: GpuVerdict
+    who: NotRequired[Mapping[str, Any]]
+    """The caller. The agent sets this."""
+
+
+class DomainQuestion(TypedDict):
+    pass
+
+
+class DomainAnswer(TypedDict):
+    domain: str
+    """The node's domain of multi-node NVLink; empty if it has none, or if NVML does not tell."""
+
+
+GPU_VERDICTS = Topic[VerdictsQuestion, NodeVerdicts]("gpu-verdicts")
+STORE_GPU_VERDICT = Topic[StoreVerdictQuestion, NoAnswer]("store-gpu-verdict")
+NVLINK_DOMAIN = Topic[DomainQuestion, DomainAnswer]("nvlink-domain")

@@ -1,0 +1,127 @@
+"""From the steps of `gpu-check` to a verdict, through its archive, onto a node."""
+
+from __future__ import annotations
+
+import random
+from contextlib import suppress
+
+import pytest
+
+from cw_snapshot.coordinator.admin.gpu_check import storing
+from cw_snapshot.coordinator.admin.gpu_check.questions import AFTER, BEFORE, CheckStep, KeepStepName
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.gpu import stored_verdicts
+from cw_snapshot.coordinator.gpu.choice import Ability
+from cw_snapshot.errors import CwError
+from tests.support.gpu_verdicts import MACHINE, verdict, write_archive
+
+KEEPING = set(Ability) - {Ability.BETWEEN_STEPS}
+
+
+def steps_on(machine) -> list[CheckStep]:
+    return [
+        CheckStep("machine", "ok", facts={"binds": machine, "nccl_version": "2.29.7"}, group=BEFORE),
+        *(CheckStep(name, "ok", group="between-steps") for name in ("both takes", "equal losses")),
+        *(CheckStep(name, "ok", group="keep") for name in KeepStepName),
+        CheckStep("nothing is left", "ok", group=AFTER),
+    ]
+
+
+@pytest.mark.parametrize("outcome", ["FAILED", "skipped", "not done"])
+@pytest.mark.parametrize(
+    ("name", "hardware", "lost"),
+    [
+        ("machine", {}, set(Ability)),
+        ("nothing is left", {}, set(Ability)),
+        ("equal losses", {}, {Ability.BETWEEN_STEPS}),
+        (KeepStepName.GRAPH, {}, KEEPING),
+        (KeepStepName.PARALLEL, {}, KEEPING),
+        (KeepStepName.P2P, {"gpus": {"H100": 1}}, set()),
+        (KeepStepName.GPU_DIRECT, {}, {Ability.KEEP_ACROSS_NODES}),
+        (KeepStepName.GPU_DIRECT, {"nics": {}}, set()),
+        (KeepStepName.STORAGE, {}, {Ability.KEEP_WITH_CUSTOM_STORAGE}),
+        (KeepStepName.MULTICAST, {}, set()),
+    ],
+)
+def test_only_what_has_run_has_passed(name, hardware, lost, outcome) -> None:
+    steps = steps_on(MACHINE | hardware)
+    next(step for step in steps if step.name == name).verdict = outcome
+    result = storing.verdict_of(steps, "today")
+    assert set(result["passed"]) == set(Ability) - lost
+    assert all(name in result["not_passed"][ability] for ability in lost)
+
+
+def test_a_group_that_was_left_out_has_not_passed() -> None:
+    steps = [step for step in steps_on(MACHINE) if step.group != "keep"]
+    assert storing.verdict_of(steps, "today")["passed"] == [Ability.BETWEEN_STEPS]
+    assert storing.verdict_of([], "today") is None
+
+
+@pytest.mark.parametrize("document", [[], {}, {"verdict": None}, {"verdict": {"nccl": 2}}])
+def test_an_archive_without_a_verdict(tmp_path, document) -> None:
+    with pytest.raises(CwError):
+        storing.read_verdict(write_archive(tmp_path / "archive", document))
+
+
+def test_a_damaged_archive_gives_no_other_verdict(tmp_path) -> None:
+    path = write_archive(tmp_path / "archive", {"verdict": verdict()})
+    whole = path.read_bytes()
+    assert storing.read_verdict(path) == verdict()
+    chance = random.Random(1)  # noqa: S311
+    for at in range(len(whole)):
+        for damaged in (whole[:at], whole[:at] + chance.randbytes(1) + whole[at + 1 :]):
+            path.write_bytes(damaged)
+            with suppress(CwError):
+                assert storing.read_verdict(path) == verdict()
+
+
+@pytest.fixture
+def machine(monkeypatch) -> dict:
+    here = dict(MACHINE)
+    monkeypatch.setattr(stored_verdicts, "this_machine", lambda: here)
+    return here
+
+
+@pytest.fixture
+def settings(tmp_path, machine) -> Settings:
+    settings = Settings(state_dir=tmp_path / "state")
+    stored_verdicts.store("", settings, {"verdict": verdict()})
+    return settings
+
+
+@pytest.mark.parametrize(
+    ("change", "why"),
+    [
+        ({"driver": "615.1"}, "driver 610.43, not 615.1"),
+        ({"gpus": {"B200": 8}}, "8 x H100, not 8 x B200"),
+        ({"gpus": {"H100": 16}}, "not 16 x H100"),
+        ({"nics": {}}, "InfiniBand, not none"),
+        ({"release": "1 (b)"}, "cw-snapshot 1 (a), not 1 (b)"),
+    ],
+)
+def test_a_verdict_binds_the_machine(settings, machine, change, why) -> None:
+    assert stored_verdicts.holding_here(settings)["verdicts"] == [verdict()]
+    machine |= change
+    node = stored_verdicts.holding_here(settings)
+    assert not node["verdicts"] and why in node["why_none"]
+    for_running_jobs = stored_verdicts.holding_here(settings, any_release=True)["verdicts"]
+    assert bool(for_running_jobs) == ("release" in change)
+    with pytest.raises(stored_verdicts.VerdictForOtherMachineError):
+        stored_verdicts.store("", settings, {"verdict": verdict()})
+
+
+def test_each_nccl_has_its_newest_verdict(settings) -> None:
+    newer = [verdict(without=["between-steps"]), verdict(nccl="2.30.7")]
+    for each in newer:
+        stored_verdicts.store("", settings, {"verdict": each})
+    assert stored_verdicts.holding_here(settings)["verdicts"] == newer
+    with pytest.raises(CwError):
+        stored_verdicts.store("", settings, {"verdict": verdict(nccl="../x")})
+
+
+@pytest.mark.parametrize("text", ["", "null", '{"version": 2}'])
+def test_a_damaged_file_counts_as_no_verdict(settings, text) -> None:
+    (path,) = stored_verdicts.verdict_files(settings)
+    path.write_text(text)
+    node = stored_verdicts.holding_here(settings)
+    assert not node["verdicts"] and str(path) in node["why_none"]
