@@ -40,7 +40,6 @@ def test_a_warning_a_failed_gpu_and_a_death(job: Training, tmp_path: Path, monke
     runner = Runner(job)
     try:
         runner.start(
-            "gpu: true",
             "on_node_loss: recover",
             "recover: {failed_gpus: true}",
             "migrate: {on: [gpu], every: 1s, drain_source: true}",

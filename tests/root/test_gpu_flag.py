@@ -29,6 +29,7 @@ def test_a_stored_verdict(job: NcclJob) -> None:
     assert engine.ok("take", JOB, "--stop", "--json").json["communicators"] == "kept"
     job.is_gone()
     engine.restore(f"latest:{JOB}", "--plan")
+    engine.ok("drill", f"latest:{JOB}", "--for", "1s")
 
     shutil.rmtree(engine.state / "gpu-verdicts")
     assert engine.run("restore", f"latest:{JOB}", "--json").json["code"] == "gpu-verdict-missing"

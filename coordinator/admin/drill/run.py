@@ -202,6 +202,7 @@ def _drill(
     report.read_only = [place for place, cover in covers.items() if cover is MountProtection.READ_ONLY]
     enter_empty_network()
     inside = replace(settings, state_dir=folder, repository=url, cluster=None)  # and so no cluster store
+    inside = replace(inside, gpu_features=())  # that folder has no verdict, and a trial needs none
     if is_of_cluster(commit):
         set_up_loopback([])
         stores, report.changed_files = restore_on_lab(commit, repository, inside)

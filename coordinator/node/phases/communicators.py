@@ -96,8 +96,8 @@ class NcclNotKeptError(CwError):
 class NcclLostError(CwError):
     """The job's NCCL communicators could not be recreated, so its ranks on this node were killed.
 
-    Fix: `cw-snapshot stop {job}`, then `cw-snapshot restore latest:{job}`. If the communicators only need
-    more time, raise the setting `nccl_timeout`.
+    Fix: `cw-snapshot stop {job}`, then `cw-snapshot restore latest:{job}`, in a cluster with --nodes. If the
+    communicators only need more time, raise the setting `nccl_timeout`.
     """
 
     code = "nccl-lost"

@@ -83,7 +83,8 @@ class RestoredTreeEndedError(CwError):
 class NcclNotRestoredError(CwError):
     """The restored ranks could not recreate their NCCL communicators, and were removed.
 
-    Fix: see the job's log, and check the network between these nodes. The snapshot is unchanged.
+    Fix: see each rank's reason, and the job's log. If ranks did not reach each other, check the network
+    between these nodes. The snapshot is unchanged.
     """
 
     code = "nccl-not-restored"

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from typing import Any
 
+from cw_snapshot.coordinator.cluster import gpu_nodes
 from cw_snapshot.coordinator.cluster.agents import AgentTooOldError, Cluster, answers_of, ask_each
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes
 from cw_snapshot.coordinator.cluster.standbys import (
@@ -16,6 +17,7 @@ from cw_snapshot.coordinator.cluster.standbys import (
     standbys_in,
     waiting_standbys,
 )
+from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL
 from cw_snapshot.coordinator.node.phases.refusals import ContainerMigrationError
@@ -152,8 +154,7 @@ class ContainerMoves:
         found = waiting_standbys(job.id, self._executor.cluster, request.destinations or None)
         waiting = [one for one in found if one.node not in request.sources and one.trees == len(job.nodes)]
         if not named:
-            states = Membership.of(self._executor.settings).states(sorted({one.node for one in waiting}))
-            waiting = [one for one in waiting if not (states[one.node].draining or states[one.node].off)]
+            waiting = self._in_service(waiting)
         chosen, own = {}, job.labels.get(JOB_LABEL)
         for tree, node in ((tree, node) for tree, node in enumerate(job.nodes) if node in request.sources):
             there = (one for one in waiting if named.get(node, one.node) == one.node)
@@ -165,6 +166,16 @@ class ContainerMoves:
             chosen[tree] = inside[0]
             waiting.remove(inside[0])
         return chosen
+
+    def _in_service(self, waiting: list[Standby]) -> list[Standby]:
+        """Leave out the standbys on drained nodes, and on nodes without the verdict that a GPU job needs."""
+        settings = self._executor.settings
+        states = Membership.of(settings).states(sorted({standby.node for standby in waiting}))
+        nodes = [node for node, state in states.items() if not (state.draining or state.off)]
+        checked = choice.checked_abilities(self._job.labels)
+        lacking = gpu_nodes.lacking_verdict(checked, self._executor.cluster, nodes, settings)
+        fit = set(nodes) - lacking.keys() or set(nodes)  # if all lack it, the migration's refusal says so
+        return [standby for standby in waiting if standby.node in fit]
 
     def _misfits(self, request: MigrationRequest, tree: int) -> list[str]:
         """Return the named nodes that don't answer, and why each waiting container can't have the tree."""

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
 
-from cw_snapshot.coordinator.cluster import leases, spares
+from cw_snapshot.coordinator.cluster import gpu_nodes, leases, spares
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NoClusterError, ask_all, ask_each
 from cw_snapshot.coordinator.cluster.hook_states import refusing_trees
 from cw_snapshot.coordinator.cluster.jobs import findings_of, record_end
@@ -29,6 +29,7 @@ from cw_snapshot.coordinator.cluster.tree_watch import TreeWatch
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.links.stragglers import Straggler, StragglerMonitor
 from cw_snapshot.coordinator.diagnostics.witness_health import WitnessHealth, check_witnesses
+from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.monitoring import nic_usage
@@ -383,9 +384,15 @@ class HealthChecker:
         return [one for one in found if (one.target.owner, one.trees) == (job.owner, len(job.nodes))]
 
     def out_of_service(self, job: ClusterJob, nodes: Sequence[str]) -> dict[str, str]:
-        """Return those of the nodes that the job's scheduler has drained or knows to be off, and why."""
+        """Return those of the nodes that the job's scheduler has drained or knows to be off, or that lack the
+        verdict of `gpu-check` that the job needs; and why.
+        """
         states = scheduler_of(job, self._settings).states(nodes) if nodes else {}
-        return {
+        checked = choice.checked_abilities(job.labels)
+        lacking = (
+            gpu_nodes.lacking_verdict(checked, self._cluster(), nodes, self._settings) if checked else {}
+        )
+        return lacking | {
             node: f"is {'off' if state.off else 'drained'} ({state.reason})"
             for node, state in states.items()
             if state.draining or state.off
