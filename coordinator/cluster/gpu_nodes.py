@@ -7,7 +7,7 @@ from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, ask_each, is_too_old
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.gpu import choice
+from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.gpu import (
     GPU_VERDICTS,

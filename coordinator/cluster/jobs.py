@@ -23,12 +23,12 @@ from cw_snapshot.coordinator.cluster.loss.assessment import assess
 from cw_snapshot.coordinator.cluster.loss.node_survey import survey_of_answers
 from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.resource_limits import callers_limits
 from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, with_allocation_labels
 from cw_snapshot.coordinator.host.trusted_paths import warn_once
+from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.node.jobs.secret_variables import with_net_key, without_store_keys
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, is_torchrun, job_environment
 from cw_snapshot.coordinator.node.same_step.injection import zone_variables

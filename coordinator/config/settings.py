@@ -178,7 +178,7 @@ def _parse_owners(given: Any) -> tuple[str, ...]:
 
 def _parse_gpu_features(given: Any) -> tuple[str, ...] | None:
     words = tuple(word.lower().replace("_", "-") for word in _words(given))
-    if words == ("auto",):
+    if words == ("auto",) or given == "":
         return None
     if words == ("none",):
         return ()
@@ -353,7 +353,7 @@ class Settings:
             if isinstance(value, timedelta):
                 value = f"{value.total_seconds():f}"
             if isinstance(value, tuple):
-                value = ",".join(value)
+                value = ",".join(value) or ("none" if known.name == "gpu_features" else "")
             if value is not None:
                 variables[_PREFIX + known.name.upper()] = str(value)
         return variables

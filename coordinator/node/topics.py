@@ -72,9 +72,9 @@ ROUTES: dict[str, TopicRoute] = {
     topics.CONTAINERS: TopicRoute("node.jobs.rollback_trees:describe"),
     topics.ROLL_BACK: TopicRoute("node.jobs.rollback_trees:mark"),
     # GPUs
-    gpu.GPU_VERDICTS: TopicRoute("gpu.stored_verdicts:answer", for_users=True),
-    gpu.NVLINK_DOMAIN: TopicRoute("gpu.nvlink_domains:answer", for_users=True),
-    gpu.STORE_GPU_VERDICT: TopicRoute("gpu.stored_verdicts:store", needs_caller=True),
+    gpu.GPU_VERDICTS: TopicRoute("node.gpu.stored_verdicts:answer", for_users=True),
+    gpu.NVLINK_DOMAIN: TopicRoute("node.gpu.nvlink_domains:answer", for_users=True),
+    gpu.STORE_GPU_VERDICT: TopicRoute("node.gpu.stored_verdicts:store", needs_caller=True),
     # Leases and caches
     topics.CACHE: TopicRoute("node.cache_topic:answer", for_users=True),
     topics.GUARD: TopicRoute("node.lease_guard_start:guard"),

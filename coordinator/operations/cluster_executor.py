@@ -496,9 +496,8 @@ class ClusterExecutor(Executor):
         former = job.former_addresses
         placement = place_into(old, nodes, self.interfaces, former, request.into, management=management)
         gpu = any("gpu" in tree for _, tree in taken)
-        gpu_targets.require_verdicts(job_of(summary).get("labels", {}), self.cluster, nodes, self.settings)
-        domains = [tree.get("nvlink_domain", "") for _, tree in taken]
-        gpu_targets.require_nvlink_domains(domains, self.cluster, nodes, self.settings)
+        if gpu:
+            self._check_gpu_targets(commit, [tree for _, tree in taken], nodes)
         outside = resets.external_connections([tree.sockets for tree in old])
         placement = placement.after_migrations(job, old)
         if all(target.interfaces is None for target in request.into):  # else addresses are not the nodes'
@@ -508,6 +507,15 @@ class ClusterExecutor(Executor):
                 error.fix = "end that program, or give each tree the node on which it was started."
                 raise error
         return RestorePlacement(nodes, 0, placement, gpu, outside=outside)
+
+    def _check_gpu_targets(
+        self, commit: Commit, trees: Sequence[Mapping[str, Any]], nodes: Sequence[str]
+    ) -> None:
+        known = self.store.cluster.find(commit.job)
+        own = {*(tree.node for tree in commit.nodes), *(known.nodes if known else ())}
+        labels = job_of(summary_of(commit)).get("labels", {})
+        gpu_targets.require_verdicts(labels, self.cluster, sorted(set(nodes) - own), self.settings)
+        gpu_targets.require_nvlink_domains(gpu_targets.domains_in(trees), self.cluster, nodes, self.settings)
 
     def listeners(self, job: str, node: str, tree: int | None = None) -> list[str] | None:
         """Return ADDRESS:PORT of the TCP listeners of one tree, or of all processes on a node that the job

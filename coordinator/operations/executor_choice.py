@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.operations.executor import Executor
 from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import TakeRequest

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.gpu import choice
+from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame
 
@@ -33,7 +33,7 @@ def require_verdict_here(labels: Mapping[str, str], settings: Settings) -> None:
     checked = choice.checked_abilities(labels)
     if not checked or settings.gpu_features is not None:
         return
-    from cw_snapshot.coordinator.gpu.stored_verdicts import THIS_NODE, holding_here  # slow to import
+    from cw_snapshot.coordinator.node.gpu.stored_verdicts import THIS_NODE, holding_here  # slow to import
 
     why = choice.why_unfit(checked, holding_here(settings, any_release=True))
     if why:
@@ -43,6 +43,7 @@ def require_verdict_here(labels: Mapping[str, str], settings: Settings) -> None:
 def require_verdicts(
     labels: Mapping[str, str], cluster: Cluster, nodes: Sequence[str], settings: Settings
 ) -> None:
+    """Check nodes that are new to a job. Its own need no verdict, or withdrawing one would keep it down."""
     from cw_snapshot.coordinator.cluster.gpu_nodes import lacking_verdict  # gRPC is slow to import
 
     lacking = lacking_verdict(choice.checked_abilities(labels), cluster, nodes, settings)
@@ -50,13 +51,28 @@ def require_verdicts(
         raise GpuVerdictMissingError(evidence=[f"{node} {why}" for node, why in lacking.items()][:_SHOWN])
 
 
+def domains_in(trees: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Return the NVLink domain that each tree has used, from a snapshot's metadata; empty for none."""
+    return [tree.get("nvlink_domain", "") for tree in trees]
+
+
 def require_nvlink_domains(
     before: Sequence[str], cluster: Cluster, nodes: Sequence[str], settings: Settings
 ) -> None:
     """Check the new node of each tree against the domain that the tree has used `before`."""
     from cw_snapshot.coordinator.cluster.gpu_nodes import domains_of
-    from cw_snapshot.coordinator.gpu.nvlink_domains import require_shared_again
+    from cw_snapshot.coordinator.node.gpu.nvlink_domains import require_shared_again
 
     if any(before) and not settings.ignore_nvlink_domains:
         domains = domains_of(cluster, nodes)
         require_shared_again(before, nodes, [domains[node] for node in nodes])
+
+
+def require_domains_kept(
+    old: Sequence[str], new: Sequence[str], cluster: Cluster, settings: Settings
+) -> None:
+    """Check the new node of each tree against the domain of the node on which it runs now."""
+    from cw_snapshot.coordinator.cluster.gpu_nodes import domains_of
+
+    domains = domains_of(cluster, old)
+    require_nvlink_domains([domains[node] for node in old], cluster, new, settings)

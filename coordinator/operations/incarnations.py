@@ -15,10 +15,10 @@ from dataclasses import replace
 from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster.jobs import nodes_that_may_run
-from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, with_allocation_labels
+from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.node.lease_guard_start import ContainerLeaseError
 from cw_snapshot.coordinator.operations.containers import container_fields
 from cw_snapshot.coordinator.operations.executor import RestorePlacement

@@ -275,7 +275,8 @@ class LocalExecutor(Executor):
     def place_restore(
         self, request: RestoreRequest, commit: Commit, repository: Repository
     ) -> Iterator[RestorePlacement]:
-        require_verdict_here(job_of(summary_of(commit)).get("labels", {}), self.settings)
+        if commit.nodes[0].node not in self.nodes:
+            require_verdict_here(job_of(summary_of(commit)).get("labels", {}), self.settings)
         incarnation = self.store.free_incarnation(commit.job, commit.incarnation + 1) if self.op else 0
         placement = None
         if request.into and request.into[0].interfaces:

@@ -172,7 +172,8 @@ class ContainerRollback:
         # Nodes ask their drivers for that, which the polls of a healthy job must not make them do.
         if not (checked and assess(job).is_down):
             return {}
-        return gpu_nodes.lacking_verdict(checked, self.cluster, sorted(nodes), self.settings)
+        new = nodes - {tree.node for tree in job.trees if tree.has_container}
+        return gpu_nodes.lacking_verdict(checked, self.cluster, sorted(new), self.settings)
 
     def _waits_for_job(self, standby: Standby) -> bool:
         return standby.target.owner == self.owner and standby.trees == self.trees

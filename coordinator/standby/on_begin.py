@@ -21,10 +21,10 @@ from typing import TYPE_CHECKING
 from cw_snapshot.coordinator.cluster.loss.silence import SilentNodes
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.dataplane.cache.agent_cache import AgentCache
-from cw_snapshot.coordinator.gpu import choice
-from cw_snapshot.coordinator.gpu.stored_verdicts import THIS_NODE, holding_here
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.node.gpu import choice
+from cw_snapshot.coordinator.node.gpu.stored_verdicts import THIS_NODE, holding_here
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.node.same_step.injection import with_hooks, zone_variables
 from cw_snapshot.coordinator.operations.executor import NoProgress

@@ -14,7 +14,7 @@ from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.operations.executor import NoProgress
-from cw_snapshot.coordinator.operations.executor_choice import executor_for
+from cw_snapshot.coordinator.operations.executor_choice import executor_for, with_gpus_of_job
 from cw_snapshot.coordinator.operations.requests import TakeRequest
 from cw_snapshot.coordinator.operations.take import take
 from cw_snapshot.coordinator.protocol import deadlines
@@ -72,7 +72,8 @@ def _runs(caller: StandbyClient) -> bool:
 def _take(caller: StandbyClient) -> None:
     if not _runs(caller):  # a policy's take was quicker
         return
-    request, settings = TakeRequest(caller.job, stop=True, gpu=caller.request.gpu), caller.settings
+    request = with_gpus_of_job(TakeRequest(caller.job, stop=True, gpu=caller.request.gpu), caller.records)
+    settings = caller.settings
     executor = executor_for(request, caller.records, settings)
     try:
         report = take(request, executor, open_repository(settings), NoProgress())

@@ -54,6 +54,7 @@ def test_a_verdict_keeps_while_registered_memory_is_freed(gpu_cluster: GpuCluste
 
     refused = job.engine.run("migrate", "train", "--from", "n2", "--to", "n3")
     assert refused.code == 3 and "n3 has no stored verdict" in refused.err
+    store_verdict(job.engine, job.lab, "n1", without=["keep-communicators"])  # it has the job already
     job.engine.ok("recover", "train", "--broken", "n2")
     job.wait_steps(2)
     (listed,) = job.engine.ok("ps", "--json").json["cluster_jobs"]
@@ -66,10 +67,13 @@ def test_multi_node_nvlink(gpu_cluster: GpuCluster) -> None:
     job.start(job.plain_command())
     assert "via P2P/MNNVL" in job.output()
     assert "multi-node NVLink" in job.engine.ok("take", "train", "--plan").out
-    refused = job.engine.run("migrate", "train", "--from", "n2", "--to", "n3", "--json")
-    assert refused.code == 3 and "nvlink-domain-split" in refused.out
-
     assert "multi-node-nvlink" in codes(job.take_and_go_on())
+    migrate = "migrate train --from n2 --to n3"
+    for command in (migrate, f"{migrate} --or-restart", "recover train --broken n2 --spares n3"):
+        assert job.engine.run(*command.split(), "--json").json["code"] == "nvlink-domain-split"
+    (listed,) = job.engine.ok("ps", "--json").json["cluster_jobs"]
+    assert (listed["state"], listed["incarnation"]) == ("running", 0)
+
     held = job.held()
     assert job.engine.ok("migrate", "train", "--from", "n2", "--json").json["trees"][0]["to"] == "n4"
     job.wait_steps(2)
@@ -160,6 +164,7 @@ def test_gpu_check_and_its_stored_verdict(gpu_cluster: GpuCluster, cuda_torch) -
     engine = job.engine
     job.add_rails()
     variables = {**job.torch_variables(cuda_torch), "CUDA_VISIBLE_DEVICES": "0,1"}
+    variables["PATH"] = f"{job.smi_that_counts().parent}:{engine.environment['PATH']}"
     agent = agents.agent_pid(job.lab.folder, job.lab.node("n1"))
     archive = engine.folder / "check.tar.gz"
     words = ["gpu-check", "--only=parallel", "--only=keep", "--cycles=1", "--limit=10m", "--nodes=n1,n2"]
@@ -175,4 +180,4 @@ def test_gpu_check_and_its_stored_verdict(gpu_cluster: GpuCluster, cuda_torch) -
     engine.ok("gpu-check", "--store", archive, "--nodes", "n1,n2")
     job.start(job.plain_command())
     assert job.take_and_go_on()["communicators"] == "kept"
-    assert "`between-steps` was not done" in engine.ok("ps").err
+    assert "`between-steps` was skipped" in engine.ok("ps").err

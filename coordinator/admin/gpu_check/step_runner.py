@@ -119,8 +119,10 @@ class StepRunner:
         self.no_nccl = "" if self.nccl else "no NCCL was found: pass --nccl or --python"
 
     def nccl_version(self) -> str:
-        """Return the version of the NCCL that is checked; empty if there is none."""
-        code = printed(sys.executable, "-c", _NCCL_VERSION, self.nccl) if self.nccl else ""
+        """Return the version of the NCCL that all steps use; empty without one, or if torch has another."""
+        libraries = {self.nccl, printed(self.options.python, "-c", _WHEELS_NCCL)} - {""}
+        codes = {printed(sys.executable, "-c", _NCCL_VERSION, library) for library in libraries}
+        code = codes.pop() if len(codes) == 1 else ""
         return version_text(int(code)) if code.isdecimal() else ""
 
     @cached_property

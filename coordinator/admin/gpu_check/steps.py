@@ -40,7 +40,7 @@ from cw_snapshot.coordinator.admin.gpu_check.step_runner import (
 )
 from cw_snapshot.coordinator.admin.gpu_check.trainings import Training
 from cw_snapshot.coordinator.admin.gpu_check.verdicts import StepFailedError
-from cw_snapshot.coordinator.gpu.machine import this_machine
+from cw_snapshot.coordinator.node.gpu.machine import this_machine
 from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 from cw_snapshot.snapshot.gpu.backend import DriverFeature

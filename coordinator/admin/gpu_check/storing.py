@@ -7,13 +7,13 @@ import json
 import os
 import tarfile
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from cw_snapshot.coordinator.admin.gpu_check.questions import AFTER, BEFORE, CheckStep, KeepStepName
 from cw_snapshot.coordinator.cluster.agents import Cluster, ask_each
-from cw_snapshot.coordinator.gpu.choice import Ability
 from cw_snapshot.coordinator.host.trusted_paths import check_file
+from cw_snapshot.coordinator.node.gpu.choice import Ability
 from cw_snapshot.coordinator.protocol.messages.checks import check
 from cw_snapshot.coordinator.protocol.messages.gpu import (
     STORE_GPU_VERDICT,
@@ -45,6 +45,7 @@ class NoVerdictInArchiveError(CwError):
     """{archive} has no verdict that can be stored: {why}.
 
     Fix: give the archive of a run of this release's `cw-snapshot gpu-check` that has found your jobs' NCCL.
+    Its --nccl must not name another version than its --python has.
     """
 
     code = "no-gpu-verdict"
@@ -78,14 +79,10 @@ def _needed(machine: GpuMachine) -> dict[Ability, list[str]]:
     }
 
 
-def _first_not_passed(needed: Sequence[str], steps: Sequence[CheckStep]) -> str:
+def _steps_of(needed: Sequence[str], steps: Sequence[CheckStep]) -> Iterator[CheckStep]:
     for name in (BEFORE, *needed, AFTER):
-        own = [step for step in steps if name in (step.name, step.group)] or [CheckStep(name)]
-        for step in own:
-            if step.verdict != "ok":
-                outcome = {"FAILED": "has failed", "skipped": f"was skipped ({step.why[:100]})"}
-                return f"`{step.name}` {outcome.get(step.verdict, 'was not done')}"
-    return ""
+        own = [step for step in steps if name in (step.name, step.group)]
+        yield from own or [CheckStep(name, "skipped", why="it was not part of the check")]
 
 
 def verdict_of(steps: Sequence[CheckStep], begun: str) -> GpuVerdict | None:
@@ -93,16 +90,20 @@ def verdict_of(steps: Sequence[CheckStep], begun: str) -> GpuVerdict | None:
     facts = next((step.facts for step in steps if step.group == BEFORE), {})
     if not (facts.get("binds") and facts.get("nccl_version")):
         return None
-    reasons = {
-        ability.value: _first_not_passed(needed, steps) for ability, needed in _needed(facts["binds"]).items()
-    }
-    return {
-        "machine": facts["binds"],
-        "nccl": facts["nccl_version"],
-        "checked": begun,
-        "passed": [ability for ability, why in reasons.items() if not why],
-        "not_passed": {ability: why for ability, why in reasons.items() if why},
-    }
+    verdict = GpuVerdict(
+        machine=facts["binds"], nccl=facts["nccl_version"], checked=begun, passed=[], not_passed={}, failed=[]
+    )
+    for ability, needed in _needed(facts["binds"]).items():
+        others = [step for step in _steps_of(needed, steps) if step.verdict != "ok"]
+        failed = [step for step in others if step.verdict != "skipped"]
+        if failed:
+            verdict["failed"].append(ability)
+            verdict["not_passed"][ability] = f"`{failed[0].name}` has failed"
+        elif others:
+            verdict["not_passed"][ability] = f"`{others[0].name}` was skipped ({others[0].why[:100]})"
+        else:
+            verdict["passed"].append(ability)
+    return verdict
 
 
 def consequences(verdict: GpuVerdict) -> list[str]:
@@ -113,6 +114,8 @@ def consequences(verdict: GpuVerdict) -> list[str]:
             lines += [f"yes   {ability}", *(f"        {line}" for line in _COSTS.get(ability, ()))]
         else:
             lines.append(f"no    {ability}: {verdict['not_passed'].get(ability, 'it was not checked')}")
+    if len(verdict["not_passed"]) > len(verdict["failed"]):
+        lines.append("What was only skipped stays as an earlier verdict for the same machine has it.")
     return lines
 
 

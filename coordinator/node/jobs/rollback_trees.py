@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import asdict
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL
+from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.protocol.messages.topics import (
     ContainerTreeJson,
     ContainerTreesAnswer,

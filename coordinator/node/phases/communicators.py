@@ -9,9 +9,9 @@ from contextlib import ExitStack
 from datetime import timedelta
 from typing import cast
 
-from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.node.phases.refusals import remaining_refusals
 from cw_snapshot.coordinator.node.phases.step_ends import TreeStepEnd
 from cw_snapshot.coordinator.protocol import deadlines

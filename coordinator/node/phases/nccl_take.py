@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from cw_snapshot.coordinator.gpu import combinations
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.node.gpu import combinations
 from cw_snapshot.coordinator.node.phases.communicators import NcclLostError, TreeCommunicators
 from cw_snapshot.coordinator.node.phases.gpu_take import GpuTakeParticipant
 from cw_snapshot.coordinator.node.phases.participant import OperationContext

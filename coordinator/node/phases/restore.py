@@ -14,10 +14,10 @@ from cw_snapshot.coordinator.dataplane.manifests import open_tree
 from cw_snapshot.coordinator.dataplane.page_workers.parallel_restore import ParallelRestore
 from cw_snapshot.coordinator.dataplane.prefetch_threads import prefetch_threads
 from cw_snapshot.coordinator.dataplane.request_limits import restore_memory
-from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.host import caller_context, runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, step_daemon, with_allocation_labels
+from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.node.jobs import start_checks
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.node.lease_guard_start import LeaseGuardProcess

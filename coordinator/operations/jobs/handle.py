@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
-from cw_snapshot.coordinator.gpu import choice
+from cw_snapshot.coordinator.node.gpu import choice
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.agents import Cluster

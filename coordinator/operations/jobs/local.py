@@ -70,7 +70,7 @@ class LocalJobHandle(JobHandle):
 
         store, settings, variables = self.environment.store, self.environment.settings, caller_environment()
         if request.gpu:
-            from cw_snapshot.coordinator.gpu.stored_verdicts import THIS_NODE, holding_here
+            from cw_snapshot.coordinator.node.gpu.stored_verdicts import THIS_NODE, holding_here
 
             request = self._with_gpu_choice(request, {THIS_NODE: holding_here(settings)})
         with audit.action(settings, "run", job=self.id):

@@ -17,9 +17,9 @@ from cw_snapshot.coordinator.cluster.standbys import (
     standbys_in,
     waiting_standbys,
 )
-from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL
+from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.node.phases.refusals import ContainerMigrationError
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.containers import container_fields

@@ -12,12 +12,13 @@ from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
 from cw_snapshot.coordinator.cluster.loss.node_survey import survey_nodes
 from cw_snapshot.coordinator.cluster.spares import NodeReplacement, NoSpareError, require_no_other_job
 from cw_snapshot.coordinator.config.open_repository import open_repository
-from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.connections import LateOutsideConnectionError
 from cw_snapshot.coordinator.operations.executor import ProgressSink
 from cw_snapshot.coordinator.operations.failures import MigrationAbortedError
+from cw_snapshot.coordinator.operations.gpu_targets import require_domains_kept
 from cw_snapshot.coordinator.operations.migration.containers import job_to_migrate
 from cw_snapshot.coordinator.operations.migration.migrate import migrate
 from cw_snapshot.coordinator.operations.migration.plan import MigrationReport, MigrationRequest
@@ -102,6 +103,7 @@ def evacuate(
             if not (how.or_restart and refused) or error.code in _RESTART_WOULD_FAIL:
                 raise
             notes += [f"not moved alive: {line}" for line in error.evidence or [error.message]]
+            _check_before_stop(job, how, spares, site)
             with jobs.restart_lock(job.id):
                 saving = TakeRequest(job.id, stop=True, force=request.force, gpu=how.gpu, restart=True)
                 report = _restart(saving, spares, site, progress)
@@ -116,7 +118,16 @@ def _with_gpus_of(
     if not (how.gpu or choice.uses_gpus(job.labels)):
         return request, how
     # With --or-restart the job is in a snapshot before it leaves its GPUs. A live migration can't offer that.
-    return replace(request, gpu=request.gpu or not how.or_restart), replace(how, gpu=True)
+    return request if how.or_restart else replace(request, gpu=True), replace(how, gpu=True)
+
+
+def _check_before_stop(
+    job: ClusterJob, how: EvacuationOptions, spares: dict[str, str], site: ClusterExecutor
+) -> None:
+    """Only the take tells whether the job uses its nodes' multi-node NVLink. By default, NCCL does."""
+    if how.gpu:
+        nodes = [spares.get(node, node) for node in job.nodes]
+        require_domains_kept(job.nodes, nodes, site.cluster, site.settings)
 
 
 def _into_standbys(

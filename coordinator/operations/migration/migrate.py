@@ -7,7 +7,7 @@ from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, NoReturn
 
-from cw_snapshot.coordinator.cluster import gpu_nodes, leases, mirrors
+from cw_snapshot.coordinator.cluster import leases, mirrors
 from cw_snapshot.coordinator.cluster.interrupted_migration import SettledMigration, current_record, settle
 from cw_snapshot.coordinator.cluster.jobs import job_addresses, tree_states
 from cw_snapshot.coordinator.host import runtime
@@ -388,7 +388,10 @@ class _Migration:
         """Refuse the migration if the nodes' plans together show that it would harm the job."""
         planned = self._of_sources(migration_messages.PLAN)
         if any("nvlink_domain" in plan["outline"] for plan in planned.values()):
-            self._check_nvlink_domains()
+            nodes = [self._to.get(tree, node) for tree, node in enumerate(self._job.nodes)]
+            gpu_targets.require_domains_kept(
+                self._job.nodes, nodes, self._executor.cluster, self._executor.settings
+            )
         sockets = {t: f["outline"]["sockets"] for t, f in planned.items()}
         self._findings = self._rerouting.findings(sockets, resets_idle=self._request.resets_idle)
         if self._containers:
@@ -403,13 +406,6 @@ class _Migration:
         self._update_report()
         if bad := remaining_refusals(self._report.findings, force=self._request.force):
             raise MigrationRefusedError(bad)
-
-    def _check_nvlink_domains(self) -> None:
-        cluster = self._executor.cluster
-        domains = gpu_nodes.domains_of(cluster, self._job.nodes)
-        before = [domains[node] for node in self._job.nodes]
-        nodes = [self._to.get(tree, node) for tree, node in enumerate(self._job.nodes)]
-        gpu_targets.require_nvlink_domains(before, cluster, nodes, self._executor.settings)
 
     def _before_precopy(self) -> None:
         """Give each destination its source's plan."""

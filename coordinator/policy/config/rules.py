@@ -12,8 +12,8 @@ from fnmatch import fnmatchcase
 from typing import Any, TypeVar
 from zoneinfo import ZoneInfo
 
-from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.host import slurm_allocation
+from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.policy.config.model import (
     FREE_AFTER,
     DrillConfig,

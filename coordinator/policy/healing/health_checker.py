@@ -29,9 +29,9 @@ from cw_snapshot.coordinator.cluster.tree_watch import TreeWatch
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.links.stragglers import Straggler, StragglerMonitor
 from cw_snapshot.coordinator.diagnostics.witness_health import WitnessHealth, check_witnesses
-from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.node.monitoring import nic_usage
 from cw_snapshot.coordinator.node.monitoring.nic_usage import NicUse
 from cw_snapshot.coordinator.policy.config.model import MigrateConfig

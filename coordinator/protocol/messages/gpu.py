@@ -32,6 +32,8 @@ class GpuVerdict(TypedDict):
     """Values of `choice.Ability`."""
     not_passed: dict[str, str]
     """For each of the others, the first step that has failed or was not made."""
+    failed: list[str]
+    """Those of the others with a step that has failed or never ended. An earlier pass no longer counts."""
 
 
 class VerdictsQuestion(TypedDict):

@@ -12,9 +12,12 @@ from functools import partial
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.spares import NodeReplacement, NoSpareError
 from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
+from cw_snapshot.coordinator.dataplane.manifests import metadata_of_trees
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.signals import raise_if_interrupted
+from cw_snapshot.coordinator.node.gpu import choice
+from cw_snapshot.coordinator.operations import gpu_targets
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.executor import ProgressSink
 from cw_snapshot.coordinator.operations.failures import RestoreAbortedError
@@ -76,11 +79,23 @@ class ProcessEffects(Effects):
             raise
         command.timer.lap("spares")
         self._nodes = [spares.get(node, node) for node in self._job.nodes]
+        if spares and choice.uses_gpus(self._job.labels):
+            self._check_nvlink_domains()
         command.note_trees(self._preferred_nodes(command.commits[0]), self._nodes)
         if request.plan_only and known.has_hook:
             command.report.notes.append(
                 "a same-step recovery would be tried first; the work to do again applies only if that fails"
             )
+
+    def _check_nvlink_domains(self) -> None:
+        """The restore would refuse the spares only after the survivors' end."""
+        command = self._command
+        domains = []
+        with dropping(CwError):  # the restore passes over a damaged snapshot
+            domains = gpu_targets.domains_in(
+                metadata_of_trees(command.offered.repository, command.commits[0])
+            )
+        gpu_targets.require_nvlink_domains(domains, command.cluster, self._nodes, command.settings)
 
     def prepare(self, known: Knowledge) -> None:
         self._replacement.check_holds()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.operations.executor import Executor, NoProgress
-from cw_snapshot.coordinator.operations.executor_choice import executor_on
+from cw_snapshot.coordinator.operations.executor_choice import executor_on, with_gpus_of_job
 from cw_snapshot.coordinator.operations.jobs.handle import JobHandle
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.operations.restore import restore
@@ -58,7 +58,8 @@ class SupervisedJob:
         return executor_on(nodes, self.handle.environment.store, self.handle.environment.settings)
 
     def _take_request(self) -> TakeRequest:
-        return TakeRequest(self.handle.id, stop=True, gpu=self.request.gpu)
+        request = TakeRequest(self.handle.id, stop=True, gpu=self.request.gpu)
+        return with_gpus_of_job(request, self.handle.environment.store)
 
     def refuse_if_running(self) -> None:
         """Raise a CwError if the job runs, or may run."""

@@ -93,7 +93,7 @@ def doctor_command(context: CommandContext, fix: bool) -> int:
         check_job_leases,
         check_repository,
     )
-    from cw_snapshot.coordinator.gpu import doctor as gpu_doctor
+    from cw_snapshot.coordinator.node.gpu import doctor as gpu_doctor
     from cw_snapshot.snapshot.preflight.machine.machine_checks import all_checks
 
     findings = [*all_checks(), *gpu_doctor.findings(context.settings)]

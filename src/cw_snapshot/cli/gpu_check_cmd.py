@@ -60,7 +60,9 @@ def _existing(option: str, path: Path | None) -> Path | None:
     help="The folder with a container image's libcuda (/usr/local/cuda/compat).",
 )
 @click.option(
-    "--nodes", type=NodeNames(), help="Also check these nodes. Needs a --work folder that the nodes share."
+    "--nodes",
+    type=NodeNames(),
+    help="Also check these nodes, with a --work folder that they share. With --store: where to store.",
 )
 @click.option("--work", type=GivenPath(), help="The folder for temporary snapshots (/var/tmp).")
 @click.option(
@@ -179,7 +181,7 @@ def _offer_to_store(verdict: GpuVerdict | None, archive: Path) -> None:
 
 def _store_verdict(context: CommandContext, archive: Path, nodes: list[str] | None) -> int:
     from cw_snapshot.coordinator.admin.gpu_check import storing
-    from cw_snapshot.coordinator.gpu import stored_verdicts
+    from cw_snapshot.coordinator.node.gpu import stored_verdicts
     from cw_snapshot.coordinator.records.directory import require_root
 
     require_root()

@@ -11,7 +11,7 @@ import click
 from cw_snapshot._text import first_names
 from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
 from cw_snapshot.cli.base.tables import print_table, printable, truncate
-from cw_snapshot.coordinator.gpu import choice
+from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.records.jobs import running_findings, start_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, JobRecords

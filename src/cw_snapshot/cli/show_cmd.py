@@ -12,8 +12,8 @@ from cw_snapshot.cli.base.command import CommandContext, command, settings_optio
 from cw_snapshot.cli.base.tables import printable, size_text, truncate
 from cw_snapshot.cli.base.take_output import compared_lines
 from cw_snapshot.cli.list_cmd import describe
-from cw_snapshot.coordinator.gpu import choice
 from cw_snapshot.coordinator.host.redaction import HIDDEN, Redactor
+from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.node.jobs.secret_variables import NET_KEY
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode

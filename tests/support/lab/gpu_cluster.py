@@ -32,6 +32,12 @@ THROUGH_NEIGHBOUR = re.compile(r"\(\d\)/GDRDMA/Shared")
 """In NCCL's log of a connection with PXN."""
 
 
+def _write_smi(path: Path, used: str = "0") -> None:
+    row = f"{fake_gpu.GPU}, Fake 1, 64, {used}, 64, Disabled"
+    path.write_text(f'#!/bin/sh\ncase "$1" in *driver_version*) echo 615.1 ;; *) echo {row} ;; esac\n')
+    path.chmod(0o755)
+
+
 class GpuCluster(Cluster):
     """The job is `train`, and prints `RANK STEP LOSS`."""
 
@@ -63,6 +69,14 @@ class GpuCluster(Cluster):
             for node in rack.split():
                 network = (namespaces.FOLDER / self.lab.node(node).namespace).stat().st_ino
                 (folder / f"clique-{network}").write_text(str(clique))
+
+    def smi_that_counts(self) -> Path:
+        """Write an nvidia-smi that shows 1 MiB as used for each process that has the GPU open."""
+        smi = self.engine.folder / "counting/nvidia-smi"
+        smi.parent.mkdir()
+        device = self.variables["FAKE_CUDA_DEVICE"]
+        _write_smi(smi, used=f"$(ls -l /proc/[0-9]*/fd 2>/dev/null | grep -c '{device}$')")
+        return smi
 
     def plain_command(self, *options: str) -> list[str | Path]:
         variables = (f"{name}={value}" for name, value in self.variables.items())
@@ -136,10 +150,7 @@ class GpuCluster(Cluster):
 @pytest.fixture
 def gpu_cluster(engine: Engine, make_lab: MakeLab, monkeypatch: pytest.MonkeyPatch) -> Iterator[GpuCluster]:
     """Four nodes whose driver can keep communicators, and has custom storage."""
-    smi = engine.folder / "nvidia-smi"
-    row = f"{fake_gpu.GPU}, Fake 1, 64, 0, 64, Disabled"
-    smi.write_text(f'#!/bin/sh\ncase "$1" in *driver_version*) echo 615.1 ;; *) echo {row} ;; esac\n')
-    smi.chmod(0o755)
+    _write_smi(engine.folder / "nvidia-smi")
     variables = {
         "PATH": f"{engine.folder}:{os.environ['PATH']}",
         "CW_SNAPSHOT_LIBCUDA": str(fake_gpu.build(engine.folder)["driver"]),

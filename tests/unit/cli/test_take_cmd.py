@@ -133,4 +133,3 @@ def test_what_goes_together_with_a_notice(run: Run) -> None:
 def test_an_option_of_the_start_points_to_run(run: Run, option: str) -> None:
     refused = run("take", "llama", "--gpu", option)
     assert refused.code == 2 and "give it to `run`" in refused.err
-    assert f"`run --gpu {option}`" in " ".join(run("take", "--help").out.split()).replace("- ", "-")

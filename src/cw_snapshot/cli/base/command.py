@@ -301,7 +301,7 @@ def settings_options(*names: str) -> Decorator:
             metavar="DURATION",
             help="Abort if the job would pause for longer than this (5s, plus 1s for every 1,000 "
             "sockets; 10m for"
-            " `migrate --gpu`).",
+            " a migration with GPUs).",
         ),
         "carry_size": option(
             "--carry-size",
@@ -314,7 +314,7 @@ def settings_options(*names: str) -> Decorator:
             "--gpu-custom-storage",
             is_flag=True,
             default=None,
-            help="With --gpu: copy GPU memory to pinned memory outside the job. Needs driver 615.",
+            help="Copy GPU memory to pinned memory outside the job. Needs driver 615.",
         ),
         "threads": option(
             "--threads", type=int, help="How many threads read, compress and store the job's memory."

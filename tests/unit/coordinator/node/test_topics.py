@@ -9,6 +9,7 @@ from cw_snapshot.coordinator.node import topics as routing
 from cw_snapshot.coordinator.protocol.messages import (
     checkup,
     containers,
+    gpu,
     mirror,
     probes,
     prune,
@@ -22,7 +23,7 @@ from cw_snapshot.coordinator.protocol.messages.checks import BadMessageError, ch
 def declared_types():
     """Return the types of question and answer for each declared topic."""
     types = {}
-    for module in (checkup, containers, mirror, probes, prune, same_step, surveys, topics):
+    for module in (checkup, containers, gpu, mirror, probes, prune, same_step, surveys, topics):
         for topic in vars(module).values():
             if isinstance(topic, topics.Topic):
                 types[topic] = type_arguments(topic)
@@ -79,6 +80,8 @@ def test_users_may_ask_only_about_their_jobs_and_the_repository():
     open_to_users = set(filter(routing.is_for_users, [*routing.ROUTES, "weather"]))
     assert open_to_users == {
         "cache",
+        "gpu-verdicts",
+        "nvlink-domain",
         "lease-renewals",
         "listeners",
         "mirror-state",

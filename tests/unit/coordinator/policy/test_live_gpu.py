@@ -74,7 +74,6 @@ def test_a_later_failure_is_the_jobs_own(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("fields", "complaint"),
     [
-        ("migrate: {on: [nic], live_gpu: true}", "live_gpu needs `gpu: true`"),
         ("gpu: true, migrate: {on: [nic], gpu_max_pause: 1m}", "does nothing without"),
     ],
 )

@@ -22,14 +22,14 @@ def test_nccl_connects_early_in_all_trees_or_in_none(second, monkeypatch):
     caller = MagicMock(job="job", environment={}, alone=False)
     variables, word = [], {}
     caller.request.stay = caller.request.spare = caller.request.hide_gap = False
-    for name in ("findings_of", "ClusterJob", "_leased_start"):
+    for name in ("findings_of", "ClusterJob", "_leased_start", "_gpu_choice"):
         monkeypatch.setattr(on_begin, name, MagicMock())
     monkeypatch.setattr(on_begin, "libraries_for", lambda *_: None)
     monkeypatch.setattr(on_begin, "_resume", lambda *_: MagicMock(snapshot="", failed=False))
     caller.records.cluster.find.return_value = None
     monkeypatch.setattr(on_begin, "_send_decision", lambda *_, **told: word.update(told))
     monkeypatch.setattr(
-        on_begin, "_start", lambda *_, **how: variables.append(on_begin._variables(caller, **how))
+        on_begin, "_start", lambda *_, **how: variables.append(on_begin._variables(caller, {}, **how))
     )
     standbys = [Standby.from_json(NEWER), Standby.from_json(second)]
     on_begin._resume_or_start(caller, standbys, [], [], used=False)

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
+from functools import cache
 from pathlib import Path
 from typing import Literal, TypedDict
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.gpu.machine import difference, this_machine
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.node.gpu.machine import difference, this_machine
 from cw_snapshot.coordinator.protocol.messages.checks import check
 from cw_snapshot.coordinator.protocol.messages.gpu import (
     GpuVerdict,
@@ -39,8 +43,11 @@ class _VerdictFile(TypedDict):
 
 
 def verdict_files(settings: Settings) -> list[Path]:
-    """Return the stored files. There is one for each version of NCCL."""
-    return sorted(settings.state_dir.glob("gpu-verdicts/nccl-*.json"))
+    """Return the stored files, oldest first. There is one for each version of NCCL and each checked machine.
+
+    So an earlier release's verdict stays for the jobs that it has started.
+    """
+    return sorted(settings.state_dir.glob("gpu-verdicts/nccl-*.json"), key=lambda path: path.lstat().st_mtime)
 
 
 def _read(path: Path) -> GpuVerdict:
@@ -51,19 +58,28 @@ def _read(path: Path) -> GpuVerdict:
 
 def holding_here(settings: Settings, *, any_release: bool = False) -> NodeVerdicts:
     """Return the stored verdicts that hold for this node now. Those that can't be read or compared don't."""
-    paths = verdict_files(settings)
-    if not paths:
-        return {"verdicts": [], "why_none": "has no stored verdict of `gpu-check`"}
-    try:
-        stored = [_read(path) for path in paths]
-        here = this_machine()
-    except CwError as error:
-        return {"verdicts": [], "why_none": f"can't use its stored verdict. {error.message}"}
-    holding = [
-        verdict for verdict in stored if not difference(verdict["machine"], here, any_release=any_release)
-    ]
-    why_none = "" if holding else f"has a verdict for {difference(stored[0]['machine'], here)}"
-    return {"verdicts": holding, "why_none": why_none}
+    describe_machine = cache(this_machine)
+    holding = []
+    why_none = "has no stored verdict (`gpu-check --store`)"
+    for path in verdict_files(settings):
+        try:
+            verdict = _read(path)
+            differs = difference(verdict["machine"], describe_machine(), any_release=any_release)
+        except CwError as error:
+            why_none = f"can't use its stored verdict. {error.message}"
+            continue
+        if differs:
+            why_none = f"has a verdict for {differs}"
+        else:
+            holding.append(verdict)
+    return {"verdicts": holding, "why_none": "" if holding else why_none}
+
+
+def _merged(earlier: GpuVerdict, later: GpuVerdict) -> GpuVerdict:
+    """Return the later verdict, with what only the earlier check has asked: a check may leave out groups."""
+    passed = sorted({*later["passed"], *earlier["passed"]} - set(later["failed"]))
+    not_passed = {ability: why for ability, why in later["not_passed"].items() if ability not in passed}
+    return {**later, "passed": passed, "not_passed": not_passed}
 
 
 def answer(_node: str, settings: Settings, question: VerdictsQuestion) -> NodeVerdicts:
@@ -71,7 +87,7 @@ def answer(_node: str, settings: Settings, question: VerdictsQuestion) -> NodeVe
 
 
 def store(_node: str, settings: Settings, question: StoreVerdictQuestion) -> NoAnswer:
-    """Store a verdict in place of that for the same version of NCCL.
+    """Store a verdict, or add it to that for the same machine and version of NCCL.
 
     :raises VerdictForOtherMachineError: it would not hold here.
     """
@@ -82,6 +98,9 @@ def store(_node: str, settings: Settings, question: StoreVerdictQuestion) -> NoA
         if differs:
             raise VerdictForOtherMachineError(difference=differs)
         folder = make_private_dir(settings.state_dir / "gpu-verdicts")
-        path = folder / f"nccl-{check_name('version of NCCL', verdict['nccl'])}.json"
+        machine = hashlib.sha256(json.dumps(verdict["machine"], sort_keys=True).encode()).hexdigest()
+        path = folder / f"nccl-{check_name('version of NCCL', verdict['nccl'])}-{machine[:12]}.json"
+        with dropping(CwError):  # there is none, or it is damaged
+            verdict = _merged(_read(path), verdict)
         write_json(path, _VerdictFile(version=1, verdict=verdict))
     return {}

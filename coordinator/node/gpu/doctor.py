@@ -7,8 +7,8 @@ import shutil
 from collections.abc import Iterator
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.gpu.machine import counted, this_machine
-from cw_snapshot.coordinator.gpu.stored_verdicts import THIS_NODE, holding_here, verdict_files
+from cw_snapshot.coordinator.node.gpu.machine import counted, this_machine
+from cw_snapshot.coordinator.node.gpu.stored_verdicts import THIS_NODE, holding_here, verdict_files
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import inventory, rdma
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
@@ -48,7 +48,8 @@ def _verdict_findings(settings: Settings) -> Iterator[Finding]:
     why = f"{THIS_NODE} {node['why_none']}"
     paths = verdict_files(settings)
     if paths:
-        what = "the stored verdict of `gpu-check` does not hold, so takes of new jobs pause for longer"
+        what = "the stored verdict of `gpu-check` does not hold, so new jobs recreate their communicators"
+        what += ", and this node may be no spare for others"
         fix = f"run `cw-snapshot gpu-check` and store its verdict; or remove {paths[0].parent}"
         yield Finding("gpu-verdict", Severity.WARNING, what, why, fix)
     else:

@@ -7,8 +7,8 @@ from contextlib import nullcontext
 import pytest
 
 from cw_snapshot.coordinator.config.settings import Settings, SettingsError, load_settings
-from cw_snapshot.coordinator.gpu import choice, combinations
-from cw_snapshot.coordinator.gpu.nvlink_domains import NvlinkDomainSplitError, require_shared_again
+from cw_snapshot.coordinator.node.gpu import choice, combinations
+from cw_snapshot.coordinator.node.gpu.nvlink_domains import NvlinkDomainSplitError, require_shared_again
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import RunningJob, assign_rules
 from cw_snapshot.coordinator.protocol.messages.mirror import with_mirror
@@ -35,7 +35,7 @@ ALONE = node(verdict(without=["keep-across-nodes", "keep-with-custom-storage"]))
 @pytest.mark.parametrize(
     ("nodes", "options", "on", "why"),
     [
-        ([ALL, ALL], {}, {KEEP, STEPS}, "has passed that, for NCCL 2.29.7"),
+        ([ALL, ALL], {}, {KEEP, STEPS}, "has passed that, if the job has NCCL 2.29.7"),
         ([ALL, node()], {}, set(), "n2 has none"),
         ([ALONE], {}, {KEEP, STEPS}, "has passed"),
         ([ALL, ALONE], {}, {STEPS}, "n2 has a verdict in which `a step` has failed"),
@@ -68,7 +68,7 @@ def test_a_spare_needs_what_the_choice_rests_on() -> None:
 
 @pytest.mark.parametrize(
     ("text", "features"),
-    [("auto", None), (" None", ()), ("between_steps, keep-communicators", (STEPS, KEEP))],
+    [("auto", None), ("", None), (" None", ()), ("between_steps, keep-communicators", (STEPS, KEEP))],
 )
 def test_the_setting_reaches_child_commands(text, features) -> None:
     settings = load_settings({"CW_SNAPSHOT_GPU_FEATURES": text}, {})

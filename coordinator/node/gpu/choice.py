@@ -66,7 +66,10 @@ def _by_verdicts(feature: str, needs: list[Ability], nodes: Mapping[str, NodeVer
     common = sorted(set.intersection(*versions.values()))
     if not common:
         return {_WHY + feature: "the nodes' verdicts are for different versions of NCCL"}
-    labels = {feature: "on", _WHY + feature: f"`gpu-check` has passed that, for NCCL {' and '.join(common)}"}
+    labels = {
+        feature: "on",
+        _WHY + feature: f"`gpu-check` has passed that, if the job has NCCL {' and '.join(common)}",
+    }
     return labels | {_CHECKED + need: ",".join(common) for need in needs}
 
 
@@ -76,7 +79,7 @@ def choose(
     """Return the labels to add to those of a job that starts with `--gpu`."""
     chosen = {}
     for feature in _WORDS:
-        if feature in labels:
+        if labels.get(feature) in ("on", "off"):
             chosen[_WHY + feature] = "the job's option or label says so"
         elif settings.gpu_features is None:
             chosen |= _by_verdicts(feature, _needs(feature, trees, settings), nodes)

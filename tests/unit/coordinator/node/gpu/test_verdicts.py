@@ -10,8 +10,8 @@ import pytest
 from cw_snapshot.coordinator.admin.gpu_check import storing
 from cw_snapshot.coordinator.admin.gpu_check.questions import AFTER, BEFORE, CheckStep, KeepStepName
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.gpu import stored_verdicts
-from cw_snapshot.coordinator.gpu.choice import Ability
+from cw_snapshot.coordinator.node.gpu import stored_verdicts
+from cw_snapshot.coordinator.node.gpu.choice import Ability, why_unfit
 from cw_snapshot.errors import CwError
 from tests.support.gpu_verdicts import MACHINE, verdict, write_archive
 
@@ -114,7 +114,8 @@ def test_each_nccl_has_its_newest_verdict(settings) -> None:
     newer = [verdict(without=["between-steps"]), verdict(nccl="2.30.7")]
     for each in newer:
         stored_verdicts.store("", settings, {"verdict": each})
-    assert stored_verdicts.holding_here(settings)["verdicts"] == newer
+    holding = stored_verdicts.holding_here(settings)["verdicts"]
+    assert sorted(holding, key=lambda stored: stored["nccl"]) == newer
     with pytest.raises(CwError):
         stored_verdicts.store("", settings, {"verdict": verdict(nccl="../x")})
 
@@ -125,3 +126,15 @@ def test_a_damaged_file_counts_as_no_verdict(settings, text) -> None:
     path.write_text(text)
     node = stored_verdicts.holding_here(settings)
     assert not node["verdicts"] and str(path) in node["why_none"]
+    stored_verdicts.store("", settings, {"verdict": verdict(nccl="2.30.7")})
+    assert stored_verdicts.holding_here(settings)["verdicts"] == [verdict(nccl="2.30.7")]
+
+
+@pytest.mark.parametrize("release", [MACHINE["release"], "2 (b)"])
+def test_a_partial_check_takes_nothing_from_running_jobs(settings, machine, release) -> None:
+    machine["release"] = release
+    partial = storing.verdict_of([step for step in steps_on(machine) if step.group != "keep"], "today")
+    stored_verdicts.store("", settings, {"verdict": partial})
+    assert not why_unfit({Ability.KEEP: ["2.29.7"]}, stored_verdicts.holding_here(settings, any_release=True))
+    (for_new_jobs,) = stored_verdicts.holding_here(settings)["verdicts"]
+    assert (Ability.KEEP in for_new_jobs["passed"]) == (release == MACHINE["release"])

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from cw_snapshot.coordinator.gpu import choice
+from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.protocol.messages.mirror import mirror_budget
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.snapshot.findings import Finding, Severity
