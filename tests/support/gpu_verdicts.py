@@ -54,7 +54,8 @@ def store_verdict(engine: Engine, lab: Lab | None = None, nodes: str = "", **opt
     if lab:
         nodes = nodes or ",".join(node.name for node in lab.plan.members)
         agent = agents.agent_pid(lab.folder, lab.node(nodes.split(",")[0]))
-        inside = ["nsenter", f"--mount=/proc/{agent}/ns/mnt"]
+        if agent:  # those that serve containers have our mounts
+            inside = ["nsenter", f"--mount=/proc/{agent}/ns/mnt"]
         where = ["--nodes", nodes, "--cluster", lab.cluster_file]
     machine = json.loads(
         subprocess.check_output([*inside, sys.executable, "-c", DESCRIBE], env=engine.environment)
