@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import signal
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -23,7 +24,7 @@ from cw_snapshot.coordinator.cluster.loss.node_survey import (
     undecided_migration_nodes,
 )
 from cw_snapshot.coordinator.cluster.loss.proofs import Proof, SilentNode
-from cw_snapshot.coordinator.cluster.loss.trees import is_outdated, reconstruct_job
+from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord, is_outdated, reconstruct_job
 from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
@@ -210,10 +211,10 @@ class FailureDetector:
     ) -> bool:
         """While a command changes the job, trees differ from its record for a good reason."""
         # A failed restore puts the record back and withdraws its lease, but a worker that has died in it
-        # leaves a lost tree. Another machine's restore would show in a shared record, or as a newer lease.
+        # leaves its tree's record. Another machine's restore would show in a shared record, or by its lease.
         is_newest = self.jobs.shared or (lease is not None and _is_lease_of(job, lease))
         was_rolled_back = is_newest and bool(job.leaving)
-        trees = [tree for tree in found.seen if not (was_rolled_back and tree.state == "lost")]
+        trees = [tree for tree in found.seen if not (was_rolled_back and _was_lost_or_killed(tree))]
         return is_outdated(job, trees) and not (migrating or self.jobs.is_locked(self.job))
 
     def _reconstruct(self, found: NodeSurvey, lease: leases.LeaseStatus | None) -> ClusterJob:
@@ -229,6 +230,10 @@ class FailureDetector:
                         job = replace(job, started=lease.started, nodes=nodes)
                     return job
             raise JobNotFoundError(job=self.job, evidence=[*offered.notes, "the job has no snapshot either"])
+
+
+def _was_lost_or_killed(tree: TreeRecord) -> bool:
+    return tree.state == "lost" or tree.exit_code == 128 + signal.SIGKILL
 
 
 def _is_lease_of(job: ClusterJob, lease: leases.LeaseStatus) -> bool:

@@ -15,7 +15,7 @@ FAILED_ONCE = {
     761: "the exit status of the incarnation before an undone restore counted as the job's failure",
     770: "simulated processes shared what one had learnt of the store's outage",
     803: "likewise",
-    2996: "a lost tree of a failed restore passed for a later incarnation, whose death nothing could prove",
+    2996: "a dead tree of a failed restore passed for a later incarnation, whose death nothing could prove",
     3803: "a new leader waited for minutes for its next try, without an alert",
     4823: "as 2996, without a cluster store",
     4860: "the simulation did not allow for the policy's longest wait",
