@@ -21,7 +21,7 @@ pytestmark = pytest.mark.root
 STARTS = ["send:fork", "send:go"]
 RESTORES = [*(f"restore:{phase}" for phase in RESTORE), "send:restored"]
 TAKES = [f"take:{phase}" for phase in TAKE]
-DECISIVE = ["send:go", "restore:go", "restore:complete", "take:shadow"]
+DECISIVE = ["send:go", "restore:skeleton", "restore:go", "restore:complete", "take:shadow"]
 
 
 class Trial:

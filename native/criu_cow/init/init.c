@@ -219,6 +219,8 @@ static void write_status(const struct options *o, int code, int signo)
 		renameat(o->status_dir, temp, o->status_dir, o->status_name);
 }
 
+static int command_has_succeeded;
+
 /* The file comes first: a placeholder that exits ends the container, and us. */
 static void report_end(const struct options *o, int status)
 {
@@ -227,6 +229,9 @@ static void report_end(const struct options *o, int status)
 	int signo = WIFSIGNALED(status) ? WTERMSIG(status) : 0;
 
 	write_status(o, code, signo);
+	/* criu kills the root if it fails or loses its caller. That job never ran, so this is not its status. */
+	if (o->restore && !command_has_succeeded && signo == SIGKILL)
+		return;
 	snprintf(text, sizeof(text), "exit %d %d", code, signo);
 	cw_tether_send(o, text);
 }
@@ -256,6 +261,7 @@ static int reap_until_exit(const struct options *o, pid_t command, int signals)
 		pid_t pid;
 
 		while ((pid = waitpid(-1, &status, WNOHANG | __WALL)) > 0) {
+			command_has_succeeded |= pid == command && !status;
 			/* An inner init adopts the job's orphans: we have no other child but criu. */
 			if (root == 1 ? pid != command : pid == root)
 				return status;

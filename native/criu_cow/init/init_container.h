@@ -2,7 +2,7 @@
  *
  * The tether is a SOCK_SEQPACKET socket to the container's placeholder:
  *   we send   begin              first
- *             exit CODE SIGNAL   when the job has ended, as in the status file
+ *             exit CODE SIGNAL   when the job has ended, as in the status file; not if criu has killed it
  *   we read   signal N           for the job's root; anything else is ignored
  *             end of file        kills the job
  */

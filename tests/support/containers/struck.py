@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import signal
 import socket
+import subprocess
 import sys
 from pathlib import Path
 
@@ -25,11 +26,20 @@ def be_agent() -> None:
     sys.exit(run())
 
 
+def delay_guard() -> None:
+    """Let criu notice our death first. It then kills the half-made tree by itself."""
+    guard = subprocess.check_output(["pgrep", "-P", str(os.getpid()), "cw-guard"], text=True).strip()
+    os.kill(int(guard), signal.SIGSTOP)
+    subprocess.Popen(["sh", "-c", f"sleep 1; kill -CONT {guard}"], start_new_session=True)
+
+
 def be_attendant(connection: socket.socket) -> None:
     from cw_snapshot.coordinator.standby import client
 
     def strike(now: str) -> None:
         if now == moment and FAULT.exists():
+            if (victim, now) == ("agent", "restore:skeleton"):
+                delay_guard()
             FAULT.unlink()
             standby = local_socket.credentials(connection)[0]
             for pid in (os.getppid(), os.getpid()) if victim == "agent" else (standby,):
