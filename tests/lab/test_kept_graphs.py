@@ -101,7 +101,7 @@ def test_takes_at_random_moments(
 
 @pytest.mark.parametrize(
     ("driver", "why"),
-    [("", "start the job with `--keep-communicators`"), slow("13000", "keeping needs driver 610")],
+    [("", "start the job with a stored verdict"), slow("13000", "keeping needs driver 610")],
     ids=["without-the-option", "older-driver"],
 )
 def test_a_take_that_cannot_keep_refuses_and_says_why(job: NcclJob, driver: str, why: str) -> None:

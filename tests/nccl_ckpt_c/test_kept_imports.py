@@ -95,6 +95,8 @@ def die(rank: Rank) -> None:
     """The fixture wants the pid to live on."""
     rank.begin("os.execve('/bin/sleep', ['sleep', '600'], {})")
     until(lambda: procfs.read_stat(rank.process.pid).comm == "sleep")
+    # The kernel releases its sockets after it has the new name.
+    until(lambda: procfs.read_stat(rank.process.pid).state == "S")
 
 
 def test_imports_return_with_their_access_and_old_handles_still_work(ranks: list[Rank]) -> None:
