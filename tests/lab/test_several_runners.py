@@ -85,7 +85,7 @@ def test_a_stopped_leader_changes_nothing(cluster: Cluster, start: StartRunners,
     runners = start("ab", DAILY, "on_node_loss: recover")
     runners.says("watching n1, n2", "a")
     cluster.lab.kill("n2")
-    eventually("it starts `recover`", lambda: runners.commands("a"), pause=0.005)
+    eventually("it starts `recover`", lambda: runners.runs_command("a", "recover"), pause=0.005)
     runners.signal("a", signal.SIGSTOP, commands=True)
     runners.says("(healed", "b")
     runners.file.write_text(f"{runners.file.read_text()}    paused: true\n")
@@ -99,7 +99,9 @@ def test_a_stopped_leader_changes_nothing(cluster: Cluster, start: StartRunners,
     eventually("its command has ended", lambda: not runners.commands("a"))
     after = cluster.engine.ok("ps", "--json").json["cluster_jobs"]
     assert [(job["incarnation"], job["nodes"]) for job in (*before, *after)] == [(1, ["n1", "n3"])] * 2
-    assert (len(runners.events), "recovered" in runners.log("a")) == (events, False)
+    # The process that posts the first loss may have been stopped too.
+    late = [(event["event"], event.get("nodes")) for event in runners.events[events:]]
+    assert late in ([], [("lost", ["n2"])]) and "recovered" not in runners.log("a")
     former = {**cluster.engine.environment, TERM: "an earlier term"}
     for words in (("take", "train"), ("recover", "train"), ("repo", "prune", "--scheduled")):
         assert cluster.engine.run(*words, "--json", env=former).json["code"] == "not-leader"

@@ -97,6 +97,13 @@ class Runners:
                 found += map(int, path.read_text().split())
         return found
 
+    def runs_command(self, name: str, word: str) -> bool:
+        for pid in self.commands(name):
+            with suppress(OSError):
+                if word in Path(f"/proc/{pid}/cmdline").read_text().split("\0"):
+                    return True
+        return False
+
     def signal(self, name: str, number: int, *, commands: bool = False) -> None:
         self.processes[name].send_signal(signal.SIGSTOP)
         for group in self.commands(name) if commands else ():

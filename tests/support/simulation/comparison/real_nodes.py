@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import os
 import signal
+import time
 from typing import Any
 
 from cw_snapshot.lab import agents, namespaces
 from tests.support.lab.faulty import Faulty
 from tests.support.root.kill_table import stopped
 from tests.support.simulation.comparison.scripts import (
+    LEASE_SECONDS,
     NODES,
     PROGRAM,
     Command,
@@ -68,5 +70,9 @@ class RealNodes:
         self._lab.isolate(node)
 
     def revive(self, node: str) -> None:
+        if node in self._isolated:
+            # As a witness, it has renewed its own tree's lease to the end. For one more term it may miss a
+            # new lease, which only a runner sends again. In the simulation, that time passes after each step.
+            time.sleep(LEASE_SECONDS + 1)
         self._isolated.discard(node)
         self._lab.revive(node)

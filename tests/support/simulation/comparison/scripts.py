@@ -37,7 +37,8 @@ class Event:
 Step = Command | Event
 
 _RUN = "run --job-id job --nodes n1,n2"
-_LEASE = "--lease 10s"
+LEASE_SECONDS = 10
+_LEASE = f"--lease {LEASE_SECONDS}s"
 _TAKE = "take job --max-pause 60s"
 _RESTORE = "restore latest:job --nodes n1,n2"
 _MIGRATE = "migrate job --from n2 --to n3 --max-pause 60s"
