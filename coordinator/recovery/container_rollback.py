@@ -338,13 +338,16 @@ class ContainerRollback:
         assert before.loss is not None
         ended = before.loss.incarnation if ended is None else ended
         deadline = runtime.monotonic() + deadlines.ROLLBACK.total_seconds()
+        skipped = before.silent
         while runtime.monotonic() < deadline:
-            found = self.survey(without=before.silent)
+            found = self.survey(without=skipped)
             new = {one.tree: one for one in found.seen if one.incarnation > ended}
             if self.is_restoring(found):
                 deadline = runtime.monotonic() + deadlines.ROLLBACK.total_seconds()
-            elif len(new) == self.trees and found.seen == self.survey(without=before.silent).seen:
+            elif len(new) == self.trees and found.seen == self.survey(without=skipped).seen:
                 return [new[tree] for tree in range(self.trees)]
+            elif skipped and len(new) < self.trees and any(tree.runs for tree in new.values()):
+                skipped = []  # a silent node may have returned, and its container have got the missing tree
             elif found.loss is None and not found.errors:  # a node that is silent may still have a container
                 break
             runtime.sleep(deadlines.RETRY.total_seconds())

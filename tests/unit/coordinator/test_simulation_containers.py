@@ -11,6 +11,7 @@ FAILED_ONCE = {
     292: "an answer for a standby whose node had rebooted was an internal error",
     **dict.fromkeys((364, 386, 392), "likewise"),
     436: "a stopped job was revived when the node with its record died",
+    468: "`recover` waited for a tree that had been restored on a node which had returned",
 }
 """Each seed that has failed, and what it has shown."""
 
