@@ -12,8 +12,8 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.gpu import (
     GPU_VERDICTS,
     NVLINK_DOMAIN,
-    DomainQuestion,
     NodeVerdicts,
+    NvlinkDomainQuestion,
     VerdictsQuestion,
 )
 from cw_snapshot.errors import CwError
@@ -55,7 +55,7 @@ def lacking_verdict(
 def domains_of(cluster: Cluster, nodes: Collection[str], limit: timedelta = CALL_TIMEOUT) -> dict[str, str]:
     """Return each node's domain of multi-node NVLink; empty if it has none, or can't say."""
     with cluster.connect(list(nodes)) as clients:
-        questions = {node: (clients[node], DomainQuestion()) for node in nodes}
+        questions = {node: (clients[node], NvlinkDomainQuestion()) for node in nodes}
         answers = ask_each(NVLINK_DOMAIN, questions, limit, only_reads=True)
     return {node: "" if isinstance(answer, CwError) else answer["domain"] for node, answer in answers.items()}
 

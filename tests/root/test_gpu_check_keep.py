@@ -47,7 +47,7 @@ def test_each_failed_question_has_its_own_fix() -> None:
 
     both = fix(KeepStepName.SHM, KeepStepName.GPU_DIRECT)
     assert "NCCL_SHM_DISABLE=1" in both and "NCCL_NET_GDR_LEVEL=LOC" in both
-    assert fix(KeepStepName.SHM, KeepStepName.CYCLES) == "start jobs without `--keep-communicators`"
+    assert fix(KeepStepName.SHM, KeepStepName.CYCLES).startswith("start jobs with `--gpu` alone")
 
 
 @real_nccl.needed

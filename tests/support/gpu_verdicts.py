@@ -10,7 +10,7 @@ import tarfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from cw_snapshot.coordinator.node.gpu.choice import Ability
+from cw_snapshot.coordinator.node.gpu.choice import GpuAbility
 from cw_snapshot.lab import agents
 from cw_snapshot.lab.labs import Lab
 from tests.support import real_nccl
@@ -32,7 +32,7 @@ def verdict(machine: Mapping = MACHINE, nccl: str = real_nccl.VERSION, without: 
         "machine": machine,
         "nccl": nccl,
         "checked": "2026-01-01T00:00:00+00:00",
-        "passed": [ability.value for ability in sorted(Ability) if ability not in without],
+        "passed": [ability.value for ability in sorted(GpuAbility) if ability not in without],
         "not_passed": dict.fromkeys(without, "`a step` has failed"),
         "failed": list(without),
     }

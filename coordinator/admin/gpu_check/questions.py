@@ -60,6 +60,7 @@ class KeepStepName(StrEnum):
 
 _NO_P2P = "if the shared memory files pass, give jobs that keep communicators NCCL_P2P_DISABLE=1"
 _NOT_NEEDED = "no take depends on that; restart the node if the driver hangs"
+_NOT_KEPT = "start jobs with `--gpu` alone, which keeps communicators only where that has passed"
 _KEEP_FIXES: Mapping[str, str] = {
     KeepStepName.EXPORTED: _NO_P2P,
     KeepStepName.RELEASED: _NO_P2P,
@@ -67,8 +68,8 @@ _KEEP_FIXES: Mapping[str, str] = {
     KeepStepName.SHM: "give jobs that keep communicators NCCL_SHM_DISABLE=1",
     KeepStepName.GRAPH: "turn your framework's CUDA graphs off",
     KeepStepName.STORAGE: "leave `gpu_custom_storage` off for jobs that keep communicators",
-    KeepStepName.NODES_PARALLEL: "start jobs on several nodes without `--keep-communicators`",
-    KeepStepName.NODES_PAUSES: "start jobs on several nodes without `--keep-communicators`",
+    KeepStepName.NODES_PARALLEL: _NOT_KEPT,
+    KeepStepName.NODES_PAUSES: _NOT_KEPT,
     KeepStepName.NODES_GRAPH: "on several nodes, turn your framework's CUDA graphs off",
     KeepStepName.GPU_DIRECT: "give jobs that keep communicators NCCL_NET_GDR_LEVEL=LOC",
     KeepStepName.MULTICAST: _NOT_NEEDED,
@@ -114,9 +115,7 @@ QUESTIONS = {
     "libcuda": GpuQuestion(
         "stacks", "containers with their own libcuda", "use images whose CUDA is no newer than the driver's"
     ),
-    "keep": GpuQuestion(
-        "options", "kept communicators", "start jobs without `--keep-communicators`", _KEEP_FIXES
-    ),
+    "keep": GpuQuestion("options", "kept communicators", _NOT_KEPT, _KEEP_FIXES),
     "shared": GpuQuestion(
         "stacks", "shared GPU memory is refused", "don't take jobs that share GPU memory outside NCCL"
     ),

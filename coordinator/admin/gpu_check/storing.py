@@ -13,7 +13,7 @@ from pathlib import Path
 from cw_snapshot.coordinator.admin.gpu_check.questions import AFTER, BEFORE, CheckStep, KeepStepName
 from cw_snapshot.coordinator.cluster.agents import Cluster, ask_each
 from cw_snapshot.coordinator.host.trusted_paths import check_file
-from cw_snapshot.coordinator.node.gpu.choice import Ability
+from cw_snapshot.coordinator.node.gpu.choice import GpuAbility
 from cw_snapshot.coordinator.protocol.messages.checks import check
 from cw_snapshot.coordinator.protocol.messages.gpu import (
     STORE_GPU_VERDICT,
@@ -26,13 +26,13 @@ from cw_snapshot.errors import CwError, ExitCode
 _MOST_BYTES = 64 << 20
 """Of a check.json that is read. A real one has less than a megabyte."""
 _COSTS = {
-    Ability.KEEP: (
+    GpuAbility.KEEP: (
         "gains: the pause has no start-up of NCCL, and NCCL calls in CUDA graphs can be taken",
         "costs: RDMA goes through our net plugin, and graphs copy through NCCL's buffers. A job moves only "
         "to nodes with a verdict and the same layout",
         "risks: if the driver does not give back shared memory after a take, the job is killed",
     ),
-    Ability.BETWEEN_STEPS: (
+    GpuAbility.BETWEEN_STEPS: (
         "gains: a torch job's activations and cache are neither copied nor stored",
         "costs: a take waits for up to three steps, and the next step allocates its cache again. Jobs get a "
         "hook on their PYTHONPATH",
@@ -62,7 +62,7 @@ class VerdictNotStoredError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-def _needed(machine: GpuMachine) -> dict[Ability, list[str]]:
+def _needed(machine: GpuMachine) -> dict[GpuAbility, list[str]]:
     """Return the steps and groups that each ability needs: all that ask about hardware that this node has."""
     step = KeepStepName
     local: list[str] = [step.EXPORTED, step.RELEASED, step.PAUSES, step.GRAPH, step.CYCLES]
@@ -72,10 +72,10 @@ def _needed(machine: GpuMachine) -> dict[Ability, list[str]]:
     if machine["nics"]:
         across.append(step.GPU_DIRECT)
     return {
-        Ability.KEEP: local,
-        Ability.KEEP_ACROSS_NODES: [*local, *across],
-        Ability.KEEP_WITH_CUSTOM_STORAGE: [*local, step.STORAGE],
-        Ability.BETWEEN_STEPS: ["between-steps"],
+        GpuAbility.KEEP: local,
+        GpuAbility.KEEP_ACROSS_NODES: [*local, *across],
+        GpuAbility.KEEP_WITH_CUSTOM_STORAGE: [*local, step.STORAGE],
+        GpuAbility.BETWEEN_STEPS: ["between-steps"],
     }
 
 
@@ -109,7 +109,7 @@ def verdict_of(steps: Sequence[CheckStep], begun: str) -> GpuVerdict | None:
 def consequences(verdict: GpuVerdict) -> list[str]:
     """Return lines that say what `--gpu` chooses with a verdict, and what each faster way costs and risks."""
     lines = [f"With this verdict stored, `run --gpu` chooses for new jobs with NCCL {verdict['nccl']}:"]
-    for ability in Ability:
+    for ability in GpuAbility:
         if ability in verdict["passed"]:
             lines += [f"yes   {ability}", *(f"        {line}" for line in _COSTS.get(ability, ()))]
         else:

@@ -29,7 +29,7 @@ _WORDS = {
 """What takes do without each feature, and with it."""
 
 
-class Ability(StrEnum):
+class GpuAbility(StrEnum):
     """What a verdict can show of a node."""
 
     KEEP = KEEP_LABEL
@@ -38,12 +38,12 @@ class Ability(StrEnum):
     BETWEEN_STEPS = BETWEEN_STEPS_LABEL
 
 
-def _needs(feature: str, trees: int, settings: Settings) -> list[Ability]:
-    needs = [Ability(feature)]
+def _needs(feature: str, trees: int, settings: Settings) -> list[GpuAbility]:
+    needs = [GpuAbility(feature)]
     if feature == KEEP_LABEL and trees > 1:
-        needs.append(Ability.KEEP_ACROSS_NODES)
+        needs.append(GpuAbility.KEEP_ACROSS_NODES)
     if feature == KEEP_LABEL and settings.gpu_custom_storage:
-        needs.append(Ability.KEEP_WITH_CUSTOM_STORAGE)
+        needs.append(GpuAbility.KEEP_WITH_CUSTOM_STORAGE)
     return needs
 
 
@@ -58,7 +58,7 @@ def _why_not_passed(node: NodeVerdicts, needs: Collection[str]) -> str:
     return f"has a verdict in which {reason}" if reason else node["why_none"]
 
 
-def _by_verdicts(feature: str, needs: list[Ability], nodes: Mapping[str, NodeVerdicts]) -> dict[str, str]:
+def _by_verdicts(feature: str, needs: list[GpuAbility], nodes: Mapping[str, NodeVerdicts]) -> dict[str, str]:
     versions = {name: _passed_with(node, needs) for name, node in nodes.items()}
     lacking = [name for name in nodes if not versions[name]]
     if lacking:

@@ -47,7 +47,7 @@ def _beside_same_step(tree: GpuTreeFacts) -> list[str]:
 
 
 def findings(tree: GpuTreeFacts) -> Iterator[Finding]:
-    checked = choice.checked_abilities(tree.labels).get(choice.Ability.KEEP, ())
+    checked = choice.checked_abilities(tree.labels).get(choice.GpuAbility.KEEP, ())
     for version in sorted(nccl_versions(filter(can_keep, tree.ranks)) - {*_KEPT_IN_TESTS, *checked}):
         fix = "run `gpu-check` with the job's --python, store its verdict, and leave the choice to `--gpu`"
         yield _untested(f"kept communicators with NCCL {version}", fix)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.protocol.messages.gpu import DomainAnswer, DomainQuestion
+from cw_snapshot.coordinator.protocol.messages.gpu import NvlinkDomainAnswer, NvlinkDomainQuestion
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame
 from cw_snapshot.snapshot.gpu import inventory
@@ -47,5 +47,5 @@ def require_shared_again(before: Sequence[str], nodes: Sequence[str], after: Seq
         raise NvlinkDomainSplitError(evidence=evidence[:_SHOWN])
 
 
-def answer(_node: str, _settings: Settings, _question: DomainQuestion) -> DomainAnswer:
+def answer(_node: str, _settings: Settings, _question: NvlinkDomainQuestion) -> NvlinkDomainAnswer:
     return {"domain": inventory.nvlink_domain()}

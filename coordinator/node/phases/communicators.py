@@ -196,7 +196,7 @@ class TreeCommunicators:
         """
         self.ranks = self._find_ranks()
         wanted = wants_between_steps(labels)
-        checked = choice.checked_abilities(labels).get(choice.Ability.BETWEEN_STEPS)
+        checked = choice.checked_abilities(labels).get(choice.GpuAbility.BETWEEN_STEPS)
         if checked:
             # Nobody has asked for it, so a job without optimizers or with another NCCL gets no warning.
             statuses = self.ranks.send("status")

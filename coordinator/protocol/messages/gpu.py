@@ -29,7 +29,7 @@ class GpuVerdict(TypedDict):
     checked: str
     """When the check began."""
     passed: list[str]
-    """Values of `choice.Ability`."""
+    """Values of `choice.GpuAbility`."""
     not_passed: dict[str, str]
     """For each of the others, the first step that has failed or was not made."""
     failed: list[str]
@@ -54,15 +54,15 @@ class StoreVerdictQuestion(TypedDict):
     """The caller. The agent sets this."""
 
 
-class DomainQuestion(TypedDict):
+class NvlinkDomainQuestion(TypedDict):
     pass
 
 
-class DomainAnswer(TypedDict):
+class NvlinkDomainAnswer(TypedDict):
     domain: str
     """The node's domain of multi-node NVLink; empty if it has none, or if NVML does not tell."""
 
 
 GPU_VERDICTS = Topic[VerdictsQuestion, NodeVerdicts]("gpu-verdicts")
 STORE_GPU_VERDICT = Topic[StoreVerdictQuestion, NoAnswer]("store-gpu-verdict")
-NVLINK_DOMAIN = Topic[DomainQuestion, DomainAnswer]("nvlink-domain")
+NVLINK_DOMAIN = Topic[NvlinkDomainQuestion, NvlinkDomainAnswer]("nvlink-domain")

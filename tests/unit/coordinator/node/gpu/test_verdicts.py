@@ -11,11 +11,11 @@ from cw_snapshot.coordinator.admin.gpu_check import storing
 from cw_snapshot.coordinator.admin.gpu_check.questions import AFTER, BEFORE, CheckStep, KeepStepName
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.gpu import stored_verdicts
-from cw_snapshot.coordinator.node.gpu.choice import Ability, why_unfit
+from cw_snapshot.coordinator.node.gpu.choice import GpuAbility, why_unfit
 from cw_snapshot.errors import CwError
 from tests.support.gpu_verdicts import MACHINE, verdict, write_archive
 
-KEEPING = set(Ability) - {Ability.BETWEEN_STEPS}
+KEEPING = set(GpuAbility) - {GpuAbility.BETWEEN_STEPS}
 
 
 def steps_on(machine) -> list[CheckStep]:
@@ -31,15 +31,15 @@ def steps_on(machine) -> list[CheckStep]:
 @pytest.mark.parametrize(
     ("name", "hardware", "lost"),
     [
-        ("machine", {}, set(Ability)),
-        ("nothing is left", {}, set(Ability)),
-        ("equal losses", {}, {Ability.BETWEEN_STEPS}),
+        ("machine", {}, set(GpuAbility)),
+        ("nothing is left", {}, set(GpuAbility)),
+        ("equal losses", {}, {GpuAbility.BETWEEN_STEPS}),
         (KeepStepName.GRAPH, {}, KEEPING),
         (KeepStepName.PARALLEL, {}, KEEPING),
         (KeepStepName.P2P, {"gpus": {"H100": 1}}, set()),
-        (KeepStepName.GPU_DIRECT, {}, {Ability.KEEP_ACROSS_NODES}),
+        (KeepStepName.GPU_DIRECT, {}, {GpuAbility.KEEP_ACROSS_NODES}),
         (KeepStepName.GPU_DIRECT, {"nics": {}}, set()),
-        (KeepStepName.STORAGE, {}, {Ability.KEEP_WITH_CUSTOM_STORAGE}),
+        (KeepStepName.STORAGE, {}, {GpuAbility.KEEP_WITH_CUSTOM_STORAGE}),
         (KeepStepName.MULTICAST, {}, set()),
     ],
 )
@@ -47,13 +47,13 @@ def test_only_what_has_run_has_passed(name, hardware, lost, outcome) -> None:
     steps = steps_on(MACHINE | hardware)
     next(step for step in steps if step.name == name).verdict = outcome
     result = storing.verdict_of(steps, "today")
-    assert set(result["passed"]) == set(Ability) - lost
+    assert set(result["passed"]) == set(GpuAbility) - lost
     assert all(name in result["not_passed"][ability] for ability in lost)
 
 
 def test_a_group_that_was_left_out_has_not_passed() -> None:
     steps = [step for step in steps_on(MACHINE) if step.group != "keep"]
-    assert storing.verdict_of(steps, "today")["passed"] == [Ability.BETWEEN_STEPS]
+    assert storing.verdict_of(steps, "today")["passed"] == [GpuAbility.BETWEEN_STEPS]
     assert storing.verdict_of([], "today") is None
 
 
@@ -135,6 +135,8 @@ def test_a_partial_check_takes_nothing_from_running_jobs(settings, machine, rele
     machine["release"] = release
     partial = storing.verdict_of([step for step in steps_on(machine) if step.group != "keep"], "today")
     stored_verdicts.store("", settings, {"verdict": partial})
-    assert not why_unfit({Ability.KEEP: ["2.29.7"]}, stored_verdicts.holding_here(settings, any_release=True))
+    assert not why_unfit(
+        {GpuAbility.KEEP: ["2.29.7"]}, stored_verdicts.holding_here(settings, any_release=True)
+    )
     (for_new_jobs,) = stored_verdicts.holding_here(settings)["verdicts"]
-    assert (Ability.KEEP in for_new_jobs["passed"]) == (release == MACHINE["release"])
+    assert (GpuAbility.KEEP in for_new_jobs["passed"]) == (release == MACHINE["release"])
