@@ -25,7 +25,7 @@ slow = pytest.mark.slow
 
 WITH_WANDB = PROJECT / ".venv/stacks/bin/python"
 SMI_OF_A_CGROUP = """#!/bin/sh
-case "$1" in --query-gpu=uuid*) ;; *) exit ;; esac
+case "$1" in --query-gpu=uuid*) ;; *=driver_version) exec echo 580.1 ;; *) exit ;; esac
 usable=
 for number in 0 1; do
     uuid=GPU-00000000-0000-0000-0000-00000000000$((number + 1))
