@@ -12,6 +12,10 @@ from cw_snapshot.legacy.finding_texts import is_idle_connection
 
 NOT_RESTORABLE = "not-restorable"
 """The code of findings that say a snapshot could not be restored. `take --stop` then leaves the job alive."""
+LEFT_BEHIND = "volatile-files"
+"""The code of findings about temporary files that don't come with the job."""
+HALF_WRITTEN = "half-written"
+"""The code of findings that say the job was taken in the middle of a save."""
 _MAX_EVIDENCE = 3
 """How many pieces of evidence are shown when identical findings are merged; 512 ranks would list 512
 descriptors.

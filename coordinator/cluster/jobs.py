@@ -482,6 +482,7 @@ def start(
                 user=request.user or "",
                 labels=with_allocation_labels(request.labels, environment),
                 ends=allocation_end(environment),
+                folder=str(request.folder.absolute()),
                 kind="processes",
                 should_run=True,
             )

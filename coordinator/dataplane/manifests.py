@@ -8,7 +8,8 @@ from typing import Any
 
 from cw_snapshot.snapshot.files.container.changes_format import streams_of
 from cw_snapshot.snapshot.files.container.standby_libraries import stored_builds
-from cw_snapshot.snapshot.files.libraries.take import KEY as LIBRARY_COPIES
+from cw_snapshot.snapshot.files.libraries.take import copies_of
+from cw_snapshot.snapshot.files.take.required_paths import closed_files_of
 from cw_snapshot.snapshot.gpu.arenas import stream_name
 from cw_snapshot.snapshot.images.metadata.describe import CONTAINER_SCHEMA, SCHEMA
 from cw_snapshot.snapshot.images.metadata.schema import find_problem
@@ -30,10 +31,10 @@ def open_tree(repository: Repository, ref: ManifestRef) -> TreeReader:
     reader, name = TreeReader(repository, ref), manifest_name(ref.digest)
     _check_metadata(reader.metadata, name)
     files = {name for name, stream in reader.streams.items() if stream.size is not None}
-    records = [*reader.metadata["files"], *reader.metadata.get("closed_files", ())]
+    records = [*reader.metadata["files"], *closed_files_of(reader.metadata)]
     carried = {file.get("carried", "") for file in records} - {""}
     carried |= {build.stream(file) for build in stored_builds(reader.metadata) for file in build.sizes}
-    carried |= set(reader.metadata.get(LIBRARY_COPIES, {}).values())
+    carried |= set(copies_of(reader.metadata).values())
     if absent := sorted((carried | streams_of(reader.metadata)) - files):
         raise ManifestDamagedError(
             name=name, what=f"the stream {absent[0]}, which holds the content of a file, is missing"

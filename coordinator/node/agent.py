@@ -516,7 +516,7 @@ def _job_facts(view: JobView) -> wire.JobFacts:
         exit_code=view.exit_code or 0,
         signal=view.signal,
         log=view.record.log,
-        findings=running_findings.to_wire(view.record) if view.runs else "",
+        findings=running_findings.to_wire(view),
     )
 
 

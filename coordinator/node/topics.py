@@ -14,6 +14,7 @@ from cw_snapshot.coordinator.protocol.messages import (
     mirror,
     probes,
     prune,
+    restore,
     same_step,
     surveys,
     topics,
@@ -58,6 +59,7 @@ class TopicRoute:
 
 ROUTES: dict[str, TopicRoute] = {
     # Jobs
+    restore.CHECK_FILES: TopicRoute("node.jobs.file_check:answer"),
     topics.END_OLDER_COPIES: TopicRoute("node.jobs.older_copies:end"),
     topics.LISTENERS: TopicRoute("node.jobs.listeners:answer", for_users=True),
     topics.RANKS: TopicRoute("node.jobs.rank_states:answer", for_users=True, needs_caller=True),

@@ -17,15 +17,8 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages.checks import BadMessageError, check
-from cw_snapshot.coordinator.protocol.messages.migration import (
-    ContainerInput,
-    CutInput,
-    PreCopyInput,
-    RebuildInput,
-)
+from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceReply, QuiesceReport
-from cw_snapshot.coordinator.protocol.messages.restore import FetchInput
-from cw_snapshot.coordinator.protocol.messages.take import ShadowInput
 from cw_snapshot.coordinator.protocol.transport import (
     BytesDone,
     InboxMessage,
@@ -42,7 +35,6 @@ from cw_snapshot.legacy.coordinator_claims import answer_claim
 from cw_snapshot.storage.interfaces import ChunkBroker
 
 _log = logging.getLogger(__name__)
-PhaseInput = ShadowInput | FetchInput | CutInput | PreCopyInput | RebuildInput | ContainerInput
 
 
 class AgentTransport(Transport):
@@ -60,14 +52,14 @@ class AgentTransport(Transport):
         self._begins = begins
         self._outboxes: dict[str, asyncio.Queue[wire.ToNode | None]] = {m: asyncio.Queue() for m in clients}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._inputs: Mapping[str, PhaseInput] = {}
+        self._inputs: Mapping[str, JsonObject] = {}
         names = {begin.tree: name for name, begin in begins.items()}
         self._rest_of_group = {
             name: [names[tree] for tree in begin.take.group.trees[1:]] for name, begin in begins.items()
         }
         runtime.wait_for(self._start(clients, begins))
 
-    def attach_inputs(self, inputs: Mapping[str, PhaseInput]) -> None:
+    def attach_inputs(self, inputs: Mapping[str, JsonObject]) -> None:
         """Keep a JSON message for each of these participants, to be sent along with the command for the next
         phase.
         """

@@ -48,7 +48,7 @@ def with_gpus_of_job(request: TakeRequest, store: JobRecords) -> TakeRequest:
 
 def _uses_gpus(job: str, pid: int, store: JobRecords) -> bool:
     with dropping(CwError):  # the take names what is wrong with the job
-        if pid:
-            return bool(CudaBackend.find(gather(tree.find(pid))))
+        if pid:  # init is no job, and is refused as that whatever runs below it
+            return pid > 1 and bool(CudaBackend.find(gather(tree.find(pid))))
         return choice.uses_gpus((store.on_nodes(job) or store.find(job).record).labels)
     return False

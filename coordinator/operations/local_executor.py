@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import platform
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, cast
@@ -25,6 +25,7 @@ from cw_snapshot.coordinator.operations.phase_driver import OperationResult
 from cw_snapshot.coordinator.operations.reports import TakeReport
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
 from cw_snapshot.coordinator.protocol.barrier import Phase, Vote
+from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary, job_of, summary_of
 from cw_snapshot.coordinator.protocol.node_requests import NodeRequest
 from cw_snapshot.coordinator.protocol.transport import (
@@ -84,6 +85,9 @@ class LocalTransport(Transport):
         """
         self._name = name
         self._over = False
+
+    def attach_inputs(self, inputs: Mapping[str, JsonObject]) -> None:
+        self.participant.receive_input(inputs[self._name])
 
     def send_phase(self, phase: Phase) -> None:
         if phase is Phase.ABORT:

@@ -186,6 +186,8 @@ class RestoreReport:
     """Findings about what would make later takes fail on the job's new nodes or in its new containers, as
     JSON for the job's record.
     """
+    later_entries: list[str] = field(default_factory=list)
+    """What the job's user has made in the job's folders after the snapshot, checkpoints first."""
 
     @property
     def log_begin(self) -> int | None:
@@ -203,6 +205,7 @@ class RestoreReport:
             "poured_bytes": sum(facts.get("poured_bytes", 0) for facts in self.node_facts.values()),
             "findings": [one for tree in self.node_facts.values() for one in tree.get("findings", ())],
             "start_findings": self.start_findings,
+            "later_entries": self.later_entries,
             "files": [one for tree in self.node_facts.values() for one in tree.get("files", ())],
             "notes": self.notes,
         }

@@ -76,6 +76,8 @@ class RestoreRequest:
     """The id of the recovery that this restore is a part of."""
     least_incarnation: int = 0
     """In a cluster, the new incarnation's number is not below this one."""
+    ended_by: float | None = None
+    """With `replaces`: a time by which that incarnation had ended, in seconds since 1970."""
 
     @property
     def is_placed(self) -> bool:

@@ -9,6 +9,7 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.signals import defer_signals
 from cw_snapshot.coordinator.operations.containers import check_targets, container_fields
 from cw_snapshot.coordinator.operations.executor import Executor, ProgressSink, RestorePlacement
+from cw_snapshot.coordinator.operations.files.later_files import LaterFilesReview, lost_time
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult, PhaseDriver
 from cw_snapshot.coordinator.operations.placement import participant_names
 from cw_snapshot.coordinator.operations.reports import RestoreReport
@@ -17,7 +18,7 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Barrier, Phase
 from cw_snapshot.coordinator.protocol.messages import restore as restore_messages
 from cw_snapshot.coordinator.protocol.messages.records import JobRecordJson
-from cw_snapshot.coordinator.protocol.messages.restore import RestoredTree, StartChecks
+from cw_snapshot.coordinator.protocol.messages.restore import LostTime, RestoredTree, StartChecks
 from cw_snapshot.coordinator.protocol.messages.summary import records_of, summary_of
 from cw_snapshot.coordinator.protocol.node_requests import AddressTables, NodeRestoreRequest
 from cw_snapshot.coordinator.records.jobs import start_findings
@@ -84,10 +85,16 @@ def restore(
             details["within"] = request.within
     report = RestoreReport(commit.job, commit.snapshot, executor.in_cluster)
     with executor.session("restore", commit.job, details, progress):
+        lost = lost_time(request, commit, executor.store, in_cluster=executor.in_cluster)
+        later = LaterFilesReview(request.files, commit, lost, executor.store, repository)
         try:
             with executor.place_restore(request, commit, repository) as placed:
-                node_requests = _node_requests(request, commit, placed, executor, plan_only=plan_only)
-                done = _run_phases(executor, placed, node_requests, repository)
+                node_requests = _node_requests(request, commit, placed, executor, lost, plan_only=plan_only)
+                done = _run_phases(executor, placed, node_requests, repository, later)
+                if plan_only:
+                    later.read_plans(done.results(restore_messages.PLAN))
+                report.later_entries = later.entries
+                report.notes += later.notes
                 _fill_report(placed, done, report)
                 executor.raise_restore_failure(commit.job, done, placed)
                 _keep_start_findings(request, executor, report)
@@ -118,7 +125,13 @@ def _refuse_if_original_runs(commit: Commit) -> None:
 
 
 def _node_requests(
-    request: RestoreRequest, commit: Commit, placed: RestorePlacement, executor: Executor, *, plan_only: bool
+    request: RestoreRequest,
+    commit: Commit,
+    placed: RestorePlacement,
+    executor: Executor,
+    lost: LostTime,
+    *,
+    plan_only: bool,
 ) -> list[NodeRestoreRequest]:
     summary = summary_of(commit)
     taken = records_of(summary) or [summary.get("job")] * len(commit.nodes)
@@ -140,8 +153,13 @@ def _node_requests(
             commit.snapshot,
             node.ref,
             placed.incarnation,
-            {**records[tree], "start": start, "outside": placed.outside[tree] if placed.outside else []},
-            request.files,
+            {
+                **records[tree],
+                "start": start,
+                "lost": lost,
+                "outside": placed.outside[tree] if placed.outside else [],
+            },
+            request.files.for_open_files,
             request.redirect_to,
             executor.settings.trust,
             plan_only,
@@ -157,6 +175,7 @@ def _run_phases(
     placed: RestorePlacement,
     node_requests: Sequence[NodeRestoreRequest],
     repository: Repository,
+    later: LaterFilesReview,
 ) -> OperationResult:
     def before(phase: Phase) -> None:
         executor.before_phase(phase)
@@ -165,6 +184,12 @@ def _run_phases(
                 executor.check_holds()
         if phase is Phase.FETCH:
             placed.confirm()
+        if phase is Phase.SKELETON:  # from the next phase on, the nodes don't wait for long
+            plans = driver.result.results(restore_messages.PLAN)
+            later.read_plans(plans)
+            if later.entries:
+                searchers = [name for name, plan in plans.items() if "later" in plan]
+                transport.attach_inputs(dict.fromkeys(searchers, later.node_input()))
         if phase is Phase.GO:
             defer_signals()  # once the job runs, no signal kills it again
 

@@ -190,7 +190,7 @@ def _take(
                 caches.drop_older()
         if phase is Phase.SHADOW:
             dumps = driver.result.results(take_messages.SKELETON)
-            terminals.repeat_if_unread(dumps.values(), attempt, gpu=request.gpu)
+            terminals.repeat_if_unread(dumps.values(), attempt, gpu=request.gpu, ends_job=request.stop)
             for lost in executor.check_connections(dumps, force=request.force):
                 report.warn("tcp-unaccepted", f"not in the snapshot: {lost}")
         executor.before_phase(phase)

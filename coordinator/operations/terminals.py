@@ -16,8 +16,8 @@ from cw_snapshot.errors.handling import Blame, Retry
 class TerminalInUseError(CwError):
     """A terminal (tty) of the job had input that the job had not read yet.
 
-    Fix: none is needed. cw-snapshot repeats the operation automatically, and warns if the input is still
-    unread.
+    Fix: try again when the job has read that input. A restored job would miss it, and might wait for ever.
+    If the job never reads it, take the job without --stop, and then end it with `cw-snapshot stop`.
     """
 
     code = "terminal-in-use"
@@ -26,16 +26,21 @@ class TerminalInUseError(CwError):
     blames = Blame.JOB
 
 
-def repeat_if_unread(dumps: Iterable[DumpResult], attempt: Attempt, *, gpu: bool) -> None:
+def repeat_if_unread(dumps: Iterable[DumpResult], attempt: Attempt, *, gpu: bool, ends_job: bool) -> None:
     """Raise :class:`TerminalInUseError` if a dump lacks a terminal's bytes, and a new attempt may help.
 
     Otherwise the operation goes on, and warns. Bytes that are unread in two attempts may never be
     read, like keys that somebody has typed into a training's window. A second pause of GPUs costs too much
     for the same guess.
+
+    :param ends_job: only the dump would be left of the tree, so the operation never goes on (P6).
     """
     terminals = [terminal for dump in dumps for terminal in dump.get("unread_terminals", ())]
     repeated = any(earlier["code"] == TerminalInUseError.code for earlier in attempt.earlier)
     is_last = len(attempt.earlier) + 1 == ATTEMPTS
     may_repeat = not (gpu or repeated or is_last)
-    if terminals and may_repeat:
-        raise TerminalInUseError(evidence=terminals)
+    if terminals and (may_repeat or ends_job):
+        error = TerminalInUseError(evidence=terminals)
+        if gpu:
+            error.retry = Retry.AFTER_FIX
+        raise error

@@ -23,13 +23,13 @@ from cw_snapshot.coordinator.policy.config.model import HookCommand, RetentionCo
 from cw_snapshot.coordinator.policy.config.rules import JobRules
 from cw_snapshot.coordinator.policy.event_text import event_text
 from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyTask
-from cw_snapshot.coordinator.policy.schedule.due import URGENT_REASONS, RunOutcome, RunReason
+from cw_snapshot.coordinator.policy.schedule.due import REPEATS_IN_SAVE, URGENT_REASONS, RunOutcome, RunReason
 from cw_snapshot.coordinator.policy.subprocesses import CLI_ARGV, LOW_PRIORITY_CLI_ARGV, CommandResult
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.leader import TERM, NotLeaderError
 from cw_snapshot.coordinator.records.requester import VIA
 from cw_snapshot.errors import ExitCode
-from cw_snapshot.snapshot.findings import Finding, label, merge_similar
+from cw_snapshot.snapshot.findings import HALF_WRITTEN, Finding, label, merge_similar
 from cw_snapshot.storage.catalog.owners import latest
 from cw_snapshot.storage.format.commit import snapshot_time
 
@@ -114,6 +114,8 @@ class CommandTaskExecutor(TaskExecutor):
         self._urgent_step_wait = deadlines.step_wait(settings.step_wait, stop=True)
         self._log = log
         self._warned: dict[str, set[str]] = {}
+        self._takes_in_saves: dict[str, int] = {}
+        """How many takes in a row have caught each job in a save."""
 
     async def execute(
         self, task: PolicyTask, job: str, rules: JobRules, why: RunReason, stats: JobStats
@@ -191,7 +193,19 @@ class CommandTaskExecutor(TaskExecutor):
             await self._report_failure(run, ended.error, ended.message)
             return RunOutcome.HARMED if ended.code == ExitCode.HARMED else RunOutcome.FAILED
         await self._after_take(run, ended.document, begun)
+        if self._must_repeat(job, ended.document):
+            self._log(f"{job}: it was in the middle of a save, so it is taken again soon")
+            return RunOutcome.IN_SAVE  # without retention: an older snapshot may be the only good one
+        if rules.retention is not None:
+            await self._apply_retention(run, rules.retention)
         return RunOutcome.GOOD
+
+    def _must_repeat(self, job: str, report: Mapping[str, Any]) -> bool:
+        earlier = self._takes_in_saves.pop(job, 0)
+        if all(finding["code"] != HALF_WRITTEN for finding in report.get("findings", [])):
+            return False
+        self._takes_in_saves[job] = earlier + 1
+        return earlier < REPEATS_IN_SAVE
 
     async def _after_take(self, run: _TaskRun, report: Mapping[str, Any], begun: float) -> None:
         stats, pause, pages = run.stats, report.get("pause_seconds"), report.get("pages") or {}
@@ -210,8 +224,6 @@ class CommandTaskExecutor(TaskExecutor):
         if failed := await self._hooks(run.rules.hooks.after, run, run.event("after", take=report)):
             self._log(f"{run.job}: {failed}")
         await self._report_success(run, take=report)
-        if run.rules.retention is not None:
-            await self._apply_retention(run, run.rules.retention)
 
     def _warn(self, job: str, report: Mapping[str, Any]) -> None:
         """Log the preflight findings in a take's report. Those whose code the job's previous take also

@@ -74,6 +74,10 @@ class Transport(ABC):
     participant in the same process gets it when it undoes its part, to attach details such as criu's log.
     """
 
+    def attach_inputs(self, inputs: Mapping[str, JsonObject]) -> None:
+        """Keep a message for each of these participants, to be sent with the next phase."""
+        raise NotImplementedError
+
     @abstractmethod
     def send_phase(self, phase: Phase) -> None:
         """Tell every participant to run a phase."""

@@ -25,6 +25,7 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.node.gpu.stored_verdicts import THIS_NODE, holding_here
+from cw_snapshot.coordinator.node.jobs.set_aside import put_back_in_container
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.node.same_step.injection import with_hooks, zone_variables
 from cw_snapshot.coordinator.operations.executor import NoProgress
@@ -555,6 +556,8 @@ def _start(
     trail = audit.action(caller.settings, "run", job=job, owner=target.owner)
     with trail, job_lock(store.lock_path(job), job):
         unused, own = store.next_incarnation(job, incarnation)
+        for line in put_back_in_container(job, peer.pid, caller.container, caller.request.command):
+            caller.log(f"note: {line}")
         variables = _variables(caller, gpu, early=early, hook=hook, mirror=mirror)
         for name, value in variables.items() - caller.environment.items():
             send(caller.connection, f"env {name}={value}")

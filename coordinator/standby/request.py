@@ -25,7 +25,7 @@ native/standby/standby.h.
 _HEAD = re.compile(r"1 (begin|notice|ended) ([0-9]{1,7})")
 _RANKS = ("NODE_RANK", "JOB_COMPLETION_INDEX", "SLURM_NODEID")
 _MAX_TREES = 4096
-_POLICIES = ("rewind", "keep", "refuse")
+_POLICIES = ("rewind", "set-aside", "keep", "refuse")
 
 
 @dataclass(frozen=True, slots=True)

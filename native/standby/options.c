@@ -35,6 +35,7 @@ static const char help[] =
 	"  --on-signal NAME   On this signal, such as TERM, take the job, end it, and exit with 75.\n"
 	"  --grace TIME       How long to retry that take (default: 30s).\n"
 	"  --files POLICY     rewind (default), keep or refuse files that changed after the snapshot.\n"
+	"                     set-aside rewinds, and moves the job's later checkpoints out of its way.\n"
 	"  --gpu              The job uses NVIDIA GPUs.\n"
 	"  --between-steps    With --gpu: takes of a torch job wait for the end of a step, and leave out the\n"
 	"                     free blocks of its GPU memory. Give it to all of the job's containers.\n"

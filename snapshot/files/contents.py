@@ -23,6 +23,8 @@ from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 from cw_snapshot.snapshot.kernel.pagemap import Runs
 from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE, Mapping, OpenDescriptor
 
+NODE_LOCAL = ("ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs", "tmpfs", "overlay")
+"""The types of file system that no other node shares."""
 _READ_BYTES = 16 << 20
 """How many bytes of a file are read between two checks that the pause has time left. Reading them takes 10
 ms.

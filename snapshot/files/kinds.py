@@ -29,6 +29,12 @@ resumes one.
 _TEMPORARY_FOLDER = re.compile(
     rf".{_UNFINISHED}$|[_-]tmp([_-]\d+)?$|^\.?te?mp(-|[_.].*(ckpt|checkpoint|step|epoch))", re.IGNORECASE
 )
+_ONE_CHECKPOINT = re.compile(
+    r"(te?mp[-_])?((checkpoint|ckpt|epoch|(global_)?steps?|iter(ation)?)[-_=]?\d+[-_]?)+"
+    r"(unsharded|last|hf)?([-.]?(tmp|ckpt))?",
+    re.IGNORECASE,
+)
+_NUMBERED_CHECKPOINT = re.compile(r"/(checkpoints?|ckpts?)/\d+$", re.IGNORECASE)
 _STAGED_OBJECT = re.compile(r"/\.tmp/\d+-[0-9a-f]{16}\.cw-staged$")
 _STDOUT_SUFFIX = re.compile(r"(\.(txt|out|output|[oe]?\d*))?")
 """Matches the file name suffixes, such as `.out`, for which a file that receives the job's stdout or stderr
@@ -132,3 +138,10 @@ def temporary_kind(record: FileRecord) -> FileKind | None:
     if any(map(_TEMPORARY_FOLDER.search, folders[-2:])):
         return FileKind.IN_TEMPORARY_FOLDER
     return FileKind.TEMPORARY if _TEMPORARY_NAME.search(name) else None
+
+
+def is_checkpoint_folder(path: str) -> bool:
+    """Return whether a folder is named like one save, as `checkpoint-500`, `step_9` and `checkpoints/12` are.
+    A run that is named `step100_baseline` is none.
+    """
+    return bool(_ONE_CHECKPOINT.fullmatch(path.rpartition("/")[2]) or _NUMBERED_CHECKPOINT.search(path))

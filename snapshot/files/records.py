@@ -6,7 +6,7 @@ import os
 import re
 import stat
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Any
@@ -73,6 +73,15 @@ class FileRecord:
     """
     ctime_ns: int = field(default=0, compare=False)
     """When the file was last written, created or renamed. Only the take knows it: no snapshot stores it."""
+    in_tmpdir: bool = field(default=False, compare=False)
+    """Set by :func:`with_tmpdirs`."""
+    whole_digest: str = field(default="", compare=False)
+    """The hash of all of a large file (:mod:`.take.whole_digests`). A snapshot has it beside the record."""
+
+    @property
+    def volatile(self) -> bool:
+        """Whether the file is a temporary one, which no other node has."""
+        return self.in_tmpdir or is_volatile(self.path)
 
     @property
     def writable(self) -> bool:
@@ -122,8 +131,8 @@ class FileRecord:
 
     def to_json(self) -> dict[str, Any]:
         # Older versions refuse a snapshot with a field that they don't know.
-        left_out = {"ctime_ns"} if self.settled else {"ctime_ns", "settled"}
-        return {f.name: getattr(self, f.name) for f in fields(self) if f.name not in left_out}
+        left_out = () if self.settled else ("settled",)
+        return {f.name: getattr(self, f.name) for f in fields(self) if f.compare and f.name not in left_out}
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> FileRecord:
@@ -194,9 +203,23 @@ def path_under(root: Path, path: str) -> Path:
     return root / path.lstrip("/")
 
 
-def is_volatile(path: str) -> bool:
-    """Return whether a path is below /tmp, /run or /dev/shm, so that a restore may have to recreate it."""
-    return any(path.startswith(f"{top}/") for top in VOLATILE) and not OLD_COPY.fullmatch(path)
+def is_within(path: str, folder: str) -> bool:
+    """Return whether `path` is that folder or lies below it."""
+    return f"{path}/".startswith(f"{folder.rstrip('/')}/")
+
+
+def is_volatile(path: str, tmpdirs: Collection[str] = ()) -> bool:
+    """Return whether a path is below /tmp, /run or /dev/shm, or is within one of the job's `tmpdirs`, so that
+    a restore may have to recreate it.
+    """
+    is_usual = any(path.startswith(f"{top}/") for top in VOLATILE)
+    is_temporary = is_usual or any(is_within(path, tmpdir) for tmpdir in tmpdirs)
+    return is_temporary and not OLD_COPY.fullmatch(path)
+
+
+def with_tmpdirs(records: Iterable[FileRecord], tmpdirs: Collection[str]) -> list[FileRecord]:
+    """Return the records, with those marked that are temporary for a job with these `tmpdirs`."""
+    return [replace(r, in_tmpdir=True) if tmpdirs and is_volatile(r.path, tmpdirs) else r for r in records]
 
 
 def group_by_path(found: Iterable[FileRecord]) -> dict[str, list[FileRecord]]:

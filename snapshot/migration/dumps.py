@@ -14,6 +14,7 @@ from typing import Any
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.temporary.take import TemporaryFiles
 from cw_snapshot.snapshot.images.edits import repairs, skeleton
 from cw_snapshot.snapshot.images.metadata import describe
 from cw_snapshot.snapshot.kernel import procfs
@@ -29,6 +30,15 @@ from cw_snapshot.snapshot.take.tree_take import TreeTake
 
 
 class _MigrationDump(TreeTake):
+    def survey_files(self) -> TemporaryFiles:
+        """After :meth:`preflight`, find the running job's temporary files."""
+        return self._files.survey(describe.root_process_info(self.tree.root), self.tree)
+
+    def _capture_temporary(self, *, in_pause: bool) -> dict[str, FileContents]:
+        shadows = self._pages.pids if self._pages else {}
+        memories = [shadows.get(member.ns_pid, member.pid) for member in self.tree.living]
+        return self._files.capture_temporary(self._images, memories, in_pause=in_pause)
+
     def _describe(self, records: Sequence[FileRecord]) -> dict[str, Any]:
         assert self._root_facts is not None
         described = describe.metadata(
@@ -47,15 +57,18 @@ class _MigrationDump(TreeTake):
         self.notes += repairs.while_stopped(self._images, self._root_dir, self.tree.living)
         self._files.at_stop(self._images, self.time_left)
 
-    def _capture_files(self) -> tuple[dict[str, FileContents], dict[str, FileContents]]:
+    def _capture_files(self, *, in_pause: bool) -> tuple[dict[str, FileContents], dict[str, FileContents]]:
         """Record and hash the job's files as a take does. Return the contents of those that are sent along,
-        and the copies of libraries.
+        and the copies of libraries and closed files.
         """
         assert self._root_facts is not None
-        carried = self._files.capture(self._images, self._root_facts, self.tree)
-        libraries = self._files.copy_libraries(self._images, self.tree.living, self._library_bytes)
+        carried = self._files.capture(self._images, self._root_facts)
+        libraries = self._files.copy_libraries(
+            self._images, self._root_facts, self.tree.living, self._library_bytes
+        )
         copies = {name: library.in_memory() for name, library in libraries.items()}
-        self._files.complete(self._root_facts)
+        copies |= self._capture_temporary(in_pause=in_pause)
+        self._files.complete(self._root_facts, in_pause=in_pause)
         return carried, copies
 
     def time_left(self) -> timedelta:
@@ -96,15 +109,15 @@ class PreCopyDump(_MigrationDump):
         """Return the skeleton of the dump before the pre-copy, with its metadata and file contents. The
         target uses it only to check files and prepare room for the pages, and never restores it.
         """
-        carried, copies = self._capture_files()
+        carried, copies = self._capture_files(in_pause=False)
         # The last dump numbers its streams anew.
         self.records = [replace(r, carried=r.carried and f"first/{r.carried}") for r in self._files.records]
         needed = {
             name: data for name, data in read_images(self._images).items() if not name.startswith("pages-")
         }
         copies |= {f"first/{name}": data for name, data in carried.items()}
-        self._files.closed.rule_out_others([member.pid for member in self.tree.living])
-        return ImageBundle(self._describe(self.records) | self._files.metadata(), needed, copies)
+        metadata = self._describe(self.records) | self._files.metadata() | self._files.own_files_metadata()
+        return ImageBundle(metadata, needed, copies)
 
 
 class FinalDump(_MigrationDump):
@@ -119,6 +132,9 @@ class FinalDump(_MigrationDump):
     def expected_files(self) -> dict[str, Any]:
         """After :meth:`preflight`, return the summary of the files that the tree's container has written."""
         return self._files.expected_metadata()
+
+    def continue_from(self, first: PreCopyDump) -> None:
+        self._files.continue_from(first._files)
 
     def open_ahead(self) -> None:
         super().open_ahead()
@@ -172,18 +188,15 @@ class FinalDump(_MigrationDump):
         for ns_pid, layout in layouts.items():
             seen = self._mapping_info.get(ns_pid)
             vm_flags.patch_from_process(self._images, ns_pid, seen.flags if seen else {}, layout.flags)
-        if first is not None:
-            self._files.closed.foreign |= first._files.closed.foreign
         self._read_files()
         if first is None:
-            carried, copies = self._capture_files()
+            carried, copies = self._capture_files(in_pause=True)
             carried, stored = carried | copies, self._files.metadata()
         else:
-            self._files.is_own_folder = first._files.is_own_folder
-            carried, stored = self._files.capture_changes(first.records, self._images, self._root_facts), {}
-        pids = [member.pid for member in self.tree.living]
-        carried = carried | self._files.closed.capture(pids, in_pause=True)
-        self.notes += [*self._files.closed.findings, *repairs.after_pause(self._images)]
+            carried = self._files.capture_changes(first.records, self._images, self._root_facts)
+            carried = carried | self._capture_temporary(in_pause=True)
+            stored = {}
+        self.notes += [*self._files.temporary.findings, *repairs.after_pause(self._images)]
         sockets = real_addresses.rewrite_to_real(self._images, self.tree.root.pid)
         assert self._namespaces is not None
         metadata = self._describe(self._files.records) | stored | self._namespaces.metadata(self._images)

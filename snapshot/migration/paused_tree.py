@@ -31,6 +31,7 @@ from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.migration import file_changes
 from cw_snapshot.snapshot.migration.file_changes import CreatedPath
 from cw_snapshot.snapshot.network import lock, netns
+from cw_snapshot.snapshot.network.tcp import outside_peers
 from cw_snapshot.snapshot.network.translation.route_records import top_process
 from cw_snapshot.snapshot.process.guard import Guard
 from cw_snapshot.snapshot.runtimes import lookup
@@ -257,6 +258,14 @@ class PausedTree:
         file_changes.drop_sockets(self.sockets, self.owner, root)
         if self._same_boot():  # a new tmpfs gives the same inode numbers to other files
             as_its_user(root, partial(file_changes.undo, self.made, root))
+
+    def reset_peers(self, ends: Sequence[Sequence[Any]]) -> None:
+        """On the source, after the commit, reset the connections that don't live on at the target."""
+        living = [process.pid for process in self.processes if process.state() not in "ZX"]
+        if living and self._same_boot():
+            with self._at_table() as locked:
+                if locked:
+                    outside_peers.reset(self.table, living, ends)
 
     def discard(self, limit: timedelta = _EXIT, *, spare_init: bool = False) -> None:
         """Kill this paused copy of a migrating tree, because the tree runs on the other node. The remote ends

@@ -16,11 +16,18 @@ from pathlib import PurePosixPath
 
 from cw_snapshot.snapshot.files.build_ids import build_id
 from cw_snapshot.snapshot.files.container import areas
+from cw_snapshot.snapshot.files.libraries import small_inputs
 from cw_snapshot.snapshot.files.libraries.selection import DRIVER_FIX, is_driver
 from cw_snapshot.snapshot.files.library_builds import STORED_LIBRARIES
-from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, FileRecord, with_stat
+from cw_snapshot.snapshot.files.records import (
+    KERNEL_FS_PREFIXES,
+    OLD_COPY,
+    FileRecord,
+    with_stat,
+    with_tmpdirs,
+)
 from cw_snapshot.snapshot.files.restore import projected_volumes
-from cw_snapshot.snapshot.files.restore.comparison import decide_all
+from cw_snapshot.snapshot.files.restore.comparison import decide_all, inspect_file
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FilePolicy
 from cw_snapshot.snapshot.files.take.file_capture import CapturedFiles, add_digests, copied_after_pause
 from cw_snapshot.snapshot.files.take.large_files import writable_files
@@ -33,7 +40,9 @@ _LATER = "in the pause"
 """Stands for the name of a file's copy, which only the dump will make. The target may lack such a file."""
 
 
-def describe(processes: Sequence[ProcessInfo], root: Root, sent: Collection[str] = ()) -> list[FileRecord]:
+def describe(
+    processes: Sequence[ProcessInfo], root: Root, sent: Collection[str] = (), tmpdirs: Collection[str] = ()
+) -> list[FileRecord]:
     """Return a record, with a build-id or a hash, of each regular file that the processes have open or mapped
     for reading only.
 
@@ -49,7 +58,7 @@ def describe(processes: Sequence[ProcessInfo], root: Root, sent: Collection[str]
             record = with_stat(FileRecord(len(found), path, os.O_RDONLY, 0, 0, 0), file.stat)
             if stat.S_ISREG(record.mode):
                 found.append(replace(record, build_id=build_id(file.path)))
-    copied = {record.path for record in copied_after_pause(found)}
+    copied = {record.path for record in copied_after_pause(with_tmpdirs(found, tmpdirs))}
     return [
         replace(record, carried=_LATER) if record.path in copied else record
         for record in add_digests(CapturedFiles(found, {}), root)
@@ -63,11 +72,19 @@ def compare(records: Sequence[FileRecord], root: Root) -> Iterator[Finding]:
         records = [replace(record, path=moved.get(record.path, record.path)) for record in records]
     what = "a file that the job reads is missing or different on the destination"
     for decision in decide_all(records, FilePolicy.REWIND, root=root):
-        if decision.act is FileAction.REFUSE:
+        if decision.act is FileAction.REFUSE and not _gets_copy(decision.record, root):
             evidence = f"{decision.record.path}: {decision.why}"
             code = "file-differs" if decision.inode else "file-missing"
             fix = "copy the file to the destination with its timestamps (`rsync -a`)"
             yield refusal(code, what, evidence, DRIVER_FIX if is_driver(decision.record.path) else fix)
+
+
+def _gets_copy(record: FileRecord, root: Root) -> bool:
+    """Return whether the dump will probably bring a copy that the job can go on with."""
+    if not small_inputs.is_small_input(record):
+        return False
+    is_copy = bool(OLD_COPY.fullmatch(record.path))
+    return is_copy or small_inputs.copy_will_do(record, inspect_file(record, root), began=0)
 
 
 def _travels_with_container(root: Root) -> Callable[[str], bool]:

@@ -13,7 +13,8 @@ from typing import Any
 
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.files.libraries.take import predicted_copies
-from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, FileRecord, is_volatile
+from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, FileRecord, is_volatile, with_tmpdirs
+from cw_snapshot.snapshot.files.take import whole_digests
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu import rdma
 from cw_snapshot.snapshot.images.metadata import platform_info
@@ -48,7 +49,12 @@ def _is_new_connection(socket: Any, earlier: set[tuple[int, int]]) -> bool:
 
 
 def describe_tree(
-    tree: Tree, criu: Criu, library_bytes: int, *, files_below: Root | None = None
+    tree: Tree,
+    criu: Criu,
+    library_bytes: int,
+    *,
+    files_below: Root | None = None,
+    tmpdirs: Collection[str] = (),
 ) -> dict[str, Any]:
     """Return, as JSON data, what a running tree needs of a migration's target node: its platform, memory,
     ports and mapped files. The tree is only inspected, not stopped.
@@ -60,15 +66,17 @@ def describe_tree(
     with network_of(tree.root.pid):  # of a connection that is made while we look, we might see one end only
         earlier = {(one.local_port, one.remote_port) for one in tcp_diag.sockets(*_CONNECTED)}
     facts, job = gather(tree), tree_size.read(tree)
-    mapped = {m.name for one in facts for m in one.mappings if m.private and _must_exist_on_target(m.name)}
+    mapped = _needed_mappings(facts, tmpdirs)
     copies = predicted_copies({one.member.pid: one.mappings for one in facts}, library_bytes)
     folders = {str(Path(c.path).parent) for c in copies if c.path in mapped and not c.old_copy}
-    read = read_files.describe(facts, files_below, {c.path for c in copies}) if files_below else []
+    read = read_files.describe(facts, files_below, {c.path for c in copies}, tmpdirs) if files_below else []
     mapped = (mapped - {c.path for c in copies} - {record.path for record in read}) | folders
     sockets = live_sockets(tree.root.pid, {d.target for one in facts for d in one.descriptors})
     sockets = [socket for socket in sockets if not _is_new_connection(socket, earlier)]
     return {
         "read": [record.to_json() for record in read],
+        whole_digests.KEY: whole_digests.of_inputs(read, files_below or ROOT, whole_digests.TIME),
+        "tmpdirs": list(tmpdirs),
         "platform": platform_info.describe_machine(criu),
         "boot": procfs.boot_id(),
         "processes": job.processes,
@@ -81,8 +89,13 @@ def describe_tree(
     }
 
 
+def _needed_mappings(processes: Sequence[ProcessInfo], tmpdirs: Collection[str]) -> set[str]:
+    paths = {mapping.name for process in processes for mapping in process.mappings if mapping.private}
+    return {path for path in paths if _must_exist_on_target(path) and not is_volatile(path, tmpdirs)}
+
+
 def _must_exist_on_target(name: str) -> bool:
-    carried = is_volatile(name) or name.endswith((" (deleted)", "/native/cw-ranks"))
+    carried = name.endswith((" (deleted)", "/native/cw-ranks"))
     escaped = "\\012" in name  # perhaps a newline: proc(5)
     return name.startswith("/") and not (carried or escaped or name.startswith(KERNEL_FS_PREFIXES))
 
@@ -120,13 +133,14 @@ def check_target(
     :raises RestoreRefusedError: it would not get the GPUs, the driver or the RDMA devices that it needs.
     """
     sockets = [{**s, "local": addresses.source_text(s["local"])} for s in required["sockets"]]
+    read = whole_digests.attach(map(FileRecord.from_json, required.get("read", ())), required)
     return [
         *platform_info.check_compatibility(required["platform"], criu, ignored_flags),
         *bound_ports.findings(sockets),
         *_check_memory(required),
         *RestoredTuning(required).findings,
         *_check_files(required, root),
-        *read_files.compare([FileRecord.from_json(one) for one in required.get("read", ())], root),
+        *read_files.compare(with_tmpdirs(read, required.get("tmpdirs", ())), root),
         *(_check_gpus(required, root) if "gpu" in required else ()),
     ]
 

@@ -144,6 +144,9 @@ class MigrationSource:
         """With `gpu`: call its `prepare`, `lock` and `hold` between :meth:`pre_copy` and :meth:`open`."""
         self._baseline = PreCopyBaseline({})
         self._over = False
+        self._tmpdirs: list[str] = []
+        self._foreseen: list[Finding] = []
+        """The warnings about temporary files that preflight has given already."""
         self._counting = threading.Lock()
         self.times = self._last.times
         self.connections = self._last.drain
@@ -161,7 +164,7 @@ class MigrationSource:
     def notes(self) -> list[Finding]:
         what = "a process could not be forked for the pre-copy, so its memory was sent during the pause"
         return [
-            *self._last.notes,
+            *(note for note in self._last.notes if note not in self._foreseen),
             *(Finding("no-shadow", Severity.WARNING, what, why) for why in self._first.without_shadow),
         ]
 
@@ -174,10 +177,16 @@ class MigrationSource:
         fix = "add --gpu"
         if self._first.container is None:  # --or-restart can't restart containers
             fix += "; or add --or-restart --gpu to snapshot, stop and restore the job instead"
-        found = (self._first if self._pre_copies else self._last).preflight(job)
+        dump = self._first if self._pre_copies else self._last
+        findings = dump.preflight(job)
+        with suppress(ProcessGoneError):  # the findings say why
+            temporary = dump.survey_files()
+            self._tmpdirs = temporary.tmpdirs
+            self._foreseen = temporary.findings
+            findings += self._foreseen
         if self._pre_copies:
-            found += ShadowBudget(self._first.tree, job, 0).migration_findings()
-        return [replace(f, what=what, fix=fix) if f.code == GPU_CODE else f for f in found]
+            findings += ShadowBudget(self._first.tree, job, 0).migration_findings()
+        return [replace(f, what=what, fix=fix) if f.code == GPU_CODE else f for f in findings]
 
     def requirements(self, *, plan_only: bool = False) -> dict[str, Any]:
         """Return what the tree needs of a target node, as JSON. Call it after :meth:`preflight`.
@@ -187,7 +196,7 @@ class MigrationSource:
         root = self._last._root_dir if plan_only or not self._pre_copies else None
         tree, container = self._tree_now(), self._last.container
         found = requirements.describe_tree(
-            tree, self._criu, 0 if container else self._library_bytes, files_below=root
+            tree, self._criu, 0 if container else self._library_bytes, files_below=root, tmpdirs=self._tmpdirs
         )
         if container:
             found |= container_requirements.describe(container, gather(tree), tree_size.read(tree, 0))
@@ -223,6 +232,7 @@ class MigrationSource:
         first.tree = self._tree_now()
         for phase in (first.open, first.stop, first.skeleton, first.shadow, first.go, self._last.claim):
             phase()
+        self._last.continue_from(first)
         self.stats["ahead_pause_seconds"] = first.times.went
         with self._translating_errors():
             self._baseline = PreCopyBaseline(first.keep_shadows())

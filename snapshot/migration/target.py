@@ -83,7 +83,7 @@ class _TargetRestore(TreeRestore):
         records = self._files.plan_container(FilePolicy.REWIND)
         decisions = files.decide(records, self._metadata, running=running)
         raise_if_refused(self._files.complete_decisions(decisions, only_changes=not first))
-        new = [d.record for d in self._files.decisions if d.creates and not d.record.is_own_binary]
+        new = self._files.created_files
         self._require_trust(self._target.plan_needs_trust(self._metadata, new, self.owner))
         if first:  # else prepare() does it
             self._require_trust(self._target.images_need_trust(self.images, self.owner))
@@ -95,7 +95,7 @@ class _TargetRestore(TreeRestore):
                 raise RestoreRefusedError(evidence=[str(finding) for finding in merge_similar(lacking)])
             if self._target.root == ROOT:  # to refuse before the pause; prepare() checks again
                 self._check_folder_positions()
-            self._old.write_copies(self._files.decisions, files.write_file, self.images)
+                self._old.write_copies(self._files.decisions, files.write_file, self.images)
 
     def write_directly(self) -> PageStaging:
         """Return what writes arriving pages straight into the processes. Call it after :meth:`skeleton`,
@@ -116,7 +116,7 @@ class _TargetRestore(TreeRestore):
                 d.inode,
                 backup_name(d.record.path, self._name, root) if d.act is FileAction.REWRITE else "",
             )
-            for d in (*self._files.decisions, *self._files.place_decisions)
+            for d in (*self._files.decisions, *self._files.place_decisions, *self._files.closed.decisions)
             if d.creates and d.act is not FileAction.REDIRECT
         ]
         self._files.reversible = True

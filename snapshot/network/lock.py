@@ -234,6 +234,19 @@ def release(table: str) -> None:
     apply(rules(table, []))
 
 
+def exempt(table: str, passing: Iterable[Connection]) -> None:
+    """Let the packets of some of a migrating tree's connections pass. Idempotent.
+
+    :raises NetworkLockFailedError: nothing changed.
+    """
+    lines = []
+    for c in passing:
+        ends = f"{c.local} . {c.local_port} . {c.remote} . {c.remote_port}"
+        element = f"element inet {table} conns{c.local.version} {{ {ends} }}\n"
+        lines += [f"add {element}", f"delete {element}"]  # nft fails to delete what is not there
+    apply("".join(lines))
+
+
 def close_silently(table: str, pids: Iterable[int]) -> None:
     """Close a tree's TCP connections without their peers noticing, just before or after the tree is killed.
     Call it while the nftables table `table` still drops their packets: otherwise a leftover socket could send

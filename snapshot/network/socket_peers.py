@@ -12,8 +12,9 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from ipaddress import ip_address
 
-from cw_snapshot.snapshot.kernel.net import queues
-from cw_snapshot.snapshot.kernel.procfs import PROC, descriptors, socket_rows
+from cw_snapshot.snapshot.kernel.net import queues, tcp_diag
+from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError, descriptors, socket_rows
+from cw_snapshot.snapshot.network.netns import network_of
 from cw_snapshot.snapshot.network.translation.real_addresses import AddressResolver
 from cw_snapshot.snapshot.network.translation.route_records import Flow
 
@@ -31,7 +32,7 @@ class TcpConnection:
     remote: tuple[str, int]
     inode: int
     idle: bool = True
-    """Whether its queues are too short for a transfer in progress."""
+    """Whether no transfer is in progress."""
 
     def __str__(self) -> str:
         return f"{self.local[0]}:{self.local[1]} -> {self.remote[0]}:{self.remote[1]}"
@@ -100,7 +101,16 @@ def tcp_to_outside(pid: int, ours: Collection[int]) -> list[TcpConnection]:
         ]
     # One that nobody has accepted yet has no inode.
     inside = {(c.local, c.remote) for c in found if c.inode in ours or not c.inode}
-    return [c for c in found if c.inode in ours and (c.remote, c.local) not in inside]
+    outside = [c for c in found if c.inode in ours and (c.remote, c.local) not in inside]
+    streams = streaming_inodes(pid) if outside else set()
+    return [replace(c, idle=False) if c.inode in streams else c for c in outside]
+
+
+def streaming_inodes(pid: int) -> set[int]:
+    """Return the inodes of the connections in a process's network namespace that carry a stream."""
+    with suppress(OSError, ProcessGoneError), network_of(pid):  # preflight reports both
+        return {inode for inode, quiet in tcp_diag.quiet_times().items() if queues.is_stream(*quiet)}
+    return set()
 
 
 _ACCEPTS = 0x10000

@@ -19,24 +19,24 @@ from cw_snapshot.snapshot.files import databases
 from cw_snapshot.snapshot.files.container import areas
 from cw_snapshot.snapshot.files.container.changes_format import SET_ID
 from cw_snapshot.snapshot.files.contents import tmpfs_below
-from cw_snapshot.snapshot.files.kinds import FileKind, kind_of
+from cw_snapshot.snapshot.files.kinds import FileKind, is_checkpoint_folder, kind_of
 from cw_snapshot.snapshot.files.records import (
     KERNEL_FS_PREFIXES,
     FileRecord,
-    is_volatile,
     primary_records,
     with_stat,
+    with_tmpdirs,
 )
 from cw_snapshot.snapshot.files.restore import missing_paths
 from cw_snapshot.snapshot.files.restore.comparison import inspect_file, outputs_of
 from cw_snapshot.snapshot.files.restore.rules import CurrentFile, FileAction, FilePolicy, decide
 from cw_snapshot.snapshot.files.special import ghosts
-from cw_snapshot.snapshot.files.take import copy_selection, large_files, own_inputs, required_paths
+from cw_snapshot.snapshot.files.take import copy_selection, large_files, own_inputs
 from cw_snapshot.snapshot.files.take import file_capture as file_evidence
 from cw_snapshot.snapshot.files.take.own_inputs import OwnInputs
 from cw_snapshot.snapshot.files.take.required_paths import PathKind, RequiredPath
-from cw_snapshot.snapshot.files.take.temporary_folders import TemporaryFolderSearch
-from cw_snapshot.snapshot.findings import NOT_RESTORABLE, Finding, Severity
+from cw_snapshot.snapshot.files.temporary.take import TemporaryFiles
+from cw_snapshot.snapshot.findings import HALF_WRITTEN, LEFT_BEHIND, NOT_RESTORABLE, Finding, Severity
 from cw_snapshot.snapshot.images.metadata import describe, platform_info
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
@@ -55,9 +55,9 @@ _WARNINGS = {
         "a restore of this snapshot would be refused, even on this machine",
         "put the file back as it was, or take again when no other process changes the file",
     ),
-    "volatile-files": (
-        "the snapshot lacks files in /tmp, /run or /dev/shm. No other node has these files, and a reboot "
-        "removes them",
+    LEFT_BEHIND: (
+        "the snapshot lacks files in /tmp, /run, /dev/shm or TMPDIR. No other node has these files, and a "
+        "reboot removes them",
         "if the job needs them, keep them on a shared file system or copy them before a restore",
     ),
     "own-inputs": (
@@ -83,10 +83,11 @@ _WARNINGS = {
         "the job is writing a file that is too large to copy: a restore needs the file at this path",
         "if the job will move or replace the file, raise `take --carry-size` (setting `carry_size`)",
     ),
-    "half-written": (
+    HALF_WRITTEN: (
         "the job is in the middle of a save that the snapshot can't copy: a restore may be refused once "
         "the job has finished that save",
-        "keep an older snapshot too; for a single file, raise `take --carry-size` (setting `carry_size`)",
+        "take again after the save, as a policy does, and keep an older snapshot until then; for a single "
+        "file, raise `take --carry-size` (setting `carry_size`)",
     ),
 }
 
@@ -99,12 +100,14 @@ def findings(
     locked: Collection[str],
     *,
     goes_on: bool,
+    mapped: Collection[str] = (),
 ) -> list[Finding]:
     """Return warnings about the files and folders that may keep a snapshot from being restored.
 
     :param root: our path to the job's file system root.
     :param locked: the files that the job has locked.
     :param goes_on: the job keeps running after the take.
+    :param mapped: the files that the job has mapped.
     """
     paths = {record.path for record in files}
     outputs, found = outputs_of(job.stdio), list[tuple[str, str]]()
@@ -119,13 +122,13 @@ def findings(
             record.mapped and record.mtime_ns / 1e9 < job.began and kind is FileKind.PLAIN
         )  # a data set
         found += _check_file(record, now, kind, root, goes_on=goes_on, only_read=only_read)
-        if goes_on and not record.carried and OwnInputs(job.uid, job.began).includes(record):
+        if goes_on and _may_be_deleted(record, job, mapped):
             found.append(("own-inputs", f"{record.path}, {record.size} bytes"))
     found += [
-        ("volatile-files", f"{place.entries} file(s) in {place.path}")
+        (LEFT_BEHIND, f"{place.entries} file(s) in {place.path}")
         for place in places
         if place.volatile
-        and not place.guessed
+        and not place.listed
         and (place.entries or missing_paths.decide(place, None)[0] is FileAction.REFUSE)
     ]
     for place in places:
@@ -139,6 +142,15 @@ def findings(
         Finding(code.partition(":")[0], Severity.WARNING, _WARNINGS[code][0], evidence, _WARNINGS[code][1])
         for code, evidence in found
     ]
+
+
+def _may_be_deleted(record: FileRecord, job: describe.RootProcessInfo, mapped: Collection[str]) -> bool:
+    """Return whether the snapshot lacks an input that the job is likely to delete."""
+    if record.carried or record.volatile:  # a temporary file has a warning of its own
+        return False
+    # Shards are read through and evicted. A cache that is mapped, as that of `datasets.map`, stays.
+    is_cache = record.path in mapped and not own_inputs.is_checkpoint_file(record.path)
+    return not is_cache and OwnInputs(job.uid, job.began).includes(record)
 
 
 def _check_file(
@@ -157,10 +169,10 @@ def _check_file(
             yield NOT_RESTORABLE, f"{record.path}: {decision.why}"
             return
     if (
-        is_volatile(record.path)
+        record.volatile
         and decide(record, CurrentFile(False), FilePolicy.REFUSE, kind).act is FileAction.REFUSE
     ):
-        yield "volatile-files", f"{record.path}, {record.size} bytes"
+        yield LEFT_BEHIND, f"{record.path}, {record.size} bytes"
     if goes_on and record.writable and not only_read:
         yield from _check_later_writes(record, now, kind)
 
@@ -169,14 +181,24 @@ def _check_later_writes(record: FileRecord, now: CurrentFile, kind: FileKind) ->
     """As :func:`_check_file`, for what the job will write to a file after the take."""
     if kind in (FileKind.DATABASE, FileKind.IDLE_SQLITE):
         yield "database" if kind is FileKind.DATABASE else _IDLE_SQLITE, record.path
-    elif kind is FileKind.IN_TEMPORARY_FOLDER or (kind is FileKind.TEMPORARY and not record.carried):
-        yield "half-written", f"{record.path}, {record.size} bytes"
+    elif _is_being_saved(record, kind):
+        yield HALF_WRITTEN, f"{record.path}, {record.size} bytes"
     elif kind is not FileKind.PLAIN or record.carried or record.append:
         return
     elif not record.in_place:
         yield "large-output", f"{record.path}, {record.size} bytes"
     else:
         yield "written-in-place", f"{record.path}, {record.size} bytes{_restore_hint(record, now)}"
+
+
+def _is_being_saved(record: FileRecord, kind: FileKind) -> bool:
+    """Return whether a written file is part of a save that the snapshot does not hold whole."""
+    if kind is FileKind.TEMPORARY and not record.carried:
+        return True
+    if kind in (FileKind.PLAIN, FileKind.TEMPORARY) and not (record.append or record.mapped):
+        # The job will rotate that folder away, with the files that it has closed there.
+        return any(is_checkpoint_folder(str(folder)) for folder in Path(record.path).parents[:3])
+    return kind is FileKind.IN_TEMPORARY_FOLDER
 
 
 def _restore_hint(record: FileRecord, now: CurrentFile) -> str:
@@ -234,15 +256,20 @@ def predicted_findings(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> lis
     files, places, locked = list[FileRecord](), list[RequiredPath](), set[str]()
     container, facts = lookup.of_pid(tree.root.pid), describe.root_process_info(tree.root)
     root = ContainerRoot(tree.root.pid, container.upper) if container else root_folder(tree.root.pid)
+    mapped: set[str] = set()
     for member in tree.living:
         with suppress(procfs.ProcessGoneError, OSError):
+            mapped.update(mapping.name for mapping in procfs.mappings(member.pid))
             files += _open_files(member.pid, locked)
             folder = procfs.PROC / str(member.pid) / "cwd"
             if folder.stat().st_nlink:
                 places.append(RequiredPath(os.readlink(folder), PathKind.FOLDER))
     found = access_findings.findings(files, {place.path: os.X_OK for place in places}, root, facts)
     mappings = {record.path: record for record in files if record.mapped}
-    files = [mappings.get(record.path, record) for record in files]
+    pids = [member.pid for member in tree.living]
+    temporary = TemporaryFiles(root, pids, facts.uid, facts.began, facts.shared_folders)
+    temporary.survey(pids, {record.path for record in files})
+    files = with_tmpdirs((mappings.get(record.path, record) for record in files), temporary.tmpdirs)
     in_memory = tmpfs_below(root)
     large = copy_selection.large_files_to_copy(
         files, in_memory, outputs_of(facts.stdio), large_files.copy_budget(carry_size)
@@ -250,16 +277,14 @@ def predicted_findings(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> lis
     files = _mark_copied(files, copy_selection.small_files(files, in_memory) + large)
     inputs = OwnInputs(facts.uid, facts.began, large_files.copy_budget(own_inputs.TAKE_BYTES))
     files = _mark_copied(files, file_evidence.copied_after_pause(files, inputs))
-    folders = TemporaryFolderSearch(facts.tmpdir, root, facts.began, facts.uid, {})
-    places = [*folders.find((r.path for r in files), [member.pid for member in tree.living]), *places]
-    places = required_paths.inspect_paths(places, root, facts.began, files)
+    places = temporary.with_places(places, files)
     if isinstance(root, ContainerRoot):
         own = areas.of_container(root)
         files, places = (
             [r for r in files if not own.is_stored(r.path)],
             [p for p in places if not own.is_stored(p.path)],
         )
-    found += findings(files, places, root, facts, locked, goes_on=goes_on) + folders.findings
+    found += findings(files, places, root, facts, locked, goes_on=goes_on, mapped=mapped) + temporary.findings
     return [f for f in found if f.code != NOT_RESTORABLE]  # a running job keeps changing
 
 

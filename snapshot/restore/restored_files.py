@@ -15,14 +15,16 @@ from cw_snapshot.snapshot.files.container.changes_format import KEY
 from cw_snapshot.snapshot.files.container.changes_restore import RestoredChanges
 from cw_snapshot.snapshot.files.container.standby_libraries import RestoredStandbyLibraries
 from cw_snapshot.snapshot.files.descriptors import locks as held_locks
+from cw_snapshot.snapshot.files.libraries.container_inputs import ContainerInputCopies
 from cw_snapshot.snapshot.files.libraries.restore import LibraryCopies
-from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.records import FileRecord, with_tmpdirs
 from cw_snapshot.snapshot.files.restore import missing_paths, own_files, projected_volumes
 from cw_snapshot.snapshot.files.restore.comparison import decide_all, outputs_of, refuse_if_needed
 from cw_snapshot.snapshot.files.restore.file_changes import ImageEdit, WriteStoredFile, apply, edit_images
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision, FilePolicy
 from cw_snapshot.snapshot.files.special import ghosts, watches
-from cw_snapshot.snapshot.files.take import required_paths
+from cw_snapshot.snapshot.files.take import required_paths, whole_digests
+from cw_snapshot.snapshot.files.temporary.restore import RestoredTemporaryFiles, spare_files_in_use
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.images.edits import repairs
 from cw_snapshot.snapshot.kernel.access.credentials import as_ourselves
@@ -55,7 +57,12 @@ class RestoredFiles:
         self._remade: recreated_files.RecreatedFiles | None = None
         self._stand_ins: list[Path] = []
         self._changes: RestoredChanges | None = None
-        self.records = [FileRecord.from_json(record) for record in metadata["files"]]
+        records = whole_digests.attach(map(FileRecord.from_json, metadata["files"]), metadata)
+        self.records = with_tmpdirs(records, required_paths.tmpdirs_of(metadata))
+        self.closed = RestoredTemporaryFiles(metadata, access)
+        self._inputs = (
+            ContainerInputCopies(metadata, root, access) if isinstance(root, ContainerRoot) else None
+        )
         old.add_metadata(metadata, self.records)
         self.places = required_paths.from_metadata(metadata)
         self._input_folders: list[required_paths.RequiredPath] = []
@@ -82,17 +89,39 @@ class RestoredFiles:
         prevents the restore.
         """
         self._redirect_to = redirect_to
-        found = decide_all(
-            self.plan_container(policy),
+        decisions = self.complete_decisions(self._decide(self.plan_container(policy), policy, own_log))
+        refuse_if_needed(decisions)
+        return decisions
+
+    def _decide(
+        self, records: Sequence[FileRecord], policy: FilePolicy, own_log: str, *, job_runs: bool = False
+    ) -> list[FileDecision]:
+        return decide_all(
+            records,
             policy,
-            redirect_to=redirect_to,
+            redirect_to=self._redirect_to,
             own_log=own_log if self._root == ROOT else "",
             outputs=outputs_of(self._metadata["stdio"]),
             root=self._root,
             locked=self._metadata.get(locked_files.KEY),
+            job_runs=job_runs,
         )
-        refuse_if_needed(decisions := self.complete_decisions(found))
-        return decisions
+
+    def lasting_refusals(self, policy: FilePolicy, own_log: str) -> list[str]:
+        """Instead of :meth:`plan`, while the job still runs here: return a line for each file or folder that
+        would prevent the restore after the job's end.
+        """
+        records = self.plan_container(FilePolicy.REWIND)
+        files = self._with_copies(self._decide(records, policy, own_log, job_runs=True))
+        # The job itself listens at its sockets.
+        places = [place for place in self.places if place.need is not required_paths.PathKind.SOCKET]
+        who = self._access.who
+        folders = missing_paths.decide_all(places, self._root, who.uid if who else 0)
+        folders = self._access.refuse_denied(folders, only_changes=True)
+        decisions = self._access.refuse_denied(files) + self.closed.without_unneeded(
+            folders, self.places, records
+        )
+        return sorted({f"{d.record.path}: {d.why}" for d in decisions if d.act is FileAction.REFUSE})
 
     def plan_container(self, policy: FilePolicy) -> list[FileRecord]:
         """Plan to restore what the job's container had written, and our libraries in it. Return the records
@@ -115,25 +144,28 @@ class RestoredFiles:
             :meth:`check_paths` checks the others.
         """
         access = self._access
-        found = self._old.substitute_copies(found) if self._root == ROOT else found
-        found, self._input_folders = own_files.with_input_folders(found, self._metadata, self._root)
+        found = spare_files_in_use(self._with_copies(found), self._root)
         self.decisions = access.refuse_denied(found, self._redirect_to, only_changes=only_changes)
-        for closed in access.refuse_denied(own_files.closed(self._metadata, self._root)):
-            if closed.act is FileAction.REFUSE:
-                self.findings.append(own_files.left_out(closed))
-            else:
-                self.decisions.append(closed)
         places = missing_paths.decide_all(self.places, self._root, access.who.uid if access.who else 0)
         places += map(missing_paths.to_create, self._input_folders)
-        self.place_decisions = access.refuse_denied(places, only_changes=True)
+        places = access.refuse_denied(places, only_changes=True)
+        self.place_decisions = self.closed.without_unneeded(places, self.places, self.records)
+        self.closed.plan(self.place_decisions)
+        self.findings += self.closed.findings
         opens = {} if only_changes else self._metadata.get(access_modes.KEY, {})
         refused = [*access.refusals(opens), *recreated_files.refusals(self.places, access)]
-        return [*self.decisions, *self.place_decisions, *refused]
+        return [*self.decisions, *self.place_decisions, *self.closed.decisions, *refused]
+
+    def _with_copies(self, decisions: Sequence[FileDecision]) -> list[FileDecision]:
+        """Return the decisions without the refusals that the snapshot's copies avoid."""
+        decisions, self._input_folders = own_files.with_input_folders(decisions, self._metadata, self._root)
+        return self._inputs.substitute(decisions) if self._inputs else self._old.substitute_copies(decisions)
 
     @property
     def created_files(self) -> list[FileRecord]:
         """The job's files that the restore is going to create."""
-        return [d.record for d in self.decisions if d.creates and not d.record.is_own_binary]
+        decisions = [*self.decisions, *self.closed.decisions]
+        return [d.record for d in decisions if d.creates and not d.record.is_own_binary]
 
     def lock_conflicts(self, held: Iterable[held_locks.JobFileLock]) -> list[Finding]:
         """Return a refusal for each file lock of the job that another process holds. Files that are restored
@@ -195,7 +227,13 @@ class RestoredFiles:
         self._ghosts = ghosts.temporary_names(images, root)
         ghosts.remove(self._ghosts, root, access.who)  # left by a killed restore
         edit_images(images, edits | change(theirs=False) | access.call(lambda: change(theirs=True)))
-        self._old.write_copies(self.decisions, write_file, images)
+        self.closed.write(write_file, notes)
+        if self._inputs:
+            copies = self._inputs.write(self.decisions, from_store)
+            self.records = [copies.get(record.id, record) for record in self.records]
+            edit_images(images, {number: ImageEdit(copy.path) for number, copy in copies.items()})
+        else:
+            self._old.write_copies(self.decisions, write_file, images)
         notes += repairs.before_restore(images, root)
         self._stand_ins = watches.substitutes(images, root)
         missing_paths.clear_modes(images)

@@ -15,6 +15,7 @@ making one writes the file back, which has no time limit in the pause.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
@@ -31,16 +32,17 @@ from cw_snapshot.snapshot.files.container.changes_take import TakenChanges
 from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.descriptors import folder_positions
 from cw_snapshot.snapshot.files.job_log import log_pipe
+from cw_snapshot.snapshot.files.later.entries import STOPPED_KEY
+from cw_snapshot.snapshot.files.libraries import small_inputs
 from cw_snapshot.snapshot.files.libraries.restore import lacks_folder
 from cw_snapshot.snapshot.files.libraries.take import LibrarySource, TakenLibraries
 from cw_snapshot.snapshot.files.restore.comparison import outputs_of
 from cw_snapshot.snapshot.files.special import deleted_links as linked_files
-from cw_snapshot.snapshot.files.take import closed_files, own_inputs, required_paths
 from cw_snapshot.snapshot.files.take import file_capture as file_evidence
-from cw_snapshot.snapshot.files.take.closed_files import ClosedFiles
+from cw_snapshot.snapshot.files.take import own_inputs, required_paths, whole_digests
 from cw_snapshot.snapshot.files.take.large_files import LargeFiles, copy_budget
 from cw_snapshot.snapshot.files.take.own_inputs import OwnInputs
-from cw_snapshot.snapshot.files.take.temporary_folders import TemporaryFolderSearch
+from cw_snapshot.snapshot.files.temporary.take import TemporaryFiles
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.images.metadata import privileges
 from cw_snapshot.snapshot.images.metadata.describe import RootProcessInfo
@@ -69,7 +71,12 @@ class TakenFiles:
         self._inputs: OwnInputs | None = None
         self._input_folders: list[required_paths.RequiredPath] = []
         self._holding = ExitStack()
-        self.closed = ClosedFiles((), root, 0, 0)
+        self._temporary: TemporaryFiles | None = None
+        self._used: set[str] = set()
+        self._mapped: set[str] = set()
+        """With `_used`, the paths that preflight has seen mapped, and open or mapped."""
+        self._digests: dict[str, str] = {}
+        self._stopped_at = 0.0
         self._evidence = file_evidence.CapturedFiles([], {})
         self._findings: list[Finding] = []
         self._libraries: dict[str, Any] = {}
@@ -81,19 +88,17 @@ class TakenFiles:
         """
         self._locked: list[str] = []
         self._opens: dict[str, int] = {}
-        self.is_own_folder: dict[str, bool] = {}
-        """For the path of each temporary folder examined so far, whether the folder belongs to this job and
-        not to other programs. It is the cache of :class:`TemporaryFolderSearch`.
-        """
         self.records: list[file_records.FileRecord] = []
         self.places: list[required_paths.RequiredPath] = []
         self.folder_positions: dict[str, Any] = {}
         """The fields of the tree's metadata about the folders that the job is listing."""
 
-    def preflight(self) -> list[Finding]:
+    def preflight(self, processes: Sequence[ProcessInfo]) -> list[Finding]:
         """Return the warnings and refusals about storing the files that the job's container has written; none
         for a job on the host.
         """
+        self._used = {name for process in processes for name in process.files}
+        self._mapped = {mapping.name for process in processes for mapping in process.mappings}
         return self._changes.preflight() if self._changes else []
 
     def expected_metadata(self) -> dict[str, Any]:
@@ -104,7 +109,25 @@ class TakenFiles:
         """Estimate how many bytes of large files that the job writes will be copied during the pause."""
         return self._large.predict(processes, outputs_of(job.stdio))
 
-    def prepare(self, images: Path, mapped: Collection[str], job: RootProcessInfo) -> None:
+    def survey(self, job: RootProcessInfo, tree: Tree) -> TemporaryFiles:
+        """Find the running job's temporary files. :meth:`prepare` does so too."""
+        pids = [member.pid for member in tree.living]
+        if self._temporary is None:
+            self._temporary = TemporaryFiles(self._root, pids, job.uid, job.began, job.shared_folders)
+        self._temporary.survey(pids, self._used)
+        return self._temporary
+
+    @property
+    def temporary(self) -> TemporaryFiles:
+        assert self._temporary is not None, "survey() comes first"
+        return self._temporary
+
+    def continue_from(self, first: TakenFiles) -> None:
+        """Make a migration's final dump go on with what its first has found and sent."""
+        self._temporary = first.temporary
+        self._used = first._used
+
+    def prepare(self, images: Path, mapped: Collection[str], job: RootProcessInfo, tree: Tree) -> None:
         """Before the pause, read ahead the job's large written files and the files that its container has
         written, so that the pause has less to copy.
 
@@ -114,19 +137,17 @@ class TakenFiles:
             self._changes.prefetch({*mapped, *linked_files.written_paths(images)})
         if not self._migrates:
             self._inputs = OwnInputs(job.uid, job.began, copy_budget(own_inputs.TAKE_BYTES))
-        if not self._changes:  # a container's own files are all stored
-            self.closed = ClosedFiles(
-                (closed_files.SHARED_MEMORY, job.tmpdir), self._root, job.began, job.uid
-            )
-            self.closed.prepare()
+        self.survey(job, tree).prefetch()
         self._large.prefetch()
         if self._protects:
             self._large.write_protect(mapped)
 
     def start_catch_up(self) -> None:
-        """Start reading, in the background, what a container has written since we read its files before the
+        """Start reading, in the background, what the job has written since we read its files before the
         pause. The job must be stopped.
         """
+        self._stopped_at = time.time()
+        self.temporary.start_listing()
         if self._changes:
             self._changes.start_final_scan()
 
@@ -134,7 +155,8 @@ class TakenFiles:
         """During the pause, record the state of the job's files, and copy those that could change
         afterwards.
         """
-        found, ids = file_records.records_in_images(images), files_mapped_for_writing(images)
+        found = file_records.with_tmpdirs(file_records.records_in_images(images), self.temporary.tmpdirs)
+        ids = files_mapped_for_writing(images)
         mapped = {record.path for record in found if record.id in ids}
         if changes := self._changes:
             changes.wait(left)
@@ -147,9 +169,9 @@ class TakenFiles:
         self._evidence = file_evidence.capture_in_pause(
             found, self._root, mapped, left, self._large, self._holding, self._inputs
         )
-        self.closed.at_stop({record.path for record in found} | linked_files.written_paths(images))
+        self.temporary.at_stop({record.path for record in found} | linked_files.written_paths(images), left)
 
-    def capture(self, images: Path, job: RootProcessInfo, tree: Tree) -> dict[str, FileContents]:
+    def capture(self, images: Path, job: RootProcessInfo) -> dict[str, FileContents]:
         """Right after the pause, return the contents of the job's files that go into the snapshot, by the
         name under which each is stored.
         """
@@ -164,7 +186,7 @@ class TakenFiles:
                 goes_on=self._goes_on,
                 inputs=self._inputs,
             )
-        self._find_places(images, job, [member.pid for member in tree.living])
+        self._note_folders(images)
         self._locked = locked_files.locked_paths(images, self._evidence.records)
         carried = [
             r for r in self._evidence.records if r.carried and not r.is_own_binary and r.path not in outputs
@@ -177,31 +199,50 @@ class TakenFiles:
         self._libraries, ours = standby_libraries.take(self._evidence.records, self._root)
         return self._evidence.carried | ours | self._changes.streams([r.path for r in self._held])
 
-    def copy_libraries(
-        self, images: Path, members: Iterable[TreeProcess], budget: int
-    ) -> dict[str, LibrarySource]:
-        """Return a reader for each mapped shared library of the job that goes into the snapshot, keyed by the
-        name under which it is stored. The caller must read them before it calls :meth:`complete`.
-        """
-        if isinstance(self._root, ContainerRoot):
-            return {}
-        return self._copies.open(images, members, self._evidence.records, budget)
+    def capture_temporary(
+        self, images: Path, pids: Collection[int], *, in_pause: bool = False
+    ) -> dict[str, FileContents]:
+        """Return the streams of the job's closed files, and record the folders that a restore needs.
 
-    def complete(self, job: RootProcessInfo) -> list[Finding]:
+        :param pids: the processes that have the job's memory as it was in the pause.
+        """
+        temporary = self.temporary
+        streams = temporary.capture(images, pids, in_pause=in_pause)
+        needed = required_paths.from_images(images, self._root)
+        places = temporary.with_places(needed, self._evidence.records)
+        self.places = [place for place in places if not (self._changes and place.path in self._changes)]
+        return streams
+
+    def copy_libraries(
+        self, images: Path, job: RootProcessInfo, members: Iterable[TreeProcess], budget: int
+    ) -> dict[str, LibrarySource]:
+        """Return a reader for each library and small input that goes into the snapshot, by the name under
+        which it is stored. The caller must read them before it calls :meth:`complete`.
+        """
+        records = self._evidence.records
+        libraries = {} if self._changes else self._copies.open(images, members, records, budget)
+        inputs = small_inputs.choose(records, self._mapped, self._locked, job.began)
+        return libraries | self._copies.open_inputs(inputs, self.temporary.access)
+
+    def complete(self, job: RootProcessInfo, *, in_pause: bool = False) -> list[Finding]:
         """Finish the snapshot's records of the job's files after the pause, and return the findings that
         would prevent a restore.
+
+        :param in_pause: a migrating job waits for this, so no large file is hashed.
         """
         self.records = file_evidence.add_digests(self._evidence, self._root)
+        limit = whole_digests.TIME if self._goes_on else whole_digests.TIME_WITH_STOP
+        self._digests = whole_digests.of_inputs(self.records, self._root, timedelta() if in_pause else limit)
         copied = self._copies.copied
         needed = [r for r in self.records if r.path not in copied or lacks_folder(r, self._root)]
         found = restorability.findings(
-            needed, self.places, self._root, job, self._locked, goes_on=self._goes_on
+            needed, self.places, self._root, job, self._locked, goes_on=self._goes_on, mapped=self._mapped
         )
         found += access_findings.findings(self.records, self._opens, self._root, job, self.places)
         if self._changes:
             self.records += self._held
             found += self._changes.findings() + restorability.check_container_files(self._held)
-        return found + self._findings + self.closed.findings
+        return found + self._findings + self.temporary.findings
 
     def capture_changes(
         self, earlier: Iterable[file_records.FileRecord], images: Path, job: RootProcessInfo
@@ -214,29 +255,28 @@ class TakenFiles:
         self._add_log(images, job)
         self._evidence = file_evidence.complete_from_precopy(earlier, self._evidence, self._root)
         self.records = self._evidence.records
-        self._find_places(images, job)
+        self._note_folders(images)
         return self._evidence.carried
 
     def metadata(self) -> dict[str, Any]:
         """Return the fields of the tree's metadata that describe the stored copies of libraries and, for a
         container, the files that it has written.
         """
+        fields = self._copies.metadata() | {whole_digests.KEY: self._digests}
         if self._changes:
-            return self._changes.metadata(r.path for r in self._held) | self._libraries
-        return self._copies.metadata()
+            fields |= self._changes.metadata(r.path for r in self._held) | self._libraries
+        return fields
 
     def own_files_metadata(self) -> dict[str, Any]:
         """Return the fields of the tree's metadata about the job's closed files and its inputs' folders."""
-        found = {
-            closed_files.KEY: [record.to_json() for record in self.closed.records],
+        return self.temporary.metadata(self.places) | {
             own_inputs.FOLDERS_KEY: [place.to_json() for place in self._input_folders],
+            STOPPED_KEY: int(self._stopped_at * 1000),
         }
-        return {key: listed for key, listed in found.items() if listed}
 
     def close(self) -> None:
         """End any background reading of the job's files."""
         self._holding.close()
-        self.closed.close()
         self._copies.close()
         if self._changes:
             self._changes.close()
@@ -245,14 +285,7 @@ class TakenFiles:
         if job.log:
             self._evidence.records.extend(log_pipe.to_file(images, job.log))
 
-    def _find_places(self, images: Path, job: RootProcessInfo, pids: Collection[int] = ()) -> None:
-        folders = TemporaryFolderSearch(job.tmpdir, self._root, job.began, job.uid, self.is_own_folder)
-        needed = folders.find((record.path for record in self._evidence.records), pids)
-        self._findings += folders.findings
-        needed += required_paths.from_images(images, self._root)
-        self.places = required_paths.inspect_paths(needed, self._root, job.began, self._evidence.records)
+    def _note_folders(self, images: Path) -> None:
         if self._inputs:
             self._input_folders = self._inputs.folders(self._evidence.records, self._root)
         self.folder_positions = folder_positions.to_metadata(images, self._root)
-        if self._changes:
-            self.places = [place for place in self.places if place.path not in self._changes]

@@ -187,7 +187,7 @@ class TreeTake:
             self.large_file_bytes = self._files.estimate_copy_bytes(
                 facts, describe.root_process_info(self.tree.root)
             )
-        return found + self._files.preflight()
+        return found + self._files.preflight(facts)
 
     def claim(self) -> tuple[WorkFolder, Guard]:
         """Register this take on the node, so that other takes of the same processes are refused, and return
@@ -214,7 +214,7 @@ class TreeTake:
         self._tuning.read_before_pause(self.tree)
         repairs.prepare(self._images, self.tree.living)
         written = {path for seen in self._mapping_info.values() for path in seen.files_written}
-        self._files.prepare(self._images, written, self._root_facts)
+        self._files.prepare(self._images, written, self._root_facts, self.tree)
         room = 2 * len(self.tree.members) + _SPARE_ROOM
         self._journal = ShadowJournal(work.path / "journal", room, hold=self._limits.hold, fault=self._fault)
         flags_fd = self._write_flags()
@@ -436,12 +436,14 @@ class TreeTake:
                 seconds=self._paused_for.total_seconds(), allowed=allowed.total_seconds()
             )
         unread = None if self._pages else self._keep_shadows()
-        carried = self._files.capture(self._images, self._root_facts, self.tree)
+        carried = self._files.capture(self._images, self._root_facts)
         # The running job may already have used up a file, and forgotten its name.
         shadows = self._pages.pids if self._pages else {}
         memories = [shadows.get(member.ns_pid, member.pid) for member in self.tree.living]
-        carried = carried | self._files.closed.capture(memories)
-        libraries = self._files.copy_libraries(self._images, self.tree.living, self._library_bytes)
+        carried = carried | self._files.capture_temporary(self._images, memories)
+        libraries = self._files.copy_libraries(
+            self._images, self._root_facts, self.tree.living, self._library_bytes
+        )
         pages = unread.streams(self._memory, self._images, self._shrinking) if unread else []
         skeleton.restart_system_calls(self._images, self._journal.restarted_threads())
         self.notes += repairs.after_pause(self._images)

@@ -67,7 +67,7 @@ def restore(
     snapshot: str | Snapshot,
     *,
     nodes: Sequence[str] | None = None,
-    files: Literal["rewind", "keep"] | None = None,
+    files: Literal["rewind", "set-aside", "keep"] | None = None,
     redirect_to: str | os.PathLike[str] | None = None,
     assume_dead: Sequence[str] = (),
     **settings: Unpack[Options],

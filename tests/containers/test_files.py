@@ -70,7 +70,7 @@ def test_a_script_from_a_config_map_on_a_read_only_root(
         return start(podman, command, f"{dated.parent}:/mnt:ro", options=["--read-only"])
 
     save(engine, pod(1, ["sh", "/mnt/..data/run.sh"]))
-    assert "run.sh: its content has changed" in engine.run(*into(pod(2, WAITS, "SOCKET"))).err
+    assert "run.sh (its content has changed)" in engine.ok(*into(pod(2, WAITS, "SOCKET")), "--plan").out
     engine.ok(*into(new := pod(3, WAITS)))
     counts(new)
 

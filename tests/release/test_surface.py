@@ -13,6 +13,7 @@ from tests.release.scenario import metric_facts
 from tests.support.release.todays_surface import facts
 
 ON_PURPOSE: dict[str, str] = {
+    "commands: cw-snapshot recover: --files defaults to rewind": "jobs died at their own later checkpoints",
     "findings: several-users": "such jobs are taken now",
     "settings: max_pause defaults to 0:00:05": "it still does for every job that a release could take",
 }

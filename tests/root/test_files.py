@@ -16,6 +16,8 @@ from tests.support.engine import COUNTER, Engine, consecutive, eventually
 
 pytestmark = pytest.mark.root
 
+LARGE_INPUT = "input" * 300_000
+
 # Writes lines into a file that is not opened for appending, and keeps reading another.
 WRITER = """
 import sys, time
@@ -31,7 +33,7 @@ while True:
 
 def start(engine: Engine) -> tuple[Path, Path]:
     out, data = engine.folder / "out.txt", engine.folder / "data.txt"
-    data.write_text("input")
+    data.write_text(LARGE_INPUT)
     engine.job("writer", [sys.executable, "-c", WRITER, out, data])
     eventually("it writes", lambda: out.exists() and out.read_text().count("\n") > 10)
     return out, data
@@ -137,13 +139,13 @@ def test_the_log_of_a_lost_state_directory_is_made_again(engine: Engine) -> None
     assert consecutive(engine.wait_lines("counter", 5))
 
 
-def test_a_changed_input_is_always_a_refusal(engine: Engine) -> None:
+def test_a_changed_large_input_is_always_a_refusal(engine: Engine) -> None:
     _, data = taken_and_stopped(engine)
     data.write_text("other")
     done = engine.run("restore", "latest:writer", "--files", "keep", "--json")
     assert done.code == 3
     assert any(str(data) in line for line in done.json["evidence"])
-    data.write_text("input")
+    data.write_text(LARGE_INPUT)
     engine.restore("latest:writer", "--files", "keep")
 
 
@@ -219,7 +221,7 @@ while True:
 
 def test_a_name_that_is_not_utf_8(engine: Engine) -> None:
     out, data = (engine.folder / os.fsdecode(name) for name in (b"out-\xe9", b"data-\xe9"))
-    data.write_text("input")
+    data.write_text(LARGE_INPUT)
     engine.job("writer", [sys.executable, "-c", WRITER, out, data])
     eventually("it writes", lambda: out.exists() and out.read_text().count("\n") > 10)
     engine.take("writer", "--stop")

@@ -22,7 +22,7 @@ HOME = """
 import os, pathlib, socket, sys, tempfile, time
 home = pathlib.Path(tempfile.mkdtemp(prefix="cw-home-", dir=sys.argv[1]))
 (home / "work").mkdir(mode=0o750); (home / "sockets").mkdir(); os.chdir(home / "work")
-(home / "work" / "scratch").write_text("lost")
+(home / "work" / "scratch").write_text("closed")
 server = socket.socket(socket.AF_UNIX); server.bind(str(home / "sockets" / "s")); server.listen()
 server.setblocking(False)
 os.umask(0); os.mkfifo(home / "fifo", 0o620); fifo = os.open(home / "fifo", os.O_RDWR | os.O_NONBLOCK)
@@ -63,11 +63,11 @@ def test_what_the_job_has_made_is_made_again(engine: Engine, top: Path) -> None:
     shutil.rmtree(home)
     told = engine.ok("restore", "latest:home", "--plan", "--json").json["files"]
     assert {file["path"] for file in told if file["act"] == "create" and str(top) in file["path"]} == {
-        str(home / name) for name in (".", "work", "sockets", "fifo")
+        str(home / name) for name in (".", "work", "work/scratch", "sockets", "fifo")
     }
     assert not home.exists()
-    done = engine.ok("restore", "latest:home")
-    assert "1 file(s) that it had are not in the snapshot" in done.err
+    engine.ok("restore", "latest:home")
+    assert (home / "work/scratch").read_text() == "closed"
     assert stat.S_IMODE((home / "work").stat().st_mode) == 0o750
     assert stat.S_IMODE((home / "fifo").stat().st_mode) == 0o620
     assert answer(home / "sockets" / "s") == str(home / "work")
@@ -86,7 +86,7 @@ def test_what_the_job_has_made_is_made_again(engine: Engine, top: Path) -> None:
         other.listen()
         refused = engine.run("restore", "latest:home", "--json")
     assert refused.code == 3
-    assert any("listener has uid" in line for line in refused.json["evidence"])
+    assert any("listens there" in line for line in refused.json["evidence"])
 
 
 def test_a_folder_of_others_is_not_made_up(engine: Engine, top: Path) -> None:
@@ -121,7 +121,7 @@ print(home, flush=True); time.sleep(600)"""
         assert stat.S_IMODE((folder / "attempt" / "0").stat().st_mode) == 0o750
         assert not neighbour.exists()
     (folder / "attempt" / "spilled").touch()
-    assert f"1 file(s) in {folder}/attempt" in [f["evidence"] for f in engine.plan("job")["findings"]]
+    assert str(folder) not in str(engine.plan("job")["findings"])
 
 
 def test_a_manager_of_multiprocessing(engine: Engine) -> None:

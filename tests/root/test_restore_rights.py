@@ -90,7 +90,8 @@ def test_a_strangers_lookalike_of_a_script(engine: Engine, home: Path) -> None:
     )
     assert f"belongs to uid {NOBODY}" in done.stderr
     os.chown(script, 0, 0)
-    assert "content has changed" in refusal(engine)
+    assert str(script) in engine.ok("restore", "latest:job").err  # it reads the snapshot's copy
+    assert "touch" in script.read_text()
 
 
 def test_a_socket_behind_the_users_own_link(engine: Engine, home: Path) -> None:

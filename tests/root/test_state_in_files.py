@@ -94,7 +94,9 @@ def test_half_a_folder_never_replaces_a_whole_one(
     engine.stop("job")
     assert engine.run("restore", "latest:job", "--files", "rewind").code == 3
     shutil.rmtree(home / draft)
-    assert engine.run("restore", "latest:job", "--files", "keep").code == 3
+    # A temporary folder comes back whole, so the job finishes its first save once more.
+    assert engine.run("restore", "latest:job", "--files", "keep").code == (0 if volatile else 3)
+    said(engine, "half 2", 1 + volatile)
     assert [path.read_text() for path in (home / "ckpt").iterdir()] == ["1\n", "1\n"]
 
 

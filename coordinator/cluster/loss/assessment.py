@@ -265,6 +265,7 @@ def _merged(orders: Sequence[RollbackOrder | None]) -> RollbackOrder | None:
         "broken": sorted({node for order in given for node in order.get("broken", ())}),
         "spares": next((order["spares"] for order in reversed(given) if "spares" in order), []),
         "files": next((order["files"] for order in reversed(given) if "files" in order), ""),
+        "sets_aside": any(order.get("sets_aside") for order in given),
         "no_replay": max(order.get("no_replay", "") for order in given),
     }
 

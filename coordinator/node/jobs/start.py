@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 import os
 import socket
 from collections.abc import Mapping, Sequence
@@ -17,7 +18,7 @@ from cw_snapshot.coordinator.host.dropped_errors import log_dropped
 from cw_snapshot.coordinator.host.resource_limits import callers_limits
 from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, step_daemon, with_allocation_labels
 from cw_snapshot.coordinator.node.gpu import choice
-from cw_snapshot.coordinator.node.jobs import start_checks
+from cw_snapshot.coordinator.node.jobs import set_aside, start_checks
 from cw_snapshot.coordinator.node.jobs.secret_variables import without_store_keys
 from cw_snapshot.coordinator.node.jobs.stdin import NO_INPUT, JobInput
 from cw_snapshot.coordinator.node.same_step.injection import with_hooks
@@ -34,6 +35,7 @@ from cw_snapshot.snapshot.native import program
 from cw_snapshot.snapshot.process.attributes.inherited import InheritedSettings
 from cw_snapshot.snapshot.process.launch import JobUser, find_user, kill_tree, launch_job
 
+_log = logging.getLogger(__name__)
 _FIRST_PORT = 20000
 _PORTS = 10000
 """The size of the range from which a job's MASTER_PORT is chosen. It lies below the ephemeral range, which
@@ -204,6 +206,10 @@ def start_tree(
     with job_lock(store.lock_path(request.job), request.job):
         incarnation, own = store.next_incarnation(request.job, place.incarnation)
         log, status = own / "output.log", own / "status.json"
+        for line in set_aside.put_back(
+            store, request.job, str(request.folder.absolute()), request.command, user
+        ):
+            _log.warning("note: %s", line)
         with callers_limits():
             launched = launch_job(
                 command,

@@ -19,6 +19,7 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, step_daemon, with_allocation_labels
 from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.node.jobs import start_checks
+from cw_snapshot.coordinator.node.jobs.set_aside import working_folder
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.node.lease_guard_start import LeaseGuardProcess
 from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
@@ -31,6 +32,8 @@ from cw_snapshot.coordinator.protocol.messages import restore as restore_message
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject, PhaseHandler
 from cw_snapshot.coordinator.protocol.messages.restore import (
     FetchInput,
+    LaterEntries,
+    LaterInput,
     RestoreCompleteResult,
     RestoreGoResult,
     RestorePagesResult,
@@ -38,6 +41,7 @@ from cw_snapshot.coordinator.protocol.messages.restore import (
 )
 from cw_snapshot.coordinator.protocol.node_requests import AddressTables, NodeRestoreRequest
 from cw_snapshot.coordinator.records.directory import make_private_dir
+from cw_snapshot.coordinator.records.jobs import lost_work
 from cw_snapshot.coordinator.records.jobs.local import (
     JobNotFoundError,
     JobRecord,
@@ -50,8 +54,9 @@ from cw_snapshot.coordinator.records.jobs.termination import wait_for_remaining_
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.containers.mount_checks import UNUSED_VOLUME_CODE
 from cw_snapshot.snapshot.criu.binary import find_criu
+from cw_snapshot.snapshot.files.later.restore import LaterFiles
 from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.files.restore.rules import FileAction
+from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
 from cw_snapshot.snapshot.files.sink import FileSink
 from cw_snapshot.snapshot.gpu.nccl.control import NcclFailedError, NcclRanks, describe_statuses
 from cw_snapshot.snapshot.images.metadata.privileges import uids_of
@@ -68,6 +73,8 @@ from cw_snapshot.snapshot.restore.user_restore import restore_class_for
 from cw_snapshot.storage.pages import PAGE_SIZE
 from cw_snapshot.storage.read.prefetch import Prefetcher
 from cw_snapshot.storage.read.reader import TreeReader
+
+_MOST_REPORTED = 64
 
 
 class RestoredTreeEndedError(CwError):
@@ -96,6 +103,13 @@ def _staged_families(reader: TreeReader) -> dict[str, int]:
     return {n: s.size for n, s in reader.streams.items() if s.size and is_worth_staging(n, s.size)}
 
 
+def _reported(decisions: list[FileDecision]) -> list[dict[str, Any]]:
+    """Return the changes to open files, and the first of those to folders and closed files."""
+    changes = [decision for decision in decisions if decision.act is not FileAction.USE]
+    closed = [decision for decision in changes if not decision.record.id]
+    return [d.to_json() for d in (*(d for d in changes if d.record.id), *closed[:_MOST_REPORTED])]
+
+
 class RestoreParticipant(Participant):
     """Restores one tree. Until the last phase, COMPLETE, the tree dies with this process."""
 
@@ -116,6 +130,9 @@ class RestoreParticipant(Participant):
         self._table = old_addresses.table_name(request.job)
         self._translated = False
         self._lease: FetchInput | None = None
+        self._later: LaterFiles | None = None
+        self._later_input: LaterInput = {"later_entries": ""}
+        self._move_notes: list[str] = []
         self._start_findings: list[dict[str, Any]] = []
         self._guarding: LeaseGuardProcess | None = None
         self._before: JobRecord | None = None
@@ -125,9 +142,11 @@ class RestoreParticipant(Participant):
         self._room = ContainerLimits(request.into.pid) if request.into else None
         self.pause_limit = context.settings.pause_limit.total_seconds()
 
-    def receive_input(self, data: FetchInput) -> None:
+    def receive_input(self, data: FetchInput | LaterInput) -> None:
         if "lease" in data:
             self._lease = data
+        elif "later_entries" in data:
+            self._later_input = data
 
     def run_phase(self, phase: Phase) -> JsonObject:
         if phase not in (Phase.GO, Phase.COMPLETE) and not self._request.plan_only:
@@ -210,6 +229,7 @@ class RestoreParticipant(Participant):
                 self._prefetch = partial(reader.prefetch, threads=threads, memory=memory.prefetch)
             self._parallel.start_workers(n for n in reader.streams if n.startswith(("pages/", "gpu/")))
             self._start_prefetch(list(_staged_families(reader)))
+        later = self._find_later_entries()
         findings, decisions = node.plan(request.files, request.redirect_to, self._settings.ignore_cpu_flags)
         volumes = [one for one in findings if one.code == UNUSED_VOLUME_CODE]
         findings = [one for one in findings if one.code != UNUSED_VOLUME_CODE]
@@ -222,7 +242,29 @@ class RestoreParticipant(Participant):
             "uids": uids_of(reader.metadata),
             "findings": [finding.to_json() for finding in findings],
             "start_findings": self._start_findings,
-            "files": [d.to_json() for d in decisions if d.act is not FileAction.USE],
+            "files": _reported(decisions),
+            "later": later,
+        }
+
+    def _find_later_entries(self) -> LaterEntries:
+        """Find what the job has made after the snapshot. First put back what the snapshot needs."""
+        request = self._request
+        node, _ = self._restoring
+        lost = self._record.get("lost")
+        if lost is None:  # an older coordinator
+            return {"checkpoints": [], "others": [], "unfinished": []}
+        working = working_folder(request.into.pid) if request.into else self._record.get("folder", "")
+        self._later = later = node.later_files(
+            request.job, working, self._record.get("command", ()), lost["since"]
+        )
+        if not request.plan_only:
+            node.notes += later.put_back()
+        ours = [str(self._settings.state_dir), str(self._log.parent), self._settings.repository]
+        later.search(lost["until"], list(filter(None, ours)), only_local=request.tree > 0)
+        return {
+            "checkpoints": [entry.path for entry in later.entries if entry.is_checkpoint][:_MOST_REPORTED],
+            "others": [entry.path for entry in later.entries if not entry.is_checkpoint][:_MOST_REPORTED],
+            "unfinished": later.unfinished[:_MOST_REPORTED],
         }
 
     def _start_prefetch(self, families: list[str]) -> None:
@@ -292,6 +334,9 @@ class RestoreParticipant(Participant):
             self._parallel.restore_pages(node.sinks(), progress, self._prefetcher)
         unlocked.result()
         node.fill()
+        # As late as possible, but before any tree runs.
+        if self._later and "other_jobs" in self._later_input:
+            self._move_notes = self._later.set_aside(self._later_input["other_jobs"])
         if self._guarding:
             self._guarding.confirm()
         self.stopped_since = runtime.monotonic()  # time spent writing pages does not count
@@ -374,6 +419,8 @@ class RestoreParticipant(Participant):
             )
         self._store.save(record)
         self._saved = record
+        if "lost" in self._record:
+            lost_work.note(record, self._record["lost"]["seconds"], self._later_input["later_entries"])
 
     def _complete(self) -> RestoreCompleteResult:
         """Run the restore's last phase, after all trees of the job have resumed: detach this tree, so that it
@@ -388,6 +435,9 @@ class RestoreParticipant(Participant):
         is_part = self._request.addresses is not None and self._request.into is None
         if is_part and self._store.find(record.id).state is not JobState.RUNNING:
             raise RestoredTreeEndedError(evidence=[f"pid {record.init}", f"log {record.log}"])
+        if self._later:
+            self._later.moves.finish(job_runs=True)
+            node.notes += self._move_notes
         try:
             node.end()
         except OSError as error:  # no reason to kill a job that runs
@@ -432,6 +482,8 @@ class RestoreParticipant(Participant):
             if isinstance(error, CwError):
                 error.evidence += [f"stays so: {note}" for note in self._node.notes]
             self._node.abort()
+        if self._later is not None:
+            self._later.moves.finish(job_runs=False)
         if self._translated:
             with dropping(procfs.ProcessGoneError), self._network():
                 old_addresses.remove(self._table)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import asdict, replace
 from functools import partial
@@ -41,10 +42,10 @@ from cw_snapshot.coordinator.protocol.barrier import Barrier, BarrierOutcome, Ph
 from cw_snapshot.coordinator.protocol.messages import migration as migration_messages
 from cw_snapshot.coordinator.protocol.messages.containers import ContainerMigrationInfo
 from cw_snapshot.coordinator.protocol.messages.migration import (
-    ContainerInput,
     CutInput,
     PreCopyInput,
     RebuildInput,
+    SourceInput,
     TreeFigures,
 )
 from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseKey, ResultT
@@ -57,8 +58,9 @@ from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.service import GPU_MIGRATION_PROTOCOL
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, OpenMigration
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding, Severity
+from cw_snapshot.snapshot.findings import LEFT_BEHIND, TCP_OUTSIDE, Finding, Severity, merge_similar
 
+_log = logging.getLogger(__name__)
 _RANKS_LOST = ("nccl-lost", "gpu-lost")
 """The codes with which a node says that it has killed ranks that did not come back."""
 
@@ -406,6 +408,10 @@ class _Migration:
         self._update_report()
         if bad := remaining_refusals(self._report.findings, force=self._request.force):
             raise MigrationRefusedError(bad)
+        # The report comes only when the source, which has these files, is gone.
+        for finding in merge_similar(self._report.findings):
+            if finding.code == LEFT_BEHIND and not self._plan_only:
+                _log.warning("warning, before the pause: %s [%s]", finding.what, finding.evidence)
 
     def _before_precopy(self) -> None:
         """Give each destination its source's plan."""
@@ -444,7 +450,7 @@ class _Migration:
     def _before_rebuild(self) -> None:
         """Check the dumped connections, and give each tree its routes."""
         dumps = self._of_sources(migration_messages.SKELETON).values()
-        terminals.repeat_if_unread(dumps, self._attempt, gpu=self._request.gpu)
+        terminals.repeat_if_unread(dumps, self._attempt, gpu=self._request.gpu, ends_job=True)
         ends = connections.reported_ends(dumps)
         # The plan has seen only the connections of its own moment.
         late = self._rerouting.refuse_lost(self._sockets, ends, resets_idle=self._request.resets_idle)
@@ -456,10 +462,14 @@ class _Migration:
             name: {"routes": own, "unheld": [one for one in ends if one.remote in own["here"]]}
             for name, own in changes.items()
         }
-        leaving: dict[str, ContainerInput] = {}
+        leaving: dict[str, SourceInput] = {}
         if self._containers:
             inputs[self._after[0]]["container"] = self._containers.first_part(self._job_after(self._sockets))
             leaving = {self._before[tree]: {"container": {"to": to}} for tree, to in self._to.items()}
+        for tree in self._to:
+            resets = self._rerouting.outside_ends(tree, self._sockets)
+            if resets:
+                leaving.setdefault(self._before[tree], {"container": {}})["resets"] = resets
         self._transport.attach_inputs({**inputs, **leaving})
 
     def _opened(self, sockets: Mapping[int, list[SocketJson]]) -> OpenMigration:

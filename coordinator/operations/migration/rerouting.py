@@ -253,6 +253,11 @@ class Rerouting:
             "former": self._former if self._job.restored_from or self._job.former_addresses else None,
         }
 
+    def outside_ends(self, tree: int, sockets: Sockets) -> list[list[Any]]:
+        """Return the addresses and ports of a migrating tree's connections to processes outside the job."""
+        flows = self._inputs(sockets).outside[tree]
+        return [[flow.local, flow.local_port, flow.remote, flow.remote_port] for flow in flows]
+
     def job_after(self, sockets: Sockets) -> ClusterJob:
         """Return the job's record as it will be after the migration."""
         return self._inputs(sockets).after

@@ -257,8 +257,10 @@ class RecoverConfig(_Section):
     """The term of the job's lease. Without a lease, only the scheduler can prove that an unreachable node is
     dead.
     """
-    files: Literal["refuse", "rewind", "keep"] | None = None
-    """What to do about files that have changed since the snapshot, as with `recover --files`."""
+    files: Literal["refuse", "rewind", "set-aside", "keep"] | None = None
+    """What to do about files that have changed since the snapshot, as with `recover --files`. The
+    default is `rewind`.
+    """
     failed_gpus: bool = False
     """If the job fails, a node whose GPU has failed counts as lost. Needs `gpu` in `migrate.on`."""
 

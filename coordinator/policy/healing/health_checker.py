@@ -47,6 +47,7 @@ from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import HealthQuestion, JobQuestion
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.directory import BusyError
+from cw_snapshot.coordinator.records.jobs import lost_work
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.records.operation_records import last_snapshot
@@ -90,6 +91,8 @@ class Liveness:
     """For each lost node, a key of `recovery.wording.LOSS_CAUSES`."""
     stop_unconfirmed: bool = False
     """Whether a `take --stop` has died, and no node can say if it has killed the job."""
+    failed_repeating: Finding | None = None
+    """Set if it has failed before it had regained the work that its last restore had lost."""
 
 
 @dataclass(slots=True)
@@ -256,7 +259,11 @@ class HealthChecker:
         record_end(self._jobs, job, answers)
         # A stop from another machine leaves no trace in our record, only SIGTERM's exit status.
         stopped = found.is_stopped or 128 + signal.SIGTERM in found.exit_codes.values()
-        return Liveness(ended=found.is_over, failed=bool(found.exit_codes) and not stopped)
+        failed = bool(found.exit_codes) and not stopped
+        repeating = (
+            finding for finding in findings_of(job, answers) if failed and finding.code == lost_work.CODE
+        )
+        return Liveness(ended=found.is_over, failed=failed, failed_repeating=next(repeating, None))
 
     def arm_lease(self, job: ClusterJob, term: timedelta) -> None:
         leases.add_lease(self._jobs, job, self._cluster(), term, self._settings)

@@ -145,6 +145,7 @@ class AutoRecovery:
             rules = await self._rules_after_migration(job, liveness)
         self._schedule_next_poll(job, liveness, now, watched=watched, recovers=rules is not None)
         self._update_obstacles(job, liveness, recovers=rules is not None)
+        self._report_failed_repetition(job, liveness)
         if rules is None or liveness.ended:
             supervisor.save_state(supervisor.state.unwatched())
         elif liveness.whole:
@@ -156,6 +157,15 @@ class AutoRecovery:
             await supervisor.check_spares(job)
             await self._check_stay(job)
             await self._check_replay(job, rules)
+
+    def _report_failed_repetition(self, job: ClusterJob, liveness: Liveness) -> None:
+        """Send an event if a job has failed in the work that it had to repeat. Nothing will bring it back."""
+        finding = liveness.failed_repeating
+        # A runner that starts later must not send it again. A failed GPU is a cause of its own.
+        is_news = (job.should_run or self._watches(job)) and not liveness.lost
+        if finding and is_news and self._supervisor.log_once(finding.code, str(finding), job.started):
+            blocker = Blocker(finding.code, finding.what, finding.fix)
+            self._supervisor.announce_error(_REASON, blocker, [finding.evidence])
 
     async def _check_replay(self, job: ClusterJob, rules: RecoverConfig | None) -> None:
         """Recover a job whose ranks have refused a replay after its `recover` has died. They still run."""
@@ -392,8 +402,8 @@ class AutoRecovery:
         words += ["--to", ",".join(spares), "--if-idle"] if spares else []
         if job.in_containers and supervisor.rules.spares:
             words += ["--spares", ",".join(supervisor.rules.spares)]
-        words += ["--files", rules.files] if rules.files else []
-        return words
+        # Unlike a person's command, a policy moves nothing unasked.
+        return [*words, "--files", rules.files or "rewind"]
 
     async def _recover(
         self, job: ClusterJob, evidence: Sequence[str], rules: RecoverConfig

@@ -32,6 +32,11 @@ _BUSY = 5.0
 on the job.
 """
 
+_AFTER_SAVE = 15.0
+"""Seconds until a take is repeated that has caught the job in a save; doubles each time."""
+REPEATS_IN_SAVE = 5
+"""How often that is done in a row. A file that is open for longer is no save."""
+
 _NOTICE_RETRY = 1.0
 _NOTICE_TRIES = 5
 """How many times a failing take is tried in quick succession after a preemption notice, when there is no time
@@ -64,6 +69,8 @@ class RunOutcome(Enum):
     """How a take, verification or drill that the policy runner started has ended."""
 
     GOOD = "good"
+    IN_SAVE = "in a save"
+    """The snapshot is durable, but may be refused once the job has finished a save. It is repeated soon."""
     FAILED = "failed"
     BUSY = "busy"
     """The take did not happen, because another operation was working on the job. It is retried soon."""
@@ -276,6 +283,9 @@ def end_run(
     elif outcome is RunOutcome.FAILED:
         failures += 1
         retry = now.ticks + min(_FIRST_RETRY * 2 ** min(failures - 1, 16), _LAST_RETRY)
+    elif outcome is RunOutcome.IN_SAVE:
+        failures += 1
+        retry = now.ticks + _AFTER_SAVE * 2 ** (min(failures, REPEATS_IN_SAVE) - 1)
     elif outcome is RunOutcome.BUSY:
         retry = now.ticks + _BUSY
     noticed, tries = last_run.noticed, last_run.tries

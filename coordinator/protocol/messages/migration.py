@@ -121,10 +121,13 @@ class PreCopyInput(SourcePlanResult):
 
 
 @final
-class ContainerInput(TypedDict):
-    """What the source of a container's tree is sent with the phase REBUILD."""
+class SourceInput(TypedDict):
+    """What a source is sent with the phase REBUILD."""
 
     container: ContainerMigrationInfo
+    resets: NotRequired[list[list[Any]]]
+    """The tree's connections to processes outside the job: local address and port, remote address and port.
+    """
 
 
 @final

@@ -5,11 +5,13 @@ restore.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, NotRequired, TypedDict
+from typing import Any, NotRequired, TypedDict, final
 
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseKey
 from cw_snapshot.coordinator.protocol.messages.records import FindingJson, JobRecordJson, LeaseJson
+from cw_snapshot.coordinator.protocol.messages.topics import Topic, TreeQuestion
+from cw_snapshot.snapshot.files.later.folders import JobFolders
 
 
 class StartChecks(TypedDict, total=False):
@@ -21,6 +23,25 @@ class StartChecks(TypedDict, total=False):
     strict: bool
 
 
+class LostTime(TypedDict):
+    """When the job has run after its snapshot, in seconds since 1970."""
+
+    since: float
+    until: float
+    """The job's end; a later time if that is not known."""
+    seconds: float
+    """How much work the job has to repeat."""
+
+
+class LaterEntries(TypedDict):
+    """The first of the paths that the job's user has made in the job's folders in that time."""
+
+    checkpoints: list[str]
+    others: list[str]
+    unfinished: list[str]
+    """Folders that were too large to search."""
+
+
 class RestoreRecord(JobRecordJson, total=False):
     """A tree's record from the state directory as it was at the take, sent to a node with the request to
     restore it. Options that later releases added to that request are also put here, because old agents accept
@@ -28,12 +49,24 @@ class RestoreRecord(JobRecordJson, total=False):
     """
 
     start: StartChecks
+    lost: LostTime
     outside: Sequence[Sequence[int]]
     """The local and remote port of each of the tree's TCP connections to a peer outside the job. The restore
     resets these connections.
     """
 
 
+@final
+class LaterInput(TypedDict):
+    """Sent to each participant with the phase SKELETON, if any has found later entries."""
+
+    later_entries: str
+    """Those of all trees, for a message."""
+    other_jobs: NotRequired[dict[str, JobFolders]]
+    """The order to set checkpoints aside, except where these jobs write."""
+
+
+@final
 class FetchInput(TypedDict):
     """The restored job's lease, if it gets one. It is sent to each participant with the phase FETCH."""
 
@@ -55,6 +88,7 @@ class RestorePlanResult(TypedDict):
     start_findings: NotRequired[list[FindingJson]]
     files: list[dict[str, Any]]
     """What the restore would do about each of the job's files that can't be used as it now is on disk."""
+    later: NotRequired[LaterEntries]
 
 
 class RestorePagesResult(TypedDict):
@@ -90,6 +124,7 @@ class RestoredTree(TypedDict, total=False):
     findings: list[FindingJson]
     start_findings: list[FindingJson]
     files: list[dict[str, Any]]
+    later: LaterEntries
     poured_bytes: int
     source_bytes: dict[str, int]
     pid: int
@@ -99,6 +134,27 @@ class RestoredTree(TypedDict, total=False):
     init: int
 
 
+class FileCheckQuestion(TreeQuestion):
+    """Asks whether a tree of a snapshot fits a node's files."""
+
+    metadata: dict[str, Any]
+    """The tree's, without its processes and sockets."""
+    user: str
+    uid: int
+    """Of the root process; for a node that does not know `user`."""
+    log: str
+    files: list[str]
+    """Values of `--files`. It is enough that one fits."""
+    trust: bool
+    standby: int
+    """For a container, the pid of the standby that will get the tree; 0 if the tree stays where it runs."""
+
+
+class FileCheckAnswer(TypedDict):
+    refused: list[str]
+
+
+CHECK_FILES = Topic[FileCheckQuestion, FileCheckAnswer]("check-files")
 PLAN = PhaseKey[RestorePlanResult](Phase.PLAN)
 PAGES = PhaseKey[RestorePagesResult](Phase.PAGES)
 GO = PhaseKey[RestoreGoResult](Phase.GO)

@@ -116,6 +116,8 @@ class RollbackOrder(TypedDict, total=False):
     """The only nodes whose spares may be used; all if empty."""
     files: str
     """Replaces the `--files` of tree 0's standby, unless empty."""
+    sets_aside: bool
+    """Makes that `set-aside`, a value at which older agents would fail."""
     no_replay: str
     """Why a job with the same-step hook is only rolled back."""
 

@@ -14,6 +14,7 @@ from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 INPUTS: dict[Phase, Any] = {
     Phase.SHADOW: take.ShadowInput,
     Phase.FETCH: restore.FetchInput,
+    Phase.SKELETON: restore.LaterInput,
     Phase.AHEAD: migration.PreCopyInput,
     Phase.CUT: migration.CutInput,
     Phase.REBUILD: migration.RebuildInput,
@@ -27,9 +28,9 @@ def check_input(phase: Phase, message: object) -> None:
     :raises BadMessageError: it has not the declared type.
     """
     declared = INPUTS.get(phase, dict)
-    # A source has nothing to reroute. If its tree is a container's, it is told only where that goes.
+    # A source has nothing to reroute.
     if phase is Phase.REBUILD and isinstance(message, dict) and "routes" not in message:
-        declared = migration.ContainerInput
+        declared = migration.SourceInput
     check(message, declared, f"The coordinator's input for the phase {phase}")
 
 

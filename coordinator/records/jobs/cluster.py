@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from cw_snapshot.storage.format.commit import Commit
 
 _NAMED_JOBS = 5
-_LATER_FIELDS = ("kind", "should_run", "exit_code", "stopping", "awaits_lease")
+_LATER_FIELDS = ("kind", "should_run", "exit_code", "stopping", "awaits_lease", "folder")
 """The fields that releases up to a357bd17 don't know. A migration changes none of them."""
 
 
@@ -117,6 +117,8 @@ class ClusterJob:
     """
     awaits_lease: bool = False
     """Whether a restore has recorded this incarnation, and has no lease for it yet. No tree of it has run."""
+    folder: str = ""
+    """The working folder that `run` has given the job. After a restore, only its snapshot says so."""
 
     def __post_init__(self) -> None:
         # Older releases record a stop only in these two fields.
@@ -389,6 +391,10 @@ class ClusterJobStore:
         """Return whether `stop` ended the job on all nodes before a time, in seconds since 1970."""
         record = self.find(job)
         return bool(record and record.stopped and self._documents.changed_at(job) < time)
+
+    def ended_by(self, job: ClusterJob) -> float | None:
+        """Return when a job's end was recorded, in seconds since 1970; None if it may still run."""
+        return self._documents.changed_at(job.id) if job.should_run is False else None
 
     def claim_sweep(self, period: timedelta) -> bool:
         """Return whether it is this process's turn to remove long-ended jobs."""

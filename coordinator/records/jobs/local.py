@@ -43,6 +43,7 @@ from cw_snapshot.snapshot.process.launch import LaunchedTree, host_pid
 
 _NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", re.ASCII)
 MAX_LABELS = 256
+LOST_WORK = "lost-work.json"
 ARRIVING = "arriving"
 """The name of the marker file, in an incarnation's folder, of a tree whose migration into a container of this
 node is not committed.
@@ -428,7 +429,7 @@ def view_of(record: JobRecord) -> JobView:
 def discard_incarnation(folder: Path) -> None:
     """Remove the folder of an incarnation that never ran."""
     with dropping(OSError):
-        for name in ("status.json", RUNNING_LOCK, ARRIVING):
+        for name in ("status.json", RUNNING_LOCK, ARRIVING, LOST_WORK):
             (folder / name).unlink(missing_ok=True)
         folder.rmdir()
 

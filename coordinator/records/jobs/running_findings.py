@@ -11,7 +11,8 @@ from typing import Any
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.directory import StateDamagedError, read_json, write_json
-from cw_snapshot.coordinator.records.jobs.local import JobRecord
+from cw_snapshot.coordinator.records.jobs import lost_work
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobView
 from cw_snapshot.coordinator.records.jobs.start_findings import from_record
 from cw_snapshot.snapshot.findings import Finding, merge_similar
 from cw_snapshot.snapshot.preflight.running import CheckHistory
@@ -54,13 +55,18 @@ def of_tree(record: JobRecord) -> list[Finding]:
     return [*read_history(record).shown, *_added(record)]
 
 
+def of_view(view: JobView) -> list[Finding]:
+    """Return the findings to show for a tree of this node, which may have ended."""
+    return of_tree(view.record) if view.runs else lost_work.findings(view)
+
+
 def to_json(findings: Iterable[Finding]) -> list[dict[str, Any]]:
     return [one.to_json() for one in findings]
 
 
-def to_wire(record: JobRecord) -> str:
-    """Return the findings of a running tree for the field `findings` of its agent's `JobFacts`."""
-    found = of_tree(record)
+def to_wire(view: JobView) -> str:
+    """Return the findings of a tree for the field `findings` of its agent's `JobFacts`."""
+    found = of_view(view)
     return json.dumps(to_json(found)) if found else ""
 
 

@@ -5,6 +5,7 @@ standbys have restored the job. They choose the snapshot as at any start, and tr
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord
 from cw_snapshot.coordinator.cluster.spares import require_no_other_job
@@ -28,8 +29,13 @@ class ContainerEffects(Effects):
         request = command.request
         silent = {*command.cluster.nodes, *command.latest.loss.suspects} - set(command.latest.survey.awake)
         declared = RollbackOrder(dead=sorted(silent), broken=[*request.broken], spares=[*request.spares])
-        if request.files is not FilePolicy.REWIND:  # the default leaves the standbys their own choice
-            declared["files"] = request.files.value
+        self._file_choices = [FilePolicy.KEEP, FilePolicy.REWIND]
+        # `rewind` is what policies say by default. It leaves the standbys their own choice.
+        if request.files and request.files is not FilePolicy.REWIND:
+            self._file_choices = [request.files]
+            declared["files"] = request.files.for_open_files.value
+        if request.files is FilePolicy.SET_ASIDE:
+            declared["sets_aside"] = True
         self._rollback = ContainerRollback(
             job.id, owner_of(job), len(job.nodes), command.settings, command.jobs, command.cluster, declared
         )
@@ -54,6 +60,9 @@ class ContainerEffects(Effects):
         assert self._before.loss is not None
         survivors = self._before.loss.survivors
         nodes = [(chosen.get(tree) or survivors[tree]).node for tree in range(len(self._job.nodes))]
+        standbys = {tree: standby.target.placeholder.pid for tree, standby in chosen.items()}
+        places = [(node, standbys.get(tree, 0)) for tree, node in enumerate(nodes)]
+        command.check_files(partial(command.refused_files, places, self._file_choices))
         command.note_trees(nodes, nodes)
         command.timer.lap("spares")
         return replace(known, needs_rescue=known.has_hook and bool(chosen))

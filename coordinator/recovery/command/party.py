@@ -19,6 +19,7 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.witness_health import WitnessHealth, witnesses_of
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.signals import interruptible
+from cw_snapshot.coordinator.operations.files.precheck import refused_files
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
@@ -35,6 +36,7 @@ from cw_snapshot.coordinator.recovery.failure_detector import FailureDetector, N
 from cw_snapshot.coordinator.recovery.reports import RecoverReport, RecoveryTimer
 from cw_snapshot.coordinator.recovery.same_step import has_hook
 from cw_snapshot.coordinator.recovery.snapshot_choice import choose_snapshots, offered_snapshots
+from cw_snapshot.snapshot.files.restore.comparison import FilesDifferError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.commit import Commit
 
@@ -49,7 +51,7 @@ class RecoverRequest:
     broken: Sequence[str]
     drain: str | None
     wait: timedelta
-    files: FilePolicy
+    files: FilePolicy | None
     step_pattern: re.Pattern[str]
     plan_only: bool
     if_idle: bool = False
@@ -167,6 +169,44 @@ class RecoverCommand(Party):
         stopping = is_own and not job.leaving and summary_of(newest).get("stops_job", False)
         hook = has_hook(newest) if job.in_containers else wants_same_step(job.labels)
         return replace(known, stopping=stopping, has_hook=hook, needs_rescue=hook)
+
+    def refused_files(
+        self, places: Sequence[tuple[str, int]], choices: Sequence[FilePolicy], commit: Commit
+    ) -> list[str]:
+        repository = self.offered.repository
+        return refused_files(commit, repository, self.cluster, places, choices, trust=self.settings.trust)
+
+    def check_files(self, refused: Callable[[Commit], list[str]]) -> None:
+        """Pass over the newest snapshots while the files refuse them.
+
+        :raises FilesDifferError: none is left. The survivors may hold the only good state of the job.
+        """
+        if not (self.latest.loss.survivors or self.request.plan_only):
+            return
+        refusals = []
+        for number, commit in enumerate(self.commits):
+            lines = refused(commit) and refused(commit)  # a survivor may just have been renaming a file
+            if not lines:
+                self.commits = self.commits[number:]
+                self.note_snapshot(commit.snapshot)
+                return
+            refusals.append(lines)
+            self.report.notes.append(f"the newer {commit.snapshot} can't be restored: {lines[0]}")
+        older = [
+            f"nor can {c.snapshot} be restored: {r[0]}" for c, r in zip(self.commits, refusals, strict=True)
+        ]
+        evidence = [*refusals[0], *older[1:], "the job's surviving trees were not touched"]
+        raise FilesDifferError(count=len(refusals[0]), evidence=evidence)
+
+    @property
+    def ended_by(self) -> float | None:
+        """A time by which the lost incarnation had ended; None if a tree may have run until now."""
+        lease = self.latest.lease
+        if self.running or not lease or len(lease.silent_for) < len(self.latest.job.nodes):
+            return None
+        return min(
+            runtime.time(), self.latest.at - min(lease.silent_for.values()) + lease.term.total_seconds()
+        )
 
     def confirm(self, known: Knowledge) -> None:
         """Minutes may have passed since the nodes were last asked, waiting for the store or the scheduler.

@@ -26,6 +26,7 @@ from cw_snapshot.coordinator.operations.reports import RestoreReport
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.store.interface import HoldLostError
 from cw_snapshot.coordinator.recovery.command.party import RecoverCommand
@@ -35,6 +36,7 @@ from cw_snapshot.coordinator.recovery.fallback import RECOVERY, restore_newest
 from cw_snapshot.coordinator.recovery.same_step import SameStepRecovery, restore_bytes_of
 from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.storage.format.commit import Commit
 
@@ -53,6 +55,9 @@ class ProcessEffects(Effects):
         self._lost = command.latest
         self._job = job = command.latest.job
         self._nodes = job.nodes
+        # A replay skips a save only if its files are still there.
+        default = FilePolicy.REWIND if wants_same_step(job.labels) else FilePolicy.SET_ASIDE
+        self._files = command.request.files or default
         self._replay = SameStepRecovery(job.id, command.cluster, list(self._lost.survey.awake))
         self._replacement = NodeReplacement(
             job,
@@ -81,11 +86,21 @@ class ProcessEffects(Effects):
         self._nodes = [spares.get(node, node) for node in self._job.nodes]
         if spares and choice.uses_gpus(self._job.labels):
             self._check_nvlink_domains()
+        command.check_files(self._refused_files)
         command.note_trees(self._preferred_nodes(command.commits[0]), self._nodes)
         if request.plan_only and known.has_hook:
             command.report.notes.append(
                 "a same-step recovery would be tried first; the work to do again applies only if that fails"
             )
+
+    def _refused_files(self, commit: Commit) -> list[str]:
+        """Ask about both placements that the restore would try."""
+        lines: list[str] = []
+        for nodes in dict.fromkeys([tuple(self._preferred_nodes(commit)), tuple(self._nodes)]):
+            lines = self._command.refused_files([(node, 0) for node in nodes], [self._files], commit)
+            if not lines:
+                break
+        return lines
 
     def _check_nvlink_domains(self) -> None:
         """The restore would refuse the spares only after the survivors' end."""
@@ -219,11 +234,12 @@ class ProcessEffects(Effects):
         all_nodes = {*command.cluster.nodes, *lost.loss.suspects, *(record.nodes if record else ())}
         request = RestoreRequest(
             commit.ref,
-            command.request.files,
+            self._files,
             assume_dead=sorted(all_nodes - set(lost.survey.awake)),
             replaces=self._job,
             lease=lost.lease.term if lost.lease else None,
             within=command.report.operation,
+            ended_by=command.ended_by,
         )
         deadline = runtime.monotonic() + deadlines.GIVE_UP.total_seconds()
         chosen = self._preferred_nodes(commit)

@@ -8,10 +8,11 @@ has left, ends the job.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from datetime import timedelta
+from typing import Any
 
 from cw_snapshot.coordinator.cluster.leases import LeaseStatus
 from cw_snapshot.coordinator.cluster.loss.assessment import JobAssessment
@@ -306,9 +307,15 @@ def gather_for_rollback(
         faults = ["another container is restoring the job"]
     if faults:
         raise ContainersIncompleteError(job=caller.job, trees=rollback.trees, evidence=faults[:8])
-    if files := (loss.order or {}).get("files"):
-        caller.request = replace(caller.request, files=FilePolicy(files))
+    if loss.order and loss.order.get("files"):
+        caller.request = replace(caller.request, files=_file_policy(loss.order))
     return [chosen[tree] for tree in range(rollback.trees)], found.silent
+
+
+def _file_policy(order: Mapping[str, Any]) -> FilePolicy:
+    """Older standbys don't know `set-aside`, so an order has `rewind` and a flag for it."""
+    files = FilePolicy(order["files"])
+    return FilePolicy.SET_ASIDE if files is FilePolicy.REWIND and order.get("sets_aside") else files
 
 
 def prepare_replay(caller: StandbyClient, commit: Commit, nodes: Sequence[str]) -> StandbyReplay | None:

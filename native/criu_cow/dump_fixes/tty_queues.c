@@ -13,6 +13,7 @@
 #include <errno.h>
 #include <poll.h>
 #include <stdlib.h>
+#include <sys/ioctl.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
@@ -24,12 +25,16 @@ static void log_unread(int fd)
 	void (*print)(unsigned level, const char *format, ...);
 	struct pollfd ready = { .fd = fd, .events = POLLIN };
 	char name[64];
+	int unread;
 
 	*(void **)&print = dlsym(RTLD_DEFAULT, "print_on_level");
 	if (!print || poll(&ready, 1, 0) != 1 || !(ready.revents & POLLIN))
 		return;
 	int named = !ptsname_r(fd, name, sizeof(name)) || !ttyname_r(fd, name, sizeof(name));
-	print(LOG_WARN, "cw_cow: unread bytes stay in %s\n", named ? name : "a terminal");
+	/* FIONREAD does not count an end-of-file (drivers/tty/n_tty.c, inq_canon). */
+	int only_eof = !ioctl(fd, FIONREAD, &unread) && !unread;
+	print(LOG_WARN, "cw_cow: %s in %s\n", only_eof ? "an end-of-file stays" : "unread bytes stay",
+	      named ? name : "a terminal");
 }
 
 __attribute__((visibility("default"))) ssize_t read(int fd, void *buffer, size_t size)

@@ -26,11 +26,6 @@ set, or credentials that the new pod gets afresh.
 """
 
 
-def is_within(path: str, folder: str) -> bool:
-    """Return whether `path` is that folder or lies below it."""
-    return f"{path}/".startswith(f"{folder.rstrip('/')}/")
-
-
 def innermost(path: str, folders: Collection[str]) -> str:
     """Return the deepest of `folders` that contains `path`, or "/" if none does."""
     while path and path not in folders:

@@ -12,9 +12,10 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from cw_snapshot.snapshot.files.container.areas import WritableAreas, innermost, is_within
+from cw_snapshot.snapshot.files.container.areas import WritableAreas, innermost
 from cw_snapshot.snapshot.files.container.changes_format import FOLDERS, ChangeEntry, ChangeType
 from cw_snapshot.snapshot.files.container.changes_walk import opened_beneath
+from cw_snapshot.snapshot.files.records import is_within
 
 
 class ChangeWriter:

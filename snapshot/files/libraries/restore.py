@@ -1,4 +1,5 @@
-"""Gives a restored job the snapshot's copy of each library that its node has in another version.
+"""Gives a restored job the snapshot's copy of each library or small input that its node has in
+another version.
 
 The copies go into the incarnation's folder in the state directory, which only root can enter. So the job gets
 its mappings back, but no user can open the copies. The node's own libraries are never touched.
@@ -16,8 +17,9 @@ from pathlib import Path
 from typing import Any
 
 from cw_snapshot.snapshot.files.container.changes_format import SET_ID
+from cw_snapshot.snapshot.files.libraries import small_inputs
 from cw_snapshot.snapshot.files.libraries.selection import DRIVER_FIX, is_driver
-from cw_snapshot.snapshot.files.libraries.take import KEY
+from cw_snapshot.snapshot.files.libraries.take import copies_of
 from cw_snapshot.snapshot.files.records import OLD_COPIES, OLD_COPY, FileRecord
 from cw_snapshot.snapshot.files.restore.comparison import folder_gone, inspect_file, redirected_path
 from cw_snapshot.snapshot.files.restore.file_changes import ImageEdit, WriteStoredFile, create, edit_images
@@ -46,7 +48,7 @@ def lacks_folder(record: FileRecord, root: Root = ROOT) -> bool:
     """Return whether a library's whole folder is missing on this node, so that its package is not installed
     or not mounted. A copy of the library would not help: the job would soon need the package's other files.
     """
-    return original_path(record) == record.path and folder_gone(record.path, root)
+    return original_path(record) == record.path and folder_gone(record, root)
 
 
 class LibraryCopies:
@@ -63,12 +65,16 @@ class LibraryCopies:
         self._decided: dict[_Version, tuple[FileAction, str]] = {}
         self._made: dict[_Version, Path] = {}
         self._supplied = False
+        self._inputs: set[str] = set()
+        self._began = 0.0
 
     def add_metadata(self, metadata: Mapping[str, Any], records: Sequence[FileRecord]) -> None:
         """Remember which libraries the snapshot has copies of, according to a tree's metadata. A migration
         calls this more than once, and the copies of earlier calls stay available.
         """
-        copies = metadata.get(KEY, {})
+        copies = copies_of(metadata)
+        self._inputs.update(metadata.get(small_inputs.KEY, ()))
+        self._began = metadata.get("began", 0)
         self._streams |= {_version(r): copies[r.path] for r in records if r.path in copies}
 
     def substitute_copies(self, decisions: Sequence[FileDecision]) -> list[FileDecision]:
@@ -95,7 +101,11 @@ class LibraryCopies:
 
     def _decide(self, record: FileRecord) -> tuple[FileAction, str]:
         loaded = replace(record, path=original_path(record), carried="")
-        why = decide(loaded, inspect_file(loaded), FilePolicy.REFUSE).why.partition(";")[0]
+        now = inspect_file(loaded)
+        why = decide(loaded, now, FilePolicy.REFUSE).why.partition(";")[0]
+        if record.path in self._inputs:
+            will_do = loaded.path != record.path or small_inputs.copy_will_do(record, now, self._began)
+            return FileAction.OLD_COPY if will_do else FileAction.REFUSE, why
         if lacks_folder(record):
             return FileAction.REFUSE, why
         nearest = next(folder for folder in self._folder.parents if folder.exists())

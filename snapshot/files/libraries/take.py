@@ -11,25 +11,37 @@ import os
 import stat
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from mmap import PROT_EXEC
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.files.build_ids import build_id
 from cw_snapshot.snapshot.files.contents import FileContents
+from cw_snapshot.snapshot.files.kinds import SQLITE_MAGIC
+from cw_snapshot.snapshot.files.libraries import small_inputs
 from cw_snapshot.snapshot.files.libraries.selection import MappedLibrary, choose, is_system
 from cw_snapshot.snapshot.files.records import OLD_COPY, FileRecord, primary_records
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, open_path
 from cw_snapshot.snapshot.kernel.pagemap import Runs
 from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE
 from cw_snapshot.snapshot.kernel.tree import TreeProcess
+
+if TYPE_CHECKING:  # a running agent of 56b7c01c loads this module after an upgrade, and can't load that one
+    from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 
 KEY = "library_copies"
 """The key in a tree's metadata that maps each copied library's path to the name under which the snapshot
 stores it.
 """
+
+
+def copies_of(metadata: Mapping[str, Any]) -> dict[str, str]:
+    """Return, by path, the streams of all files of which a restore can give the job a private copy."""
+    return {**metadata.get(small_inputs.KEY, {}), **metadata.get(KEY, {})}
 
 
 class LibrarySource:
@@ -81,6 +93,7 @@ class TakenLibraries:
 
     def __init__(self) -> None:
         self._opened: dict[str, tuple[str, LibrarySource]] = {}
+        self._inputs: set[str] = set()
 
     def open(
         self, folder: Path, members: Iterable[TreeProcess], records: Sequence[FileRecord], budget: int
@@ -107,6 +120,19 @@ class TakenLibraries:
                 self._opened[one.path] = f"library/{len(self._opened)}", source
         return dict(self._opened.values())
 
+    def open_inputs(self, records: Iterable[FileRecord], access: OwnerAccess) -> dict[str, LibrarySource]:
+        """Open those of these small inputs that the job's user may still read, as :meth:`open` does."""
+        for record in (record for record in records if record.path not in self._opened):
+            if not OLD_COPY.fullmatch(record.path):
+                source = access.call(partial(_open_input, record, access.root))
+            else:  # only root can reach a real one
+                is_real = access.root == ROOT and is_old_copy(record.path)
+                source = _open_input(record, ROOT) if is_real else None
+            if source:
+                self._opened[record.path] = f"library/{len(self._opened)}", source
+                self._inputs.add(record.path)
+        return dict(self._opened[path] for path in sorted(self._inputs))
+
     @property
     def copied(self) -> dict[str, str]:
         """The name in the snapshot of each library that was read whole and did not change meanwhile, by the
@@ -115,7 +141,10 @@ class TakenLibraries:
         return {path: stream for path, (stream, source) in self._opened.items() if source.intact}
 
     def metadata(self) -> dict[str, Any]:
-        return {KEY: copied} if (copied := self.copied) else {}
+        fields: dict[str, dict[str, str]] = {}
+        for path, stream in self.copied.items():
+            fields.setdefault(small_inputs.KEY if path in self._inputs else KEY, {})[path] = stream
+        return fields
 
     def close(self) -> None:
         for _, source in self._opened.values():
@@ -161,6 +190,16 @@ def _open(record: FileRecord, mappings: Iterable[tuple[int, images.Vma]], old: b
         with suppress(OSError):
             if _matches_record(record, held := Path(f"/proc/self/fd/{fd}")):
                 return LibrarySource(os.open(held, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
+    return None
+
+
+def _open_input(record: FileRecord, root: Root) -> LibrarySource | None:
+    with suppress(OSError), open_path(record.path, root) as file:
+        if _matches_record(record, file.path):
+            with os.fdopen(os.open(file.path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as content:
+                # A reader of SQLite sees each later transaction.
+                if content.read(len(SQLITE_MAGIC)) != SQLITE_MAGIC:
+                    return LibrarySource(os.dup(content.fileno()))
     return None
 
 

@@ -18,9 +18,10 @@ from cw_snapshot.snapshot.files.build_ids import build_id
 from cw_snapshot.snapshot.files.contents import on_tmpfs
 from cw_snapshot.snapshot.files.kinds import HDF5_MAGIC, SQLITE_MAGIC, FileKind, kind_of, temporary_kind
 from cw_snapshot.snapshot.files.library_builds import STORED_LIBRARIES
-from cw_snapshot.snapshot.files.records import FileRecord, group_by_path, is_volatile, primary_record
+from cw_snapshot.snapshot.files.records import FileRecord, group_by_path, primary_record
 from cw_snapshot.snapshot.files.restore.rules import CurrentFile, FileAction, FileDecision, FilePolicy, decide
 from cw_snapshot.snapshot.files.restore.suggestions import with_suggestions
+from cw_snapshot.snapshot.files.take import whole_digests
 from cw_snapshot.snapshot.files.take.file_capture import current_name, digest
 from cw_snapshot.snapshot.files.take.mtimes import SECOND
 from cw_snapshot.snapshot.files.take.required_paths import birth_time
@@ -63,9 +64,7 @@ def _inspect_path(record: FileRecord, root: Root) -> CurrentFile:
         with open_path(record.path, root) as file:
             return replace(_inspect_existing(record, file), inode=file.stat.st_ino)
     except FileNotFoundError:
-        return CurrentFile(
-            False, renamed_to=_renamed_to(record, root), folder_gone=folder_gone(record.path, root)
-        )
+        return CurrentFile(False, renamed_to=_renamed_to(record, root), folder_gone=folder_gone(record, root))
     except OSError as error:
         return CurrentFile(False, obstacle=f"the file can't be opened: {error.strerror}")
 
@@ -117,6 +116,8 @@ def same_prefix(record: FileRecord, file: PathHandle) -> bool | None:
         return True
     if digest(file.path, record.size, sampled=record.sampled) != record.digest:
         return False
+    if record.whole_digest and now.st_size == record.size:
+        return whole_digests.of_file(file) == record.whole_digest
     return None if weak else True  # it can only prove a difference
 
 
@@ -138,12 +139,13 @@ def _renamed_to(record: FileRecord, root: Root) -> str:
     return ""
 
 
-def folder_gone(path: str, root: Root) -> bool:
+def folder_gone(record: FileRecord, root: Root) -> bool:
     """Return whether the folder of a job's file is missing unexpectedly, as when a volume is not mounted. A
-    folder in /tmp, /run or on a tmpfs does not count, since those vanish routinely.
+    temporary folder, or one on a tmpfs, does not count, since those vanish routinely.
     """
+    path = record.path
     nearest = next((folder for folder in Path(path).parents if _exists(folder, root)), ROOT)
-    return nearest != Path(path).parent and not is_volatile(path) and not on_tmpfs(nearest, root)
+    return nearest != Path(path).parent and not record.volatile and not on_tmpfs(nearest, root)
 
 
 def _exists(path: Path, root: Root) -> bool:
@@ -170,6 +172,7 @@ def decide_all(
     outputs: Collection[str] = (),
     root: Root = ROOT,
     locked: Collection[str] | None = None,
+    job_runs: bool = False,
 ) -> list[FileDecision]:
     """Decide what a restore does with each of the job's files. A file that is open several times has several
     records: all get the same decision, and the one that determined it comes first.
@@ -178,6 +181,7 @@ def decide_all(
     :param own_log: path of the log that `run` gave the job.
     :param outputs: where the root process's stdout and stderr go.
     :param locked: the files that the job had locked, if the snapshot says so.
+    :param job_runs: whoever uses a database now may be the job itself.
     """
     groups = group_by_path(records)
     seen = []
@@ -185,14 +189,16 @@ def decide_all(
         now = inspect_file(first, root)
         kind = kind_of(first, paths=groups, outputs=outputs, sqlite=now.sqlite, hdf5=now.hdf5, locked=locked)
         kind = FileKind.OWN_LOG if first.path == own_log and first.append else kind
-        seen.append((first, _with_other_users(first.path, now, kind, root), kind))
+        now = _with_other_users(first.path, now, kind, root)
+        seen.append((first, replace(now, in_use=False) if job_runs else now, kind))
 
     def under(choice: FilePolicy) -> list[FileDecision]:
         return [_decide_one(first, now, choice, kind, redirect_to, root) for first, now, kind in seen]
 
     decisions = under(policy)
     if any(decision.act is FileAction.REFUSE for decision in decisions):
-        decisions = with_suggestions(policy, {p: under(p) for p in FilePolicy}, [kind for *_, kind in seen])
+        outcomes = {choice: under(choice.for_open_files) for choice in FilePolicy}
+        decisions = with_suggestions(policy, outcomes, [kind for *_, kind in seen])
     return [
         one
         for decision, group in zip(decisions, groups.values(), strict=True)

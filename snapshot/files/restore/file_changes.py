@@ -128,10 +128,6 @@ def _apply_one(
         record,
     )
     match decision.act:
-        case FileAction.CREATE if not record.id:  # a file that the job had closed
-            with suppress(FileExistsError):  # another tree, or another program, has made it meanwhile
-                create(root, path, record, fill)
-                yield f"created {path}"
         case FileAction.CREATE:
             _create_as_it_was(root, path, record, fill)
             yield f"created {path}" + (

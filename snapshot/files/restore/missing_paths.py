@@ -1,7 +1,7 @@
 """Recreates, before a restore, the folders and FIFOs that criu needs and that vanished with the job.
 
-We recreate only what the job evidently created itself, and only in /tmp, /run and /dev/shm. If anything else
-is missing, the restore is refused before any process is created.
+We recreate only what the job evidently created itself, and only in /tmp, /run, /dev/shm and its TMPDIR. If
+anything else is missing, the restore is refused before any process is created.
 """
 
 from __future__ import annotations
@@ -112,7 +112,10 @@ def create_missing(
             path = Path(place.path)
             with open_path(path.parent, root, make=0o755) as parent, suppress(FileExistsError):
                 _create_one(place, parent.fd, path.name)
-                notes.append(f"made {place.path} again; {decision.why}")
+                outer = decided.get(str(path.parent))
+                is_implied = outer and outer.creates and place.need is PathKind.ABOVE
+                if not is_implied:
+                    notes.append(f"made {place.path} again; {decision.why}")
 
 
 def clear_modes(folder: Path) -> None:

@@ -23,7 +23,7 @@ from enum import Enum
 from typing import Any
 
 from cw_snapshot.snapshot.files.kinds import FileKind
-from cw_snapshot.snapshot.files.records import FileRecord, is_volatile
+from cw_snapshot.snapshot.files.records import FileRecord
 
 _PERMISSIONS = 0o7777
 _EXECUTABLE = 0o111
@@ -53,6 +53,13 @@ class FilePolicy(Enum):
     """Leave the files that the job writes untouched, and give the restored job copies of them, as of the
     snapshot, in another folder.
     """
+    SET_ASIDE = "set-aside"
+    """As `REWIND`, and move the checkpoint folders away that the job has made after the snapshot."""
+
+    @property
+    def for_open_files(self) -> FilePolicy:
+        """The value by which the rules here decide, and which agents of every release know."""
+        return FilePolicy.REWIND if self is FilePolicy.SET_ASIDE else self
 
 
 class FileAction(Enum):
@@ -237,7 +244,7 @@ def _start_empty(record: FileRecord) -> FileDecision:
 
 def _fits_any_folder(record: FileRecord, kind: FileKind) -> bool:
     """Return whether a file does no harm in a folder of the same name that was made after the snapshot."""
-    return kind is FileKind.LOG or record.append or is_volatile(record.path)
+    return kind is FileKind.LOG or record.append or record.volatile
 
 
 def _decide_missing(record: FileRecord, now: CurrentFile, policy: FilePolicy, kind: FileKind) -> FileDecision:

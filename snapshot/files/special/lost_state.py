@@ -21,6 +21,8 @@ _TERMINALS = re.compile(r"cw_cow: unread bytes stay in (.+)")
 """Matches the line in criu's log by which our library in criu reports a terminal whose unread bytes are not
 in the snapshot (native/criu_cow/dump_fixes/tty_queues.c).
 """
+_ENDS_OF_FILE = re.compile(r"cw_cow: an end-of-file stays in (.+)")
+"""`script` without input leaves one in its terminal for as long as it runs, so this is only a warning."""
 _IN_ONESHOT = 0x80000000
 _RETRY_FIX = "if the job needs the unread data, take the job at a moment when it has read everything"
 
@@ -64,7 +66,8 @@ def findings_after_dump(folder: Path) -> list[Finding]:
     lost = [(code, entry.id) for entry in files for code in _losses(entry, events, datagrams)]
     holders = images.holders(folder) if lost else {}
     found = [_warning(code, holders.get(file, "")) for code, file in lost]
-    return found + [_warning("terminal-unread", name) for name in unread_terminals(folder)]
+    terminals = {*_TERMINALS.findall(log), *_ENDS_OF_FILE.findall(log)}
+    return found + [_warning("terminal-unread", name) for name in sorted(terminals)]
 
 
 def unread_terminals(folder: Path) -> list[str]:

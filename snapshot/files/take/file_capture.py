@@ -30,7 +30,6 @@ from cw_snapshot.snapshot.files.kinds import FileKind, kind_of, temporary_kind
 from cw_snapshot.snapshot.files.records import (
     FileRecord,
     group_by_path,
-    is_volatile,
     primary_record,
     primary_records,
     with_stat,
@@ -132,11 +131,13 @@ def copied_after_pause(records: Sequence[FileRecord], inputs: OwnInputs | None =
     wanted = [
         r
         for r in primary_records(records)
-        if (is_volatile(r.path) or r.is_own_binary) and not r.carried and r.mtime_is_reliable
+        if (r.volatile or r.is_own_binary) and not r.carried and r.mtime_is_reliable
     ]
     wanted.sort(key=lambda r: (not r.is_own_binary, r.append, -r.mtime_ns))
     volatile = copy_selection.within_budget(wanted, _VOLATILE_TOTAL_BYTES)
-    return volatile + (inputs.to_copy(r for r in records if not r.is_own_binary) if inputs else [])
+    chosen = {record.path for record in volatile}
+    others = (r for r in records if not r.is_own_binary and r.path not in chosen)
+    return volatile + (inputs.to_copy(others) if inputs else [])
 
 
 def _unlimited() -> timedelta:

@@ -28,6 +28,12 @@ _CHECKPOINT_FOLDER = re.compile(r"(checkpoint|ckpt|epoch|(global_)?step|iter)[-_
 _CHECKPOINT_FILE = re.compile(r"checkpoint|ckpt|(epoch|step|iter)[-_=]?\d", re.IGNORECASE)
 
 
+def is_checkpoint_file(path: str) -> bool:
+    """Return whether a file or its folder is named like a checkpoint."""
+    file = PurePosixPath(path)
+    return bool(_CHECKPOINT_FILE.search(file.name) or _CHECKPOINT_FOLDER.match(file.parent.name))
+
+
 @dataclass(frozen=True, slots=True)
 class OwnInputs:
     """The rule for one tree.
@@ -48,9 +54,7 @@ class OwnInputs:
             return False
         if OLD_COPY.fullmatch(record.path):  # a restore has made it, and it is stored as a library
             return False
-        path = PurePosixPath(record.path)
-        is_checkpoint = _CHECKPOINT_FILE.search(path.name) or _CHECKPOINT_FOLDER.match(path.parent.name)
-        return record.ctime_ns / 1e9 >= self.began or bool(is_checkpoint)
+        return record.ctime_ns / 1e9 >= self.began or is_checkpoint_file(record.path)
 
     def to_copy(self, records: Iterable[FileRecord]) -> list[FileRecord]:
         """Choose among a job's files within the budget, the newest first."""

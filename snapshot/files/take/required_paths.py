@@ -11,22 +11,29 @@ from __future__ import annotations
 import ctypes
 import math
 import os
-import re
 import stat
 import struct
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
 from pathlib import Path, PurePosixPath
 from typing import Any
 
 from cw_snapshot._system.libc import LIBC
 from cw_snapshot.snapshot.criu import images
-from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, FileRecord, absolute, is_volatile
+from cw_snapshot.snapshot.files.records import (
+    KERNEL_FS_PREFIXES,
+    FileRecord,
+    absolute,
+    is_volatile,
+    is_within,
+)
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, PathHandle, open_path, resolve
 
+TEMPORARY_KEY = "temporary"
+"""The key in a tree's metadata for its TMPDIRs and closed files. Older releases ignore it."""
 _ESTABLISHED = 1
 """The state number of a connected socket (include/net/tcp_states.h). A connected unix stream socket may show
 its listener's path, but criu does not bind it there.
@@ -36,10 +43,6 @@ _EXTERNAL = 1
 """criu's flag for a unix socket that belongs to a process outside the job (USK_EXTERN, criu/sk-unix.c)."""
 
 _PRIVATE = 0o700
-_OWN_LOG = re.compile(r"/jobs/[^/]+/\d+/output\.log$")
-"""Matches the path of a job's log in the state directory. The job needs nothing else in the folders that lead
-to its log, so their other contents don't count as the job's.
-"""
 _MAX_COUNTED = 1000
 """The limit on how many directory entries a take examines in one of the job's folders, when it counts the
 files there that the snapshot does not store.
@@ -57,9 +60,7 @@ class PathKind(StrEnum):
     old one (criu/sk-unix.c, unlink_sk).
     """
     ABOVE = "above"
-    """A folder that contains another required path, or a temporary folder whose name the job may have in
-    memory.
-    """
+    """A folder that contains another required path, or a temporary folder of the job."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,17 +82,23 @@ class RequiredPath:
     """For a folder: how many of the files and subfolders in it the snapshot does not store, counted up to a
     limit. A restore that finds the folder gone reports them as lost.
     """
-    guessed: bool = False
-    """Whether this is a temporary folder that we only guess to be the job's. It may be another job's, so it
-    causes no warning. The snapshot does not store this flag.
-    """
+    listed: bool = field(default=False, compare=False)
+    """Whether the take has listed this temporary folder in the pause, and has warned of what it lacks."""
+    in_tmpdir: bool = field(default=False, compare=False)
+    """Whether it is the job's TMPDIR, lies in it, or must be made for it."""
 
     @property
     def volatile(self) -> bool:
-        return is_volatile(self.path)
+        return self.in_tmpdir or is_volatile(self.path)
+
+    def with_tmpdirs(self, tmpdirs: Collection[str]) -> RequiredPath:
+        is_inside = any(is_within(self.path, tmpdir) for tmpdir in tmpdirs)
+        is_above = self.need is PathKind.ABOVE and any(is_within(tmpdir, self.path) for tmpdir in tmpdirs)
+        return replace(self, in_tmpdir=True) if is_inside or is_above else self
 
     def to_json(self) -> dict[str, Any]:
-        return {name: value for name, value in asdict(self).items() if name != "guessed"}
+        # Older versions refuse a snapshot with a field that they don't know.
+        return {part.name: getattr(self, part.name) for part in fields(self) if part.compare}
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> RequiredPath:
@@ -143,24 +150,37 @@ def _resolved(socket: str, uid: int, root: Root = ROOT) -> str:
     return socket
 
 
-def _with_parents(places: Iterable[RequiredPath], files: Sequence[FileRecord]) -> dict[str, RequiredPath]:
+def _with_parents(
+    places: Iterable[RequiredPath], files: Sequence[FileRecord], tmpdirs: Collection[str]
+) -> dict[str, RequiredPath]:
     """Return `places` by path, with the folders above them and above `files` that may vanish."""
-    found = {place.path: place for place in places}
-    below: list[RequiredPath | FileRecord] = [*found.values(), *(r for r in files if r.carried or r.writable)]
+    by_path: dict[str, RequiredPath] = {}
+    for place in places:
+        earlier = by_path.get(place.path)
+        by_path[place.path] = replace(earlier, need=place.need) if earlier and earlier.listed else place
+    below: list[RequiredPath | FileRecord] = [
+        *by_path.values(),
+        *(r for r in files if r.carried or r.writable),
+    ]
     for entry in below:
-        needs_parent = isinstance(entry, RequiredPath) and entry.need is not PathKind.FOLDER
-        guessed = isinstance(entry, RequiredPath) and entry.guessed
+        needs_parent = isinstance(entry, RequiredPath) and entry.need in (PathKind.FIFO, PathKind.SOCKET)
         for number, parent in enumerate(map(str, PurePosixPath(entry.path).parents)):
-            needed = is_volatile(parent) or (number == 0 and needs_parent)
-            if needed and (parent not in found or (found[parent].guessed and not guessed)):
-                found[parent] = RequiredPath(
-                    parent, PathKind.ABOVE, _PRIVATE, entry.uid, entry.gid, True, guessed=guessed
-                )
-    return found
+            if parent in by_path:
+                continue
+            if is_volatile(parent, tmpdirs) or (number == 0 and needs_parent):
+                by_path[parent] = RequiredPath(parent, PathKind.ABOVE, _PRIVATE, entry.uid, entry.gid, True)
+    return {path: place.with_tmpdirs(tmpdirs) for path, place in by_path.items()}
 
 
 def inspect_paths(
-    places: Iterable[RequiredPath], root: Root, began: float, files: Sequence[FileRecord]
+    places: Iterable[RequiredPath],
+    root: Root,
+    began: float,
+    files: Sequence[FileRecord],
+    *,
+    tmpdirs: Collection[str],
+    closed: Collection[str],
+    shared: Collection[str],
 ) -> list[RequiredPath]:
     """Return the folders, FIFOs and socket paths that criu needs, with their owner and mode filled in, and
     for a folder the number of files in it that the snapshot does not store. The result also has the parent
@@ -169,14 +189,15 @@ def inspect_paths(
     :param root: our path to the job's file system root.
     :param began: when the job started, in seconds since 1970.
     :param files: the job's files; some are stored in the snapshot.
+    :param closed: the paths of the closed files that the snapshot stores.
+    :param shared: folders whose other contents are not the job's, however new they are.
     """
-    kept = {record.path for record in files if record.carried}
-    found = _with_parents(places, files)
-    kept.update(found)
-    ours = {
-        str(p) for r in files if r.append and _OWN_LOG.search(r.path) for p in PurePosixPath(r.path).parents
-    }
-    known = (_inspect(p, root, math.inf if p.path in ours else began, kept) for p in found.values())
+    by_path = _with_parents(places, files, tmpdirs)
+    kept = {*(record.path for record in files if record.carried), *closed, *by_path}
+    known = (
+        place if place.listed else _inspect(place, root, math.inf if path in shared else began, kept)
+        for path, place in by_path.items()
+    )
     # A folder that the job is filling may be a checkpoint: half of it must not replace a whole one.
     filled = {str(PurePosixPath(r.path).parent) for r in files if r.sequential and not r.append}
     known = (replace(p, made=False) if p.entries and p.path in filled else p for p in known)
@@ -232,12 +253,23 @@ def birth_time(file: Path | PathHandle) -> float | None:
     return seconds + nanoseconds / 1e9 if known & _STATX_BTIME else None
 
 
+def tmpdirs_of(metadata: Mapping[str, Any]) -> list[str]:
+    """Return the TMPDIRs of a tree's processes, without /tmp itself."""
+    return list(metadata.get(TEMPORARY_KEY, {}).get("tmpdirs", ()))
+
+
+def closed_files_of(metadata: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the records of a tree's closed temporary files, as JSON. a357bd17 has them under another key."""
+    return [*metadata.get("closed_files", ()), *metadata.get(TEMPORARY_KEY, {}).get("files", ())]
+
+
 def from_metadata(metadata: Mapping[str, Any]) -> list[RequiredPath]:
     """Read from a tree's metadata the folders, FIFOs and socket paths that criu needs. Older snapshots name
     only folders and sockets.
     """
     if "places" in metadata:
-        return [RequiredPath.from_json(place) for place in metadata["places"]]
+        tmpdirs = tmpdirs_of(metadata)
+        return [RequiredPath.from_json(place).with_tmpdirs(tmpdirs) for place in metadata["places"]]
     found = {path: RequiredPath(path, PathKind.FOLDER) for path in metadata["directories"]}
     uid = metadata["processes"][0].get("uid", 0)
     for socket in metadata["sockets"]:

@@ -12,7 +12,7 @@ from cw_snapshot.snapshot.criu import images, orphans
 from cw_snapshot.snapshot.files.access import access_modes, recreated_files
 from cw_snapshot.snapshot.files.job_log import log_pipe
 from cw_snapshot.snapshot.files.libraries.restore import original_path
-from cw_snapshot.snapshot.files.libraries.take import KEY
+from cw_snapshot.snapshot.files.libraries.take import copies_of
 from cw_snapshot.snapshot.files.proc_sys.open_files import KernelFileKind
 from cw_snapshot.snapshot.files.proc_sys.restore import for_plain_criu
 from cw_snapshot.snapshot.files.records import FileRecord, primary_records
@@ -64,7 +64,7 @@ class CriuExport:
     def __init__(self, folder: Path, metadata: Mapping[str, Any]) -> None:
         self._folder = folder
         self._metadata = metadata
-        files, copies = [FileRecord.from_json(record) for record in metadata["files"]], metadata.get(KEY, {})
+        files, copies = [FileRecord.from_json(record) for record in metadata["files"]], copies_of(metadata)
         self._old = [
             replace(f, carried=copies[f.path])
             for f in files

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ipaddress
 import json
 import os
+import re
 import struct
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -20,12 +21,13 @@ from cw_snapshot.snapshot.files.access import access_modes
 from cw_snapshot.snapshot.files.job_log import log_pipe
 from cw_snapshot.snapshot.files.proc_sys import cgroup_files, open_files
 from cw_snapshot.snapshot.files.records import FileRecord, directories
-from cw_snapshot.snapshot.files.take.required_paths import RequiredPath
+from cw_snapshot.snapshot.files.take.required_paths import TEMPORARY_KEY, RequiredPath
 from cw_snapshot.snapshot.images.metadata import platform_info, privileges
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.net import queues
 from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
 from cw_snapshot.snapshot.memory.families import ForkFamily
+from cw_snapshot.snapshot.network.socket_peers import streaming_inodes
 
 SCHEMA = "cw-snapshot/tree/1"
 CONTAINER_SCHEMA = "cw-snapshot/tree/2"
@@ -36,6 +38,11 @@ BEGAN = "CW_JOB_BEGAN"
 """The environment variable in which a restored job's cw-init keeps the time when the job first started, which
 /proc no longer shows.
 """
+_TEMPORARY = "CW_JOB_TEMPORARY"
+"""The same for what tells the job's temporary folders from others: JSON with that time in milliseconds, and
+the folders that were not the job's at its last take.
+"""
+_OWN_LOG = re.compile(r"/jobs/[^/]+/\d+/output\.log$")
 
 _TCP_STATES = {1: "established", 7: "closed", 10: "listening"}
 """The names of TCP states by their numbers (include/net/tcp_states.h)."""
@@ -94,7 +101,8 @@ class RootProcessInfo:
     began: float
     """When the job's first incarnation started, in seconds since 1970."""
     uid: int
-    tmpdir: str
+    shared_folders: Collection[str] = ()
+    """Folders that are not the job's, even if newer: ours, and those that a restore may have made."""
     cgroups: cgroup_files.CgroupView = cgroup_files.CgroupView()  # noqa: RUF009 (frozen)
     """The cgroups of the tree's root process. They are read before the pause, in case the job exits right
     after it.
@@ -120,19 +128,29 @@ def root_process_info(root: TreeProcess) -> RootProcessInfo:
     with suppress(ValueError):
         began = min(began, int(_variable(stat.ppid, BEGAN)))
     uid = int(procfs.status(root.pid)["Uid"].split()[0])
-    tmpdir = _variable(root.pid, "TMPDIR") or "/tmp"
+    logs = filter(_OWN_LOG.search, [*stdio.values(), log.path if log else ""])
+    shared = {str(folder) for path in logs for folder in Path(path).parents}
+    with suppress(ValueError, TypeError, OverflowError):
+        began_ms, folders = json.loads(_variable(stat.ppid, _TEMPORARY))
+        began = min(began + 1, int(began_ms) / 1000)
+        shared.update(map(str, folders))
     given = access_modes.given_streams(
         stdio, _init_line(stat.ppid), _variable(stat.ppid, access_modes.GIVEN_VARIABLE)
     )
     cgroups = cgroup_files.of_processes([root.pid])
-    return RootProcessInfo(stat.session != root.pid, stdio, began, uid, tmpdir, cgroups, tuple(given), log)
+    return RootProcessInfo(stat.session != root.pid, stdio, began, uid, shared, cgroups, tuple(given), log)
 
 
 def init_variables(metadata: Mapping[str, Any], given: Iterable[str]) -> dict[str, str]:
     """Return the environment variables for a restored job's cw-init. They keep, for later takes to read, when
     the job first started and which files the superuser opened as its standard streams.
     """
-    return {BEGAN: str(metadata.get("began", "")), access_modes.GIVEN_VARIABLE: json.dumps(sorted(given))}
+    temporary = metadata.get(TEMPORARY_KEY, {})
+    return {
+        BEGAN: str(metadata.get("began", "")),
+        _TEMPORARY: json.dumps([temporary.get("began_ms"), temporary.get("shared")]),
+        access_modes.GIVEN_VARIABLE: json.dumps(sorted(given)),
+    }
 
 
 def _init_line(pid: int) -> list[str] | None:
@@ -228,6 +246,7 @@ def live_sockets(pid: int, links: Collection[str]) -> list[dict[str, Any]]:
     :param links: the targets of the tree's links in /proc/PID/fd, such as `socket:[123]`.
     """
     found = []
+    streams = streaming_inodes(pid)
     for name in ("tcp", "tcp6", "udp", "udp6"):
         with suppress(FileNotFoundError):  # no IPv6
             for row in procfs.socket_rows(pid, name):
@@ -239,7 +258,7 @@ def live_sockets(pid: int, links: Collection[str]) -> list[dict[str, Any]]:
                             "state": _TCP_STATES.get(state, str(state)) if kind == "tcp" else "",
                             "local": _endpoint(row[1]),
                             "remote": "" if remote.endswith(":0") else remote,
-                            "idle": queues.is_idle_row(row),
+                            "idle": queues.is_idle_row(row) and int(row[9]) not in streams,
                         }
                     )
     return found

@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 import socket
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 
 from cw_snapshot._system.libc import pidfd_getfd
@@ -28,10 +28,15 @@ def prepare(pids: Iterable[int]) -> None:
     It never raises, because the kill must follow in any case. A socket that we can't reach is closed in the
     orderly way.
     """
-    prepared: set[str] = set()
+    for_each_socket(pids, _prepare_socket)
+
+
+def for_each_socket(pids: Iterable[int], change: Callable[[socket.socket], None]) -> None:
+    """Call `change` with a copy of each socket that these processes hold. An OSError skips that socket."""
+    done: set[str] = set()
     for pid in pids:
         with suppress(OSError):
-            _prepare_process(pid, prepared)
+            _change_sockets_of(pid, change, done)
 
 
 def descendants(pid: int) -> Iterator[int]:
@@ -53,29 +58,33 @@ def _children(pid: int) -> list[int]:
     return children
 
 
-def _prepare_process(pid: int, prepared: set[str]) -> None:
-    """:param prepared: the sockets that are done. Forked workers share those of their parent."""
+def _change_sockets_of(pid: int, change: Callable[[socket.socket], None], done: set[str]) -> None:
+    """:param done: the sockets that have been changed. Forked workers share those of their parent."""
     process = os.pidfd_open(pid)
     try:
         for fd in os.listdir(f"/proc/{pid}/fd"):
             with suppress(OSError):  # it was closed meanwhile
                 target = os.readlink(f"/proc/{pid}/fd/{fd}")
-                if target.startswith("socket:[") and target not in prepared:
-                    _prepare_socket(pidfd_getfd(process, int(fd)))
-                    prepared.add(target)
+                if target.startswith("socket:[") and target not in done:
+                    with _as_socket(pidfd_getfd(process, int(fd))) as borrowed:
+                        change(borrowed)
+                    done.add(target)
     finally:
         os.close(process)
 
 
-def _prepare_socket(copy: int) -> None:
-    """Set the option through our copy of a descriptor, and close the copy. Only TCP heeds the option."""
+def _as_socket(copy: int) -> socket.socket:
     try:
-        # With this flag Python leaves O_NONBLOCK alone, which the job shares.
-        borrowed = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, 0, copy)
+        # With this flag Python leaves O_NONBLOCK alone, which the job shares. The family only decides how
+        # long an address may be.
+        return socket.socket(socket.AF_INET6, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, 0, copy)
     except OSError:
         os.close(copy)
         raise
-    with borrowed:
-        # A listener may be shared with a service manager, whose later connections would inherit the option.
-        if not borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
-            borrowed.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
+
+
+def _prepare_socket(borrowed: socket.socket) -> None:
+    """Set the option, which only TCP heeds."""
+    # A listener may be shared with a service manager, whose later connections would inherit the option.
+    if not borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+        borrowed.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)

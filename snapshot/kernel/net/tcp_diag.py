@@ -33,6 +33,10 @@ _ENDS = struct.Struct("!HH16s16s4x")
 _ANY_COOKIE = b"\xff" * 8
 _ID = slice(4, 52)
 _QUEUES_AND_INODE = struct.Struct("=56xII4xI")
+_ATTRIBUTE = struct.Struct("=HH")
+_INFO = 2
+_LAST_DATA = struct.Struct("=44xI4xI")
+"""tcpi_last_data_sent and tcpi_last_data_recv of struct tcp_info (linux/tcp.h)."""
 
 
 class TcpState(IntEnum):
@@ -85,6 +89,24 @@ def sockets(*states: TcpState, port: int = 0) -> list[TcpSocket]:
     wanted = _ENDS.pack(port, 0, b"", b"") + _ANY_COOKIE + struct.pack("=II", sum(1 << s for s in states), 0)
     with sock_diag() as link:
         return list(map(_parsed, request(link, _BOTH_FAMILIES, REQUEST_ALL, bytes(4) + wanted)))
+
+
+def quiet_times() -> dict[int, tuple[int, int]]:
+    """Return, by inode, the milliseconds since each connection has last sent data, and received data."""
+    states = sum(1 << state for state in (*RECEIVING, TcpState.CLOSE_WAIT))
+    extensions = bytes([0, 0, 0, 1 << (_INFO - 1)])
+    wanted = extensions + bytes(_ENDS.size) + _ANY_COOKIE + struct.pack("=II", states, 0)
+    times = {}
+    with sock_diag() as link:
+        for answer in request(link, _BOTH_FAMILIES, REQUEST_ALL, wanted):
+            *_, inode = _QUEUES_AND_INODE.unpack_from(answer)
+            at = _QUEUES_AND_INODE.size
+            while at < len(answer):
+                size, kind = _ATTRIBUTE.unpack_from(answer, at)
+                if kind == _INFO:
+                    times[inode] = _LAST_DATA.unpack_from(answer, at + _ATTRIBUTE.size)
+                at += (size + 3) & ~3
+    return times
 
 
 def destroy_closed(connections: Iterable[tuple[Address, int, Address, int]]) -> None:

@@ -45,6 +45,11 @@ from cw_snapshot.snapshot.runtimes.container import Container
 GPU_CODE = "gpu"
 """The code of findings about NVIDIA devices."""
 
+_SCHEDULER_CLIENTS = {
+    *("srun", "salloc", "sattach"),  # Slurm
+    *("pbsdsh", "pbs_tmrsh", "blaunch", "jsrun", "qrsh", "aprun"),  # PBS, LSF, Grid Engine, ALPS
+}
+"""The programs that have a scheduler's daemon start tasks, and then wait for those."""
 _EXIT_TIMEOUT = timedelta(seconds=3)
 _POLL = timedelta(milliseconds=10)
 _MEMORY_DIVISOR = 4
@@ -110,6 +115,14 @@ def _check_process(one: ProcessInfo, criu: Criu) -> Iterator[Finding]:
     if rseq.kernel_too_old() and rseq.used_by(one.member.pid, (m.name for m in one.mappings)):
         what = "the job's glibc uses restartable sequences, which criu can't dump before kernel 5.13"
         yield refusal("rseq", what, f"{who}, kernel {os.uname().release}", rseq.FIX)
+    if one.comm in _SCHEDULER_CLIENTS:
+        yield refusal(
+            "scheduler-client",
+            "the job holds a client of the scheduler. Its tasks run outside the job, so a snapshot would "
+            "lack them, and the restored client would wait for ever",
+            who,
+            "let the scheduler start cw-snapshot, and not the other way round; see docs/guides/slurm.md",
+        )
     yield from watches.findings(one)
     yield from kernel_file_findings.findings(one)
     yield from lost_state.findings(one)

@@ -13,7 +13,7 @@ from cw_snapshot.cli.base.command import CommandContext, command, note, settings
 from cw_snapshot.cli.base.tables import print_table, printable, truncate
 from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
-from cw_snapshot.coordinator.records.jobs import running_findings, start_findings
+from cw_snapshot.coordinator.records.jobs import lost_work, running_findings, start_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, JobRecords
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobView, read_records, to_json
 from cw_snapshot.errors import CwError
@@ -235,7 +235,7 @@ def ps_command(context: CommandContext, everything: bool) -> None:
     on_nodes = store.cluster
     views, known = _read_jobs(store, everything=everything)
     listed = on_nodes.listed()
-    found_here = {view.record.id: running_findings.of_tree(view.record) for view in views if view.runs}
+    found_here = {view.record.id: running_findings.of_view(view) for view in views}
     asked, cluster = _ask_all(context, on_nodes, known, listed)
     states = {job: one.state for job, one in asked.items()}
     if everything:  # it sees what an older release in another container, or another machine, has started
@@ -275,6 +275,18 @@ def ps_command(context: CommandContext, everything: bool) -> None:
     )
     _note_problems(cluster, outage, live_jobs)
     _note_states(down, asked)
+    _note_failures(store, views, asked)
+
+
+def _note_failures(store: JobRecords, views: list[JobView], asked: dict[str, _Asked]) -> None:
+    """Say on stderr which jobs have failed while they repeated lost work, though the table may lack them."""
+    unlisted = store.index.recent() - {view.record.id for view in views}
+    lately = [view for view in read_records(unlisted, store.find) if lost_work.has_just_ended(view)]
+    failures = {view.record.id: lost_work.findings(view) for view in (*views, *lately)}
+    failures |= {job: answer.findings for job, answer in asked.items() if answer.state in ("ended", "lost")}
+    for job, findings in failures.items():
+        for line in start_findings.warnings(job, running_findings.to_json(findings)):
+            note(printable(line))
 
 
 def _note_problems(cluster: Cluster | None, outage: CwError | None, live_jobs: list[ClusterJob]) -> None:

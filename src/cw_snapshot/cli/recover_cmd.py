@@ -85,10 +85,9 @@ _STATES = {
 )
 @click.option(
     "--files",
-    type=click.Choice(["rewind", "keep", "refuse"]),
-    default="rewind",
-    show_default=True,
-    help="What to do with files that the job wrote to after the snapshot, as in `restore`.",
+    type=click.Choice(["rewind", "set-aside", "keep", "refuse"]),
+    help="What to do with files that the job wrote to after the snapshot, as in `restore`. The default is "
+    "set-aside; with --same-step, rewind; for containers, the choice of their standbys.",
 )
 @click.option(
     "--step-pattern",
@@ -105,7 +104,7 @@ def recover_command(
     broken: tuple[str, ...],
     drain: str | None,
     wait: str,
-    files: str,
+    files: str | None,
     step_pattern: str | None,
     plan: bool,
     job: str,
@@ -141,7 +140,17 @@ def recover_command(
         cluster.address(node)
     outage = noted_outage(context.settings, job)
     request = RecoverRequest(
-        job, spares or (), dead, failed, drain, limit, FilePolicy(files), pattern, plan, if_idle, outage
+        job,
+        spares or (),
+        dead,
+        failed,
+        drain,
+        limit,
+        FilePolicy(files) if files else None,
+        pattern,
+        plan,
+        if_idle,
+        outage,
     )
     with TerminalProgress() as display:
         report = Recovery(request, context.settings, cluster, display, note).run()

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 
 
 def parse_files(text: str) -> tuple[FilePolicy, Path | None]:
-    """Parse the value of --files: `rewind`, `keep` or `redirect=DIR`.
+    """Parse the value of --files: `rewind`, `set-aside`, `keep` or `redirect=DIR`.
 
     :raises ValueError: for anything else.
     """
@@ -53,7 +53,7 @@ class FilesOption(click.ParamType[tuple[FilePolicy, Path | None]]):
         try:
             return parse_files(value)
         except ValueError:
-            self.fail(f"{value!r} is not rewind, keep or redirect DIR", param, ctx)
+            self.fail(f"{value!r} is not rewind, set-aside, keep or redirect DIR", param, ctx)
 
     def shell_complete(
         self, ctx: click.Context, param: click.Parameter, incomplete: str
@@ -137,9 +137,10 @@ def _print_report(report: RestoreReport, *, contained: bool) -> None:
 @click.option(
     "--files",
     type=FilesOption(),
-    metavar="rewind|keep|redirect DIR",
+    metavar="rewind|set-aside|keep|redirect DIR",
     help="What to do with writable files that have changed: truncate (the tail is saved beside the "
-    "file), keep as they are, or give the job copies in DIR. Without it the restore is refused.",
+    "file), keep as they are, or give the job copies in DIR. Without it the restore is refused. "
+    "set-aside is rewind, and also moves away the checkpoint folders that the job made after the snapshot.",
 )
 @plan_option("Only show what would happen.")
 @click.option("--nodes", type=NodeNames(), metavar="A,B", help="Restore on these nodes of the cluster.")

@@ -74,6 +74,8 @@ _PRESENT_NAMES = {
     "snapshot.cost.": "snapshot.preflight.prediction.",
     "snapshot.descriptors.": "snapshot.files.descriptors.",
     "snapshot.export.": "snapshot.images.export.",
+    "snapshot.files.take.memory_search": "snapshot.files.temporary.memory_search",
+    "snapshot.files.take.temporary_folders": "snapshot.files.temporary.ownership",
     "snapshot.guard": "snapshot.process.guard",
     "snapshot.image_edits.": "snapshot.images.edits.",
     "snapshot.kernel_files.": "snapshot.files.proc_sys.",

@@ -202,6 +202,10 @@ def _stand_ins() -> dict[str, object]:
         "coordinator.node.jobs.start_checks:of_restore": _no_findings,
         "coordinator.node.jobs.socket_count:of_tree": _returning({"sockets": 0}),
         "coordinator.node.jobs.watcher_start:start_watcher": _nothing,
+        "coordinator.node.jobs.set_aside:put_back": _no_findings,
+        "coordinator.node.jobs.set_aside:put_back_in_container": _no_findings,
+        "coordinator.node.jobs.set_aside:working_folder": _returning("/"),
+        "coordinator.records.jobs.lost_work:note": _nothing,
         # A tree's sockets.
         "snapshot.kernel.net.abortive_close:descendants": _no_findings,
         "snapshot.network.netns:addresses": lambda: {"eth0": [scheduler.process.machine.address]},

@@ -216,6 +216,12 @@ class TreeRestore(_Builder):
             raise FilesDifferError(count=1, evidence=["an input is missing"])
         return [], []
 
+    def later_files(self, *_: object) -> SimpleNamespace:
+        moves = SimpleNamespace(finish=lambda **_: None)
+        return SimpleNamespace(
+            put_back=list, search=lambda *_, **__: None, entries=[], unfinished=[], moves=moves
+        )
+
     def image_sinks(self, _: object) -> dict[str, object]:
         return {}
 

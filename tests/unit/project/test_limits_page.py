@@ -29,7 +29,11 @@ from cw_snapshot.coordinator.records.store.interface import MAX_DOCUMENT_BYTES
 from cw_snapshot.coordinator.standby import request, service
 from cw_snapshot.snapshot.files.container import changes_take
 from cw_snapshot.snapshot.files.job_log.disk_reserve import RESERVE
-from cw_snapshot.snapshot.files.take import closed_files, own_inputs
+from cw_snapshot.snapshot.files.later import entries, moves
+from cw_snapshot.snapshot.files.libraries import small_inputs
+from cw_snapshot.snapshot.files.take import own_inputs
+from cw_snapshot.snapshot.files.temporary import listing, ownership
+from cw_snapshot.snapshot.files.temporary import take as temporary
 from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.storage.format.commit import MAX_COMMIT_SIZE, MAX_IDENTITY_LENGTH
 from cw_snapshot.storage.format.manifest import MAX_HEADER_SIZE
@@ -138,7 +142,18 @@ def test_the_page_has_the_values_of_the_code() -> None:
         "pause": [defaults.pause_limit.total_seconds()],
         "large written files that are copied in the pause": [defaults.carry_size],
         "inputs that the job has made, and checkpoints that it reads": [own_inputs.TAKE_BYTES],
-        "closed files in /dev/shm and `TMPDIR`": [closed_files._MOST_FILES, closed_files._MOST_BYTES],
+        "temporary files and folders of a tree": [listing.MOST_ENTRIES, temporary.MOST_BYTES],
+        "of those, copied in the pause": [temporary.IN_PAUSE_FILES, temporary.IN_PAUSE_BYTES],
+        "names that a take lists in each of /tmp, /dev/shm and `TMPDIR`": [
+            ownership.MOST_NAMES,
+            ownership.MOST_NAMES_IN_PAUSE,
+        ],
+        "small inputs of a tree": [small_inputs.MOST_FILES, small_inputs.TOTAL_BYTES],
+        "names that a restore lists to find later entries": [
+            entries.MOST_NAMES,
+            entries.MOST_NAMES_OF_FOLDER,
+        ],
+        "checkpoints that a restore sets aside": [moves.MOST_MOVES],
         "copies of libraries": [defaults.library_copies],
         "files that a container has changed": [changes_take.MAX_ENTRIES, changes_take.MAX_BYTES],
     }

@@ -30,8 +30,9 @@ def folder() -> Iterator[Path]:
 def records(folder: Path, tmp_path: Path) -> list[FileRecord]:
     shutil.copy("/bin/sh", folder / "program")
     for path in (folder / "data", tmp_path / "unpacked"):
-        path.write_text("abcd")
-    script = f"exec 3<{folder}/data 4>{folder}/out 5<{tmp_path}/unpacked; echo; read line"
+        path.write_text("abcd" * (1 << 19))
+    (folder / "small").write_text("abcd")
+    script = f"exec 3<{folder}/data 4>{folder}/out 5<{tmp_path}/unpacked 6<{folder}/small; echo; read line"
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with subprocess.Popen([folder / "program", "-c", script], **pipes) as process:
         process.stdout.readline()
@@ -48,6 +49,7 @@ def test_times_and_what_is_sent_along_do_not_matter(
     for name in ("program", "data"):
         os.utime(folder / name, (1, 1))
     (folder / "out").unlink()
+    (folder / "small").write_text("edited")
     (tmp_path / "unpacked").unlink()
     assert refused(records) == {}
 

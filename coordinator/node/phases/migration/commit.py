@@ -58,6 +58,7 @@ class PreparedRecord:
     role: str
     parked: dict[str, Any]
     routes: dict[str, Any]
+    """The tree's `RouteChanges`. A source has only the `resets` of its `SourceInput`."""
     decider: dict[str, str]
     worker: dict[str, Any]
     """The pid, start time, boot and pid namespace of the worker, to check whether it still lives."""
@@ -201,6 +202,9 @@ class PreparedState:
 
     def complete(self) -> None:
         if self._role is MigrationRole.SOURCE:
+            if self.record.routes.get("resets"):
+                with dropping(CwError):  # the source must end in any case
+                    self.tree.reset_peers(self.record.routes["resets"])
             self.tree.discard(spare_init=bool(self._standby))
         elif self._role is MigrationRole.DESTINATION:
             self.tree.commit_files()

@@ -9,7 +9,7 @@ import os
 from abc import abstractmethod
 from contextlib import ExitStack
 from dataclasses import asdict
-from typing import Protocol, cast
+from typing import Any, Protocol, cast
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -27,7 +27,6 @@ from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages import migration as migration_messages
 from cw_snapshot.coordinator.protocol.messages.containers import ContainerMigrationInfo
 from cw_snapshot.coordinator.protocol.messages.migration import (
-    ContainerInput,
     CutInput,
     CutResult,
     MigrationCompleteResult,
@@ -35,6 +34,7 @@ from cw_snapshot.coordinator.protocol.messages.migration import (
     PhaseFindings,
     PreCopyInput,
     RebuildInput,
+    SourceInput,
 )
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject, PhaseHandler
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
@@ -110,6 +110,7 @@ class MigrationParticipant(Participant):
         self._alarm: runtime.Timer | None = None
         self._paused_at = 0.0
         self._most_gpu_bytes = 0
+        self._resets: list[list[Any]] = []
         self._nccl = TreeCommunicators(
             request.job, self._tree_here, request.nccl or context.settings.nccl_timeout, context.confer
         )
@@ -151,7 +152,7 @@ class MigrationParticipant(Participant):
         if not self._request.plan_only:  # until this process ends
             self._locks.enter_context(job_lock(self._store.lock_path(job), job))
 
-    def receive_input(self, data: PreCopyInput | CutInput | RebuildInput | ContainerInput) -> None:
+    def receive_input(self, data: PreCopyInput | CutInput | RebuildInput | SourceInput) -> None:
         self._container |= cast(ContainerMigrationInfo, data.get("container", {}))
         if "routes" in data:
             self._rerouting = data
@@ -159,6 +160,8 @@ class MigrationParticipant(Participant):
             self._most_gpu_bytes = data["most_gpu_bytes"]
         elif "outline" in data:
             self._source = data
+        else:
+            self._resets = data.get("resets", [])
 
     def interrupt(self, why: str) -> None:
         self._fail_waits(MigrationCancelledError(why=why))
@@ -266,7 +269,7 @@ class MigrationParticipant(Participant):
             request.tree,
             request.role,
             part.paused_tree().to_json(),
-            {**self._rerouting["routes"]} if self._rerouting else {},
+            {**self._rerouting["routes"]} if self._rerouting else {"resets": self._resets},
             asdict(request.decider),
             us | {"boot": procfs.boot_id(), "space": procfs.own_pid_namespace()},
             self.stopped_since + self.pause_limit,

@@ -98,7 +98,7 @@ def check(main: click.Group, words: Sequence[str], names: Sequence[str], *, node
 
 
 def _check_values(values: Mapping[str, Any], names: Sequence[str]) -> None:
-    if values.get("files", "refuse") not in ("refuse", "rewind", "keep"):
+    if values.get("files", "refuse") not in ("refuse", "rewind", "set-aside", "keep"):
         raise OnlyForRootError(what="`--files redirect`")
     if any(label.startswith("kubernetes.") for label in values.get("labels", ())):
         raise OnlyForRootError(what="the labels of pods")

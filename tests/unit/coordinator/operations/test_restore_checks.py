@@ -27,7 +27,14 @@ def executor(monkeypatch):
     executor.op.unwritten = ""
     executor.place_restore().__enter__.return_value = RestorePlacement(["a"], 1)
     executor._run_phases.return_value = OperationResult(Mock())
-    for name in ("require_kind", "check_targets", "process_alive", "init_holds_lock", "_run_phases"):
+    for name in (
+        "require_kind",
+        "check_targets",
+        "process_alive",
+        "init_holds_lock",
+        "_run_phases",
+        "lost_time",
+    ):
         monkeypatch.setattr(restore, name, getattr(executor, name))
     monkeypatch.setattr(restore.RestoreReport, "to_json", lambda _: {})
     return executor

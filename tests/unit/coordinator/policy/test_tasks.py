@@ -355,3 +355,12 @@ def test_a_webhook() -> None:
     assert "refused" in post(url, minute).message
     with server(b"") as (url, _):
         assert post(url, timedelta(seconds=2)).timed_out
+
+
+def test_a_take_in_a_save_is_repeated_and_expires_nothing_but_not_for_ever(bench: Bench) -> None:
+    warning = {"code": "half-written", "severity": "warning", "what": "a save"}
+    bench.ends["take"] = CommandResult(0, {**TOOK, "findings": [warning]})
+    assert {bench.do(retention={"keep_last": 1}) for _ in range(5)} == {RunOutcome.IN_SAVE}
+    assert {words[0] for words in bench.ran} == {"take"}
+    assert bench.do(retention={"keep_last": 1}) is RunOutcome.GOOD
+    assert bench.ran[-1][0] != "take"

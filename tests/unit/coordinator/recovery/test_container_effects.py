@@ -43,7 +43,7 @@ def command(monkeypatch):
     command.report.lost_nodes = ["n1", "n2"]
     command.rollback.survey.return_value = BEFORE
     command.rollback.is_restoring.return_value = False
-    command.rollback.plan.return_value = {1: SimpleNamespace(node="n3")}
+    command.rollback.plan.return_value = {1: MagicMock(node="n3")}
     command.rollback.await_restore.return_value = RESTORED
     monkeypatch.setattr(containers, "ContainerRollback", MagicMock(return_value=command.rollback))
     monkeypatch.setattr(containers, "require_no_other_job", command.require_no_other_job)
@@ -63,7 +63,8 @@ def test_the_standbys_get_what_the_user_has_declared(command, files):
     vars(command.request).update(broken=["n1"], spares=["n3"], files=files)
     ContainerEffects(command)
     declared = containers.ContainerRollback.call_args.args[-1]
-    assert declared.pop("files", None) == (None if files is FilePolicy.REWIND else files.value)
+    assert declared.pop("files", None) == (None if files is FilePolicy.REWIND else files.for_open_files.value)
+    assert declared.pop("sets_aside", False) is (files is FilePolicy.SET_ASIDE)
     assert declared == {"dead": ["n2", "removed"], "broken": ["n1"], "spares": ["n3"]}
     command.rollback.survey.assert_called_once_with(without=["n2", "removed"])
 

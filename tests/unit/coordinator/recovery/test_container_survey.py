@@ -183,7 +183,7 @@ def test_all_containers_are_marked_before_the_running_trees_are_killed(rollback,
     survey = replace(rollback, declared={"dead": ["n9"], "no_replay": earlier}).survey()
     agents.calls.clear()
     rollback.end_survivors(survey, "new")
-    order = {"dead": ["n9"], "broken": [], "spares": [], "files": "", "no_replay": kept}
+    order = {"dead": ["n9"], "broken": [], "spares": [], "files": "", "sets_aside": False, "no_replay": kept}
     assert sorted(agents.calls[:2]) == [
         ("n1", "roll-back", {"job": "a", "incarnations": [(0, 4)], "order": order}),
         ("n2", "roll-back", {"job": "a", "incarnations": [(1, 4)], "order": order}),

@@ -5,11 +5,6 @@ from __future__ import annotations
 import fcntl
 import os
 import struct
-import subprocess
-import sys
-import tempfile
-import time
-from collections.abc import Iterator
 from dataclasses import replace
 from itertools import product
 from pathlib import Path
@@ -23,9 +18,6 @@ from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.restore.comparison import decide_all
 from cw_snapshot.snapshot.files.restore.rules import CurrentFile, FileAction, FilePolicy, decide
 from cw_snapshot.snapshot.files.restore.suggestions import with_suggestions
-from cw_snapshot.snapshot.files.take import memory_search, temporary_folders
-from cw_snapshot.snapshot.files.take.temporary_folders import TemporaryFolderSearch
-from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 from cw_snapshot.snapshot.migration.target_files import TargetFiles
 from tests.support.snapshot.rules import CHANGES, GONE, GROWN, OVERWRITTEN, RECORDS, WRITE
 
@@ -72,7 +64,7 @@ def test_a_refusal_names_exactly_the_choices_that_work() -> None:
     for record, now, kind, policy in product(RECORDS, (*CHANGES, GONE), FileKind, FilePolicy):
         if decide(record, now, policy, kind).act is FileAction.REFUSE:
             (why,) = refusals(policy, (record, now, kind))
-            for choice in FilePolicy:
+            for choice in {value.for_open_files for value in FilePolicy}:
                 works = decide(record, now, choice, kind).act is not FileAction.REFUSE
                 if choice is FilePolicy.REDIRECT:
                     works &= kind in (FileKind.PLAIN, FileKind.LOG, FileKind.OWN_LOG, FileKind.LOCK_TABLE)
@@ -107,49 +99,3 @@ def test_a_move_replaces_no_lock_table_under_the_destination_s_readers(tmp_path:
         # Unlike a POSIX lock, it outlasts our closing another descriptor of the file.
         fcntl.fcntl(reader, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", fcntl.F_RDLCK, 0, 0, 1, 0))
         assert arriving.decide([record], metadata, running=False)[0].act is FileAction.REFUSE
-
-
-@pytest.fixture
-def top() -> Iterator[Path]:
-    with tempfile.TemporaryDirectory(dir="/tmp") as made:
-        yield Path(made)
-
-
-def folders(top: Path, began: float = 0.0, uid: int = os.getuid()) -> TemporaryFolderSearch:
-    return TemporaryFolderSearch(str(top), ROOT, began, uid, {})
-
-
-def test_the_memory_of_a_job_tells_its_folders_from_a_neighbour_s(top: Path) -> None:
-    (top / "scratch").mkdir()
-    code = (
-        "import sys, tempfile; kept = [tempfile.mkdtemp(dir=d) for d in sys.argv[1:]]; print(*kept); input()"
-    )
-    command = [sys.executable, "-u", "-c", code, top, top / "scratch"]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as job:
-        own = job.stdout.readline().split()
-        other = tempfile.mkdtemp(dir=top)
-        search, held = folders(top), [f"{top}/scratch/worker.dirlock"]
-        for pids in ([job.pid], []):  # the pause of a move has no time for a second search
-            assert {(p.path, p.guessed) for p in search.find(held, pids)} == {(path, False) for path in own}
-        assert memory_search.search([job.pid], [Path(other).name], budget=4096) == (set(), False)
-        job.communicate("\n")
-    assert {(p.path, p.guessed) for p in folders(top).find([], [])} == {(own[0], True), (other, True)}
-
-
-def test_links_old_folders_and_other_users_folders_are_left_out(top: Path) -> None:
-    (top / "private").mkdir(0o700)
-    (top / "public").mkdir(0o755)
-    (top / "link").symlink_to("private")
-    (top / "private" / "out").symlink_to("/usr")
-    assert [place.path for place in folders(top).find([], [])] == [f"{top}/private"]
-    assert folders(top, began=time.time() + 60).find([], []) == []
-    assert folders(top, uid=os.getuid() + 1).find([], []) == []
-
-
-def test_the_search_of_a_crowded_folder_ends_and_says_so(top: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(temporary_folders, "MAX_NAMES", 50)
-    for _ in range(20):
-        tempfile.mkdtemp(dir=top)
-    search = folders(top)
-    assert len(search.find([], [])) == 5
-    assert [finding.evidence for finding in search.findings] == [str(top)]

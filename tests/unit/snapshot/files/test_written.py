@@ -62,9 +62,7 @@ def acts(records: list[FileRecord]) -> list[FileAction]:
 
 
 def warning(records: list[FileRecord]) -> str:
-    (found,) = restorability.findings(
-        records, [], ROOT, RootProcessInfo(False, {}, 0.0, 0, "/tmp"), (), goes_on=True
-    )
+    (found,) = restorability.findings(records, [], ROOT, RootProcessInfo(False, {}, 0.0, 0), (), goes_on=True)
     assert found.code == "written-in-place" and "carry_size" in found.fix
     return found.evidence
 

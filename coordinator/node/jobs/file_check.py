@@ -1,0 +1,47 @@
+"""Answer whether a tree of a snapshot fits this node's files. Nothing is changed."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.protocol.messages.restore import FileCheckAnswer, FileCheckQuestion
+from cw_snapshot.coordinator.records.jobs.local import tree_store
+from cw_snapshot.coordinator.records.jobs.standbys import builds_registry
+from cw_snapshot.snapshot.containers.namespaces import root_of
+from cw_snapshot.snapshot.files.access.access_modes import given_streams_in_metadata
+from cw_snapshot.snapshot.files.access.owner import OwnerAccess
+from cw_snapshot.snapshot.files.libraries.restore import LibraryCopies
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+from cw_snapshot.snapshot.images.metadata.privileges import owner_of
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
+from cw_snapshot.snapshot.restore.restored_files import RestoredFiles
+from cw_snapshot.snapshot.runtimes import lookup
+
+_MOST_LINES = 16
+
+
+def answer(_node: str, settings: Settings, question: FileCheckQuestion) -> FileCheckAnswer:
+    metadata = {**question["metadata"], "processes": [{"uid": question["uid"]}], "sockets": []}
+    store = tree_store(settings.state_dir, question["tree"])
+    root: Root = ROOT
+    if "container" in metadata:
+        pid = question["standby"] or store.running(question["job"]).root_pid
+        container = lookup.of_pid(pid)
+        if container is None:
+            return {"refused": []}
+        root = root_of(pid, container)
+    given = given_streams_in_metadata(metadata, by_pid=False)
+    log = question["log"]
+    access = OwnerAccess(
+        root, owner_of(metadata, question["user"]), given, Path(log), trust=question["trust"]
+    )
+    copies = LibraryCopies(store.folder(question["job"]))
+    files = RestoredFiles(metadata, access, builds_registry(settings.state_dir), copies)
+    refused: list[str] = []
+    for choice in question["files"]:
+        refused = files.lasting_refusals(FilePolicy(choice), log)
+        if not refused:
+            break
+    return {"refused": refused[:_MOST_LINES]}

@@ -1,0 +1,103 @@
+"""Tells a restore's nodes for how long the job ran after its snapshot, and reports what they find."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from datetime import datetime
+from functools import partial
+
+from cw_snapshot._text import first_names
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.operations.files.other_jobs import folders_of_others
+from cw_snapshot.coordinator.operations.requests import RestoreRequest
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.restore import LaterInput, LostTime, RestorePlanResult
+from cw_snapshot.coordinator.protocol.messages.summary import summary_of
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
+from cw_snapshot.coordinator.records.jobs.lost_work import ended_at
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import Commit
+
+_log = logging.getLogger(__name__)
+_NAMED = 8
+
+
+def lost_time(request: RestoreRequest, commit: Commit, store: JobRecords, *, in_cluster: bool) -> LostTime:
+    """Return from when to when the job has run after a snapshot. Call it before the job's record changes."""
+    take = summary_of(commit).get("take", {})
+    since = (take.get("paused_at") or commit.created.timestamp()) + (take.get("pause_seconds") or 0)
+    last: JobRecord | ClusterJob | None = request.replaces
+    end = request.ended_by
+    with dropping(CwError, OSError):  # this machine does not know the job
+        if not in_cluster:
+            view = store.find(commit.job)
+            last = view.record
+            end = ended_at(view)
+        elif last is None:
+            last = store.cluster.find(commit.job)
+            end = store.cluster.ended_by(last) if last else None
+    # An end before the snapshot is that of an earlier incarnation. Then all that we know is that it is over.
+    is_current = last is not None and last.incarnation >= commit.incarnation
+    until = end if end and is_current else runtime.time()
+    worked_from = since
+    if last and last.restored_from == commit.snapshot:
+        worked_from = datetime.fromisoformat(last.started).timestamp()
+    elif take.get("pause_seconds") is None:  # `take --stop`
+        worked_from = until
+    return {"since": since, "until": until, "seconds": max(0.0, until - worked_from)}
+
+
+class LaterFilesReview:
+    """Collects what the trees' plans have found, and decides whether they may set checkpoints aside."""
+
+    def __init__(
+        self, files: FilePolicy, commit: Commit, lost: LostTime, store: JobRecords, repository: Repository
+    ) -> None:
+        self._moves = files is FilePolicy.SET_ASIDE
+        self._ask_for_others = partial(folders_of_others, commit, lost["since"], store, repository)
+        self._checkpoints: list[str] = []
+        self.entries: list[str] = []
+        self.notes: list[str] = []
+
+    def read_plans(self, plans: Mapping[str, RestorePlanResult]) -> None:
+        results = [plan["later"] for plan in plans.values() if "later" in plan]
+        self._checkpoints = list(dict.fromkeys(path for later in results for path in later["checkpoints"]))
+        others = (path for later in results for path in later["others"])
+        self.entries = list(dict.fromkeys([*self._checkpoints, *others]))
+        self.notes = []
+        if self.entries:
+            self.notes.append(
+                f"made in the job's folders after the snapshot: {first_names(self.entries, _NAMED)}"
+            )
+        if self._checkpoints and not self._moves:
+            self.notes.append(
+                "a job may fail at a checkpoint that exists already; `--files set-aside` moves it away"
+            )
+        unsearched = sorted({path for later in results for path in later["unfinished"]})
+        if unsearched and self._moves:
+            self.notes.append(
+                f"the search for later checkpoints has left out {first_names(unsearched, _NAMED)}"
+            )
+        older = [name for name, plan in plans.items() if "later" not in plan]
+        if older and self._moves:
+            self.notes.append(
+                f"the agent of {first_names(older, _NAMED)} is too old to set checkpoints aside"
+            )
+
+    def node_input(self) -> LaterInput:
+        message: LaterInput = {"later_entries": first_names(self.entries, _NAMED)}
+        if not (self._moves and self._checkpoints):
+            return message
+        try:
+            asking = runtime.in_background(self._ask_for_others)
+            message["other_jobs"] = asking.result(deadlines.GIVE_UP.total_seconds())
+        except (CwError, OSError) as error:  # a TimeoutError too. It must not keep the job down
+            why = error.message if isinstance(error, CwError) else str(error) or "no answer in time"
+            self.notes.append(f"no checkpoint is set aside, since the other jobs can't be listed: {why}")
+            _log.info("%s", self.notes[-1])
+        return message

@@ -1,0 +1,61 @@
+"""Finds out where the other jobs of a job's owner may have written since its snapshot."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+
+from cw_snapshot.coordinator.dataplane.manifests import metadata_of_trees
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, read_records
+from cw_snapshot.coordinator.records.jobs.lost_work import ended_at
+from cw_snapshot.coordinator.records.owners import owner_of, owner_of_commit
+from cw_snapshot.snapshot.files.later import folders
+from cw_snapshot.snapshot.files.later.folders import JobFolders
+from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import Commit, snapshot_time
+
+_RUNS_ON_SECONDS = 6 * 3600
+"""For how long after its last snapshot a job counts as running, if only the repository knows it."""
+
+
+def folders_of_others(
+    commit: Commit, since: float, store: JobRecords, repository: Repository
+) -> dict[str, JobFolders]:
+    """Return the folders of the known jobs that may have run after a time, by their ids.
+
+    This reads all records, and lists all snapshots. So ask only when there is a checkpoint to move.
+
+    :raises CwError: the store or the repository does not answer.
+    """
+    owner = owner_of_commit(commit)
+    others = {}
+    ended = {}
+    for record, end in _records(store):
+        if owner_of(record) != owner or record.id == commit.job:
+            continue
+        if end is not None and end < since:
+            ended[record.id] = end
+        else:
+            others[record.id] = folders.of_commands([record.folder], [record.command])
+    newest = {ref.job: ref for ref in repository.list_snapshots() if ref.job != commit.job}
+    for job, ref in newest.items():
+        # A snapshot from after the end that we know of is from another machine.
+        is_recent = snapshot_time(ref.snapshot).timestamp() > max(since - _RUNS_ON_SECONDS, ended.get(job, 0))
+        if not (is_recent or job in others):
+            continue
+        theirs = repository.read_commit(ref)
+        if owner_of_commit(theirs) == owner and kind_of(theirs) is EntryKind.SNAPSHOT:
+            # It shows what a launch script has passed on, and which files are open.
+            (tree,) = metadata_of_trees(repository, replace(theirs, nodes=theirs.nodes[:1]))
+            others[job] = folders.merged(folders.of_tree(tree), others.get(job))
+    return others
+
+
+def _records(store: JobRecords) -> Iterator[tuple[JobRecord | ClusterJob, float | None]]:
+    """Yield each job's record, with a time by which the job had ended."""
+    for view in store.all():
+        yield view.record, ended_at(view)
+    for job in filter(None, read_records(store.cluster.names(), store.cluster.find)):
+        yield job, store.cluster.ended_by(job)

@@ -1,0 +1,70 @@
+"""Tells whether a restored tree has failed while it was repeating the work since its snapshot.
+
+The job had done that work once without failing. So the likely cause is a file that it had made or deleted
+then, which no restore undoes.
+"""
+
+from __future__ import annotations
+
+import signal
+from datetime import datetime, timedelta
+from pathlib import Path
+
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.records.directory import StateDamagedError, read_json, write_json
+from cw_snapshot.coordinator.records.jobs.local import LOST_WORK, JobRecord, JobState, JobView
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+
+CODE = "failed-repeating-work"
+_SLOWER = 1.5
+_MORE_SECONDS = 10
+"""With `_SLOWER`: the work may take longer on cold caches, and a launcher needs time to end."""
+_STOPPED = (128 + signal.SIGTERM, 128 + signal.SIGKILL)
+
+
+def ended_at(view: JobView) -> float | None:
+    """Return a time by which a job of this node had ended, in seconds since 1970; None if none is known."""
+    if view.state is JobState.ENDED:
+        with dropping(OSError):
+            return Path(view.record.status).stat().st_mtime
+    if view.state is JobState.LOST and view.record.boot != procfs.boot_id():
+        booted = runtime.time() - runtime.boottime()
+        # Else another machine shares the state directory.
+        return booted if booted > datetime.fromisoformat(view.record.started).timestamp() else None
+    return None
+
+
+def has_just_ended(view: JobView) -> bool:
+    """Return whether a job has ended within a day."""
+    return runtime.time() - (ended_at(view) or 0) < timedelta(days=1).total_seconds()
+
+
+def note(record: JobRecord, seconds: float, entries: str) -> None:
+    """Keep how much work a restored tree has to repeat, and what the job had made in that time."""
+    if seconds:
+        document = {"version": 1, "from": runtime.time(), "seconds": seconds, "entries": entries}
+        with dropping(OSError):  # no reason to fail a restore
+            write_json(Path(record.status).with_name(LOST_WORK), document, durable=False)
+
+
+def findings(view: JobView) -> list[Finding]:
+    """Return a finding if this tree has failed by itself, before it had regained its lost work."""
+    if not view.exit_code or view.exit_code in _STOPPED:
+        return []
+    with dropping(StateDamagedError, OSError, KeyError, TypeError, ValueError):
+        lost = read_json(Path(view.record.status).with_name(LOST_WORK))
+        if lost and (ended_at(view) or 0) - lost["from"] <= _SLOWER * lost["seconds"] + _MORE_SECONDS:
+            snapshot = view.record.restored_from
+            what = (
+                f"it has failed before it had regained the work that it lost, about {lost['seconds']:.0f} s "
+                f"since {snapshot}. It may have met a file that it had made or deleted in that time"
+            )
+            evidence = lost["entries"] and f"made after the snapshot: {lost['entries']}"
+            fix = (
+                "see its log. Move such entries away, as `--files set-aside` does with checkpoints, and "
+                "restore it again; or start it anew, from its own checkpoint"
+            )
+            return [Finding(CODE, Severity.WARNING, what, evidence, fix)]
+    return []

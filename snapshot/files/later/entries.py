@@ -1,0 +1,164 @@
+"""Lists what a job's user has made in the job's folders within some time. Call it with that user's
+credentials.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+import time
+from collections import deque
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from itertools import islice
+from pathlib import Path, PurePosixPath
+from posixpath import dirname
+from typing import NamedTuple
+
+from cw_snapshot.snapshot.files.kinds import is_checkpoint_folder
+from cw_snapshot.snapshot.files.later.folders import MOST_DEPTH, JobFolders, covers
+from cw_snapshot.snapshot.files.records import VOLATILE, is_within
+from cw_snapshot.snapshot.files.take.required_paths import birth_time
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
+
+STOPPED_KEY = "stopped_ms"
+"""The key in a tree's metadata for a time within the pause, in milliseconds since 1970."""
+MOST_NAMES = 50_000
+MOST_NAMES_OF_FOLDER = 10_000
+MOST_SECONDS = 3
+_FOLDER_COST = 25
+"""How many names a folder counts as."""
+_SAMPLED_FILES = 64
+_NOT_OUTPUT = re.compile(r"\..*|.*\.cw-.*|__pycache__|(site|dist)-packages|node_modules", re.DOTALL)
+_HOLDS_CHECKPOINTS = re.compile(r"checkpoints?|ckpts?", re.IGNORECASE)
+_NOBODYS = ("/", "/dev", "/var/tmp", *VOLATILE)
+"""Every program writes directly in these."""
+
+
+class LaterEntry(NamedTuple):
+    path: str
+    created: float
+    """In seconds since 1970."""
+    inode: int
+    is_checkpoint: bool
+
+
+def links_in(folders: Collection[str], root: Root) -> list[str]:
+    """Return the symbolic links that lie directly in these folders."""
+    links = []
+    for folder in (folder for folder in folders if folder not in _NOBODYS):
+        with suppress(OSError), open_path(folder, root) as held, os.scandir(held.path) as names:
+            listed = islice(names, MOST_NAMES_OF_FOLDER)
+            links += [f"{folder}/{name.name}" for name in listed if name.is_symlink()]
+    return links
+
+
+class LaterSearch:
+    """One search, breadth first.
+
+    :param skipped: folders that are not entered.
+    :param devices: the only file systems to search; None for all.
+    """
+
+    def __init__(
+        self,
+        root: Root,
+        uids: Collection[int],
+        since: float,
+        until: float,
+        skipped: Collection[str] = (),
+        devices: Collection[int] | None = None,
+    ) -> None:
+        self._root = root
+        self._uids = uids
+        self._since = since
+        self._until = until
+        self._skipped = skipped
+        self._devices = devices
+        self._names_left = MOST_NAMES
+        self._deadline = time.monotonic() + MOST_SECONDS
+        self._listed = set(_NOBODYS)
+        self._entries: dict[str, LaterEntry] = {}
+        self.unfinished: list[str] = []
+        """Folders that were not listed to their end."""
+
+    def run(self, job: JobFolders) -> list[LaterEntry]:
+        """Return the checkpoints, and then the other entries except those in a new folder."""
+        usual = [*job["working"], *job["named"]]
+        written = [path for path in job["written"] if not self._is_skipped(path)]
+        # The Trainer has OUTPUT/runs/NAME/events open. Other runs lie beside OUTPUT, so we don't descend.
+        elsewhere = (PurePosixPath(path) for path in written if not covers(usual, path))
+        near = [str(above) for path in elsewhere for above in (path, *path.parents[:2])]
+        for tops, depth in ((job["outputs"], MOST_DEPTH), (usual, MOST_DEPTH), ([*written, *near], 1)):
+            self._search(deque((top, depth) for top in tops))
+        entries = (
+            e for e in self._entries.values() if e.is_checkpoint or dirname(e.path) not in self._entries
+        )
+        return sorted(entries, key=lambda entry: (not entry.is_checkpoint, entry.created, entry.path))
+
+    def _is_skipped(self, folder: str) -> bool:
+        return any(is_within(folder, skipped) for skipped in self._skipped)
+
+    def _is_spent(self) -> bool:
+        return self._names_left <= 0 or time.monotonic() > self._deadline
+
+    def _search(self, pending: deque[tuple[str, int]]) -> None:
+        while pending:
+            folder, depth = pending.popleft()
+            if folder in self._listed or self._is_skipped(folder):
+                continue
+            if self._is_spent():
+                self.unfinished.append(folder)
+                return
+            self._listed.add(folder)
+            self._names_left -= _FOLDER_COST
+            with suppress(OSError):  # it is gone, or closed to the user
+                for name, is_new in self._list(folder):
+                    is_likely = _HOLDS_CHECKPOINTS.fullmatch(name)
+                    if is_likely or depth > 1:
+                        # Ahead of the thousand folders of a data set.
+                        add = pending.appendleft if is_likely or is_new else pending.append
+                        add((f"{folder}/{name}", depth - 1))
+
+    def _list(self, folder: str) -> Iterator[tuple[str, bool]]:
+        """Note a folder's new entries. Yield the name of each subfolder to search, and whether it is new."""
+        with open_path(folder, self._root) as held:
+            if self._devices is not None and held.stat.st_dev not in self._devices:
+                return
+            has_new_entries = held.stat.st_ctime > self._since
+            with os.scandir(held.path) as names:
+                for count, name in enumerate(names):
+                    if count == MOST_NAMES_OF_FOLDER or self._is_spent():
+                        self.unfinished += [folder] if has_new_entries else []
+                        return
+                    self._names_left -= 1
+                    path = f"{folder}/{name.name}"
+                    if _NOT_OUTPUT.fullmatch(name.name):
+                        continue
+                    if has_new_entries:
+                        with suppress(OSError):  # removed meanwhile
+                            self._note(path, name)
+                    if name.is_dir(follow_symlinks=False) and not is_checkpoint_folder(path):
+                        yield name.name, path in self._entries
+
+    def _note(self, path: str, name: os.DirEntry[str]) -> None:
+        seen = name.stat(follow_symlinks=False)
+        if seen.st_uid not in self._uids or seen.st_ctime <= self._since:
+            return
+        is_folder = stat.S_ISDIR(seen.st_mode)
+        created = birth_time(Path(name.path)) or self._oldest_time(path, seen)
+        if self._since < created <= self._until:
+            self._entries[path] = LaterEntry(
+                path, created, seen.st_ino, is_folder and is_checkpoint_folder(path)
+            )
+
+    def _oldest_time(self, path: str, seen: os.stat_result) -> float:
+        """NFS tells no creation time. A folder is at least as old as the files that were written in it."""
+        times = [seen.st_mtime]
+        if stat.S_ISDIR(seen.st_mode):
+            with open_path(path, self._root) as held, os.scandir(held.path) as names:
+                times += (name.stat(follow_symlinks=False).st_mtime for name in islice(names, _SAMPLED_FILES))
+        self._names_left -= len(times)
+        return min(times)

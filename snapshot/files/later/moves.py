@@ -1,0 +1,302 @@
+"""Moves checkpoints out of a job's way, and puts them back. All is done with the credentials of its user.
+
+Invariant: a folder is moved only after a record of that is durable in a journal, and nothing is deleted or
+replaced. Journals lie in folders that the job's command line leads to, and not in a state directory: the job
+may next start on any node, while this one is dead.
+"""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+import secrets
+import stat
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import asdict, dataclass
+from itertools import islice
+from posixpath import basename, dirname, join
+
+from cw_snapshot.snapshot.files.later import folders, undo
+from cw_snapshot.snapshot.files.later.undo import PendingMove
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access.credentials import Credentials, as_ourselves, call_as
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, lstat_path, open_path, resolve, stat_path
+from cw_snapshot.snapshot.kernel.mounts import parse_mounts
+
+MOST_MOVES = 100
+_PENDING = ".pending"
+_FINAL = ".json"
+_MOST_RECORDS = 10_000
+_RECORD_BYTES = 64 << 10
+_AS_FOLDER = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
+
+
+@dataclass(frozen=True, slots=True)
+class MoveRecord:
+    """One file of a journal. Times are in seconds since 1970."""
+
+    origin: str
+    aside: str
+    inode: int
+    created: float
+    moved: float
+    version: int = 1
+
+
+def real_folder(path: str, root: Root) -> str:
+    """Return the path of a folder without symbolic links; "" if there is no such folder."""
+    with suppress(OSError, ValueError):
+        real = resolve(path, root)
+        if stat.S_ISDIR(stat_path(real, root).st_mode):
+            return real
+    return ""
+
+
+class CheckpointMoves:
+    """The moves of one job's checkpoints.
+
+    :param working, command: where and how the job was started, or is about to be.
+    """
+
+    def __init__(
+        self, job: str, working: Sequence[str], command: Sequence[str], root: Root, who: Credentials | None
+    ) -> None:
+        self._name = f".cw-set-aside-{job}"
+        self._root = root
+        self._who = who
+        known = folders.of_commands(working, [command])
+        self._homes = [*known["working"], *known["named"], *map(dirname, known["named"])]
+        """The folders that may have a journal."""
+        if isinstance(root, ContainerRoot):  # its working folder may vanish with it
+            points = (mount.point for mount in parse_mounts(root.mountinfo) if not mount.read_only)
+            self._homes += [point for point in points if not point.startswith(("/proc", "/sys", "/dev"))]
+        self._pending: list[PendingMove] = []
+        self._opened = ExitStack()
+        self._folders: dict[str, int] = {}
+
+    def _real_homes(self) -> list[str]:
+        return list(dict.fromkeys(filter(None, (real_folder(home, self._root) for home in self._homes))))
+
+    def _open_own(self, parent: str, *, make: bool) -> int:
+        """Return a descriptor of the job's private folder in `parent`. Another user's is not believed."""
+        if parent not in self._folders:
+            with open_path(parent, self._root) as above:
+                if make:
+                    with suppress(FileExistsError):
+                        os.mkdir(self._name, stat.S_IRWXU, dir_fd=above.fd)
+                fd = os.open(self._name, _AS_FOLDER, dir_fd=above.fd)
+            self._opened.callback(os.close, fd)
+            if os.fstat(fd).st_uid != os.geteuid():
+                raise PermissionError(errno.EACCES, f"{join(parent, self._name)} is another user's")
+            self._folders[parent] = fd
+        return self._folders[parent]
+
+    # -- setting aside ------------------------------------------------------------------
+
+    def set_aside(
+        self, checkpoints: Iterable[tuple[str, int, float]], is_lasting: Callable[[str], bool]
+    ) -> list[str]:
+        """Move folders, and return a line about each. Call :meth:`finish` afterwards, also after an error.
+
+        :param checkpoints: the path, inode number and creation time of each.
+        :param is_lasting: says whether a folder outlasts the job's node or container.
+        """
+        lines = []
+        records = []
+
+        def record_all() -> None:
+            homes = self._real_homes()
+            for path, inode, created in checkpoints:
+                try:
+                    records.append(
+                        self._record(path, inode, created, self._journal_homes(homes, path, is_lasting))
+                    )
+                except OSError as error:
+                    lines.extend(self._failure(path, error))
+
+        def move_all() -> None:
+            for record, move in zip(records, list(self._pending), strict=True):
+                try:
+                    if os.lstat(move.name, dir_fd=move.origin).st_ino != record.inode:
+                        raise OSError(errno.ESTALE, "it has been replaced meanwhile")
+                    os.rename(move.name, move.new_name, src_dir_fd=move.origin, dst_dir_fd=move.aside)
+                    lines.append(f"set {record.origin} aside, as {record.aside}")
+                except OSError as error:
+                    lines.extend(self._failure(record.origin, error))
+                    move.undo()
+                    self._pending.remove(move)
+
+        call_as(self._who, record_all)
+        if records:
+            self._start_undoer()
+            call_as(self._who, move_all)
+        return lines
+
+    def _failure(self, path: str, error: OSError) -> list[str]:
+        # Else another tree of the job has moved it.
+        return [f"{path} is not set aside: {error.strerror}"] if exists(path, self._root) else []
+
+    def _journal_homes(self, homes: Sequence[str], path: str, is_lasting: Callable[[str], bool]) -> list[str]:
+        """Return the first folder, and the closest above a checkpoint. A new start may share only one."""
+        device = lstat_path(path, self._root).st_dev
+        place = self._place_for(dirname(path))
+        above = sorted((home for home in homes if folders.covers([home], place)), key=len)
+        chosen = dict.fromkeys([*homes[:1], *above[-1:]])
+        return [home for home in chosen if is_lasting(home) or stat_path(home, self._root).st_dev == device]
+
+    def _record(self, path: str, inode: int, created: float, homes: Sequence[str]) -> MoveRecord:
+        journals = []
+        for home in homes:
+            with suppress(OSError):  # the other one is enough
+                journals.append(self._open_own(home, make=True))
+        if not journals:
+            why = "that can't be recorded in the job's working folder, nor in a folder that its command names"
+            raise OSError(errno.EACCES, why)
+        with open_path(dirname(path), self._root) as parent:
+            origin = os.dup(parent.fd)
+        self._opened.callback(os.close, origin)
+        place = self._place_for(dirname(path))
+        aside = self._open_own(place, make=True)
+        new_name = f"{basename(path)}.{secrets.token_hex(4)}"
+        record = MoveRecord(path, join(place, self._name, new_name), inode, created, time.time())
+        for journal in journals:
+            fd = os.open(new_name + _PENDING, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=journal)
+            with os.fdopen(fd, "wb") as file:
+                file.write(json.dumps(asdict(record)).encode())
+                file.flush()
+                os.fsync(fd)
+            os.fsync(journal)
+        self._pending.append(
+            PendingMove(origin, basename(path), aside, new_name, journals, new_name + _PENDING)
+        )
+        return record
+
+    def _place_for(self, parent: str) -> str:
+        """Return the folder above `parent` if it is the user's. accelerate deletes what is in `parent`."""
+        above = stat_path(dirname(parent), self._root)
+        is_users = above.st_uid == os.geteuid() and not above.st_mode & stat.S_ISVTX
+        is_same_mount = _mount_of(parent, self._root) == _mount_of(dirname(parent), self._root)
+        return dirname(parent) if is_users and is_same_mount else parent
+
+    def _start_undoer(self) -> None:
+        undoer = subprocess.Popen(
+            [sys.executable, "-I", "-S", undo.__file__],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            pass_fds=[*self._folders.values(), *(move.origin for move in self._pending)],
+            cwd="/",
+            start_new_session=True,
+        )
+        self._opened.enter_context(undoer)
+        self._opened.callback(undoer.kill)
+        assert undoer.stdin is not None
+        undoer.stdin.write(json.dumps([self._who and asdict(self._who), self._pending]).encode())
+        undoer.stdin.flush()
+
+    def finish(self, *, job_runs: bool) -> None:
+        """Make the moves final, or undo them."""
+
+        def conclude() -> None:
+            for move in self._pending:
+                if not job_runs:
+                    move.undo()
+                    continue
+                for journal in move.journals:
+                    with suppress(OSError):  # the next restore then puts it back, and moves it again
+                        os.rename(move.record, move.new_name + _FINAL, src_dir_fd=journal, dst_dir_fd=journal)
+            self._remove_empty()
+
+        if self._folders:
+            call_as(self._who, conclude)
+        self._pending = []
+        self._folders = {}
+        self._opened.close()
+
+    def _remove_empty(self) -> None:
+        for parent in self._folders:
+            with suppress(OSError), open_path(parent, self._root) as above:
+                os.rmdir(self._name, dir_fd=above.fd)
+
+    # -- putting back -------------------------------------------------------------------
+
+    def put_back(self, taken_at: float | None = None) -> list[str]:
+        """Undo earlier moves, and return a line about each.
+
+        :param taken_at: the time of the snapshot that is about to be restored. Only the checkpoints that it
+            knew come back then, and those of a restore that has died. None for a new start: all come back.
+        """
+
+        def undo_all() -> list[str]:
+            lines = []
+            # Of two checkpoints with one name, the first move had the one that was saved first.
+            for record, journal, name in sorted(self._read_journals(), key=lambda read: read[0].moved):
+                is_due = (
+                    taken_at is None or name.endswith(_PENDING) or record.created < taken_at < record.moved
+                )
+                if is_due:
+                    lines += self._put_back(record, journal, name)
+            return list(dict.fromkeys(lines))
+
+        try:
+            return call_as(self._who, undo_all)
+        finally:
+            self.finish(job_runs=False)
+
+    def _read_journals(self) -> Iterator[tuple[MoveRecord, int, str]]:
+        for home in self._real_homes():
+            with suppress(OSError):  # it has none
+                journal = self._open_own(home, make=False)
+                with os.scandir(journal) as entries:
+                    names = [entry.name for entry in islice(entries, _MOST_RECORDS)]
+                for name in (name for name in names if name.endswith((_PENDING, _FINAL))):
+                    # A record that was cut short has had no move.
+                    with suppress(OSError, ValueError, TypeError, KeyError, OverflowError, RecursionError):
+                        yield _read_record(journal, name), journal, name
+
+    def _put_back(self, record: MoveRecord, journal: int, name: str) -> list[str]:
+        lines = []
+        try:
+            if exists(record.aside, self._root):
+                aside = self._open_own(dirname(dirname(record.aside)), make=False)
+                with open_path(dirname(record.origin), self._root) as origin:
+                    # No folder with contents is replaced (rename(2)).
+                    old = basename(record.aside) + "/"
+                    os.rename(old, basename(record.origin), src_dir_fd=aside, dst_dir_fd=origin.fd)
+                lines.append(f"put {record.origin} back, which a restore had set aside")
+            # Else it may be on another node's own disk.
+            if lstat_path(record.origin, self._root).st_ino == record.inode:
+                os.unlink(name, dir_fd=journal)
+        except OSError as error:
+            if exists(record.aside, self._root):
+                why = (
+                    "that exists again" if error.errno in (errno.ENOTEMPTY, errno.EEXIST) else error.strerror
+                )
+                lines.append(f"{record.aside} is not put back as {record.origin}: {why}")
+        return lines
+
+
+def _mount_of(folder: str, root: Root) -> str:
+    """No rename crosses a mount, even between two of one file system."""
+    with open_path(folder, root) as held, as_ourselves():
+        return procfs.fdinfo(os.getpid(), held.fd).partition("mnt_id:")[2].partition("\n")[0]
+
+
+def _read_record(journal: int, name: str) -> MoveRecord:
+    fd = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=journal)
+    try:
+        is_users = os.fstat(fd).st_uid == os.geteuid()
+        fields = json.loads(os.read(fd, _RECORD_BYTES))
+    finally:
+        os.close(fd)
+    origin = str(fields["origin"])
+    aside = str(fields["aside"])
+    if not is_users or fields["version"] != 1 or b"\0" in os.fsencode(origin + aside):
+        raise ValueError(name)
+    return MoveRecord(origin, aside, int(fields["inode"]), float(fields["created"]), float(fields["moved"]))

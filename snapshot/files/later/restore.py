@@ -1,0 +1,110 @@
+"""What one tree's restore does about the entries that the job has made after its snapshot."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from functools import cache, partial
+from typing import Any
+
+from cw_snapshot.snapshot.files.access.owner import OwnerAccess
+from cw_snapshot.snapshot.files.container import areas
+from cw_snapshot.snapshot.files.contents import NODE_LOCAL, devices_below
+from cw_snapshot.snapshot.files.later import folders
+from cw_snapshot.snapshot.files.later.entries import STOPPED_KEY, LaterEntry, LaterSearch, links_in
+from cw_snapshot.snapshot.files.later.folders import JobFolders
+from cw_snapshot.snapshot.files.later.moves import MOST_MOVES, CheckpointMoves, real_folder
+from cw_snapshot.snapshot.files.records import is_volatile, is_within
+from cw_snapshot.snapshot.kernel.access.credentials import call_as
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
+
+
+class LaterFiles:
+    """Call the methods in the order they are defined. They have the rights of the job's owner, even with
+    `--trust`.
+
+    :param working, command: where and how the job was started.
+    :param paused_at: the time of the snapshot, if its metadata does not have it.
+    """
+
+    def __init__(
+        self,
+        job: str,
+        metadata: Mapping[str, Any],
+        root: Root,
+        owner: int,
+        working: str,
+        command: Sequence[str],
+        paused_at: float,
+    ) -> None:
+        self._metadata = metadata
+        self._root = root
+        self._who = OwnerAccess(root, owner).who
+        self._since = metadata.get(STOPPED_KEY, 0) / 1000 or paused_at
+        self._real_folder = cache(partial(real_folder, root=root))
+        self._own = folders.of_tree(metadata)
+        self.moves = CheckpointMoves(job, [working or self._own["working"][0]], command, root, self._who)
+        self.entries: list[LaterEntry] = []
+        self.unfinished: list[str] = []
+        """Folders that were too large to search."""
+
+    def put_back(self) -> list[str]:
+        """Undo those moves of earlier restores that don't fit this snapshot, and return a line about each."""
+        return self.moves.put_back(self._since)
+
+    def search(self, until: float, skipped: Collection[str], *, only_local: bool) -> None:
+        """Find what the job's user has made until the job's end.
+
+        :param only_local: another tree searches the shared file systems.
+        """
+        if until <= self._since:
+            return
+        devices = devices_below(self._root, NODE_LOCAL) if only_local else None
+        users = {process["uid"] for process in self._metadata["processes"] if "uid" in process}
+        search = LaterSearch(self._root, users, self._since, until, skipped, devices)
+        self._own = self._resolved(self._own)
+        self.entries = call_as(self._who, partial(search.run, self._own))
+        self.unfinished = search.unfinished
+
+    def _resolved(self, job: JobFolders) -> JobFolders:
+        return call_as(self._who, partial(folders.resolved, job, self._real_folder))
+
+    def _with_links(self, other: JobFolders) -> JobFolders:
+        """Add where another job may write through a link in its working folder, as `out -> /scratch/run`."""
+        other = self._resolved(other)
+        links = call_as(self._who, partial(links_in, other["working"], self._root))
+        return self._resolved({**other, "written": [*other["written"], *links]})
+
+    def set_aside(self, others: Mapping[str, JobFolders]) -> list[str]:
+        """Move the checkpoints that can only be this job's, and return a line about each checkpoint. Call
+        `moves.finish` afterwards.
+
+        :param others: the owner's other jobs, by their ids.
+        """
+        checkpoints = [entry for entry in self.entries if entry.is_checkpoint]
+        if not checkpoints:
+            return []
+        others = {job: self._with_links(known) for job, known in others.items()}
+        reasons = {entry: self._why_it_stays(entry.path, others) for entry in checkpoints[:MOST_MOVES]}
+        lines = [f"{entry.path} is not set aside: {why}" for entry, why in reasons.items() if why]
+        if len(checkpoints) > MOST_MOVES:
+            lines.append(f"only the first {MOST_MOVES} of {len(checkpoints)} checkpoints can be set aside")
+        own = areas.of_container(self._root) if isinstance(self._root, ContainerRoot) else None
+
+        def is_lasting(folder: str) -> bool:
+            return not (is_volatile(f"{folder}/") or (own and own.is_stored(folder)))
+
+        chosen = [(entry.path, entry.inode, entry.created) for entry, why in reasons.items() if not why]
+        return lines + self.moves.set_aside(chosen, is_lasting)
+
+    def _why_it_stays(self, checkpoint: str, others: Mapping[str, JobFolders]) -> str:
+        for job, known in others.items():
+            if folders.may_use(known, checkpoint):
+                return f"job {job} may write there too"
+        outputs = self._own["outputs"]
+        if outputs and not folders.covers(outputs, checkpoint):
+            return f"the job was told to write to {outputs[0]}"
+        # An earlier restore has made that folder again, so it only looks new.
+        held = [*self._metadata["files"], *self._metadata.get("places", ())]
+        if any(is_within(file["path"], checkpoint) for file in held):
+            return "the job was using it at the snapshot"
+        return ""

@@ -1,0 +1,69 @@
+"""Gives a job in a container its own copies of the small inputs that have changed on a volume.
+
+A container can't reach the state directory. So the copies go into its own /dev/shm or /tmp, which later
+snapshots store anyway.
+"""
+
+from __future__ import annotations
+
+import secrets
+import stat
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.snapshot.files.access.owner import OwnerAccess
+from cw_snapshot.snapshot.files.container import areas
+from cw_snapshot.snapshot.files.libraries import small_inputs
+from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.restore.comparison import inspect_file
+from cw_snapshot.snapshot.files.restore.file_changes import WriteStoredFile, create
+from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
+
+
+class ContainerInputCopies:
+    """The copies of one restore. Call the methods in the order they are defined."""
+
+    def __init__(self, metadata: Mapping[str, Any], root: ContainerRoot, access: OwnerAccess) -> None:
+        streams = metadata.get(small_inputs.KEY, {})
+        # By id, because the path of a ConfigMap's file differs in each pod.
+        self._streams = {f["id"]: streams[f["path"]] for f in metadata["files"] if f["path"] in streams}
+        self._began = metadata.get("began", 0)
+        self._root = root
+        self._access = access
+
+    def _folder(self) -> str:
+        return next(filter(areas.of_container(self._root).is_stored, ("/dev/shm", "/tmp")), "")
+
+    def substitute(self, decisions: Iterable[FileDecision]) -> list[FileDecision]:
+        """Return the decisions, with a copy wherever that avoids a refusal. No file is changed."""
+
+        def amended(decision: FileDecision) -> FileDecision:
+            record = decision.record
+            if decision.act is not FileAction.REFUSE or record.id not in self._streams:
+                return decision
+            now = inspect_file(record, self._root)
+            # Even for a script, a missing folder is a volume that the container lacks.
+            will_do = not now.folder_gone and small_inputs.copy_will_do(record, now, self._began)
+            return replace(decision, act=FileAction.OLD_COPY) if will_do and self._folder() else decision
+
+        return list(map(amended, decisions))
+
+    def write(
+        self, decisions: Sequence[FileDecision], write_stored: WriteStoredFile
+    ) -> dict[int, FileRecord]:
+        """Make the copies, and return their records by criu's file id."""
+        copies = {}
+        who = self._access.who
+        for record in (decision.record for decision in decisions if decision.act is FileAction.OLD_COPY):
+            path = f"{self._folder()}/.cw-input-{secrets.token_hex(8)}"
+            mode = stat.S_IFREG | stat.S_IRUSR | record.mode & 0o555
+            copy = replace(record, path=path, mode=mode, carried=self._streams[record.id])
+            if who:
+                copy = replace(copy, uid=who.uid, gid=who.gid)
+            self._access.call(partial(create, self._root, Path(path), copy, partial(write_stored, copy)))
+            copies[record.id] = copy
+        return copies

@@ -1,0 +1,106 @@
+"""Copies of temporary files in our memory, and the streams in which a snapshot stores them."""
+
+from __future__ import annotations
+
+import os
+import stat
+import time
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from dataclasses import dataclass
+from posixpath import basename, dirname
+
+from cw_snapshot.snapshot.files.contents import FileContents, Part
+from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.take import copy_selection, mtimes
+from cw_snapshot.snapshot.files.temporary.listing import ListedEntry
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
+from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE
+
+
+@dataclass(slots=True)
+class _TemporaryCopy:
+    version: tuple[int, ...]
+    contents: FileContents
+    is_settled: bool
+    """Whether a later change is sure to show in the file's times."""
+    record: FileRecord | None = None
+    """Set once it is in a stream."""
+
+
+def _version(seen: os.stat_result) -> tuple[int, ...]:
+    return seen.st_dev, seen.st_ino, seen.st_size, seen.st_mtime_ns, seen.st_ctime_ns
+
+
+class TemporaryCopies:
+    """The copies of one tree. That of a symbolic link holds the link's text."""
+
+    def __init__(self, root: Root) -> None:
+        self._root = root
+        self._copies: dict[str, _TemporaryCopy] = {}
+        self._streams = 0
+
+    def has(self, entry: ListedEntry) -> bool:
+        copy = self._copies.get(entry.path)
+        return copy is not None and copy.version == _version(entry.stat)
+
+    def drop_outdated(self, entries: Iterable[ListedEntry]) -> None:
+        """Keep only the copies that are known to have the present contents of these entries."""
+        current = {entry.path: self._copies[entry.path] for entry in entries if self.has(entry)}
+        self._copies = {path: copy for path, copy in current.items() if copy.is_settled}
+
+    def read(self, entry: ListedEntry) -> None:
+        """Copy a file, unless it has changed since it was listed. Call it with its user's credentials."""
+        version = _version(entry.stat)
+        is_settled = mtimes.is_past(entry.stat.st_ctime_ns, time.time_ns())
+        with suppress(OSError):  # it is reported as left behind
+            if stat.S_ISLNK(entry.stat.st_mode):
+                with open_path(dirname(entry.path), self._root) as folder:
+                    text = os.readlink(os.fsencode(basename(entry.path)), dir_fd=folder.fd)
+                self._copies[entry.path] = _TemporaryCopy(version, FileContents([(0, text)], len(text)), True)
+                return
+            with open_path(entry.path, self._root) as file:
+                if _version(file.stat) != version:
+                    return
+                contents = FileContents.read(file.path, entry.stat.st_size)
+                if _version(os.fstat(file.fd)) == version:
+                    self._copies[entry.path] = _TemporaryCopy(version, contents, is_settled)
+
+    def pack(self, entries: Collection[ListedEntry]) -> tuple[list[FileRecord], dict[str, FileContents]]:
+        """Return the records of these copied files, and those of their streams that no earlier call has.
+
+        Small files share a stream, since each stream costs a restore a request. A record's `pos` is its place
+        there. The oldest come first, so that they keep their places and are stored only once.
+        """
+        shared = self._new_stream()
+        streams: dict[str, FileContents] = {}
+        parts: list[Part] = []
+        end = 0
+        records = []
+        for entry in sorted(entries, key=lambda entry: (entry.stat.st_mtime_ns, entry.path)):
+            copy = self._copies[entry.path]
+            contents = copy.contents
+            if copy.record is None and contents.size > copy_selection.SMALL_BYTES:
+                copy.record = _record(entry, contents, self._new_stream(), 0)
+                streams[copy.record.carried] = contents
+            elif copy.record is None:
+                copy.record = _record(entry, contents, shared if contents.size else "", end)
+                parts += [(end + at, data) for at, data in contents.parts]
+                end += -(-contents.size // STORED_PAGE) * STORED_PAGE
+            records.append(copy.record)
+        if end:
+            streams[shared] = FileContents(parts, end)
+        return records, streams
+
+    def _new_stream(self) -> str:
+        self._streams += 1
+        return f"file/temporary-{self._streams}"
+
+
+def _record(entry: ListedEntry, contents: FileContents, stream: str, at: int) -> FileRecord:
+    seen = entry.stat
+    identity = (seen.st_mode, seen.st_uid, seen.st_gid, seen.st_mtime_ns, seen.st_dev, seen.st_ino)
+    return FileRecord(
+        0, entry.path, os.O_RDONLY, at, contents.size, *identity, digest=contents.digest(), carried=stream
+    )

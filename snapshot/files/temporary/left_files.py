@@ -1,0 +1,35 @@
+"""Remembers which closed files a tree had at its last dump on this node.
+
+When the tree comes back from another node, it finds those old versions under its names. Only this tells them
+from another job's files, which no restore replaces.
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+from collections.abc import Iterable
+
+from cw_snapshot.snapshot.files.node_memory import NodeMemory
+from cw_snapshot.snapshot.kernel import procfs
+
+_MEMORY = NodeMemory("left-files", 256)
+_VERSION = struct.Struct("=QQq")
+
+
+def version_of(seen: os.stat_result) -> tuple[int, ...]:
+    return seen.st_dev, seen.st_ino, seen.st_ctime_ns
+
+
+def _name(uid: int, began_ms: int) -> str:
+    """The nodes of a lab share /dev/shm."""
+    return f"{uid}-{began_ms}-{procfs.namespace(os.getpid(), 'net')}"
+
+
+def remember(uid: int, began_ms: int, files: Iterable[os.stat_result]) -> None:
+    """:param began_ms: when the tree was first started."""
+    _MEMORY.write(_name(uid, began_ms), b"".join(_VERSION.pack(*version_of(seen)) for seen in files))
+
+
+def versions(uid: int, began_ms: int) -> set[tuple[int, ...]]:
+    return set(_VERSION.iter_unpack(_MEMORY.read(_name(uid, began_ms))))

@@ -1,0 +1,98 @@
+"""Lists the entries of temporary folders, within limits. Call it with the credentials of the job's user."""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from collections import deque
+from collections.abc import Container, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import lstat_path, open_path
+
+MOST_ENTRIES = 4096
+"""How many temporary files and folders of one tree a take looks at."""
+_OURS = re.compile(r"cw-snapshot-\d|cw-mirror-|\.cw-|.*\.cw-arriving$|sem\.")
+"""Our own files, and named semaphores. Those are mapped under a deleted name, and come back with that."""
+
+
+class ListedEntry(NamedTuple):
+    path: str
+    stat: os.stat_result
+    top: str = ""
+    """The outermost of the job's own folders around it, or else its own path."""
+
+
+class FolderReader:
+    """Lists folders until it has seen a number of names."""
+
+    def __init__(self, root: Root, most_names: int) -> None:
+        self._root = root
+        self.names_left = most_names
+        self.unfinished: list[str] = []
+        """The folders that were not listed to their end."""
+
+    def entries(self, folder: str, skipped: Container[tuple[str, int]] = ()) -> Iterator[ListedEntry]:
+        """:param skipped: paths with their inode numbers."""
+        try:
+            with open_path(folder, self._root) as held, os.scandir(held.path) as names:
+                for name in names:
+                    self.names_left -= 1
+                    if self.names_left < 0:
+                        self.unfinished.append(folder)
+                        return
+                    path = f"{folder}/{name.name}"
+                    if (path, name.inode()) in skipped or _OURS.match(name.name):
+                        continue
+                    with suppress(OSError):  # removed meanwhile
+                        yield ListedEntry(path, name.stat(follow_symlinks=False))
+        except (FileNotFoundError, NotADirectoryError):
+            return
+        except OSError:
+            self.unfinished.append(folder)
+
+
+@dataclass(slots=True)
+class TemporaryListing:
+    """What some temporary folders hold at one moment."""
+
+    entries: dict[str, ListedEntry] = field(default_factory=dict)
+    unfinished: dict[str, str] = field(default_factory=dict)
+    """The folders and files that were not examined in full, each with its `top`."""
+
+
+def walk(groups: Iterable[Iterable[str]], root: Root, uid: int) -> TemporaryListing:
+    """List these paths, and all of the user's below them.
+
+    :param groups: the most important first. Within a group, shallow entries come before deep ones.
+    """
+    listing = TemporaryListing()
+    reader = FolderReader(root, MOST_ENTRIES)
+    for tops in groups:
+        pending: deque[ListedEntry] = deque()
+        for top in tops:
+            reader.names_left -= 1
+            if reader.names_left < 0:
+                listing.unfinished[top] = top
+                continue
+            with suppress(OSError):  # removed meanwhile
+                pending.append(ListedEntry(top, lstat_path(top, root), top))
+        while pending:
+            entry = pending.popleft()
+            if entry.stat.st_uid != uid or entry.path in listing.entries:
+                continue
+            listing.entries[entry.path] = entry
+            if stat.S_ISDIR(entry.stat.st_mode):
+                inner = (inner for inner in reader.entries(entry.path) if not _is_mounted(inner, entry))
+                pending += (child._replace(top=entry.top) for child in inner)
+    listing.unfinished |= {folder: listing.entries[folder].top for folder in reader.unfinished}
+    return listing
+
+
+def _is_mounted(entry: ListedEntry, folder: ListedEntry) -> bool:
+    # A file in an overlay has the device of its layer.
+    return stat.S_ISDIR(entry.stat.st_mode) and entry.stat.st_dev != folder.stat.st_dev

@@ -1,0 +1,66 @@
+"""Finds the folders in which a job's processes make their temporary files."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from posixpath import basename
+
+from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, VOLATILE, is_within
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import resolve
+
+SHARED_MEMORY = "/dev/shm"
+_BATCH_IDS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID")
+_MOST_TMPDIRS = 16
+
+
+@dataclass(frozen=True, slots=True)
+class TemporaryLocation:
+    """/tmp, /dev/shm or a TMPDIR."""
+
+    path: str
+    """Without symbolic links."""
+    name: str
+    """Its last name as the job spells it."""
+    of_batch_job: bool = False
+    """Whether it is named after the scheduler's job, so that no other job uses it."""
+
+    @property
+    def is_tmpdir(self) -> bool:
+        return self.path not in VOLATILE
+
+
+def environment_of(pid: int) -> dict[str, str]:
+    """Return the variables with which a process was started; none if it has exited."""
+    try:
+        words = os.fsdecode((procfs.PROC / str(pid) / "environ").read_bytes()).split("\0")
+    except OSError:
+        return {}
+    return dict(word.partition("=")[::2] for word in words)
+
+
+def locations_of(environments: Iterable[Mapping[str, str]], root: Root) -> list[TemporaryLocation]:
+    """Return the locations of processes with these variables. A launch script may set TMPDIR, so that of the
+    root process is not enough.
+    """
+    locations = {path: TemporaryLocation(path, basename(path)) for path in (SHARED_MEMORY, "/tmp")}
+    by_tmpdir = {os.path.normpath(variables.get("TMPDIR", "")): variables for variables in environments}
+    for given, variables in list(by_tmpdir.items())[:_MOST_TMPDIRS]:
+        # A home holds all that its user has, and outlasts the job.
+        if not given.startswith("/") or is_within(variables.get("HOME", "/"), given):
+            continue
+        with suppress(OSError):  # the job can't use it either
+            path = resolve(given, root)
+            if path != "/" and not f"{path}/".startswith(KERNEL_FS_PREFIXES):
+                locations.setdefault(path, TemporaryLocation(path, basename(given), _has_id(path, variables)))
+    return list(locations.values())
+
+
+def _has_id(path: str, variables: Mapping[str, str]) -> bool:
+    numbers = {variables.get(name, "").partition(".")[0] for name in _BATCH_IDS}
+    return not numbers.isdisjoint(re.findall(r"(?:[/._-]|job|slurm)(\d+)(?![^/._-])", path))

@@ -1,0 +1,118 @@
+"""Searches a job's memory for the names of temporary files and folders.
+
+Nothing else distinguishes the job's own from those of its user's other jobs.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.pagemap import Pagemap
+
+BUDGET_BYTES = 6 << 30
+"""The limit on one search: the bytes searched, times the passes over them. That takes about three seconds."""
+_THOROUGH_BYTES = 1 << 30
+"""After this much, pieces of memory that look like tensors are skipped."""
+DISTINCT_LENGTH = 8
+"""A shorter name occurs in any memory."""
+_PREFIX_BYTES = 6
+_PIECE_BYTES = 1 << 20
+"""The size of an arena of CPython's objects. So an arena covers the start or the end of a piece."""
+_SAMPLE_BYTES = 4096
+_OVERLAP_BYTES = 1024
+_SCAN_BYTES = 1 << 30
+"""How much of an address space is looked up in /proc/PID/pagemap at a time."""
+_SCAN_COST = 512
+"""How many bytes of address space one byte of /proc/PID/pagemap describes."""
+_STEP_COST = 16 << 10
+"""What a sample, or a closer look at one place, counts as."""
+_POINTER = re.compile(rb"\0\0(?<=[^\0]{3}\0\0)")
+"""The upper bytes of a 48-bit address. Objects are full of them, and arrays of numbers have hardly any."""
+_NAME_BYTE = re.compile(rb"[\w.-]")
+
+
+class NameSearch:
+    """One search for some names, each of which may begin with a folder's name and a slash."""
+
+    def __init__(self, names: Iterable[str], budget: int = BUDGET_BYTES) -> None:
+        self._names = set(map(os.fsencode, names))
+        self._budget = budget
+        self._spent = 0
+        self._missing: dict[bytes, set[bytes]] = {}
+        """By their common beginning. Each beginning costs one pass."""
+        for name in self._names:
+            prefix = name[: name.find(b"/") + 1] or name[:_PREFIX_BYTES]
+            self._missing.setdefault(prefix, set()).add(name)
+        self._lengths = sorted(set(map(len, self._names)), reverse=True)
+        self.known: set[str] = set()
+        """The names that have occurred."""
+
+    def search_memory(self, pids: Collection[int]) -> bool:
+        """Search the private memory of processes, and return whether the budget was enough.
+
+        Small mappings come first, since strings are there, and large ones hold tensors.
+        """
+        mappings: list[tuple[int, int, int]] = []
+        for pid in pids if self._missing else ():
+            with suppress(procfs.ProcessGoneError):
+                mappings += [
+                    (m.size, pid, m.start) for m in procfs.mappings(pid) if m.private and "w" in m.perms
+                ]
+        for size, pid, start in sorted(mappings):
+            with suppress(OSError, procfs.ProcessGoneError):  # a running job may unmap memory, or exit
+                for piece in self._pieces(pid, start, start + size):
+                    self.search_bytes(piece)
+                    if not self._missing or self._spent > self._budget:
+                        return not self._missing
+        return True
+
+    def search_bytes(self, piece: bytes) -> None:
+        for prefix, missing in list(self._missing.items()):
+            self._spent += len(piece)
+            at = piece.find(prefix)
+            while at >= 0 and self._spent <= self._budget:
+                self._spent += _STEP_COST
+                name = self._name_at(piece, at)
+                if name in missing:
+                    missing.remove(name)
+                    self.known.add(os.fsdecode(name))
+                at = piece.find(prefix, at + 1)
+            if not missing:
+                del self._missing[prefix]
+
+    def _name_at(self, piece: bytes, at: int) -> bytes:
+        """Return the longest name that begins here, unless it seems to be only the beginning of another."""
+        beginnings = (piece[at : at + length] for length in self._lengths)
+        name = next((text for text in beginnings if text in self._names), b"")
+        following = piece[at + len(name) : at + len(name) + 1]
+        # Any byte may follow a string of Go or Rust, so a distinct name needs no terminator.
+        is_short = len(name.rpartition(b"/")[2]) < DISTINCT_LENGTH
+        continues_word = is_short and _NAME_BYTE.match(following)
+        continues_number = name[-1:].isdigit() and following.isdigit()
+        return b"" if continues_word or continues_number else name
+
+    def _pieces(self, pid: int, start: int, end: int) -> Iterator[bytes]:
+        """Yield the pages that a process has written in an address range, in overlapping pieces. No other
+        page is faulted in.
+        """
+        with Pagemap(pid) as pagemap, (procfs.PROC / str(pid) / "mem").open("rb", buffering=0) as memory:
+            for low in range(start, end, _SCAN_BYTES):
+                high = min(end, low + _SCAN_BYTES)
+                self._spent += (high - low) // _SCAN_COST
+                yield b""  # so that the budget is checked
+                for first, size in pagemap.private_pages(low, high):
+                    for at in range(first, first + size, _PIECE_BYTES):
+                        count = min(_PIECE_BYTES + _OVERLAP_BYTES, first + size - at)
+                        yield self._read(memory.fileno(), at, count)
+
+    def _read(self, memory: int, at: int, count: int) -> bytes:
+        if self._spent > _THOROUGH_BYTES and count >= _PIECE_BYTES:
+            self._spent += 2 * _STEP_COST
+            samples = (os.pread(memory, _SAMPLE_BYTES, place) for place in (at, at + count - _SAMPLE_BYTES))
+            if not any(len(_POINTER.findall(sample)) > 2 for sample in samples):
+                return b""
+        return os.pread(memory, count, at)

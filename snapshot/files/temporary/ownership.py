@@ -1,0 +1,187 @@
+"""Decides which entries of the temporary locations are a job's.
+
+An entry is the job's, with all that its user has below it, if that user has made it since the job began, and
+the job holds something open in it or has its name in memory. So is a TMPDIR that only this job has. Nothing
+is the job's by a guess: a restore would make another program's lock again.
+"""
+
+from __future__ import annotations
+
+import re
+import stat
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import suppress
+from pathlib import PurePosixPath
+from posixpath import basename, dirname
+
+from cw_snapshot.snapshot.files.records import OLD_COPY, is_within
+from cw_snapshot.snapshot.files.take import copy_selection
+from cw_snapshot.snapshot.files.take.required_paths import birth_time
+from cw_snapshot.snapshot.files.temporary import memory_search
+from cw_snapshot.snapshot.files.temporary.listing import MOST_ENTRIES, FolderReader, ListedEntry
+from cw_snapshot.snapshot.files.temporary.locations import SHARED_MEMORY, TemporaryLocation
+from cw_snapshot.snapshot.files.temporary.memory_search import NameSearch
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
+
+MOST_NAMES = 50_000
+"""How many names of each location are listed before the pause."""
+MOST_NAMES_IN_PAUSE = 10_000
+"""This many take about 5 ms."""
+_MOST_FOLDERS = 64
+_BARE_NAMES_BYTES = 1 << 30
+COMPILE_CACHE = re.compile(r".*/torchinductor_[^/]+")
+"""torch.compile's cache, which all jobs of a user share. It compiles again what it misses."""
+_HEADERS = "precompiled_headers"
+"""The exception in that cache: a job remembers the path of its header there, whichever job has written it."""
+
+
+class Ownership:
+    """What is known of one tree's temporary entries. Call all methods but :meth:`search` with the credentials
+    of the job's user.
+
+    :param began: when the job started, in seconds since 1970.
+    :param shared: folders that are not the job's however new they are, since a restore may have made them.
+    """
+
+    def __init__(
+        self,
+        locations: Sequence[TemporaryLocation],
+        root: Root,
+        uid: int,
+        began: float,
+        shared: Collection[str],
+    ) -> None:
+        self.locations = locations
+        self._root = root
+        self._uid = uid
+        self._began = began
+        self._shared = shared
+        self._folders = {location: [location.path] for location in locations}
+        """Where new entries are looked for."""
+        self._foreign: set[tuple[str, int]] = set()
+        self.own: set[str] = set()
+        self.candidates: dict[str, ListedEntry] = {}
+        """The entries for which the job's memory has not been searched yet."""
+        self.undecided: set[str] = set()
+        """The entries whose names were not in that part of the job's memory which was searched."""
+        self.too_full: set[str] = set()
+
+    def is_own(self, path: str) -> bool:
+        while path and path not in self.own:
+            path = path.rpartition("/")[0]
+        return bool(path)
+
+    def add_private_tmpdirs(self) -> None:
+        for location in (location for location in self.locations if location.is_tmpdir):
+            is_private = location.of_batch_job or self._is_new_folder(location.path, needs_birth=True)
+            with suppress(OSError), open_path(location.path, self._root) as folder:
+                if is_private and folder.stat.st_uid == self._uid:
+                    self.own.add(location.path)
+
+    def add_held(self, paths: Iterable[str]) -> None:
+        """Note the outermost new folder around each of these files that the job has open."""
+        prefixes = tuple(f"{location.path}/" for location in self.locations)
+        # A restore has made the copies of old libraries, in a state folder that may lie below /tmp.
+        temporary = (path for path in paths if path.startswith(prefixes) and not OLD_COPY.fullmatch(path))
+        folders = {PurePosixPath(dirname(path)) for path in temporary}
+        above = {str(path) for folder in folders for path in (folder, *folder.parents)}
+        for path in sorted(path for path in above if path.startswith(prefixes)):
+            if not self.is_own(path) and self._is_new_folder(path):
+                self.own.add(path)
+
+    def list_candidates(self, most_names: int, held: Collection[str] = ()) -> None:
+        """Find the entries that may be the job's, except those that are decided."""
+        for location, folders in self._folders.items():
+            reader = FolderReader(self._root, most_names)
+            for folder in folders:  # it grows meanwhile
+                for entry in reader.entries(folder, self._foreign):
+                    if entry.path not in held:
+                        self._sort_in(entry, location)
+            if most_names == MOST_NAMES:
+                self.too_full.update(reader.unfinished[:1] if reader.names_left < 0 else ())
+        # Each is walked as a whole from now on.
+        for folders in self._folders.values():
+            folders[:] = [folder for folder in folders if not self.is_own(folder)]
+
+    def _sort_in(self, entry: ListedEntry, location: TemporaryLocation) -> None:
+        path = entry.path
+        mode = entry.stat.st_mode
+        is_users = entry.stat.st_uid == self._uid and not stat.S_ISSOCK(mode)
+        has_changed = is_users and entry.stat.st_ctime >= self._began
+        is_header = is_users and basename(dirname(path)) == _HEADERS
+        if is_users and COMPILE_CACHE.fullmatch(path):
+            self._look_into(f"{path}/{_HEADERS}", location)
+        if self.is_own(path):
+            if is_header and path.endswith(".h"):
+                self.own.add(path)  # so that it comes before the rest of the cache
+            return
+        is_new = has_changed and (not stat.S_ISDIR(mode) or self._is_new_folder(path))
+        if not (is_new or is_header):
+            self._foreign.add((path, entry.stat.st_ino))
+            # Ray and Dask make each job's folder in one that an earlier job has made.
+            if has_changed and dirname(path) == location.path:
+                self._look_into(path, location)
+        elif path in self.candidates or len(self.candidates) < MOST_ENTRIES:
+            self.candidates[path] = entry
+        else:
+            self.too_full.add(dirname(path))
+
+    def _look_into(self, folder: str, location: TemporaryLocation) -> None:
+        folders = self._folders[location]
+        if folder not in folders and len(folders) < _MOST_FOLDERS:
+            folders.append(folder)
+
+    def _is_new_folder(self, path: str, *, needs_birth: bool = False) -> bool:
+        """:param needs_birth: on a file system without creation times, don't go by the last change."""
+        with suppress(OSError), open_path(path, self._root) as folder:
+            created = birth_time(folder) or (0 if needs_birth else folder.stat.st_ctime)
+            is_new = created >= self._began and path not in self._shared
+            return is_new and folder.stat.st_uid == self._uid
+        return False
+
+    def search(
+        self, pids: Collection[int], budget: int, *, is_stopped: bool, queued: Sequence[bytes] = ()
+    ) -> None:
+        """Decide the candidates by the names in the job's memory.
+
+        :param is_stopped: the memory is that of one instant.
+        :param queued: the contents of the job's pipes and sockets at that instant.
+        """
+        entries = [entry for entry in self.candidates.values() if not self.is_own(entry.path)]
+        by_path = {name: entry.path for entry in entries for name in self._spellings(entry.path)}
+        paths_complete = self._claim(by_path, pids, budget, queued)
+        # shm_open(3) takes a name without a folder. A folder's name alone may be a word, such as "datasets".
+        files = [e.path for e in entries if stat.S_ISREG(e.stat.st_mode) and e.path not in self.own]
+        bare = {
+            basename(path): path for path in files if len(basename(path)) >= memory_search.DISTINCT_LENGTH
+        }
+        names_complete = self._claim(bare, pids, min(budget, _BARE_NAMES_BYTES), queued)
+        self.candidates = {}
+        for entry in (entry for entry in entries if not self.is_own(entry.path)):
+            is_shared_block = dirname(entry.path) == SHARED_MEMORY and stat.S_ISREG(entry.stat.st_mode)
+            # Its name may be on its way through a pipe, and a copy costs the pause little.
+            gets_second_search = is_shared_block and entry.stat.st_size <= copy_selection.SMALL_BYTES
+            if gets_second_search and not is_stopped:
+                continue
+            self._foreign.add((entry.path, entry.stat.st_ino))
+            if not paths_complete or (is_shared_block and not names_complete):
+                self.undecided.add(entry.path)
+
+    def _claim(
+        self, paths: dict[str, str], pids: Collection[int], budget: int, queued: Sequence[bytes]
+    ) -> bool:
+        """Note the paths whose keys the job knows, and return whether the search was complete."""
+        search = NameSearch(paths, budget)
+        for data in queued:
+            search.search_bytes(data)
+        is_complete = search.search_memory(pids)
+        self.own.update(paths[name] for name in search.known)
+        return is_complete
+
+    def _spellings(self, path: str) -> list[str]:
+        """Return how the end of a path reads in the job's memory. TMPDIR may end with a slash."""
+        around = (place for place in self.locations if is_within(dirname(path), place.path))
+        location = max(around, key=lambda place: len(place.path))
+        rest = path.removeprefix(location.path)
+        return [f"{location.name}{rest}", f"{location.name}/{rest}"][: 1 + location.is_tmpdir]

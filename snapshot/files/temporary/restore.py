@@ -1,0 +1,216 @@
+"""Makes a job's closed temporary files again. No file is replaced that may be another job's."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from functools import cache, partial
+from pathlib import Path
+from posixpath import basename, dirname
+from typing import Any
+
+from cw_snapshot._text import first_names
+from cw_snapshot.snapshot.files.access.owner import OwnerAccess
+from cw_snapshot.snapshot.files.contents import FileContents
+from cw_snapshot.snapshot.files.records import FileRecord, is_volatile, is_within
+from cw_snapshot.snapshot.files.restore.file_changes import WriteStoredFile, create
+from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
+from cw_snapshot.snapshot.files.take.required_paths import (
+    TEMPORARY_KEY,
+    PathKind,
+    RequiredPath,
+    birth_time,
+    closed_files_of,
+    tmpdirs_of,
+)
+from cw_snapshot.snapshot.files.temporary import left_files
+from cw_snapshot.snapshot.files.temporary.ownership import COMPILE_CACHE
+from cw_snapshot.snapshot.findings import LEFT_BEHIND, Finding, Severity, merge_similar
+from cw_snapshot.snapshot.kernel import holders, procfs
+from cw_snapshot.snapshot.kernel.access.credentials import as_ourselves
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import PathHandle, exists, open_path
+
+_NAMED_FILES = 3
+_ROUNDING_SECONDS = 0.001
+_NOT_MADE = Finding(
+    LEFT_BEHIND,
+    Severity.WARNING,
+    "a temporary file or folder of the job can't be recreated",
+    fix="create its folder, and let the job's user write to it",
+)
+_TAKEN = Finding(
+    LEFT_BEHIND,
+    Severity.WARNING,
+    "another file has the name of one of the job's temporary files, and stays as it is",
+    fix="if the job needs its own, remove that file and restore again",
+)
+
+
+def spare_files_in_use(decisions: Iterable[FileDecision], root: Root) -> list[FileDecision]:
+    """Refuse to cut or replace a temporary file that is not the job's old one, and that is in use."""
+
+    @cache
+    def open_files() -> dict[str, list[holders.DescriptorHolder]]:
+        by_name: dict[str, list[holders.DescriptorHolder]] = {}
+        for holder in holders.find(lambda target: target.startswith("/")):
+            by_name.setdefault(basename(holder.target), []).append(holder)
+        return by_name
+
+    def amended(decision: FileDecision) -> FileDecision:
+        record = decision.record
+        if not (record.volatile and decision.act in (FileAction.REWIND, FileAction.REWRITE)):
+            return decision
+        with suppress(OSError), open_path(record.path, root) as file:
+            for holder in () if _is_same(record, file) else open_files().get(basename(record.path), ()):
+                is_ours = holder.pid == os.getpid()
+                if not is_ours and file.path.samefile(procfs.PROC / f"{holder.pid}/fd/{holder.fd}"):
+                    why = f"another program's file has that name now, and {holder} has it open"
+                    return FileDecision(record, FileAction.REFUSE, f"{why}; use another node")
+        return decision
+
+    return list(map(amended, decisions))
+
+
+def _is_same(record: FileRecord, file: PathHandle) -> bool:
+    """Return whether a file is known to be the one that the job had. Inode numbers are reused."""
+    created = birth_time(file) or 0
+    return file.stat.st_ino == record.ino and created <= record.mtime_ns / 1e9 + _ROUNDING_SECONDS
+
+
+class RestoredTemporaryFiles:
+    """The closed files of one tree, with the credentials of its owner. Call the methods in the order they are
+    defined. What can't be made is only a warning, since the job may never open it again.
+    """
+
+    def __init__(self, metadata: Mapping[str, Any], access: OwnerAccess) -> None:
+        records = map(FileRecord.from_json, closed_files_of(metadata))
+        self._records = [record for record in records if is_volatile(record.path, tmpdirs_of(metadata))]
+        began_ms = metadata.get(TEMPORARY_KEY, {}).get("began_ms", 0)
+        self._left = left_files.versions(self._records[0].uid, began_ms) if self._records else set()
+        self._access = access
+        self._root = access.root
+        self.decisions: list[FileDecision] = []
+        self.findings: list[Finding] = []
+
+    def without_unneeded(
+        self, decisions: Sequence[FileDecision], places: Sequence[RequiredPath], files: Sequence[FileRecord]
+    ) -> list[FileDecision]:
+        """Return the decisions about `places`, except refusals to make a TMPDIR that criu does not need."""
+        needed = [place.path for place in places if place.need is not PathKind.ABOVE]
+        needed += [record.path for record in files]
+        optional = {place.path for place in places if place.in_tmpdir}
+        kept = []
+        for decision in decisions:
+            path = decision.record.path
+            is_denied = decision.act is FileAction.REFUSE and path in optional
+            is_missing = is_denied and not exists(path, self._root)
+            if is_missing and not any(is_within(inner, path) for inner in needed):
+                self._warn(path, decision.why)
+            else:
+                kept.append(decision)
+        return kept
+
+    def plan(self, places: Iterable[FileDecision]) -> None:
+        """:param places: the decisions about the job's folders."""
+        coming = {decision.record.path for decision in places if decision.creates}
+
+        @cache
+        def why_not_in(folder: str) -> str:
+            if folder in coming:
+                return ""
+            # It is not made up: the snapshot does not know who may enter it.
+            is_missing = not exists(folder, self._root)
+            return (
+                self._access.why_cannot_create(f"{folder}/file") or "its folder does not exist" * is_missing
+            )
+
+        def decide() -> None:
+            for record in self._records:
+                if exists(record.path, self._root):
+                    self._compare(record)
+                elif why_not_in(dirname(record.path)):
+                    self._warn(record.path, why_not_in(dirname(record.path)))
+                else:
+                    self.decisions.append(FileDecision(record, FileAction.CREATE, "it is gone"))
+
+        if self._records:
+            self._access.call(decide)
+        self.findings = merge_similar(self.findings)
+
+    def _warn(self, path: str, why: str) -> None:
+        self.findings.append(replace(_NOT_MADE, evidence=f"{path}: {why.partition(';')[0]}"))
+
+    def _compare(self, record: FileRecord) -> None:
+        """Replace the job's own older version, or warn of another file. Later writes are no surprise."""
+        if stat.S_ISLNK(record.mode) or COMPILE_CACHE.match(record.path):
+            return
+        with suppress(OSError), open_path(record.path, self._root) as file:
+            now = file.stat
+            if now.st_mtime_ns < record.mtime_ns and left_files.version_of(now) in self._left:
+                why = "the job has left an older version here"
+                self.decisions.append(FileDecision(record, FileAction.CREATE, why, inode=now.st_ino))
+                return
+            may_be_equal = stat.S_ISREG(now.st_mode) and (now.st_size, now.st_uid) == (
+                record.size,
+                record.uid,
+            )
+            if _is_same(record, file) or (may_be_equal and now.st_mtime_ns == record.mtime_ns):
+                return
+            if may_be_equal and FileContents.read(file.path, record.size).digest() == record.digest:
+                return
+        self.findings.append(replace(_TAKEN, evidence=record.path))
+
+    def write(self, write_stored: WriteStoredFile, notes: list[str]) -> None:
+        """Create the missing files. Their folders must exist."""
+        # Links last, so that no file is made through one.
+        records = sorted((d.record for d in self.decisions), key=lambda r: (stat.S_ISLNK(r.mode), r.carried))
+
+        outdated = {decision.record.path for decision in self.decisions if decision.inode}
+
+        def create_all() -> None:
+            with ExitStack() as opened:
+                name = ""
+                stream = -1
+                for record in records:
+                    if record.carried != name:
+                        opened.close()
+                        name = record.carried
+                        stream = os.memfd_create("temporary-files")
+                        opened.callback(os.close, stream)
+                        with as_ourselves():
+                            write_stored(record, stream)
+                    with suppress(FileExistsError):  # another tree, or another program, has made it meanwhile
+                        self._create(record, stream, overwrite=record.path in outdated)
+
+        if records:
+            self._access.call(create_all)
+            notes.append(f"created {first_names(sorted(record.path for record in records), _NAMED_FILES)}")
+        notes += map(str, self.findings)
+
+    def _create(self, record: FileRecord, stream: int, *, overwrite: bool) -> None:
+        if not stat.S_ISLNK(record.mode):
+            create(
+                self._root,
+                Path(record.path),
+                record,
+                partial(_copy_part, record, stream),
+                overwrite=overwrite,
+            )
+            return
+        with open_path(dirname(record.path), self._root) as folder:
+            name = basename(record.path)
+            os.symlink(os.pread(stream, record.size, record.pos), name, dir_fd=folder.fd)
+            os.chown(name, record.uid, -1, dir_fd=folder.fd, follow_symlinks=False)
+
+
+def _copy_part(record: FileRecord, stream: int, target: int) -> None:
+    done = 0
+    while done < record.size:
+        count = os.sendfile(target, stream, record.pos + done, record.size - done)
+        if not count:
+            raise OSError(0, "the snapshot's copy is shorter than its record", record.path)
+        done += count

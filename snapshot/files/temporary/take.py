@@ -1,0 +1,326 @@
+"""Stores a job's temporary files and folders as they are in the pause.
+
+They are found and read while the job still runs. The pause lists them again, and copies only what has
+changed. Whether an entry that is new by then is the job's is decided afterwards, from the shadows.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+from pathlib import Path, PurePosixPath
+from posixpath import dirname
+from typing import Any
+
+from cw_snapshot._system.threads import in_daemon_thread
+from cw_snapshot.snapshot.files.access.owner import OwnerAccess
+from cw_snapshot.snapshot.files.container import areas
+from cw_snapshot.snapshot.files.container.changes_format import SET_ID
+from cw_snapshot.snapshot.files.contents import FileContents
+from cw_snapshot.snapshot.files.records import FileRecord, is_volatile, is_within
+from cw_snapshot.snapshot.files.take.file_capture import PauseSpentError
+from cw_snapshot.snapshot.files.take.large_files import copy_budget
+from cw_snapshot.snapshot.files.take.required_paths import (
+    TEMPORARY_KEY,
+    PathKind,
+    RequiredPath,
+    inspect_paths,
+)
+from cw_snapshot.snapshot.files.temporary import left_files, listing, memory_search, ownership
+from cw_snapshot.snapshot.files.temporary.copies import TemporaryCopies
+from cw_snapshot.snapshot.files.temporary.listing import ListedEntry, TemporaryListing
+from cw_snapshot.snapshot.files.temporary.locations import SHARED_MEMORY, environment_of, locations_of
+from cw_snapshot.snapshot.files.temporary.ownership import COMPILE_CACHE, Ownership
+from cw_snapshot.snapshot.findings import LEFT_BEHIND, Finding, Severity
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import stat_path
+
+MOST_BYTES = 256 << 20
+IN_PAUSE_BYTES = 64 << 20
+IN_PAUSE_FILES = 1024
+_SEARCH_IN_PAUSE_BYTES = 128 << 20
+"""How much memory a migration's pause searches: about 60 ms."""
+_MOST_WARNINGS = 16
+_MOST_SHARED = 64
+_QUEUES = ("pipes-data.img", "sk-queues.img")
+_LONGEST_WAIT = timedelta(hours=1)
+_LACKING = Finding(
+    LEFT_BEHIND,
+    Severity.WARNING,
+    "temporary files of the job are left behind, and another node won't have them",
+    fix=f"{listing.MOST_ENTRIES} files with {MOST_BYTES >> 20} MiB come with a tree. If the job needs "
+    "more, keep them outside TMPDIR, on a shared file system",
+)
+_UNKNOWN = replace(
+    _LACKING,
+    what="temporary files that may be the job's are left behind",
+    fix="give the job a TMPDIR of its own: `export TMPDIR=$(mktemp -d)` in its script",
+)
+_NOT_REMADE = replace(
+    _LACKING,
+    what="the job's user could not make its TMPDIR again, so a restore needs that folder",
+    fix="have it made before the restore, or let users create folders beside it",
+)
+
+
+class TemporaryFiles:
+    """Finds and reads one tree's temporary files, with the credentials of its user. Call the methods in the
+    order they are defined. A migration does that twice, and its second dump lacks what the first has sent.
+
+    :param began: when the job started, in seconds since 1970.
+    :param shared: folders that are known not to be the job's.
+    """
+
+    def __init__(
+        self, root: Root, pids: Iterable[int], uid: int, began: float, shared: Collection[str]
+    ) -> None:
+        self._root = root
+        self._uid = uid
+        self._began = began
+        self._began_ms = max(0, round(began * 1000))
+        self._shared = shared
+        self.access = OwnerAccess(root, uid)
+        locations = self.access.call(partial(locations_of, [*map(environment_of, pids)], root))
+        if isinstance(root, ContainerRoot):  # a container's own files are all stored
+            own = areas.of_container(root)
+            locations = [location for location in locations if not own.is_stored(location.path)]
+        self.tmpdirs = [location.path for location in locations if location.is_tmpdir]
+        self._owner = Ownership(locations, root, uid, began, shared)
+        self._copies = TemporaryCopies(root)
+        self._listing = TemporaryListing()
+        self._listed: Future[None] | None = None
+        self._held: Collection[str] = ()
+        self._records: list[FileRecord] = []
+        self._budget: int | None = None
+        self._stored: set[str] = set()
+        """The paths of the closed files that are stored, or would be."""
+        self._places: list[RequiredPath] = []
+        """The folders and FIFOs that a restore makes again."""
+        self.findings: list[Finding] = []
+
+    # -- before the pause ---------------------------------------------------------------
+
+    def survey(self, pids: Collection[int], held: Collection[str]) -> None:
+        """Find the running job's files, and predict what will be left behind. No file is read.
+
+        :param held: the paths that the job has open or mapped.
+        """
+        self._held = held
+        working = []
+        for pid in pids:
+            with suppress(OSError):  # it has exited
+                working.append(os.readlink(procfs.PROC / str(pid) / "cwd") + "/.")
+
+        def find_candidates() -> None:
+            self._owner.add_private_tmpdirs()
+            self._owner.add_held([*held, *working])
+            self._owner.list_candidates(ownership.MOST_NAMES, held)
+
+        self.access.call(find_candidates)
+        self._owner.search(pids, memory_search.BUDGET_BYTES, is_stopped=False)
+        self.access.call(self._walk)
+        self._conclude(self._chosen())
+
+    def prefetch(self) -> None:
+        self._copies.drop_outdated(self._listing.entries.values())
+        self._read_missing(self._chosen())
+
+    # -- in the pause -------------------------------------------------------------------
+
+    def start_listing(self) -> None:
+        """List the stopped job's folders in the background, while criu dumps it."""
+
+        def list_again() -> None:
+            self._owner.list_candidates(ownership.MOST_NAMES_IN_PAUSE)
+            self._walk()
+
+        self._listed = in_daemon_thread(partial(self.access.call, list_again))
+
+    def at_stop(self, held: Collection[str], left: Callable[[], timedelta]) -> None:
+        """Copy the files that have changed, and those that may be the job's."""
+        assert self._listed is not None, "start_listing() comes first"
+        try:
+            self._listed.result(min(left(), _LONGEST_WAIT).total_seconds())
+        except TimeoutError as error:
+            raise PauseSpentError(path="the job's temporary folders") from error
+        self._held = held
+        files = self._closed_files()
+        self._copies.drop_outdated(files)
+        wanted = self._chosen() + [entry for entry in files if not self._owner.is_own(entry.path)]
+        # A store through a mapping leaves no trace in the times of a file on a tmpfs.
+        changing = [e for e in wanted if is_within(e.path, SHARED_MEMORY) or not self._copies.has(e)]
+
+        def copy() -> None:
+            for entry in _within(sorted(changing, key=self._copies.has), IN_PAUSE_BYTES)[:IN_PAUSE_FILES]:
+                if not left():
+                    raise PauseSpentError(path=entry.path)
+                self._copies.read(entry)
+
+        if changing:
+            self.access.call(copy)
+
+    # -- after the pause ----------------------------------------------------------------
+
+    def capture(self, images: Path, pids: Collection[int], *, in_pause: bool) -> dict[str, FileContents]:
+        """Return the streams with the job's closed files, by their names.
+
+        :param pids: the processes that have the job's memory as it was in the pause.
+        :param in_pause: the job waits for this, as in a migration, so less is searched.
+        """
+        for path in self._held:
+            self._owner.candidates.pop(path, None)
+        if self._owner.candidates:
+            self.access.call(partial(self._owner.add_held, self._held))
+            queued = [(images / name).read_bytes() for name in _QUEUES if (images / name).exists()]
+            budget = _SEARCH_IN_PAUSE_BYTES if in_pause else memory_search.BUDGET_BYTES
+            self._owner.search(pids, budget, is_stopped=True, queued=queued)
+        chosen = self._chosen()
+        self._read_missing(chosen)
+        copied = list(filter(self._copies.has, chosen))
+        self._conclude(copied)
+        self._records, streams = self._copies.pack(copied)
+        if copied:
+            left_files.remember(self._uid, self._began_ms, (entry.stat for entry in copied))
+        return streams
+
+    def with_places(self, needed: Sequence[RequiredPath], files: Sequence[FileRecord]) -> list[RequiredPath]:
+        """Return all folders, FIFOs and socket paths that a restore needs or makes.
+
+        :param needed, files: what the job has open.
+        """
+        places = [*self._places, *needed]
+        return inspect_paths(
+            places,
+            self._root,
+            self._began,
+            files,
+            tmpdirs=self.tmpdirs,
+            closed=self._stored,
+            shared=self._shared,
+        )
+
+    def metadata(self, places: Iterable[RequiredPath]) -> dict[str, Any]:
+        """:param places: all that a restore may make again."""
+        shared = [place.path for place in places if place.volatile and not self._owner.is_own(place.path)]
+        return {
+            TEMPORARY_KEY: {
+                "tmpdirs": self.tmpdirs,
+                "files": [record.to_json() for record in self._records],
+                "began_ms": self._began_ms,
+                "shared": [path for path in shared if len(path) < 256][:_MOST_SHARED],
+            }
+        }
+
+    # -- steps --------------------------------------------------------------------------
+
+    def _walk(self) -> None:
+        own = sorted(self._owner.own)
+        caches = [path for path in own if COMPILE_CACHE.fullmatch(path)]
+        groups = [path for path in own if path not in caches], list(self._owner.candidates), caches
+        self._listing = listing.walk(groups, self._root, self._uid)
+
+    def _closed_files(self) -> list[ListedEntry]:
+        """Return the listed files and links that the job does not hold, the smallest first."""
+        entries = (entry for entry in self._listing.entries.values() if entry.path not in self._held)
+        files = (e for e in entries if stat.S_IFMT(e.stat.st_mode) in (stat.S_IFREG, stat.S_IFLNK))
+        return sorted(files, key=lambda entry: entry.stat.st_size)
+
+    def _chosen(self) -> list[ListedEntry]:
+        own = [e for e in self._closed_files() if self._owner.is_own(e.top) and not e.stat.st_mode & SET_ID]
+        own.sort(key=lambda entry: _is_cached(entry.path))
+        if own and self._budget is None:
+            self._budget = copy_budget(MOST_BYTES)
+        return _within(own, self._budget or 0)
+
+    def _read_missing(self, entries: Iterable[ListedEntry]) -> None:
+        missing = [entry for entry in entries if not self._copies.has(entry)]
+
+        def read() -> None:
+            for entry in missing:
+                self._copies.read(entry)
+
+        if missing:
+            self.access.call(read)
+
+    def _conclude(self, stored: Sequence[ListedEntry]) -> None:
+        """Note the folders and the findings of a snapshot that has these closed files."""
+        is_own = self._owner.is_own
+        self._stored = {entry.path for entry in stored}
+        lacking = [e for e in self._closed_files() if is_own(e.top) and e.path not in self._stored]
+        unfinished = {path: top for path, top in self._listing.unfinished.items() if is_own(top)}
+        lost = Counter([*(dirname(entry.path) for entry in lacking), *unfinished])
+        kinds = {stat.S_IFDIR: PathKind.ABOVE, stat.S_IFIFO: PathKind.FIFO}
+        outer = {dirname(entry.path) for entry in stored if entry.path == entry.top}
+        places = {path: _place(path, self._uid) for path in outer if is_volatile(path, self.tmpdirs)}
+        places |= {path: _place(path, self._uid) for path in self._users_tmpdirs()}
+        for path, seen, top in self._listing.entries.values():
+            kind = kinds.get(stat.S_IFMT(seen.st_mode))
+            if kind and is_own(top):
+                rights = (stat.S_IMODE(seen.st_mode), seen.st_uid, seen.st_gid)
+                places[path] = RequiredPath(path, kind, *rights, made=True, entries=lost[path], listed=True)
+        self._places = list(places.values())
+        self.findings = _left_behind(lacking, unfinished) + self._doubts()
+
+    def _users_tmpdirs(self) -> list[str]:
+        """Return each TMPDIR of the user's, and the user's folders above it on the same file system."""
+        folders = []
+        for tmpdir in map(PurePosixPath, self.tmpdirs):
+            with suppress(OSError):
+                for folder in (tmpdir, *tmpdir.parents[:-1]):
+                    seen = stat_path(str(folder), self._root)
+                    is_mount = seen.st_dev != stat_path(str(folder.parent), self._root).st_dev
+                    if seen.st_uid != self._uid or (is_mount and folder != tmpdir):
+                        break
+                    folders.append(str(folder))
+        return folders
+
+    def _doubts(self) -> list[Finding]:
+        owner = self._owner
+        lines = [f"{folder} is too full to search" for folder in sorted(owner.too_full - owner.own)]
+        # Root's files may be those of any service. A job that has its own TMPDIR uses that, and not /tmp.
+        has_own_tmpdir = not owner.own.isdisjoint(self.tmpdirs)
+        doubtful = [path for path in owner.undecided if is_within(path, SHARED_MEMORY) or not has_own_tmpdir]
+        lines += sorted(doubtful)[:_MOST_WARNINGS] if self._uid else []
+        passing = (location.path for location in owner.locations if location.of_batch_job)
+        denied = [path for path in passing if self.access.call(partial(self.access.why_cannot_create, path))]
+        return [
+            *(replace(_UNKNOWN, evidence=line) for line in lines),
+            *(replace(_NOT_REMADE, evidence=path) for path in denied),
+        ]
+
+
+def _place(path: str, uid: int) -> RequiredPath:
+    return RequiredPath(path, PathKind.ABOVE, stat.S_IRWXU, uid, made=True)
+
+
+def _is_cached(path: str) -> bool:
+    """Return whether the job can do without a file or folder."""
+    return bool(COMPILE_CACHE.match(path)) and not path.endswith(".h")
+
+
+def _within(entries: Iterable[ListedEntry], budget: int) -> list[ListedEntry]:
+    chosen = []
+    for entry in entries:
+        if entry.stat.st_size <= budget:
+            budget -= entry.stat.st_size
+            chosen.append(entry)
+    return chosen
+
+
+def _left_behind(lacking: Iterable[ListedEntry], unfinished: dict[str, str]) -> list[Finding]:
+    """Return a warning for each of the job's outermost entries that is not stored whole."""
+    sizes: dict[str, list[int]] = {}
+    for entry in lacking:
+        if not _is_cached(entry.path):
+            sizes.setdefault(entry.top, []).append(entry.stat.st_size)
+    reasons = {top: f"{len(files)} file(s) with {sum(files)} bytes" for top, files in sizes.items()}
+    reasons |= {top: "not all could be listed" for path, top in unfinished.items() if not _is_cached(path)}
+    return [replace(_LACKING, evidence=f"{top}: {reasons[top]}") for top in sorted(reasons)[:_MOST_WARNINGS]]
