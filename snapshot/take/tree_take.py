@@ -515,6 +515,9 @@ class TreeTake:
     def _undo(self) -> None:
         try:
             if self._session is not None and self._guard is not None:
+                # The job must not notice an aborted attempt either: `script` exits at an EINTR.
+                if self._journal is not None and not self._journal.entries():
+                    self._journal.request_restarts(self._threads)
                 self._session.abort(self._limits.give_up, self._guard.raise_if_took_over)
         finally:
             # A dead criu leaves sockets in repair mode, a table that drops packets, changed tasks.

@@ -135,6 +135,18 @@ def test_calls(engine: Engine, built: dict[str, Path], takes: int) -> None:
     assert_as_documented(calls.new(), 1)
 
 
+def test_a_take_that_is_aborted_after_the_dump_interrupts_no_more_calls(engine, built, monkeypatch):
+    def fail():
+        raise RuntimeError("after the dump")
+
+    calls = Calls(engine, built["blocked"])
+    after(monkeypatch, "skeleton", fail)
+    with pytest.raises(Exception, match="after the dump"):
+        take_here(engine, "calls")
+    interrupted = {call.name for call in calls.new() if call.error == "EINTR"}
+    assert interrupted and interrupted <= called("EINTR")
+
+
 def test_a_handler_of_sigcont(engine: Engine, built: dict[str, Path]) -> None:
     """It runs once in each process, and what would have been entered anew returns."""
     calls = Calls(engine, built["blocked"], "handler")

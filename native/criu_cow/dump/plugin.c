@@ -85,6 +85,8 @@ static void plugin_exit(int stage, int ret)
 		cw_rewind(&journal);
 		if (cw_shadows_make(&journal) || journal.head->decision == CW_DECISION_MAKE_AND_HOLD)
 			hold_for_reading();
+	} else if (!ret) {
+		cw_rewind(&journal); /* a refused dump has interrupted the same calls */
 	}
 	journal.head->smaps_made = cw_vmflags_stats.made;
 	journal.head->smaps_real = cw_vmflags_stats.real;

@@ -193,11 +193,15 @@ class ShadowJournal:
             _ENTRY.pack_into(
                 self._map, self._at(index), pid, ShadowState.PENDING, ShadowStep.NONE, refuse, *[0] * 6
             )
+        self.request_restarts(threads)
+        _U32.pack_into(self._map, _COUNT_AT, len(ns_pids))
+        _U32.pack_into(self._map, _DECISION_AT, JournalRequest.MAKE_AND_HOLD if hold else JournalRequest.MAKE)
+
+    def request_restarts(self, threads: Sequence[tuple[int, int]]) -> None:
+        """Let the plugin restart the interrupted calls of these threads, even if the dump is aborted."""
         for index, (pid, tid) in enumerate(threads[:_THREAD_ROOM]):
             _THREAD.pack_into(self._map, self._thread_at(index), pid, tid, 0, 0)
         _U32.pack_into(self._map, _THREADS_AT, min(len(threads), _THREAD_ROOM))
-        _U32.pack_into(self._map, _COUNT_AT, len(ns_pids))
-        _U32.pack_into(self._map, _DECISION_AT, JournalRequest.MAKE_AND_HOLD if hold else JournalRequest.MAKE)
 
     def _at(self, index: int) -> int:
         return _HEADER_BYTES + _ENTRY_BYTES * index
