@@ -78,6 +78,15 @@ def test_a_tmpdir_is_made_again_with_the_jobs_own_files(engine, lasting, tmpdir)
     assert result(engine, lasting) == WHOLE
 
 
+def test_a_relative_tmpdir_counts_from_the_working_folder(engine, lasting, tmpdir):
+    make = "import tempfile; folder = tempfile.mkdtemp(); open(folder + '/closed', 'w').close()\n"
+    start(engine, tmpdir, make, "print(os.listdir(folder))", "TMPDIR=./scratch/4711")
+    engine.take("job", "--stop")
+    shutil.rmtree(tmpdir)
+    engine.restore("latest:job")
+    assert result(engine, lasting) == ["['closed']"]
+
+
 def test_all_in_a_batch_jobs_own_tmpdir_comes_with_it(engine, lasting, tmpdir):
     make_as_user(tmpdir / "staged")
     start(engine, tmpdir, "", "print(os.listdir(os.environ['TMPDIR']))", "SLURM_JOB_ID=4711")

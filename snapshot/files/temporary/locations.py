@@ -7,7 +7,7 @@ import re
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from posixpath import basename
+from posixpath import basename, join
 
 from cw_snapshot.snapshot.files.records import KERNEL_FS_PREFIXES, VOLATILE, is_within
 from cw_snapshot.snapshot.kernel import procfs
@@ -36,12 +36,16 @@ class TemporaryLocation:
 
 
 def environment_of(pid: int) -> dict[str, str]:
-    """Return the variables with which a process was started; none if it has exited."""
+    """Return the variables with which a process was started, with TMPDIR absolute; none if it has exited."""
     try:
         words = os.fsdecode((procfs.PROC / str(pid) / "environ").read_bytes()).split("\0")
+        working = os.readlink(procfs.PROC / str(pid) / "cwd")
     except OSError:
         return {}
-    return dict(word.partition("=")[::2] for word in words)
+    variables = dict(word.partition("=")[::2] for word in words)
+    if variables.get("TMPDIR"):
+        variables["TMPDIR"] = join(working, variables["TMPDIR"])
+    return variables
 
 
 def locations_of(environments: Iterable[Mapping[str, str]], root: Root) -> list[TemporaryLocation]:
