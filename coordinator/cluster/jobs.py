@@ -44,6 +44,7 @@ from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreacha
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot import wall_clock
+from cw_snapshot.snapshot.files.later.mentions import path_variables
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES
 from cw_snapshot.snapshot.process.attributes import inherited
@@ -483,6 +484,7 @@ def start(
                 labels=with_allocation_labels(request.labels, environment),
                 ends=allocation_end(environment),
                 folder=str(request.folder.absolute()),
+                mentioned_paths=list(path_variables(environment, str(request.folder.absolute())).values()),
                 kind="processes",
                 should_run=True,
             )

@@ -9,7 +9,7 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.signals import defer_signals
 from cw_snapshot.coordinator.operations.containers import check_targets, container_fields
 from cw_snapshot.coordinator.operations.executor import Executor, ProgressSink, RestorePlacement
-from cw_snapshot.coordinator.operations.files.later_files import LaterFilesReview, lost_time
+from cw_snapshot.coordinator.operations.files.later_files import PostSnapshotFilesReview, lost_time
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult, PhaseDriver
 from cw_snapshot.coordinator.operations.placement import participant_names
 from cw_snapshot.coordinator.operations.reports import RestoreReport
@@ -18,7 +18,7 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Barrier, Phase
 from cw_snapshot.coordinator.protocol.messages import restore as restore_messages
 from cw_snapshot.coordinator.protocol.messages.records import JobRecordJson
-from cw_snapshot.coordinator.protocol.messages.restore import LostTime, RestoredTree, StartChecks
+from cw_snapshot.coordinator.protocol.messages.restore import RestoredTree, StartChecks, TimeSinceSnapshot
 from cw_snapshot.coordinator.protocol.messages.summary import records_of, summary_of
 from cw_snapshot.coordinator.protocol.node_requests import AddressTables, NodeRestoreRequest
 from cw_snapshot.coordinator.records.jobs import start_findings
@@ -86,7 +86,7 @@ def restore(
     report = RestoreReport(commit.job, commit.snapshot, executor.in_cluster)
     with executor.session("restore", commit.job, details, progress):
         lost = lost_time(request, commit, executor.store, in_cluster=executor.in_cluster)
-        later = LaterFilesReview(request.files, commit, lost, executor.store, repository)
+        later = PostSnapshotFilesReview(request.files, commit, lost, executor.store, repository)
         try:
             with executor.place_restore(request, commit, repository) as placed:
                 node_requests = _node_requests(request, commit, placed, executor, lost, plan_only=plan_only)
@@ -129,7 +129,7 @@ def _node_requests(
     commit: Commit,
     placed: RestorePlacement,
     executor: Executor,
-    lost: LostTime,
+    lost: TimeSinceSnapshot,
     *,
     plan_only: bool,
 ) -> list[NodeRestoreRequest]:
@@ -175,7 +175,7 @@ def _run_phases(
     placed: RestorePlacement,
     node_requests: Sequence[NodeRestoreRequest],
     repository: Repository,
-    later: LaterFilesReview,
+    later: PostSnapshotFilesReview,
 ) -> OperationResult:
     def before(phase: Phase) -> None:
         executor.before_phase(phase)

@@ -14,7 +14,7 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel.work_folder import private_base_folder
 
 
-class NodeMemory:
+class NodeFactCache:
     """Small values by name.
 
     :param most_values: at so many, the older half is forgotten.

@@ -34,7 +34,7 @@ from cw_snapshot.snapshot.files.access.access_modes import given_streams_in_meta
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 from cw_snapshot.snapshot.files.descriptors import folder_positions, locks, needs, node_findings, posix_locks
 from cw_snapshot.snapshot.files.job_log import log_pipe
-from cw_snapshot.snapshot.files.later.restore import LaterFiles
+from cw_snapshot.snapshot.files.later.restore import PostSnapshotFiles
 from cw_snapshot.snapshot.files.libraries.restore import LibraryCopies, missed_updates
 from cw_snapshot.snapshot.files.proc_sys.restore import RestoredKernelFiles
 from cw_snapshot.snapshot.files.restore.file_changes import WriteStoredFile
@@ -183,9 +183,13 @@ class TreeRestore:
         """The uid of the job's recorded owner."""
         return privileges.owner_of(self._metadata, self._user)
 
-    def later_files(self, job: str, working: str, command: Sequence[str], paused_at: float) -> LaterFiles:
+    def later_files(
+        self, job: str, working: str, command: Sequence[str], paused_at: float
+    ) -> PostSnapshotFiles:
         """Return what deals with the entries that the job has made after the snapshot."""
-        return LaterFiles(job, self._metadata, self._target.root, self.owner, working, command, paused_at)
+        return PostSnapshotFiles(
+            job, self._metadata, self._target.root, self.owner, working, command, paused_at
+        )
 
     def _require_trust(self, lines: Sequence[str]) -> None:
         if lines and not self._trust:

@@ -33,6 +33,8 @@ from cw_snapshot.snapshot.files.contents import FileContents
 from cw_snapshot.snapshot.files.descriptors import folder_positions
 from cw_snapshot.snapshot.files.job_log import log_pipe
 from cw_snapshot.snapshot.files.later.entries import STOPPED_KEY
+from cw_snapshot.snapshot.files.later.folders import VARIABLES_KEY
+from cw_snapshot.snapshot.files.later.mentions import path_variables
 from cw_snapshot.snapshot.files.libraries import small_inputs
 from cw_snapshot.snapshot.files.libraries.restore import lacks_folder
 from cw_snapshot.snapshot.files.libraries.take import LibrarySource, TakenLibraries
@@ -42,6 +44,7 @@ from cw_snapshot.snapshot.files.take import file_capture as file_evidence
 from cw_snapshot.snapshot.files.take import own_inputs, required_paths, whole_digests
 from cw_snapshot.snapshot.files.take.large_files import LargeFiles, copy_budget
 from cw_snapshot.snapshot.files.take.own_inputs import OwnInputs
+from cw_snapshot.snapshot.files.temporary.locations import environment_of
 from cw_snapshot.snapshot.files.temporary.take import TemporaryFiles
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.images.metadata import privileges
@@ -50,6 +53,9 @@ from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
 from cw_snapshot.snapshot.preflight import access_findings, restorability
+
+_MOST_ENVIRONMENTS = 8
+"""A launch script may set variables, so those of the root process are not enough."""
 
 
 class TakenFiles:
@@ -77,6 +83,7 @@ class TakenFiles:
         """With `_used`, the paths that preflight has seen mapped, and open or mapped."""
         self._digests: dict[str, str] = {}
         self._stopped_at = 0.0
+        self._path_variables: dict[str, str] = {}
         self._evidence = file_evidence.CapturedFiles([], {})
         self._findings: list[Finding] = []
         self._libraries: dict[str, Any] = {}
@@ -114,6 +121,11 @@ class TakenFiles:
         pids = [member.pid for member in tree.living]
         if self._temporary is None:
             self._temporary = TemporaryFiles(self._root, pids, job.uid, job.began, job.shared_folders)
+            for pid in pids[:_MOST_ENVIRONMENTS]:
+                variables = environment_of(pid)
+                self._path_variables |= path_variables(
+                    variables, variables.get("PWD", "/"), f"/proc/{pid}/root"
+                )
         self._temporary.survey(pids, self._used)
         return self._temporary
 
@@ -272,6 +284,7 @@ class TakenFiles:
         return self.temporary.metadata(self.places) | {
             own_inputs.FOLDERS_KEY: [place.to_json() for place in self._input_folders],
             STOPPED_KEY: int(self._stopped_at * 1000),
+            VARIABLES_KEY: self._path_variables,
         }
 
     def close(self) -> None:

@@ -108,9 +108,9 @@ def test_a_restore_that_does_not_finish_puts_them_back(engine, lasting, saver, e
     stops = """
 import sys, time
 from cw_snapshot.cli.main import run
-from cw_snapshot.snapshot.files.later.restore import LaterFiles
-move = LaterFiles.set_aside
-LaterFiles.set_aside = lambda *given: (move(*given), time.sleep(600))
+from cw_snapshot.snapshot.files.later.restore import PostSnapshotFiles
+move = PostSnapshotFiles.set_aside
+PostSnapshotFiles.set_aside = lambda *given: (move(*given), time.sleep(600))
 sys.exit(run())
 """
     restore = engine.other_process([sys.executable, "-c", stops, *SET_ASIDE], env=engine.environment)
@@ -144,14 +144,41 @@ def test_two_jobs_in_one_folder_move_nothing(engine, lasting, saver, other):
     assert saver.checkpoints == ["checkpoint_0", "checkpoint_1"]
 
 
-def test_another_job_may_write_there_through_a_link(engine, lasting, saver):
+@pytest.mark.parametrize("way", ["link", "variable", "script's variable", "configuration"])
+def test_another_job_may_be_led_there(engine, lasting, saver, way):
     neighbour = lasting / "neighbour"
     neighbour.mkdir()
-    (neighbour / "results").symlink_to("../out")
-    engine.job("other", ["sleep", "600"], "--user", "nobody", cwd=neighbour)
+    script = "exec sleep 600"
+    if way == "link":
+        (neighbour / "results").symlink_to("../out")
+    elif way == "variable":
+        engine.environment["WHERE"] = f"{lasting}/out"
+    elif way == "configuration":
+        (neighbour / "run.yaml").write_text(f"trainer:\n  root: '{lasting}/out'\n")
+    else:
+        script = f"export WHERE=$(dirname $PWD)/out; {script}"
+    engine.job("other", ["sh", "-c", script, "run.yaml"], "--user", "nobody", cwd=neighbour)
+    if way == "script's variable":
+        engine.take("other")
     saver.lose_a_save()
     assert "job other may write there too" in engine.ok(*SET_ASIDE).err
     assert saver.checkpoints == ["checkpoint_0", "checkpoint_1"]
+
+
+def test_a_link_to_its_output_is_followed_and_a_common_variable_forbids_nothing(engine, lasting):
+    for name in ("project", "scratch", "neighbour"):
+        (lasting / name).mkdir()
+        shutil.chown(lasting / name, "nobody")
+    shutil.copy(JOBS / "saver.py", lasting / "project")
+    (lasting / "project/out").symlink_to("../scratch")
+    engine.environment |= {"SCRATCH": str(lasting), "TOKEN": "/s3cr3t/key"}
+    engine.job("other", ["sleep", "600"], "--user", "nobody", cwd=lasting / "neighbour")
+    assert "s3cr3t" not in engine.ok("ps", "--json").out
+    saver = Saver(engine, lasting / "project")
+    saver.lose_a_save()
+    (lasting / "scratch/checkpoints/latest").symlink_to("checkpoint_1")
+    assert "latest may name a checkpoint that is set aside" in engine.ok(*SET_ASIDE).err
+    assert saver.checkpoints == ["checkpoint_0", "latest"]
 
 
 def test_each_run_of_a_sweep_moves_only_its_own(engine, lasting, saver):

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from cw_snapshot.coordinator.records.jobs.local import JobStore
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel import procfs, tree
 from cw_snapshot.snapshot.kernel.tree import StopTimeoutError
@@ -251,3 +252,11 @@ def test_a_take_of_a_job_that_is_killed_with_its_init(
     assert caught.value.exit_code in (4, 5)
     eventually("its init has ended", lambda: not alive(record.init))
     engine.assert_clean()
+
+
+def test_a_large_job_has_ended_when_take_stop_returns(engine: Engine) -> None:
+    code = "import time; state = b'w' * (2 << 30); print('ready', flush=True); time.sleep(600)"
+    engine.job("job", [sys.executable, "-c", code])
+    engine.wait_lines("job", 1)
+    engine.take("job", "--stop", "--max-pause", "60s")
+    assert not JobStore(engine.state).find("job").runs

@@ -96,6 +96,14 @@ def test_all_in_a_batch_jobs_own_tmpdir_comes_with_it(engine, lasting, tmpdir):
     assert result(engine, lasting) == ["['staged']"]
 
 
+def test_a_staged_input_in_a_shared_tmpdir_gets_a_warning(engine, lasting, tmpdir):
+    make_as_user(tmpdir / "staged")
+    time.sleep(0.05)
+    command = ["env", f"TMPDIR={tmpdir}", "sh", "-c", "sleep 600; exit", f"--data={tmpdir}/staged"]
+    engine.job("job", command, "--user", "nobody", cwd=lasting)
+    assert left_behind(engine.take("job"), lasting) == [f"{tmpdir}/staged"]
+
+
 def test_root_makes_no_tmpdir_that_the_user_could_not(engine, lasting, tmpdir):
     shutil.chown(tmpdir.parent, "root")
     start(engine, tmpdir, "", variables="SLURM_JOB_ID=4711")

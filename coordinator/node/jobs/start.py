@@ -28,6 +28,7 @@ from cw_snapshot.coordinator.records.jobs.start_findings import to_record
 from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot import wall_clock
+from cw_snapshot.snapshot.files.later.mentions import path_variables
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES, with_libraries
 from cw_snapshot.snapshot.kernel import rseq
@@ -239,6 +240,9 @@ def start_tree(
                 labels=with_allocation_labels(request.labels, environment),
                 ends=allocation_end(environment),
                 start_findings=findings,
+            )
+            record = replace(
+                record, mentioned_paths=list(path_variables(environment, record.folder).values())
             )
             store.save(record)
         except BaseException:

@@ -32,8 +32,8 @@ from cw_snapshot.coordinator.protocol.messages import restore as restore_message
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject, PhaseHandler
 from cw_snapshot.coordinator.protocol.messages.restore import (
     FetchInput,
-    LaterEntries,
-    LaterInput,
+    PostSnapshotEntries,
+    PostSnapshotInput,
     RestoreCompleteResult,
     RestoreGoResult,
     RestorePagesResult,
@@ -54,7 +54,7 @@ from cw_snapshot.coordinator.records.jobs.termination import wait_for_remaining_
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.containers.mount_checks import UNUSED_VOLUME_CODE
 from cw_snapshot.snapshot.criu.binary import find_criu
-from cw_snapshot.snapshot.files.later.restore import LaterFiles
+from cw_snapshot.snapshot.files.later.restore import PostSnapshotFiles
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
 from cw_snapshot.snapshot.files.sink import FileSink
@@ -130,8 +130,8 @@ class RestoreParticipant(Participant):
         self._table = old_addresses.table_name(request.job)
         self._translated = False
         self._lease: FetchInput | None = None
-        self._later: LaterFiles | None = None
-        self._later_input: LaterInput = {"later_entries": ""}
+        self._later: PostSnapshotFiles | None = None
+        self._later_input: PostSnapshotInput = {"later_entries": ""}
         self._move_notes: list[str] = []
         self._start_findings: list[dict[str, Any]] = []
         self._guarding: LeaseGuardProcess | None = None
@@ -142,7 +142,7 @@ class RestoreParticipant(Participant):
         self._room = ContainerLimits(request.into.pid) if request.into else None
         self.pause_limit = context.settings.pause_limit.total_seconds()
 
-    def receive_input(self, data: FetchInput | LaterInput) -> None:
+    def receive_input(self, data: FetchInput | PostSnapshotInput) -> None:
         if "lease" in data:
             self._lease = data
         elif "later_entries" in data:
@@ -246,7 +246,7 @@ class RestoreParticipant(Participant):
             "later": later,
         }
 
-    def _find_later_entries(self) -> LaterEntries:
+    def _find_later_entries(self) -> PostSnapshotEntries:
         """Find what the job has made after the snapshot. First put back what the snapshot needs."""
         request = self._request
         node, _ = self._restoring

@@ -52,7 +52,7 @@ from cw_snapshot.coordinator.protocol.messages.take import (
 )
 from cw_snapshot.coordinator.protocol.node_requests import NodeTakeRequest
 from cw_snapshot.coordinator.records.jobs.standbys import mark_saved
-from cw_snapshot.coordinator.records.jobs.termination import kill_root, killed_on_purpose
+from cw_snapshot.coordinator.records.jobs.termination import kill_root, killed_on_purpose, wait_for_status
 from cw_snapshot.coordinator.records.owners import ROOT, owner_of
 from cw_snapshot.errors import CwError, ExitCode, InternalError, SystemFailedError
 from cw_snapshot.snapshot.containers import preflight_checks
@@ -439,6 +439,8 @@ class TakeParticipant(Participant):
                 node.kill()
                 self.report.stopped_job = True
             node.end()
+            if self._request.stop and self._record is not None and not self._record.standby:
+                wait_for_status(self._record, deadlines.STOP_GRACE)  # or a restore would find it running
         self._close_writer()
 
     def undo(self, error: BaseException | None = None) -> None:

@@ -13,7 +13,11 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.operations.files.other_jobs import folders_of_others
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.messages.restore import LaterInput, LostTime, RestorePlanResult
+from cw_snapshot.coordinator.protocol.messages.restore import (
+    PostSnapshotInput,
+    RestorePlanResult,
+    TimeSinceSnapshot,
+)
 from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords
 from cw_snapshot.coordinator.records.jobs.local import JobRecord
@@ -27,7 +31,9 @@ _log = logging.getLogger(__name__)
 _NAMED = 8
 
 
-def lost_time(request: RestoreRequest, commit: Commit, store: JobRecords, *, in_cluster: bool) -> LostTime:
+def lost_time(
+    request: RestoreRequest, commit: Commit, store: JobRecords, *, in_cluster: bool
+) -> TimeSinceSnapshot:
     """Return from when to when the job has run after a snapshot. Call it before the job's record changes."""
     take = summary_of(commit).get("take", {})
     since = (take.get("paused_at") or commit.created.timestamp()) + (take.get("pause_seconds") or 0)
@@ -52,11 +58,16 @@ def lost_time(request: RestoreRequest, commit: Commit, store: JobRecords, *, in_
     return {"since": since, "until": until, "seconds": max(0.0, until - worked_from)}
 
 
-class LaterFilesReview:
+class PostSnapshotFilesReview:
     """Collects what the trees' plans have found, and decides whether they may set checkpoints aside."""
 
     def __init__(
-        self, files: FilePolicy, commit: Commit, lost: LostTime, store: JobRecords, repository: Repository
+        self,
+        files: FilePolicy,
+        commit: Commit,
+        lost: TimeSinceSnapshot,
+        store: JobRecords,
+        repository: Repository,
     ) -> None:
         self._moves = files is FilePolicy.SET_ASIDE
         self._ask_for_others = partial(folders_of_others, commit, lost["since"], store, repository)
@@ -89,8 +100,8 @@ class LaterFilesReview:
                 f"the agent of {first_names(older, _NAMED)} is too old to set checkpoints aside"
             )
 
-    def node_input(self) -> LaterInput:
-        message: LaterInput = {"later_entries": first_names(self.entries, _NAMED)}
+    def node_input(self) -> PostSnapshotInput:
+        message: PostSnapshotInput = {"later_entries": first_names(self.entries, _NAMED)}
         if not (self._moves and self._checkpoints):
             return message
         try:

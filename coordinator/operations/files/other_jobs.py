@@ -38,7 +38,9 @@ def folders_of_others(
         if end is not None and end < since:
             ended[record.id] = end
         else:
-            others[record.id] = folders.of_commands([record.folder], [record.command])
+            others[record.id] = folders.of_commands(
+                [record.folder], [record.command], (), record.mentioned_paths
+            )
     newest = {ref.job: ref for ref in repository.list_snapshots() if ref.job != commit.job}
     for job, ref in newest.items():
         # A snapshot from after the end that we know of is from another machine.

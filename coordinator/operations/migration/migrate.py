@@ -411,7 +411,7 @@ class _Migration:
         # The report comes only when the source, which has these files, is gone.
         for finding in merge_similar(self._report.findings):
             if finding.code == LEFT_BEHIND and not self._plan_only:
-                _log.warning("warning, before the pause: %s [%s]", finding.what, finding.evidence)
+                _log.warning("warning, before the pause: leaving behind %s", finding.evidence)
 
     def _before_precopy(self) -> None:
         """Give each destination its source's plan."""

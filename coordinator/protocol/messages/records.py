@@ -32,6 +32,7 @@ class JobFields(OwnerFields, total=False):
     ends: float | None
     former_addresses: dict[str, str]
     start_findings: list[FindingJson]
+    mentioned_paths: list[str]
 
 
 class JobRecordJson(JobFields, total=False):

@@ -23,7 +23,7 @@ class StartChecks(TypedDict, total=False):
     strict: bool
 
 
-class LostTime(TypedDict):
+class TimeSinceSnapshot(TypedDict):
     """When the job has run after its snapshot, in seconds since 1970."""
 
     since: float
@@ -33,7 +33,7 @@ class LostTime(TypedDict):
     """How much work the job has to repeat."""
 
 
-class LaterEntries(TypedDict):
+class PostSnapshotEntries(TypedDict):
     """The first of the paths that the job's user has made in the job's folders in that time."""
 
     checkpoints: list[str]
@@ -49,7 +49,7 @@ class RestoreRecord(JobRecordJson, total=False):
     """
 
     start: StartChecks
-    lost: LostTime
+    lost: TimeSinceSnapshot
     outside: Sequence[Sequence[int]]
     """The local and remote port of each of the tree's TCP connections to a peer outside the job. The restore
     resets these connections.
@@ -57,7 +57,7 @@ class RestoreRecord(JobRecordJson, total=False):
 
 
 @final
-class LaterInput(TypedDict):
+class PostSnapshotInput(TypedDict):
     """Sent to each participant with the phase SKELETON, if any has found later entries."""
 
     later_entries: str
@@ -88,7 +88,7 @@ class RestorePlanResult(TypedDict):
     start_findings: NotRequired[list[FindingJson]]
     files: list[dict[str, Any]]
     """What the restore would do about each of the job's files that can't be used as it now is on disk."""
-    later: NotRequired[LaterEntries]
+    later: NotRequired[PostSnapshotEntries]
 
 
 class RestorePagesResult(TypedDict):
@@ -124,7 +124,7 @@ class RestoredTree(TypedDict, total=False):
     findings: list[FindingJson]
     start_findings: list[FindingJson]
     files: list[dict[str, Any]]
-    later: LaterEntries
+    later: PostSnapshotEntries
     poured_bytes: int
     source_bytes: dict[str, int]
     pid: int

@@ -14,7 +14,7 @@ from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 INPUTS: dict[Phase, Any] = {
     Phase.SHADOW: take.ShadowInput,
     Phase.FETCH: restore.FetchInput,
-    Phase.SKELETON: restore.LaterInput,
+    Phase.SKELETON: restore.PostSnapshotInput,
     Phase.AHEAD: migration.PreCopyInput,
     Phase.CUT: migration.CutInput,
     Phase.REBUILD: migration.RebuildInput,

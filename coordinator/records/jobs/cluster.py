@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from cw_snapshot.storage.format.commit import Commit
 
 _NAMED_JOBS = 5
-_LATER_FIELDS = ("kind", "should_run", "exit_code", "stopping", "awaits_lease", "folder")
+_LATER_FIELDS = ("kind", "should_run", "exit_code", "stopping", "awaits_lease", "folder", "mentioned_paths")
 """The fields that releases up to a357bd17 don't know. A migration changes none of them."""
 
 
@@ -119,6 +119,8 @@ class ClusterJob:
     """Whether a restore has recorded this incarnation, and has no lease for it yet. No tree of it has run."""
     folder: str = ""
     """The working folder that `run` has given the job. After a restore, only its snapshot says so."""
+    mentioned_paths: list[str] = field(default_factory=list)
+    """The paths in the variables that `run` has given the job. It may write there."""
 
     def __post_init__(self) -> None:
         # Older releases record a stop only in these two fields.

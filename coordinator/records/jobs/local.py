@@ -152,6 +152,8 @@ class JobRecord:
     """
     start_findings: list[dict[str, Any]] = field(default_factory=list)
     """The preflight findings from the start of this incarnation; see :mod:`start_findings`."""
+    mentioned_paths: list[str] = field(default_factory=list)
+    """The paths in the variables that `run` has given the job. It may write there."""
 
     @property
     def root_pid(self) -> int:

@@ -63,7 +63,7 @@ def findings(view: JobView) -> list[Finding]:
             )
             evidence = lost["entries"] and f"made after the snapshot: {lost['entries']}"
             fix = (
-                "see its log. Move such entries away, as `--files set-aside` does with checkpoints, and "
+                "see its log. If such an entry is still in its way, move it, or use `--files set-aside`, and "
                 "restore it again; or start it anew, from its own checkpoint"
             )
             return [Finding(CODE, Severity.WARNING, what, evidence, fix)]

@@ -17,7 +17,7 @@ from cw_snapshot.snapshot.kernel.net import abortive_close
 from cw_snapshot.snapshot.kernel.orphans import looks_like_shadow
 
 _POLL_SECONDS = 0.05
-_STATUS_SECONDS = 2
+_STATUS_TIME = timedelta(seconds=2)
 
 
 class JobNotStoppedError(CwError):
@@ -101,13 +101,19 @@ def kill_root(record: JobRecord) -> None:
         os.kill(root, signal.SIGKILL)
 
 
+def wait_for_status(record: JobRecord, limit: timedelta) -> JobView:
+    """Wait until a dying job counts as ended. The kernel first frees the memory of its root process."""
+    deadline = runtime.monotonic() + limit.total_seconds()
+    while view_of(record).state is JobState.RUNNING and runtime.monotonic() < deadline:
+        runtime.sleep(_POLL_SECONDS)
+    return view_of(record)
+
+
 def killed_on_purpose(record: JobRecord) -> bool:
     """Return whether a job whose root process has just died was killed rather than ending by itself: the root
     died of SIGKILL or SIGTERM, or cw-init has recorded no exit status.
 
     Waits up to two seconds for cw-init to write that status.
     """
-    deadline = runtime.monotonic() + _STATUS_SECONDS
-    while (view := view_of(record)).state is JobState.RUNNING and runtime.monotonic() < deadline:
-        runtime.sleep(_POLL_SECONDS)
+    view = wait_for_status(record, _STATUS_TIME)
     return view.state is not JobState.ENDED or view.signal in (signal.SIGKILL, signal.SIGTERM)

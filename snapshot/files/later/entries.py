@@ -17,8 +17,8 @@ from posixpath import dirname
 from typing import NamedTuple
 
 from cw_snapshot.snapshot.files.kinds import is_checkpoint_folder
-from cw_snapshot.snapshot.files.later.folders import MOST_DEPTH, JobFolders, covers
-from cw_snapshot.snapshot.files.records import VOLATILE, is_within
+from cw_snapshot.snapshot.files.later.folders import MOST_DEPTH, NOBODYS, JobFolders, covers
+from cw_snapshot.snapshot.files.records import is_within
 from cw_snapshot.snapshot.files.take.required_paths import birth_time
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
@@ -33,11 +33,9 @@ _FOLDER_COST = 25
 _SAMPLED_FILES = 64
 _NOT_OUTPUT = re.compile(r"\..*|.*\.cw-.*|__pycache__|(site|dist)-packages|node_modules", re.DOTALL)
 _HOLDS_CHECKPOINTS = re.compile(r"checkpoints?|ckpts?", re.IGNORECASE)
-_NOBODYS = ("/", "/dev", "/var/tmp", *VOLATILE)
-"""Every program writes directly in these."""
 
 
-class LaterEntry(NamedTuple):
+class PostSnapshotEntry(NamedTuple):
     path: str
     created: float
     """In seconds since 1970."""
@@ -45,17 +43,7 @@ class LaterEntry(NamedTuple):
     is_checkpoint: bool
 
 
-def links_in(folders: Collection[str], root: Root) -> list[str]:
-    """Return the symbolic links that lie directly in these folders."""
-    links = []
-    for folder in (folder for folder in folders if folder not in _NOBODYS):
-        with suppress(OSError), open_path(folder, root) as held, os.scandir(held.path) as names:
-            listed = islice(names, MOST_NAMES_OF_FOLDER)
-            links += [f"{folder}/{name.name}" for name in listed if name.is_symlink()]
-    return links
-
-
-class LaterSearch:
+class PostSnapshotSearch:
     """One search, breadth first.
 
     :param skipped: folders that are not entered.
@@ -79,12 +67,12 @@ class LaterSearch:
         self._devices = devices
         self._names_left = MOST_NAMES
         self._deadline = time.monotonic() + MOST_SECONDS
-        self._listed = set(_NOBODYS)
-        self._entries: dict[str, LaterEntry] = {}
+        self._listed = set(NOBODYS)
+        self._entries: dict[str, PostSnapshotEntry] = {}
         self.unfinished: list[str] = []
         """Folders that were not listed to their end."""
 
-    def run(self, job: JobFolders) -> list[LaterEntry]:
+    def run(self, job: JobFolders) -> list[PostSnapshotEntry]:
         """Return the checkpoints, and then the other entries except those in a new folder."""
         usual = [*job["working"], *job["named"]]
         written = [path for path in job["written"] if not self._is_skipped(path)]
@@ -150,7 +138,7 @@ class LaterSearch:
         is_folder = stat.S_ISDIR(seen.st_mode)
         created = birth_time(Path(name.path)) or self._oldest_time(path, seen)
         if self._since < created <= self._until:
-            self._entries[path] = LaterEntry(
+            self._entries[path] = PostSnapshotEntry(
                 path, created, seen.st_ino, is_folder and is_checkpoint_folder(path)
             )
 

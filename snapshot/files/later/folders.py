@@ -7,8 +7,18 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import pairwise
 from posixpath import dirname, join, normpath
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
+from cw_snapshot.snapshot.files.records import VOLATILE
+
+VARIABLES_KEY = "path_variables"
+"""The key in a tree's metadata for those of its variables that are paths."""
+NOBODYS = ("/", "/dev", "/var/tmp", *VOLATILE)
+"""Every program writes directly in these."""
+OUTPUT_NAME = re.compile(
+    r"(.*[-_./])?(out|output|save|dump|result|checkpoint|ckpt)s?([-_]?(dir|path|folder))?", re.IGNORECASE
+)
+"""A variable or a link that is taken to lead to its job's output."""
 MOST_DEPTH = 5
 """How far below one of its folders a job is taken to write."""
 _MOST_WORKING = 8
@@ -28,10 +38,15 @@ class JobFolders(TypedDict):
     """Those of the named that follow an option such as `--output_dir`."""
     written: list[str]
     """Those of the files that it has open for writing."""
+    mentioned: NotRequired[list[str]]
+    """From its variables. Many jobs have the same, as with $SCRATCH."""
 
 
 def of_commands(
-    working: Sequence[str], commands: Iterable[Sequence[str]], written: Iterable[str] = ()
+    working: Sequence[str],
+    commands: Iterable[Sequence[str]],
+    written: Iterable[str] = (),
+    mentioned: Iterable[str] = (),
 ) -> JobFolders:
     working = [folder for folder in working if folder.startswith("/")][:_MOST_WORKING]
     named = []
@@ -47,6 +62,7 @@ def of_commands(
         "named": _first([*outputs, *named]),
         "outputs": _first(outputs),
         "written": _first(written),
+        "mentioned": _first(mentioned),
     }
 
 
@@ -59,7 +75,8 @@ def of_tree(metadata: Mapping[str, Any]) -> JobFolders:
     commands = (process.get("cmdline", ()) for process in metadata["processes"])
     written = (dirname(file["path"]) for file in metadata["files"] if file["flags"] & os.O_ACCMODE)
     # The root folder of each process is among the directories.
-    return of_commands([path for path in metadata["directories"] if path != "/"] or ["/"], commands, written)
+    working = [path for path in metadata["directories"] if path != "/"] or ["/"]
+    return of_commands(working, commands, written, metadata.get(VARIABLES_KEY, {}).values())
 
 
 def merged(taken: JobFolders, recorded: JobFolders | None) -> JobFolders:
@@ -70,6 +87,7 @@ def merged(taken: JobFolders, recorded: JobFolders | None) -> JobFolders:
         "named": _first([*taken["named"], *more["named"]]),
         "outputs": _first([*taken["outputs"], *more["outputs"]]),
         "written": taken["written"],
+        "mentioned": _first([*taken.get("mentioned", ()), *more.get("mentioned", ())]),
     }
 
 

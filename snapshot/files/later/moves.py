@@ -275,8 +275,11 @@ class CheckpointMoves:
                 os.unlink(name, dir_fd=journal)
         except OSError as error:
             if exists(record.aside, self._root):
+                is_saved_again = error.errno in (errno.ENOTEMPTY, errno.EEXIST)
                 why = (
-                    "that exists again" if error.errno in (errno.ENOTEMPTY, errno.EEXIST) else error.strerror
+                    "that exists again; if that save was cut short, swap the two"
+                    if is_saved_again
+                    else error.strerror
                 )
                 lines.append(f"{record.aside} is not put back as {record.origin}: {why}")
         return lines

@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import cache, partial
+from posixpath import dirname
 from typing import Any
 
 from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 from cw_snapshot.snapshot.files.container import areas
 from cw_snapshot.snapshot.files.contents import NODE_LOCAL, devices_below
-from cw_snapshot.snapshot.files.later import folders
-from cw_snapshot.snapshot.files.later.entries import STOPPED_KEY, LaterEntry, LaterSearch, links_in
+from cw_snapshot.snapshot.files.later import folders, mentions
+from cw_snapshot.snapshot.files.later.entries import STOPPED_KEY, PostSnapshotEntry, PostSnapshotSearch
 from cw_snapshot.snapshot.files.later.folders import JobFolders
 from cw_snapshot.snapshot.files.later.moves import MOST_MOVES, CheckpointMoves, real_folder
 from cw_snapshot.snapshot.files.records import is_volatile, is_within
 from cw_snapshot.snapshot.kernel.access.credentials import call_as
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, lstat_path
+
+_POINTERS = ("latest", "last", "best", "latest_checkpointed_iteration.txt")
 
 
-class LaterFiles:
+class PostSnapshotFiles:
     """Call the methods in the order they are defined. They have the rights of the job's owner, even with
     `--trust`.
 
@@ -43,7 +48,7 @@ class LaterFiles:
         self._real_folder = cache(partial(real_folder, root=root))
         self._own = folders.of_tree(metadata)
         self.moves = CheckpointMoves(job, [working or self._own["working"][0]], command, root, self._who)
-        self.entries: list[LaterEntry] = []
+        self.entries: list[PostSnapshotEntry] = []
         self.unfinished: list[str] = []
         """Folders that were too large to search."""
 
@@ -60,41 +65,67 @@ class LaterFiles:
             return
         devices = devices_below(self._root, NODE_LOCAL) if only_local else None
         users = {process["uid"] for process in self._metadata["processes"] if "uid" in process}
-        search = LaterSearch(self._root, users, self._since, until, skipped, devices)
-        self._own = self._resolved(self._own)
+        search = PostSnapshotSearch(self._root, users, self._since, until, skipped, devices)
+        self._own = call_as(self._who, self._own_folders)
         self.entries = call_as(self._who, partial(search.run, self._own))
         self.unfinished = search.unfinished
 
-    def _resolved(self, job: JobFolders) -> JobFolders:
-        return call_as(self._who, partial(folders.resolved, job, self._real_folder))
+    def _own_folders(self) -> JobFolders:
+        """Add where a variable or a link that is named like an output leads, as `out -> /scratch/run`."""
+        own = self._own
+        leads = {link: link for link in mentions.links_in(own["working"], self._root)}
+        leads |= self._metadata.get(folders.VARIABLES_KEY, {})
+        outputs = [path for name, path in leads.items() if folders.OUTPUT_NAME.fullmatch(name)]
+        return folders.resolved({**own, "named": [*outputs, *own["named"]]}, self._real_folder)
 
-    def _with_links(self, other: JobFolders) -> JobFolders:
-        """Add where another job may write through a link in its working folder, as `out -> /scratch/run`."""
-        other = self._resolved(other)
-        links = call_as(self._who, partial(links_in, other["working"], self._root))
-        return self._resolved({**other, "written": [*other["written"], *links]})
+    def _folders_of(self, other: JobFolders) -> JobFolders:
+        """Add where another job may write by a link, a variable, or its configuration."""
+        mentioned = [*other.get("mentioned", ()), *mentions.paths_in_files(other, self._root)]
+        ours = [*self._own["working"], *self._own["named"], *(dirname(entry.path) for entry in self.entries)]
+        # A folder above all of ours, such as $SCRATCH, says nothing about who writes into ours.
+        close = [path for path in map(self._real_folder, mentioned) if folders.covers(ours, path)]
+        written = [*close, *other["written"], *mentions.links_in(other["working"], self._root)]
+        return folders.resolved({**other, "written": written}, self._real_folder)
 
-    def set_aside(self, others: Mapping[str, JobFolders]) -> list[str]:
-        """Move the checkpoints that can only be this job's, and return a line about each checkpoint. Call
-        `moves.finish` afterwards.
+    def _choose(self, others: Mapping[str, JobFolders]) -> tuple[list[PostSnapshotEntry], list[str]]:
+        """Return the checkpoints that can only be this job's, and a line about each of the rest.
 
         :param others: the owner's other jobs, by their ids.
         """
         checkpoints = [entry for entry in self.entries if entry.is_checkpoint]
         if not checkpoints:
-            return []
-        others = {job: self._with_links(known) for job, known in others.items()}
+            return [], []
+        others = {job: call_as(self._who, partial(self._folders_of, known)) for job, known in others.items()}
         reasons = {entry: self._why_it_stays(entry.path, others) for entry in checkpoints[:MOST_MOVES]}
         lines = [f"{entry.path} is not set aside: {why}" for entry, why in reasons.items() if why]
         if len(checkpoints) > MOST_MOVES:
             lines.append(f"only the first {MOST_MOVES} of {len(checkpoints)} checkpoints can be set aside")
+        return [entry for entry, why in reasons.items() if not why], lines
+
+    def set_aside(self, others: Mapping[str, JobFolders]) -> list[str]:
+        """Move the chosen checkpoints, and return a line about each. Call `moves.finish` afterwards."""
+        chosen, lines = self._choose(others)
+        if not chosen:
+            return lines
         own = areas.of_container(self._root) if isinstance(self._root, ContainerRoot) else None
 
         def is_lasting(folder: str) -> bool:
             return not (is_volatile(f"{folder}/") or (own and own.is_stored(folder)))
 
-        chosen = [(entry.path, entry.inode, entry.created) for entry, why in reasons.items() if not why]
-        return lines + self.moves.set_aside(chosen, is_lasting)
+        lines += self.moves.set_aside(
+            [(entry.path, entry.inode, entry.created) for entry in chosen], is_lasting
+        )
+        return lines + call_as(self._who, partial(self._stale_pointers, chosen))
+
+    def _stale_pointers(self, checkpoints: Sequence[PostSnapshotEntry]) -> list[str]:
+        """Return a line about each file or link such as DeepSpeed's `latest` beside a moved checkpoint."""
+        parents = sorted({dirname(entry.path) for entry in checkpoints if not exists(entry.path, self._root)})
+        lines = []
+        for path in (f"{parent}/{name}" for parent in parents for name in _POINTERS):
+            with suppress(OSError):
+                if lstat_path(path, self._root).st_mtime > self._since:
+                    lines.append(f"{path} may name a checkpoint that is set aside, until the job saves again")
+        return lines
 
     def _why_it_stays(self, checkpoint: str, others: Mapping[str, JobFolders]) -> str:
         for job, known in others.items():

@@ -153,7 +153,7 @@ def missed_updates(decisions: Sequence[FileDecision]) -> list[str]:
     """
     paths = sorted({original_path(d.record) for d in decisions if d.act is FileAction.OLD_COPY and d.why})
     what = (
-        "until it is restarted, the job runs on the snapshot's copies of these files, without this node's "
-        "updates"
+        "until it is restarted, the job runs on the snapshot's copies of these files, which have changed "
+        "or are gone"
     )
     return [f"{what}: {', '.join(paths)}"] if paths else []

@@ -115,7 +115,7 @@ def create_missing(
                 outer = decided.get(str(path.parent))
                 is_implied = outer and outer.creates and place.need is PathKind.ABOVE
                 if not is_implied:
-                    notes.append(f"made {place.path} again; {decision.why}")
+                    notes.append(f"made {place.path} again, which was gone{_lost_entries_text(place)}")
 
 
 def clear_modes(folder: Path) -> None:

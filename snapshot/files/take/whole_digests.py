@@ -18,7 +18,7 @@ from typing import Any
 from blake3 import blake3
 
 from cw_snapshot.snapshot.files.contents import NODE_LOCAL, devices_below
-from cw_snapshot.snapshot.files.node_memory import NodeMemory
+from cw_snapshot.snapshot.files.node_memory import NodeFactCache
 from cw_snapshot.snapshot.files.records import FileRecord, primary_records
 from cw_snapshot.snapshot.files.take import mtimes
 from cw_snapshot.snapshot.kernel.access.roots import Root
@@ -32,7 +32,7 @@ TIME_WITH_STOP = timedelta(seconds=5)
 _BLOCK_BYTES = 256 << 20
 _READ_BYTES = 1 << 20
 _HASH_BYTES = 32
-_MEMORY = NodeMemory("file-digests", 16384)
+_MEMORY = NodeFactCache("file-digests", 16384)
 
 
 def of_inputs(records: Iterable[FileRecord], root: Root, limit: timedelta) -> dict[str, str]:

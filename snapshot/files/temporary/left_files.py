@@ -10,10 +10,10 @@ import os
 import struct
 from collections.abc import Iterable
 
-from cw_snapshot.snapshot.files.node_memory import NodeMemory
+from cw_snapshot.snapshot.files.node_memory import NodeFactCache
 from cw_snapshot.snapshot.kernel import procfs
 
-_MEMORY = NodeMemory("left-files", 256)
+_MEMORY = NodeFactCache("left-files", 256)
 _VERSION = struct.Struct("=QQq")
 
 

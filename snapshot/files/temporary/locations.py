@@ -36,7 +36,9 @@ class TemporaryLocation:
 
 
 def environment_of(pid: int) -> dict[str, str]:
-    """Return the variables with which a process was started, with TMPDIR absolute; none if it has exited."""
+    """Return the variables with which a process was started, with TMPDIR absolute and PWD current. None
+    if it has exited.
+    """
     try:
         words = os.fsdecode((procfs.PROC / str(pid) / "environ").read_bytes()).split("\0")
         working = os.readlink(procfs.PROC / str(pid) / "cwd")
@@ -45,7 +47,7 @@ def environment_of(pid: int) -> dict[str, str]:
     variables = dict(word.partition("=")[::2] for word in words)
     if variables.get("TMPDIR"):
         variables["TMPDIR"] = join(working, variables["TMPDIR"])
-    return variables
+    return variables | {"PWD": working}
 
 
 def locations_of(environments: Iterable[Mapping[str, str]], root: Root) -> list[TemporaryLocation]:

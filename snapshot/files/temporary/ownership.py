@@ -36,7 +36,7 @@ _HEADERS = "precompiled_headers"
 """The exception in that cache: a job remembers the path of its header there, whichever job has written it."""
 
 
-class Ownership:
+class TemporaryFileOwnership:
     """What is known of one tree's temporary entries. Call all methods but :meth:`search` with the credentials
     of the job's user.
 

@@ -37,11 +37,11 @@ from cw_snapshot.snapshot.files.temporary import left_files, listing, memory_sea
 from cw_snapshot.snapshot.files.temporary.copies import TemporaryCopies
 from cw_snapshot.snapshot.files.temporary.listing import ListedEntry, TemporaryListing
 from cw_snapshot.snapshot.files.temporary.locations import SHARED_MEMORY, environment_of, locations_of
-from cw_snapshot.snapshot.files.temporary.ownership import COMPILE_CACHE, Ownership
+from cw_snapshot.snapshot.files.temporary.ownership import COMPILE_CACHE, TemporaryFileOwnership
 from cw_snapshot.snapshot.findings import LEFT_BEHIND, Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
-from cw_snapshot.snapshot.kernel.access.trusted_paths import stat_path
+from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, stat_path
 
 MOST_BYTES = 256 << 20
 IN_PAUSE_BYTES = 64 << 20
@@ -56,8 +56,8 @@ _LACKING = Finding(
     LEFT_BEHIND,
     Severity.WARNING,
     "temporary files of the job are left behind, and another node won't have them",
-    fix=f"{listing.MOST_ENTRIES} files with {MOST_BYTES >> 20} MiB come with a tree. If the job needs "
-    "more, keep them outside TMPDIR, on a shared file system",
+    fix=f"the limit for each node is {listing.MOST_ENTRIES} files and {MOST_BYTES >> 20} MiB. If the job "
+    "needs more, keep them outside TMPDIR, on a shared file system",
 )
 _UNKNOWN = replace(
     _LACKING,
@@ -93,11 +93,13 @@ class TemporaryFiles:
             own = areas.of_container(root)
             locations = [location for location in locations if not own.is_stored(location.path)]
         self.tmpdirs = [location.path for location in locations if location.is_tmpdir]
-        self._owner = Ownership(locations, root, uid, began, shared)
+        self._owner = TemporaryFileOwnership(locations, root, uid, began, shared)
         self._copies = TemporaryCopies(root)
         self._listing = TemporaryListing()
         self._listed: Future[None] | None = None
         self._held: Collection[str] = ()
+        self._named: set[str] = set()
+        """The paths below a TMPDIR in the job's arguments, as of a data set that was copied there for it."""
         self._records: list[FileRecord] = []
         self._budget: int | None = None
         self._stored: set[str] = set()
@@ -115,9 +117,13 @@ class TemporaryFiles:
         """
         self._held = held
         working = []
+        prefixes = tuple(f"{tmpdir}/" for tmpdir in self.tmpdirs)
         for pid in pids:
             with suppress(OSError):  # it has exited
                 working.append(os.readlink(procfs.PROC / str(pid) / "cwd") + "/.")
+                command = os.fsdecode((procfs.PROC / str(pid) / "cmdline").read_bytes())
+                words = (word.rpartition("=")[2] for word in command.split("\0"))
+                self._named.update(os.path.normpath(word) for word in words if word.startswith(prefixes))
 
         def find_candidates() -> None:
             self._owner.add_private_tmpdirs()
@@ -289,6 +295,9 @@ class TemporaryFiles:
         has_own_tmpdir = not owner.own.isdisjoint(self.tmpdirs)
         doubtful = [path for path in owner.undecided if is_within(path, SHARED_MEMORY) or not has_own_tmpdir]
         lines += sorted(doubtful)[:_MOST_WARNINGS] if self._uid else []
+        staged = [path for path in sorted(self._named)[:_MOST_WARNINGS] if not owner.is_own(path)]
+        closed = [path for path in staged if path not in self._held and path not in self.tmpdirs]
+        lines += [path for path in closed if self.access.call(partial(exists, path, self._root))]
         passing = (location.path for location in owner.locations if location.of_batch_job)
         denied = [path for path in passing if self.access.call(partial(self.access.why_cannot_create, path))]
         return [

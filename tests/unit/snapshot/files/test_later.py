@@ -12,7 +12,7 @@ import pytest
 
 from cw_snapshot.snapshot.files.kinds import is_checkpoint_folder
 from cw_snapshot.snapshot.files.later import entries, folders
-from cw_snapshot.snapshot.files.later.entries import LaterSearch
+from cw_snapshot.snapshot.files.later.entries import PostSnapshotSearch
 from cw_snapshot.snapshot.files.later.moves import CheckpointMoves
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 
@@ -43,7 +43,7 @@ def test_whether_another_job_may_use_a_checkpoint(working, command, may):
 
 def search_from_now():
     time.sleep(0.02)
-    search = LaterSearch(ROOT, {os.getuid()}, time.time(), math.inf)
+    search = PostSnapshotSearch(ROOT, {os.getuid()}, time.time(), math.inf)
     time.sleep(0.02)
     return search
 

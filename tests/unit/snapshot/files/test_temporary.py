@@ -13,7 +13,7 @@ import pytest
 from cw_snapshot.snapshot.files.temporary import listing, memory_search, ownership
 from cw_snapshot.snapshot.files.temporary.locations import TemporaryLocation, locations_of
 from cw_snapshot.snapshot.files.temporary.memory_search import NameSearch
-from cw_snapshot.snapshot.files.temporary.ownership import Ownership
+from cw_snapshot.snapshot.files.temporary.ownership import TemporaryFileOwnership
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 
 
@@ -41,7 +41,9 @@ def begin():
 
 
 def decided(top, pid, began, budget=memory_search.BUDGET_BYTES, uid=None):
-    owner = Ownership([TemporaryLocation(str(top), top.name)], ROOT, uid or os.getuid(), began, ())
+    owner = TemporaryFileOwnership(
+        [TemporaryLocation(str(top), top.name)], ROOT, uid or os.getuid(), began, ()
+    )
     owner.list_candidates(ownership.MOST_NAMES)
     owner.search([pid], budget, is_stopped=True)
     return owner

@@ -1,0 +1,69 @@
+"""Finds the folders to which a job is led by a variable, a link, or a file that its command names."""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from itertools import islice
+from posixpath import join, normpath
+
+from cw_snapshot.snapshot.files.later.folders import NOBODYS, JobFolders
+from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
+
+_MOST_VARIABLES = 64
+_MOST_NAMES = 10_000
+_MOST_FILES = 16
+_MOST_PATHS = 1024
+_FILE_BYTES = 256 << 10
+_PATH = re.compile(r"(?<![\w/.$}])(?:\.\.)?/[\w.+@/-]{1,1024}")
+_SET_FOR_EVERY_JOB = re.compile(
+    r"HOME|(OLD)?PWD|_|SHELL|SLURM_\w+|CW_\w+|VIRTUAL_ENV|(PYTHON|LD_LIBRARY_)?PATH"
+)
+
+
+def path_variables(environment: Mapping[str, str], working: str, root: str = "") -> dict[str, str]:
+    """Return the variables whose values are paths that may lead out of the working folder.
+
+    :param root: our path to the job's root folder.
+    """
+    paths = {}
+    for name, value in environment.items():
+        if _SET_FOR_EVERY_JOB.fullmatch(name) or not value.startswith(("/", "../")) or len(value) > 1024:
+            continue
+        path = normpath(join(working, value))
+        # A secret key may begin with a slash too, and must not get into a record.
+        top = path.split("/")[1] if path.startswith("/") else ""
+        if top and os.path.lexists(f"{root}/{top}"):
+            paths[name] = path
+    return dict(islice(paths.items(), _MOST_VARIABLES))
+
+
+def links_in(folders: Iterable[str], root: Root) -> list[str]:
+    """Return the symbolic links that lie directly in these folders. Call it as the job's user."""
+    links = []
+    for folder in (folder for folder in folders if folder not in NOBODYS):
+        with suppress(OSError), open_path(folder, root) as held, os.scandir(held.path) as names:
+            links += [f"{folder}/{name.name}" for name in islice(names, _MOST_NAMES) if name.is_symlink()]
+    return links
+
+
+def paths_in_files(job: JobFolders, root: Root) -> list[str]:
+    """Return the paths in the small files among a job's arguments, such as its script and its configuration.
+    Call it as the job's user.
+    """
+    texts = filter(None, (_text_of(path, root) for path in job["named"]))
+    words = (word for text in islice(texts, _MOST_FILES) for word in _PATH.findall(text))
+    paths = dict.fromkeys(normpath(join(base, word)) for word in words for base in job["working"])
+    return list(paths)[:_MOST_PATHS]
+
+
+def _text_of(path: str, root: Root) -> str:
+    with suppress(OSError, ValueError), open_path(path, root) as file:
+        if stat.S_ISREG(file.stat.st_mode) and 0 < file.stat.st_size <= _FILE_BYTES:
+            with file.path.open("rb") as opened:
+                return os.fsdecode(opened.read(_FILE_BYTES))
+    return ""
