@@ -95,6 +95,9 @@ class TemporaryFileOwnership:
         for location, folders in self._folders.items():
             reader = FolderReader(self._root, most_names)
             for folder in folders:  # it grows meanwhile
+                # It has its warning, and the names that we have not decided would all cost the pause.
+                if folder in self.too_full:
+                    continue
                 for entry in reader.entries(folder, self._foreign):
                     if entry.path not in held:
                         self._sort_in(entry, location)
