@@ -166,8 +166,8 @@ def test_another_job_may_be_led_there(engine, lasting, saver, way):
 
 
 def test_a_link_to_its_output_is_followed_and_a_common_variable_forbids_nothing(engine, lasting):
-    for name in ("project", "scratch", "neighbour"):
-        (lasting / name).mkdir()
+    for name in ("", "project", "scratch", "neighbour"):
+        (lasting / name).mkdir(exist_ok=True)
         shutil.chown(lasting / name, "nobody")
     shutil.copy(JOBS / "saver.py", lasting / "project")
     (lasting / "project/out").symlink_to("../scratch")

@@ -32,7 +32,7 @@ Kind = Callable[[Path], Iterator[object]]
 TAKEN: dict[str, Kind] = {}
 REFUSED: dict[str, tuple[Kind, str]] = {}
 """With the finding's code."""
-INTERFACE, INDEX, ADDRESS = "mix0", 77, "10.77.0.1"
+INTERFACE, INDEX, ADDRESS = "mix0", 77, "192.0.2.77"
 TEXT = b"0123456789" * 500
 libc = ctypes.CDLL(None, use_errno=True)
 _ARM = platform.machine() == "aarch64"
