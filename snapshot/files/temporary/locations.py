@@ -69,4 +69,5 @@ def locations_of(environments: Iterable[Mapping[str, str]], root: Root) -> list[
 
 def _has_id(path: str, variables: Mapping[str, str]) -> bool:
     numbers = {variables.get(name, "").partition(".")[0] for name in _BATCH_IDS}
-    return not numbers.isdisjoint(re.findall(r"(?:[/._-]|job|slurm)(\d+)(?![^/._-])", path))
+    # Not after any letters: /scratch/user33 is not of job 33.
+    return not numbers.isdisjoint(re.findall(r"(?:[/._-]j?|job|jobid|slurm)(\d+)(?![^/._-])", path))

@@ -111,7 +111,15 @@ def test_a_crowded_folder_is_not_listed_to_its_end(tmp_path, knowing, monkeypatc
 
 @pytest.mark.parametrize(
     ("name", "is_private"),
-    [("4711", True), ("job4711", True), ("ada.4711.0", True), ("47110", False), ("ada", False)],
+    [
+        ("4711", True),
+        ("job4711", True),
+        ("j4711", True),
+        ("raj4711", False),
+        ("ada.4711.0", True),
+        ("47110", False),
+        ("ada", False),
+    ],
 )
 def test_a_tmpdir_is_the_batch_jobs_own_by_its_name(tmp_path, name, is_private):
     (tmp_path / name).mkdir()
