@@ -41,9 +41,7 @@ def refuse_non_local_user(peer: SocketPeer) -> None:
 
     :raises CallerRefusedError: the caller is in a container or a job, is root, or has several uids.
     """
-    from cw_snapshot.snapshot.runtimes.lookup import of_pid
-
-    if any(_differs(peer, link) for link in ("ns/user", "ns/pid", "root")) or of_pid(peer.pid):
+    if any(_differs(peer, link) for link in ("ns/user", "ns/pid", "root")):
         raise CallerRefusedError(why="is inside a container or a job")
     if peer.uid == 0 or set(procfs.status(peer.pid)["Uid"].split()) != {str(peer.uid)}:
         raise CallerRefusedError(why="is root, or has several uids")
@@ -61,7 +59,7 @@ def refuse_sandbox(peer: SocketPeer) -> None:
             why="has a mount namespace of its own in a Slurm step, such as the private /tmp of "
             "job_container/tmpfs, which the job would leave",
             fix="start the job in a container behind cw-standby, or have the administrator turn off Slurm's "
-            "private /tmp on these nodes; see docs/guides/slurm.md.",
+            "private /tmp on these nodes; see docs/reference/slurm-scripts.md.",
         )
     for kind, name in (("mnt", "mount"), ("net", "network")):
         if _differs(peer, f"ns/{kind}"):

@@ -26,11 +26,12 @@ from cw_snapshot.snapshot.criu.binary import find_criu
 from cw_snapshot.snapshot.files.container.areas import innermost
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.kernel.access.roots import Root
+from cw_snapshot.snapshot.kernel.access.roots import Root, has_nodes_files
 from cw_snapshot.snapshot.kernel.access.trusted_paths import resolve
 from cw_snapshot.snapshot.kernel.mounts import Mount, parse_mounts
 from cw_snapshot.snapshot.kernel.procfs import PROC
 from cw_snapshot.snapshot.native import plugin_dir
+from cw_snapshot.snapshot.runtimes import slurm_tasks
 from cw_snapshot.snapshot.runtimes.container import Container
 from cw_snapshot.snapshot.runtimes.injected_files import is_runtime_mount
 
@@ -52,7 +53,8 @@ def container_mount_problem(pid: int, description: str) -> tuple[str, str] | Non
 
     :param description: the words for the container in the message that says it shares the node's root folder.
     """
-    if _has_nodes_root(pid):  # restored, it would pass for a job whose mounts root has made
+    # Restored, it would pass for a job whose mounts root has made.
+    if _has_nodes_root(pid) and not slurm_tasks.of_pid(pid):
         return f"{description}, on the node's root folder", "give the container a root folder of its own"
     if not MountNamespace(pid).is_root_of(pid):
         return (
@@ -74,7 +76,8 @@ def has_container_root(init: int, root: Root) -> bool:
     The owner of a rootless container could have changed its mounts between our check and the moment when
     cw-init copied the mount namespace.
     """
-    return not _has_nodes_root(init) and (PROC / str(init) / "root").samefile(root)
+    is_allowed = has_nodes_files(root) or not _has_nodes_root(init)
+    return is_allowed and (PROC / str(init) / "root").samefile(root)
 
 
 def _has_nodes_root(pid: int) -> bool:

@@ -16,7 +16,7 @@ from cw_snapshot.snapshot.kernel.access import rights
 from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 from cw_snapshot.snapshot.kernel.procfs import PROC
-from cw_snapshot.snapshot.runtimes.container import SANDBOX, Container
+from cw_snapshot.snapshot.runtimes.container import SANDBOX, SLURM, Container
 
 REQUIRED_PRIVILEGES = "CAP_SYS_ADMIN, CAP_SYS_PTRACE, CAP_NET_ADMIN, CAP_SYS_TIME and no seccomp profile"
 """The privileges that a container needs for cw-snapshot to work inside it, worded for error messages."""
@@ -61,6 +61,7 @@ def root_of(pid: int, container: Container) -> ContainerRoot:
     setuid runtime.
     """
     root = ContainerRoot(pid, container.upper)
+    root.is_nodes = container.runtime == SLURM
     if container.runtime == SANDBOX and (user := rights.of_process(pid)).uid:
         root.user = user.uid, user.gid, list(user.groups)
     return root

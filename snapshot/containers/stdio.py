@@ -19,6 +19,8 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 from cw_snapshot.snapshot.kernel.tree import Tree
+from cw_snapshot.snapshot.runtimes import slurm_tasks
+from cw_snapshot.snapshot.runtimes.container import SLURM, Container
 
 NULL = 3
 """The value that stands for /dev/null where 0, 1 and 2 stand for a container's stdin, stdout and stderr."""
@@ -41,7 +43,7 @@ class ContainerStdio:
         """criu's names for the job's standard streams that are files outside the container. criu can't look
         them up, so a dump must declare them with its option `external`.
         """
-        return [name for name in self.streams if name.startswith("file[")]
+        return [name for name in self.streams if name.startswith(("file[", "tty["))]
 
 
 def find_streams(tree: Tree, init: int) -> ContainerStdio:
@@ -53,14 +55,20 @@ def find_streams(tree: Tree, init: int) -> ContainerStdio:
         table = (procfs.PROC / str(tree.root.pid) / "mountinfo").read_bytes()
     mounts = {mount.id for mount in parse_mounts(table)}
     members = [member.pid for member in tree.living]
+    # Slurm opens a task's output file on the same mounts. Others write to it too, so it is never rewound.
+    task_wrapper = 0
+    with suppress(*_GONE):
+        task_wrapper = init if slurm_tasks.of_pid(init) else 0
     for pid in dict.fromkeys([init, *members]):
-        for descriptor, name, file in _external_descriptors(pid, mounts):
+        for descriptor, name, file in _external_descriptors(pid, mounts, outputs=pid == task_wrapper):
             # A new container's input file would start over.
             stream = descriptor.fd in (1, 2) or (descriptor.fd == 0 and stat.S_ISFIFO(file.st_mode))
             if stat.S_ISCHR(file.st_mode) and file.st_rdev == _NULL_DEVICE:
                 found.streams[name] = NULL
             elif stream and pid in (init, tree.root.pid):
                 found.streams.setdefault(name, descriptor.fd)
+                if pid == task_wrapper and descriptor.target.startswith("/dev/pts/"):
+                    found.streams.setdefault(_terminal_name(file.st_rdev, file.st_dev), descriptor.fd)
             elif pid in members and name.startswith("file[") and name not in found.streams:
                 found.findings.append(
                     Finding(
@@ -74,11 +82,37 @@ def find_streams(tree: Tree, init: int) -> ContainerStdio:
     return found
 
 
+def _terminal_name(number: int, device: int) -> str:
+    """Return criu's name for a terminal (criu/tty.c, get_tty_driver)."""
+    return f"tty[{number:x}:{device:x}]"
+
+
+def _remove_terminals(folder: Path, streams: Mapping[str, int]) -> dict[int, str]:
+    """Remove the terminals among the streams from criu's images, and return their names by their ids."""
+    path = folder / "tty-info.img"
+    if not any(name.startswith("tty[") for name in streams) or not path.exists():
+        return {}
+    terminals = images.load(path, "tty", "tty_info_entry")
+    names = {terminal.id: _terminal_name(terminal.rdev, terminal.dev) for terminal in terminals}
+    images.store(path, [terminal for terminal in terminals if names[terminal.id] not in streams])
+    return names
+
+
+def output_terminals(container: Container | None) -> set[str]:
+    """Return the terminal through which `srun --unbuffered` passes a task's output. It controls nothing."""
+    if container is None or container.runtime != SLURM:
+        return set()
+    streams = {held.fd: held.target for held in procfs.descriptors(container.init)}
+    return {streams.get(1, "")} - {streams.get(0, "")}
+
+
 def _external_descriptors(
-    pid: int, mounts: set[int]
+    pid: int, mounts: set[int], *, outputs: bool
 ) -> Iterator[tuple[procfs.OpenDescriptor, str, os.stat_result]]:
     """Yield a process's pipes, and its files on mounts outside `mounts`, each with criu's name for it
     (criu/files-reg.c, dump_one_reg_file).
+
+    :param outputs: also yield its stdout and stderr, wherever they are.
     """
     with suppress(*_GONE):
         for one in sorted(procfs.descriptors(pid), key=lambda d: d.fd):
@@ -88,9 +122,10 @@ def _external_descriptors(
                     yield one, one.target, link.stat()
                 elif one.target.startswith("/") and not one.target.startswith("/memfd:"):
                     match = re.search(r"^mnt_id:\s*(\d+)", procfs.fdinfo(pid, one.fd), re.MULTILINE)
-                    if match and (mount := int(match[1])) not in mounts:
+                    is_output = outputs and one.fd in (1, 2)
+                    if match and (is_output or int(match[1]) not in mounts):
                         file = link.stat()
-                        yield one, f"file[{mount:x}:{file.st_ino:x}]", file
+                        yield one, f"file[{int(match[1]):x}:{file.st_ino:x}]", file
 
 
 def reconnect(folder: Path, streams: Mapping[str, int]) -> dict[str, int]:
@@ -104,6 +139,8 @@ def reconnect(folder: Path, streams: Mapping[str, int]) -> dict[str, int]:
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     external = {e.id: (e.reg.name, e.reg) for e in entries if e.reg.ext}
     fifos = {e.id: external[e.fifo.regf_id] for e in entries if e.fifo.regf_id in external}
+    names = _remove_terminals(folder, streams)
+    terminals = {e.id: (names.get(e.tty.tty_info_id, ""), e.tty) for e in entries if e.HasField("tty")}
     ends = {(e.pipe.pipe_id, e.pipe.flags & images.O_ACCMODE) for e in entries if e.HasField("pipe")}
     pipes = {
         e.id: (f"pipe:[{e.pipe.pipe_id}]", e.pipe)
@@ -111,7 +148,7 @@ def reconnect(folder: Path, streams: Mapping[str, int]) -> dict[str, int]:
         if e.HasField("pipe") and not {(e.pipe.pipe_id, os.O_RDONLY), (e.pipe.pipe_id, os.O_WRONLY)} <= ends
     }
     keys, plain = {}, {}
-    for file_id, (name, old) in (external | fifos | pipes).items():
+    for file_id, (name, old) in (external | fifos | terminals | pipes).items():
         if (number := streams.get(name)) is None:
             continue
         path = os.devnull if number == NULL else f"/proc/cw-stdio/{number}"

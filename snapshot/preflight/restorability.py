@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from cw_snapshot.snapshot.containers.namespaces import root_of
 from cw_snapshot.snapshot.criu.binary import Criu
 from cw_snapshot.snapshot.files import databases
 from cw_snapshot.snapshot.files.container import areas
@@ -255,7 +256,7 @@ def predicted_findings(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> lis
     """
     files, places, locked = list[FileRecord](), list[RequiredPath](), set[str]()
     container, facts = lookup.of_pid(tree.root.pid), describe.root_process_info(tree.root)
-    root = ContainerRoot(tree.root.pid, container.upper) if container else root_folder(tree.root.pid)
+    root = root_of(tree.root.pid, container) if container else root_folder(tree.root.pid)
     mapped: set[str] = set()
     for member in tree.living:
         with suppress(procfs.ProcessGoneError, OSError):

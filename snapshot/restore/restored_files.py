@@ -60,9 +60,9 @@ class RestoredFiles:
         records = whole_digests.attach(map(FileRecord.from_json, metadata["files"]), metadata)
         self.records = with_tmpdirs(records, required_paths.tmpdirs_of(metadata))
         self.closed = RestoredTemporaryFiles(metadata, access)
-        self._inputs = (
-            ContainerInputCopies(metadata, root, access) if isinstance(root, ContainerRoot) else None
-        )
+        self._inputs = None
+        if isinstance(root, ContainerRoot) and not root.is_nodes:
+            self._inputs = ContainerInputCopies(metadata, root, access)
         old.add_metadata(metadata, self.records)
         self.places = required_paths.from_metadata(metadata)
         self._input_folders: list[required_paths.RequiredPath] = []

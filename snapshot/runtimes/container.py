@@ -11,6 +11,10 @@ SANDBOX = "sandbox"
 but that no container runtime running as root manages. Examples are bubblewrap, enroot, Apptainer and rootless
 podman.
 """
+SLURM = "slurm"
+"""The value for a Slurm task behind cw-task or cw-standby. It has the node's files. Like a container, it has
+cgroups, rights and standard streams of its own, which a restore takes from the next one.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +34,7 @@ class Container:
     """A running container or sandbox. Fields that its runtime does not provide are empty."""
 
     runtime: str
-    """The runtime's name: podman, containerd, docker, cri-o, runc or sandbox."""
+    """The runtime's name: podman, containerd, docker, cri-o, runc, sandbox or slurm."""
     id: str
     name: str
     """The container's name; in a pod, the one in the pod's spec."""
@@ -79,4 +83,6 @@ class Container:
             return f"container {self.name} of pod {self.namespace}/{self.pod}"
         if self.runtime == SANDBOX:
             return f"the sandbox of pid {self.init}"
+        if self.runtime == SLURM:
+            return f"a task of Slurm step {self.name}"
         return f"{self.runtime} container {self.name}"

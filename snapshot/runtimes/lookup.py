@@ -10,7 +10,7 @@ from pathlib import PurePosixPath
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.kernel import cgroups, orphans, procfs
 from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
-from cw_snapshot.snapshot.runtimes import bundles, container_details, sandboxes
+from cw_snapshot.snapshot.runtimes import bundles, container_details, sandboxes, slurm_tasks
 from cw_snapshot.snapshot.runtimes.bundles import UNREADABLE, OciBundle
 from cw_snapshot.snapshot.runtimes.container import Container
 
@@ -85,7 +85,7 @@ def of_pid(pid: int) -> Container | None:
     """
     with _translate_read_errors(pid):
         if sandboxes.identity(pid) == sandboxes.identity(os.getpid()):
-            return None
+            return slurm_tasks.of_pid(pid)
         bundle = _bundle_of(pid, bundles.running())
         found = container_details.describe(bundle) if bundle else sandboxes.of_pid(pid)
         return found and _refuse_unclaimed_pod(found)

@@ -37,7 +37,7 @@ def of_pid(pid: int) -> Container | None:
     """Describe the sandbox (bubblewrap, enroot and the like) of a process whose user namespace or root folder
     differs from ours. Returns None for a plain chroot, and for a process of the host as seen from a pod.
     """
-    pid = _placeholder_of(pid) or pid
+    pid = placeholder_of(pid) or pid
     there, creator = identity(pid), creator_of(pid)
     # The link gives the path from the root of the process's mount namespace.
     if creator is None and (os.readlink(f"/proc/{pid}/root") != "/" or _has_identity(1, there)):
@@ -55,7 +55,7 @@ def of_pid(pid: int) -> Container | None:
     )
 
 
-def _placeholder_of(pid: int) -> int | None:
+def placeholder_of(pid: int) -> int | None:
     """If a process belongs to a job that was restored into a sandbox (bubblewrap, enroot and the like),
     return the pid of the process that keeps that sandbox alive; else None.
 

@@ -49,7 +49,7 @@ from cw_snapshot.snapshot.files.temporary.take import TemporaryFiles
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.images.metadata import privileges
 from cw_snapshot.snapshot.images.metadata.describe import RootProcessInfo
-from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root, has_nodes_files
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
 from cw_snapshot.snapshot.preflight import access_findings, restorability
@@ -232,7 +232,7 @@ class TakenFiles:
         which it is stored. The caller must read them before it calls :meth:`complete`.
         """
         records = self._evidence.records
-        libraries = {} if self._changes else self._copies.open(images, members, records, budget)
+        libraries = self._copies.open(images, members, records, budget) if has_nodes_files(self._root) else {}
         inputs = small_inputs.choose(records, self._mapped, self._locked, job.began)
         return libraries | self._copies.open_inputs(inputs, self.temporary.access)
 

@@ -77,12 +77,12 @@ static int replace(int old, int old_id, char *table, unsigned long flags)
 	return result;
 }
 
-int cw_fresh_proc(int self)
+int cw_fresh_proc(int self, int gets_later_mounts)
 {
 	struct statfs kind;
 	int result = -1;
 
-	if (unshare(CLONE_NEWNS) || mount(NULL, "/", NULL, MS_REC | MS_PRIVATE, NULL))
+	if (unshare(CLONE_NEWNS) || mount(NULL, "/", NULL, MS_REC | (gets_later_mounts ? MS_SLAVE : MS_PRIVATE), NULL))
 		return -1;
 	int old = open("/proc", O_PATH | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
 	if (old < 0)

@@ -5,6 +5,6 @@
 /* Move to a copy of our mount namespace whose /proc shows our pid namespace. It keeps the old one's options and
  * all that a runtime has mounted there to hide files or make them read-only.
  * `self` is our folder in a procfs that we trust. Returns 0, or -1 with errno. */
-int cw_fresh_proc(int self);
+int cw_fresh_proc(int self, int gets_later_mounts);
 
 #endif

@@ -273,9 +273,10 @@ static int reap_until_exit(const struct options *o, pid_t command, int signals)
 			continue;
 		if (wait[OUTPUT].revents && !cw_log_copy(o))
 			wait[OUTPUT].fd = -1;
-		int asked = wait[TETHER].revents ? cw_tether_read(o, wait[TETHER].revents & ~POLLIN) : 0;
+		int to_group = 0;
+		int asked = wait[TETHER].revents ? cw_tether_read(o, wait[TETHER].revents & ~POLLIN, &to_group) : 0;
 		if (asked > 0)
-			signal_root(root, asked);
+			signal_root(to_group && root > 1 ? -root : root, asked);
 		if (asked < 0 || wait[UNTIL].revents || wait[PLACEHOLDER].revents) {
 			wait[UNTIL].fd = wait[PLACEHOLDER].fd = wait[TETHER].fd = -1;
 			if (signal_root(root, SIGKILL)) /* criu has not created it yet: our exit kills everything */

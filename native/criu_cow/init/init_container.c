@@ -12,6 +12,7 @@
 #include <string.h>
 #include <sys/prctl.h>
 #include <sys/socket.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <sys/wait.h>
 #include <unistd.h>
@@ -39,8 +40,13 @@ int cw_container_settle(const struct options *o)
 	struct __user_cap_header_struct head = { .version = _LINUX_CAPABILITY_VERSION_3 };
 	struct __user_cap_data_struct rights[2] = { { .effective = kept, .permitted = kept } };
 	int self = open("/proc/self", O_PATH | O_CLOEXEC);
+	struct stat ours, theirs;
 
-	if (self < 0 || setns(o->mounts, CLONE_NEWNS) || cw_fresh_proc(self))
+	if (self < 0 || stat("/", &ours) || setns(o->mounts, CLONE_NEWNS) || stat("/", &theirs))
+		return -1;
+	/* A Slurm task has the node's files, and needs what the automounter mounts later. */
+	int has_nodes_root = ours.st_dev == theirs.st_dev && ours.st_ino == theirs.st_ino;
+	if (cw_fresh_proc(self, has_nodes_root))
 		return -1;
 	close(self);
 	return prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) ? -1 : (int)syscall(SYS_capset, &head, rights);
@@ -65,12 +71,13 @@ void cw_tether_send(const struct options *o, const char *text)
 		send(o->tether, text, strlen(text), MSG_DONTWAIT | MSG_NOSIGNAL);
 }
 
-int cw_tether_read(const struct options *o, int hung_up)
+int cw_tether_read(const struct options *o, int hung_up, int *to_group)
 {
 	char text[32] = "", more;
 	int number;
 
 	if (recv(o->tether, text, sizeof(text) - 1, MSG_DONTWAIT) <= 0)
 		return hung_up ? -1 : 0;
-	return sscanf(text, "signal %3d %c", &number, &more) == 1 && number > 0 && number < NSIG ? number : 0;
+	*to_group = !strncmp(text, "group", strlen("group"));
+	return sscanf(text, *to_group ? "group %3d %c" : "signal %3d %c", &number, &more) == 1 && number > 0 && number < NSIG ? number : 0;
 }

@@ -3,7 +3,8 @@
  * The tether is a SOCK_SEQPACKET socket to the container's placeholder:
  *   we send   begin              first
  *             exit CODE SIGNAL   when the job has ended, as in the status file; not if criu has killed it
- *   we read   signal N           for the job's root; anything else is ignored
+ *   we read   signal N           for the job's root
+ *             group N            for its process group; anything else is ignored
  *             end of file        kills the job
  */
 #ifndef CW_INIT_CONTAINER_H
@@ -25,6 +26,6 @@ pid_t cw_inner_init(void);
 void cw_tether_send(const struct options *o, const char *text);
 
 /* The signal that the next message asks for, 0 for none, or -1 at the end of file. */
-int cw_tether_read(const struct options *o, int hung_up);
+int cw_tether_read(const struct options *o, int hung_up, int *to_group);
 
 #endif

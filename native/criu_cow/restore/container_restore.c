@@ -62,7 +62,7 @@ EXPORTED __attribute__((no_sanitize("address"))) long syscall(long number, ...)
 	if (inside && number == SYS_fsopen && !mounted && getpid() == 1) {
 		mounted = 1;
 		int self = open("/proc/self", O_PATH | O_CLOEXEC);
-		if (self < 0 || cw_fresh_proc(self))
+		if (self < 0 || cw_fresh_proc(self, 0))
 			return -1;
 		close(self);
 	}

@@ -21,7 +21,7 @@ from cw_snapshot.snapshot.files.restore.comparison import redirected_path
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
 from cw_snapshot.snapshot.kernel.access import credentials
 from cw_snapshot.snapshot.kernel.access.credentials import Credentials, as_ourselves
-from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
+from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root, has_nodes_files
 from cw_snapshot.snapshot.kernel.access.trusted_paths import PathHandle, open_path
 
 _T = TypeVar("_T")
@@ -136,7 +136,7 @@ class OwnerAccess:
                 # After `run --user` in root's home: a working folder that it can't enter grants nothing.
                 return wanted == os.X_OK and not now.st_uid and not self._may_enter(held.fd)
             ours = FileRecord(0, path, 0, 0, 0, now.st_mode, now.st_uid).is_own_binary or OLD_COPY.match(path)
-            return bool(ours) and in_roots and not (wanted & os.W_OK or isinstance(self.root, ContainerRoot))
+            return bool(ours) and in_roots and has_nodes_files(self.root) and not wanted & os.W_OK
         return False
 
     def _may_enter(self, folder: int) -> bool:

@@ -90,6 +90,8 @@ def _is_private(mount: Mount, outside: Collection[str]) -> bool:
 
 def of_container(root: ContainerRoot) -> WritableAreas:
     """Classify a running container's mounts by whether a snapshot stores their files."""
+    if root.is_nodes:  # even a private /tmp is shared with the job's other tasks
+        return WritableAreas((), (), overlay=False)
     host = parse_mounts((PROC / "self/mountinfo").read_bytes())
     with suppress(OSError):  # we may be in a pod ourselves
         host += parse_mounts((PROC / "1/mountinfo").read_bytes())

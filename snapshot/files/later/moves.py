@@ -73,7 +73,7 @@ class CheckpointMoves:
         known = folders.of_commands(working, [command])
         self._homes = [*known["working"], *known["named"], *map(dirname, known["named"])]
         """The folders that may have a journal."""
-        if isinstance(root, ContainerRoot):  # its working folder may vanish with it
+        if isinstance(root, ContainerRoot) and not root.is_nodes:  # its working folder may vanish with it
             points = (mount.point for mount in parse_mounts(root.mountinfo) if not mount.read_only)
             self._homes += [point for point in points if not point.startswith(("/proc", "/sys", "/dev"))]
         self._pending: list[PendingMove] = []

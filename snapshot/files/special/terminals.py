@@ -27,8 +27,11 @@ free one.
 """
 
 
-def findings(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
-    """Yield a refusal for each terminal that a restore could not recreate."""
+def findings(facts: Sequence[ProcessInfo], replaced: Collection[str] = ()) -> Iterator[Finding]:
+    """Yield a refusal for each terminal that a restore could not recreate.
+
+    :param replaced: the terminals for which a restore gives the job another output.
+    """
     own = {
         f"/dev/pts/{number}"
         for one in facts
@@ -48,7 +51,7 @@ def findings(facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
                 "quit this program before the take (a pager or a password prompt, for example); as an "
                 "interactive shell use bash, not dash",
             )
-        if outside := used - own - set(_MASTERS):
+        if outside := used - own - {*_MASTERS, *replaced}:
             yield Finding(
                 "terminal",
                 Severity.REFUSAL,

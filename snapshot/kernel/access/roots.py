@@ -42,6 +42,8 @@ class ContainerRoot:
     def __init__(self, pid: int, upper: Path | None = None) -> None:
         self.pid = pid
         self.upper = upper
+        self.is_nodes = False
+        """Whether it is the node's own root folder, as a Slurm task sees it."""
         try:
             self._fd = os.open(procfs.PROC / str(pid) / "root", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
             weakref.finalize(self, os.close, self._fd)
@@ -70,6 +72,11 @@ def of_process(pid: int) -> Root:
     """
     theirs = procfs.PROC / str(pid) / "root"
     return theirs if theirs.samefile("/") else ContainerRoot(pid)
+
+
+def has_nodes_files(root: Root) -> bool:
+    """Return whether a job uses the node's libraries and folders, and not those of an image."""
+    return not isinstance(root, ContainerRoot) or root.is_nodes
 
 
 def pid_inside(root: Root) -> int:

@@ -104,7 +104,7 @@ def check_job(
     findings += orphan_findings.findings(tree)
     findings += socket_findings.confirmed_findings(tree, facts)
     findings += outside_writers.findings(facts)
-    findings += terminals.findings(facts)
+    findings += terminals.findings(facts, stdio.output_terminals(container))
     findings += wall_clock_findings.findings(facts)
     findings += headroom.findings(tree, job, goes_on=goes_on)
     return sorted(findings, key=lambda f: -f.severity)

@@ -63,7 +63,7 @@ def _check_descriptors(start: StartFacts, init: int) -> Iterator[Finding]:
     ]
     one = ProcessInfo(_member(pid), procfs.read_stat(pid).comm, {}, passed, [], own_ipc=False)
     yield from live_findings.findings([one])
-    yield from terminals.findings([one])
+    yield from terminals.findings([one], stdio.output_terminals(start.container))
     yield from socket_findings.findings(_single_process_tree(pid), [one])
     if not start.restored:
         yield from stdio.find_streams(_single_process_tree(pid), init).findings

@@ -1,0 +1,83 @@
+"""Describes Slurm's tasks by what the kernel reports. Their users can forge any variable."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import NamedTuple
+
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.runtimes import sandboxes
+from cw_snapshot.snapshot.runtimes.bundles import program_of
+from cw_snapshot.snapshot.runtimes.container import SLURM, Container
+
+BATCH = "batch"
+REAPER = "cw-reaper"
+_ESTABLISHED = "01"
+_LOOPBACK = "0100007F"
+_TITLE = re.compile(r"slurmstepd: \[([0-9]+)\.([^\] ]+)")
+
+
+class SlurmStepId(NamedTuple):
+    job: int
+    step: str
+    """A number, or a word such as `batch`. A part of a heterogeneous step has a `+` in it."""
+
+    def __str__(self) -> str:
+        return f"{self.job}.{self.step}"
+
+
+def served_by(pid: int) -> SlurmStepId | None:
+    """Return the step of which a process is root's slurmstepd; None for any other process."""
+    with suppress(OSError, procfs.ProcessGoneError):
+        # Debian's is slurmstepd-wlm.
+        if program_of(pid).startswith("slurmstepd") and uid_of(pid) == 0:
+            title = _TITLE.match(os.fsdecode((procfs.PROC / str(pid) / "cmdline").read_bytes()))
+            return SlurmStepId(int(title[1]), title[2]) if title else None
+    return None
+
+
+def step_of(pid: int) -> SlurmStepId | None:
+    """Return the step below whose slurmstepd a process runs."""
+    return next(filter(None, map(served_by, procfs.ancestors(pid))), None)
+
+
+def uid_of(pid: int) -> int:
+    return int(procfs.status(pid)["Uid"].split()[0])
+
+
+def has_mpi_client(pid: int, variables: Mapping[str, str]) -> bool:
+    """Return whether a task's step is connected to Slurm's PMIx server, which a requeue replaces.
+
+    Many sites give every step such a server, so its variables alone say nothing.
+    """
+    ports = {uri.rpartition(":")[2] for name, uri in variables.items() if name.startswith("PMIX_SERVER_URI")}
+    rows = procfs.socket_rows(pid, "tcp") if ports else []
+    peers = [row[2].split(":") for row in rows if row[3] == _ESTABLISHED]
+    return any(address == _LOOPBACK and str(int(port, 16)) in ports for address, port in peers)
+
+
+def of_pid(pid: int) -> Container | None:
+    """Describe the task of which a process is the wrapper or the root; None for any other process."""
+    ours = sandboxes.identity(os.getpid())
+    reaper = _reaper_of(pid)
+    step = step_of(reaper) if reaper else None
+    # In our user namespace, only root can have made its mounts.
+    if step is None or not ours == sandboxes.identity(reaper) == sandboxes.identity(pid):
+        return None
+    return Container(SLURM, f"{step}-{reaper}", str(step), reaper, uid=uid_of(reaper))
+
+
+def _reaper_of(pid: int) -> int:
+    process = procfs.read_stat(pid)
+    if process.comm == REAPER:
+        return pid
+    with suppress(procfs.ProcessGoneError):
+        parent = procfs.read_stat(process.ppid)
+        if parent.comm == REAPER:
+            return parent.pid
+        if parent.comm == "cw-init":
+            return max(0, sandboxes.placeholder_of(parent.pid) or 0)
+    return 0
