@@ -33,6 +33,7 @@ add_subdirectory(cuda_ckpt_c)
 add_subdirectory(native/nccl_ckpt)
 add_subdirectory(native/nccl_net)
 add_subdirectory(native/prober)
+add_subdirectory(native/slurm)
 add_subdirectory(native/standby)
 add_subdirectory(native/storage)
 

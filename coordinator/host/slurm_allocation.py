@@ -14,7 +14,11 @@ from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.snapshot.kernel import procfs
 
 JOB_LABEL = "slurm.job"
+STEP_LABEL = "slurm.step"
+UNCHANGED_LABEL = "slurm.unchanged"
+"""The label of a step that the plugin protects."""
 _LABELS = {
+    STEP_LABEL: "SLURM_STEP_ID",
     "slurm.partition": "SLURM_JOB_PARTITION",
     "slurm.account": "SLURM_JOB_ACCOUNT",
     "slurm.user": "SLURM_JOB_USER",

@@ -170,14 +170,19 @@ def serve(
     :param death: the signal that those processes get when this one ends.
     :raises SocketError, UntrustedPathError: it can't listen there.
     """
-    try:
-        listener = _listen(path.absolute())
-    except OSError as error:
-        why = "another agent does" if isinstance(error, BlockingIOError) else error.strerror or str(error)
-        raise SocketError(path=path, why=why) from error
+    listener = listen(path)
     command = [sys.executable, "-I", "-m", __name__, str(os.getpid()), str(int(death)), module]
     arguments = (listener, command, dict(environment), limits)
     threading.Thread(target=_accept, args=arguments, name=path.name, daemon=True).start()
+
+
+def listen(path: Path) -> socket.socket:
+    """Return a listening SOCK_SEQPACKET socket to which all users may connect."""
+    try:
+        return _listen(path.absolute())
+    except OSError as error:
+        why = "another agent does" if isinstance(error, BlockingIOError) else error.strerror or str(error)
+        raise SocketError(path=path, why=why) from error
 
 
 def _listen(path: Path) -> socket.socket:

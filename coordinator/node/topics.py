@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.protocol.messages import (
     prune,
     restore,
     same_step,
+    slurm,
     surveys,
     topics,
 )
@@ -73,6 +74,10 @@ ROUTES: dict[str, TopicRoute] = {
     surveys.SURVEY_TURN: TopicRoute("node.jobs.survey_turns:answer"),
     topics.CONTAINERS: TopicRoute("node.jobs.rollback_trees:describe"),
     topics.ROLL_BACK: TopicRoute("node.jobs.rollback_trees:mark"),
+    # Unchanged Slurm jobs
+    slurm.SLURM_ADOPT: TopicRoute("standby.slurm.tasks:adopt"),
+    slurm.SLURM_RULES: TopicRoute("standby.slurm.service:store_rules"),
+    slurm.SLURM_TASKS: TopicRoute("standby.slurm.tasks:find"),
     # GPUs
     gpu.GPU_VERDICTS: TopicRoute("node.gpu.stored_verdicts:answer", for_users=True),
     gpu.NVLINK_DOMAIN: TopicRoute("node.gpu.nvlink_domains:answer", for_users=True),

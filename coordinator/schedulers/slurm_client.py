@@ -72,7 +72,7 @@ def _refusal(what: str, *said: str) -> SlurmRefusedError:
 
 
 def _environment() -> dict[str, str]:
-    return {name: os.environ[name] for name in _INHERITED if name in os.environ}
+    return {name: os.environ[name] for name in _INHERITED if name in os.environ} | {"SLURM_TIME_FORMAT": "%s"}
 
 
 def run(
@@ -99,7 +99,8 @@ def run(
     return done
 
 
-def _ask(what: str, parse: Callable[[str], _T], *words: str) -> _T:
+def ask(what: str, parse: Callable[[str], _T], *words: str) -> _T:
+    """Run squeue or sinfo, and parse what it prints."""
     try:
         return parse(run(what, *words, "--noheader", "--all").stdout)
     except ValueError as error:
@@ -111,19 +112,19 @@ def job(*selection: str) -> SlurmJob:
     select.
     """
     words = ("squeue", *selection, "--states=all", f"--Format={slurm_output.JOB_FORMAT}")
-    return _ask(f"describe the job ({selection[0]})", slurm_output.parse_job, *words)
+    return ask(f"describe the job ({selection[0]})", slurm_output.parse_job, *words)
 
 
 def nodes() -> dict[str, SlurmNode]:
     """Return, by node name, what sinfo reports about every node that is in any Slurm partition."""
     words = ("sinfo", "--Node", f"--Format={slurm_output.NODE_FORMAT}")
-    return _ask("describe its nodes", slurm_output.parse_nodes, *words)
+    return ask("describe its nodes", slurm_output.parse_nodes, *words)
 
 
 def cpus_of(found: SlurmJob) -> int:
     """Return how many CPUs a job's nodes have, whether or not they are allocated to the job."""
     words = ("sinfo", "--Node", f"--nodes={found.hostlist}", f"--Format={slurm_output.CPU_FORMAT}")
-    return sum(_ask("describe the job's nodes", slurm_output.parse_cpus, *words).values())
+    return sum(ask("describe the job's nodes", slurm_output.parse_cpus, *words).values())
 
 
 def nodes_of(found: SlurmJob) -> list[str]:

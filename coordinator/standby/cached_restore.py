@@ -59,7 +59,7 @@ def resume_from_caches(
         for line in offered.notes:
             caller.log(f"note: {line}")
         restored = restore_newest(
-            _before_the_stores(offered),
+            (cached for cached in _before_the_stores(offered) if not caller.is_other_runs(cached.commit)),
             lambda cached: restore(cached.commit.ref, offered.repository),
             RESUME_FROM_CACHES,
             on_passing_over=note_failure,

@@ -36,10 +36,13 @@ from cw_snapshot.coordinator.records.jobs.standbys import Standby, StandbyRegist
 from cw_snapshot.coordinator.records.jobs.start_findings import to_record, warnings
 from cw_snapshot.coordinator.records.liveness import lock_is_held
 from cw_snapshot.coordinator.records.store.opening import kubernetes_api
+from cw_snapshot.coordinator.recovery.resume.other_runs import NewRun
 from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES, parse
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.gpu.environment import for_snapshots
 from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.runtimes.slurm_tasks import step_of
+from cw_snapshot.storage.format.commit import Commit
 
 
 def send(connection: socket.socket, message: str) -> None:
@@ -71,7 +74,7 @@ class StandbyClient:
             "job id", shorten_id(f"{namespace}.{request.job}") if namespace else request.job
         )
         self.records, self.standbys = JobRecords.of(settings), StandbyRegistry(settings.state_dir)
-        self.alone = request.trees == 1
+        self.alone = request.trees == 1 and not self._needs_cluster_record()
         self.tree = request.tree
         """The number of this standby's tree. A spare's changes when :meth:`own_tree` finds one."""
         self.store = self.records if self.alone else tree_store(settings.state_dir, request.tree)
@@ -88,6 +91,18 @@ class StandbyClient:
             if has_stayed(view.record):
                 self.stayed, self.tree, self.store = view, tree, store
                 self.request = replace(request, tree=tree)
+
+    def _needs_cluster_record(self) -> bool:
+        """Slurm's nodes have no policy runners, so there even a job of one container is the cluster's."""
+        is_slurms = self.node and step_of(self.peer.pid) and self.records.cluster.shared
+        # An older agent has recorded it as this machine's own.
+        return bool(is_slurms) and self._own_record(self.records) is None
+
+    def is_other_runs(self, commit: Commit) -> bool:
+        """Return whether a snapshot is of another run under this id. A spare has another command anyway."""
+        if self.request.spare or self.stayed:
+            return False
+        return NewRun.of(self.job, self.request.command, self.environment, self.records).is_other_runs(commit)
 
     @property
     def place(self) -> str:

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import re
 
-from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.jobs.ids import is_named_for, owner_by_prefix
-from cw_snapshot.snapshot.kernel import procfs
-from cw_snapshot.snapshot.runtimes.bundles import program_of
-from cw_snapshot.snapshot.runtimes.container import SANDBOX, Container
+from cw_snapshot.snapshot.runtimes.container import SANDBOX, SLURM, Container
+from cw_snapshot.snapshot.runtimes.slurm_tasks import step_of
 
 
 def may_claim(container: Container, job: str) -> bool:
@@ -20,26 +18,10 @@ def may_claim(container: Container, job: str) -> bool:
     """
     if container.namespace or container.uid == 0:  # a pod's id is composed by us
         return True
-    if container.runtime != SANDBOX:
+    if container.runtime not in (SANDBOX, SLURM):
         return owner_by_prefix(job) in (None, container.owner)
     if is_named_for(job, container.owner):
         return True
     numbered = re.fullmatch(r"[^.]+-([0-9]+)", job)
-    return numbered is not None and numbered[1] == slurm_job_of(container.init)
-
-
-def slurm_job_of(pid: int) -> str | None:
-    """Return the id of the Slurm job that a process runs in, or None.
-
-    A user can forge the environment, so this reads the title of root's slurmstepd above the process:
-    `slurmstepd: [JOB.STEP]`.
-    """
-    for above in procfs.ancestors(pid):
-        with dropping(OSError, procfs.ProcessGoneError):
-            # Debian's is slurmstepd-wlm.
-            if program_of(above).startswith("slurmstepd") and procfs.status(above)["Uid"].split()[0] == "0":
-                title = re.match(
-                    rb"slurmstepd: \[([0-9]+)\.", (procfs.PROC / str(above) / "cmdline").read_bytes()
-                )
-                return title[1].decode() if title else None
-    return None
+    step = step_of(container.init)
+    return numbered is not None and step is not None and numbered[1] == str(step.job)

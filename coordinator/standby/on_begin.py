@@ -373,7 +373,14 @@ def _resume(
             return cached
     store = open_repository(caller.settings)
     admit_to_snapshots(caller, store)
-    done = resume(store, caller.job, lambda ref: bring_back(ref, store), caller.log, caller.container.owner)
+    done = resume(
+        store,
+        caller.job,
+        lambda ref: bring_back(ref, store),
+        caller.log,
+        caller.container.owner,
+        is_other_runs=caller.is_other_runs,
+    )
     if cached.failed and not done.snapshot:
         how = "{snapshot}: {message} To go on without that snapshot: `cw-snapshot rm {snapshot}`"
         raise NotResumedError(job=caller.job, evidence=[how.format(**one) for one in cached.failed])

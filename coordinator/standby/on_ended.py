@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import os
 import socket
 from pathlib import Path
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.records.directory import write_json
 from cw_snapshot.coordinator.records.jobs.local import JobRecord
 from cw_snapshot.coordinator.records.jobs.rollback_marks import mark_stayed
-from cw_snapshot.coordinator.records.jobs.standbys import SAVED, replaced_by
+from cw_snapshot.coordinator.records.jobs.standbys import SAVED, replaced_by, write_exit_status
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.errors import CwError, ExitCode
 
@@ -32,9 +30,7 @@ def handle_ended(caller: StandbyClient) -> None:
         return
     status, wait_status = Path(view.record.status), caller.request.number
     if view.record.init == caller.peer.pid:  # otherwise its cw-init has done this
-        number = os.WTERMSIG(wait_status)
-        code = 128 + number if number else os.WEXITSTATUS(wait_status)
-        write_json(status, {"exit_code": code, "signal": number, "ended": int(runtime.time())})
+        write_exit_status(view.record, wait_status)
     if status.with_name(SAVED).exists():
         caller.log(f"{caller.job} was saved and ended; start the container again to resume it")
         send(caller.connection, f"exit {ExitCode.AGAIN:d}")

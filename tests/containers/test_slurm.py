@@ -44,7 +44,9 @@ def slurm(lasting: Path, plugins: str) -> Iterator[Slurm]:
 
 
 def documented(sandbox: list[str], command: str) -> str:
-    script, _ = re.findall(r"```bash\n([^`]*cw-standby[^`]*)```", PAGE.read_text())
+    (script,) = re.findall(
+        r"```bash\n([^`]*cw-standby[^`]*)```", (PAGE.parents[1] / "guides/slurm.md").read_text()
+    )
     script = re.sub(r"apptainer exec .*\.sif", lambda _: shlex.join(sandbox), script)
     return re.sub(r"torchrun .*", command, script)
 

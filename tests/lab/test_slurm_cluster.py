@@ -7,6 +7,7 @@ what the page leaves to the site: the shared folder, the S3 server with its keys
 from __future__ import annotations
 
 import re
+import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack
@@ -17,10 +18,11 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.lab import agents, certificates, host_names, namespaces
+from cw_snapshot.snapshot.native import native_dir
 from tests.lab.conftest import Losses, MakeLab
 from tests.support.engine import COMMAND, Engine, eventually
 from tests.support.lab.cluster import TRAINING, Cluster
-from tests.support.lab.site import Site
+from tests.support.lab.site import PROJECT, Site
 from tests.support.lab.slurm import start_now
 from tests.support.s3 import servers
 from tests.support.slurm import Slurm
@@ -28,6 +30,7 @@ from tests.support.slurm import Slurm
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow]
 
 PAGE = (Path(__file__).parents[2] / "docs/guides/slurm-cluster.md").read_text()
+HEALING = (PROJECT / "docs/reference/slurm-scripts.md").read_text().partition("## Healing within")[2]
 FENCED = re.compile(r"(?ms)^```(\w*)\n(.*?)^```\n")
 NODES = ("n1", "n2", "n3", "n4", "n5")
 ADMINS = ("admin1", "admin2", "admin3")
@@ -49,14 +52,14 @@ while read -r step; do . "$step" </dev/null >"$step.out" 2>&1; echo done; done
 """Runs each file that is named on stdin. The batch script must find the S3 keys by itself."""
 
 
-def steps() -> list[tuple[str, str | None]]:
+def steps(page: str) -> list[tuple[str, str | None]]:
     """The page's scripts, and its commands with the output that it shows."""
-    prose = FENCED.sub("", PAGE)
+    prose = FENCED.sub("", page)
     assert not re.findall(r"(?m)^(?: {4}|\t| *```).*", prose), "a block that this test does not run"
     spans = [span for span in re.findall(r"`([^`]*)`", prose) if re.match(r"[\w./-]+ ", span)]
-    assert spans == [LOGS, REQUEUE], "commands in the text, which this test does not run"
+    assert set(spans) <= {LOGS, REQUEUE}, "commands in the text, which this test does not run"
     found: list[tuple[str, str | None]] = []
-    for kind, block in FENCED.findall(PAGE):
+    for kind, block in FENCED.findall(page):
         assert kind == "sh" or (kind == "console" and block.startswith("# ")), block
         found += [(block, None)] if kind == "sh" else re.findall(r"(?m)^# (.*)\n((?:(?!# ).*\n)*)", block)
     return found
@@ -90,13 +93,16 @@ class Reader:
             "SLURM_CONF": str(folder / "slurm/slurm.conf"),
             "AWS_EC2_METADATA_DISABLED": "true",
             "OMP_NUM_THREADS": "1",
+            "CW_SNAPSHOT_NATIVE_DIR": str(shutil.copytree(native_dir(), folder / "native")),
             "LANG": "C.UTF-8",
         }
         hosts = host_names.hosts_file(nodes, "127.0.0.1 localhost")
         self.site = Site(folder / "machines", machines, hosts, environment)
         stack.callback(self.site.end)
         s3 = stack.enter_context(servers.running(servers.seaweedfs(folder / "s3", str(plan.host_address.ip))))
-        self.slurm = Slurm(folder / "slurm", lab=nodes, enter={node: self.site.enter(node) for node in NODES})
+        self.slurm = Slurm(
+            folder / "slurm", "cgroup", lab=nodes, enter={node: self.site.enter(node) for node in NODES}
+        )
         stack.callback(self.slurm.end)
 
         self.shared = folder / "shared"
@@ -105,6 +111,8 @@ class Reader:
         (self.shared / "train.py").write_text(TRAIN.format(words=words))
         self._own = {
             "/shared": str(self.shared),
+            "/etc/slurm": str(self.slurm.folder),
+            "/opt/cw-snapshot": str(PROJECT),
             "https://s3.example.com": s3.endpoint,
             "YOUR_KEY": servers.KEYS["AWS_ACCESS_KEY_ID"],
             "YOUR_SECRET": servers.KEYS["AWS_SECRET_ACCESS_KEY"],
@@ -147,6 +155,7 @@ def reader(
         cluster = Cluster(engine, make_lab(nodes=len(NODES + ADMINS), nics=1), TRAINING)
     cluster.out, cluster.slow = lasting / "out", lasting / "slow"
     cluster.slow.touch()
+    lasting.chmod(0o755)
     with ExitStack() as stack:
         stack.callback(namespaces.kill_processes, cluster.lab.plan.namespaces, timedelta(seconds=20))
         made = Reader(cluster, lasting, stack)
@@ -192,8 +201,19 @@ def assert_it_ends_well(reader: Reader, undisturbed: Losses, nodes: str, restart
     assert (facts["ExitCode"], facts["NodeList"], facts["Restarts"]) == ("0:0", nodes, str(restarts))
 
 
+def test_fifteen_commands_protect_an_unchanged_job(reader: Reader) -> None:
+    *set_up, (status, shown) = steps(PAGE)
+    scripts = re.sub(r"(?s)<<EOF.*?\nEOF", "", "".join(command for command, _ in set_up))
+    assert len([*scripts.splitlines(), status]) == 15
+    follow(reader, set_up)
+    reader.type("sed -i 's/start_after: 5m/start_after: 1s/' /etc/cw-snapshot/policy.yaml")
+    reader.type("/opt/cw-snapshot/deploy/start-cluster")
+    reader.type("cd /shared; sbatch --wrap 'srun sleep 600'; sbatch --no-requeue --wrap 'srun sleep 600'")
+    reader.wait_to_see(status, shown)
+
+
 def test_the_page_ends_with_a_job_that_has_healed(reader: Reader, undisturbed_training: Losses) -> None:
-    follow(reader, steps())
+    follow(reader, steps(PAGE)[:-1] + steps(HEALING))
     reader.wait_for_runner("recovered")
     reader.slurm.run("scontrol", "update", "NodeName=n2", "State=DOWN", "Reason=SlurmdTimeout")
     assert_it_ends_well(reader, undisturbed_training, "n[1,3]", restarts=0)
@@ -202,7 +222,7 @@ def test_the_page_ends_with_a_job_that_has_healed(reader: Reader, undisturbed_tr
 
 def test_the_death_of_the_batch_scripts_node(reader: Reader, undisturbed_training: Losses) -> None:
     """With --no-kill, Slurm 22.05 does not requeue the job by itself."""
-    page = steps()
+    page = steps(PAGE)[:-1] + steps(HEALING)
     follow(reader, page[: [command for command, _ in page].index(POWER_OFF)])
     assert_secrets_are_as_in_the_table(reader.site)
     reader.cluster.lab.kill("n1", confirmed=False)

@@ -21,7 +21,7 @@ from cw_snapshot.lab.topology import LabTopology
 from tests.support.engine import eventually
 
 PROGRAMS = ("munged", "slurmctld", "slurmd", "sbatch")
-PACKAGES = "munge slurm-client slurmctld slurmd slurm-wlm-basic-plugins"
+PACKAGES = "libslurm-dev munge slurm-client slurmctld slurmd slurm-wlm-basic-plugins"
 INSTALL = f"apt-get install --no-install-recommends {PACKAGES}"
 
 _CONFIGURATION = """\
@@ -40,7 +40,6 @@ SlurmctldLogFile={folder}/slurmctld.log
 SlurmdLogFile={folder}/slurmd-%n.log
 ProctrackType=proctrack/{proctrack}
 TaskPlugin=task/none
-JobAcctGatherType=jobacct_gather/none
 MpiDefault=none
 SwitchType=switch/none
 ReturnToService=2
@@ -70,6 +69,7 @@ class Slurm:
     :param gpus: each node has one, which is /dev/null.
     :param private_tmp: each job gets a /tmp of its own. Needs `cgroup`, and a folder outside /tmp.
     :param enter: for each node of the lab, the words that run its slurmd; by default in the node's network.
+    :param accounting: `sstat` and `sacct --completion` work, and output files outlast a requeue.
     """
 
     def __init__(
@@ -82,6 +82,7 @@ class Slurm:
         gpus: bool = False,
         private_tmp: bool = False,
         enter: Mapping[str, list[str]] | None = None,
+        accounting: bool = False,
     ) -> None:
         self.folder = folder
         self.own = {"SLURM_CONF": str(folder / "slurm.conf")}
@@ -109,6 +110,11 @@ class Slurm:
             (folder / "job_container.conf").write_text(f"AutoBasePath=true\nBasePath={folder}/private\n")
             # What slurmd mounts then goes away with it.
             self._enter = {node: [*words, "unshare", "--mount"] for node, words in self._enter.items()}
+        if accounting:
+            lines.append("JobAcctGatherType=jobacct_gather/cgroup\nJobFileAppend=1\n")
+            # Slurm names a cgroup after its node and job, and the nodes of all labs have the same names.
+            lines.append(f"FirstJobId={(os.getpid() % 60_000 + 1) * 1000}\n")
+            lines.append(f"JobCompType=jobcomp/filetxt\nJobCompLoc={folder}/completed\n")
         if gpus:
             lines.append("GresTypes=gpu\nNodeName=DEFAULT Gres=gpu:1\n")
             (folder / "gres.conf").write_text("Name=gpu File=/dev/null\n")
@@ -141,9 +147,24 @@ class Slurm:
         self._daemon("munged", "--foreground", "--force", *places)
         eventually("munged answers", (self._sockets / "munge").exists)
         self._daemon("slurmctld", "-D", "-f", str(self.folder / "slurm.conf"))
-        for node, enter in self._enter.items():
-            self._daemon("slurmd", "-D", "-N", node, "-f", str(self.folder / "slurm.conf"), enter=enter)
+        self._slurmds = {node: self._start_slurmd(node) for node in self._enter}
         eventually("the nodes are idle", lambda: self.node_states() == {"idle"})
+
+    def _start_slurmd(self, node: str) -> subprocess.Popen[bytes]:
+        self._daemon(
+            "slurmd", "-D", "-N", node, "-f", str(self.folder / "slurm.conf"), enter=self._enter[node]
+        )
+        return self._daemons[-1]
+
+    def revive(self, node: str) -> None:
+        """Bring back a node whose slurmd was killed."""
+        if self._slurmds[node].poll() is not None:
+            self._slurmds[node] = self._start_slurmd(node)
+            self.run("scontrol", "update", f"NodeName={node}", "State=RESUME")
+            eventually(
+                "it is back",
+                lambda: self.run("sinfo", "-hn", node, "-o%t").strip() in ("idle", "mix", "alloc"),
+            )
 
     def _daemon(self, *words: str, enter: Sequence[str] = ()) -> None:
         with (self.folder / f"{words[0]}.out").open("ab") as out:
@@ -247,8 +268,9 @@ class Slurm:
                     daemon.wait()
         shutil.rmtree(self._sockets)
         for node in self._enter:  # slurmd leaves its groups
-            for path in sorted(Path("/sys/fs/cgroup/freezer").glob(f"slurm_{node}/**/"), reverse=True):
-                path.rmdir()
+            for path in sorted(Path("/sys/fs/cgroup").glob(f"*/slurm_{node}/**/"), reverse=True):
+                with suppress(OSError):  # another lab's job is in it
+                    path.rmdir()
 
 
 def _free_ports(count: int) -> Sequence[int]:

@@ -7,7 +7,7 @@
     ca.pem                       the certificates of all authorities that are trusted
     coordinator.pem, .key
     nodes/NAME/                  ca.pem, node.pem, node.key, agent.env: that node's /etc/cw-snapshot
-    etcd/NAME/                   ca.pem, etcd.pem, etcd.key
+    etcd/NAME/                   ca.pem, etcd.pem, etcd.key; and etcd.env, its /etc/default/etcd
     etcd-root.pem, .key          etcd's user `root`
 
 A command that was interrupted can be repeated.
@@ -216,6 +216,9 @@ class SetupFolder:
             certify(self._host_folder("etcd", name, trusted) / "etcd", partial(signer.etcd_member, *hosts))
         if etcd:
             certify(self.path / "etcd-root", partial(signer.client, "root"))
+            members = self.etcd_members()
+            for name in members:
+                _set_variables(self.path / "etcd" / name / "etcd.env", _etcd_settings(name, members))
         return certify(self.path / "coordinator", signer.coordinator)
 
     def _certify(
@@ -260,6 +263,33 @@ class SetupFolder:
 
     def _folders(self, kind: str) -> list[Path]:
         return sorted(path for path in (self.path / kind).glob("[!.]*") if path.is_dir())
+
+
+def _etcd_settings(name: str, members: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables of docs/guides/etcd.md for one member."""
+    clients = f"https://{with_port(members[name], 2379)}"
+    peers = {member: f"https://{with_port(address, 2380)}" for member, address in members.items()}
+    tls = {
+        "CLIENT_CERT_AUTH": "true",
+        "TRUSTED_CA_FILE": "/etc/cw-snapshot/etcd/ca.pem",
+        "CERT_FILE": "/etc/cw-snapshot/etcd/etcd.pem",
+        "KEY_FILE": "/etc/cw-snapshot/etcd/etcd.key",
+    }
+    settings = {
+        "NAME": name,
+        "LISTEN_CLIENT_URLS": clients,
+        "ADVERTISE_CLIENT_URLS": clients,
+        "LISTEN_PEER_URLS": peers[name],
+        "INITIAL_ADVERTISE_PEER_URLS": peers[name],
+        "INITIAL_CLUSTER": ",".join(f"{member}={url}" for member, url in peers.items()),
+        "DATA_DIR": "/var/lib/etcd/cw-snapshot",
+        **tls,
+        **{f"PEER_{key}": value for key, value in tls.items()},
+        "PEER_CERT_ALLOWED_CN": "cw-snapshot-etcd",
+        "AUTO_COMPACTION_MODE": "revision",
+        "AUTO_COMPACTION_RETENTION": "1000",
+    }
+    return {f"ETCD_{key}": value for key, value in settings.items()}
 
 
 def _certificate(path: Path) -> x509.Certificate | None:

@@ -13,11 +13,13 @@ from prometheus_client.core import GaugeMetricFamily, Metric
 from cw_snapshot.coordinator.admin.status.cluster_status import ask_nodes
 from cw_snapshot.coordinator.admin.status.outages import NodeOverview
 from cw_snapshot.coordinator.admin.status.remote_status import describe_error
+from cw_snapshot.coordinator.admin.status.slurm_fleet import note_allocations
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.schedulers.membership import Membership
+from cw_snapshot.coordinator.schedulers.slurm_queue import QueuedJob
 
 INTERVAL = timedelta(seconds=30)
 """The time between two rounds of questions to all nodes."""
@@ -25,11 +27,13 @@ _OLDEST = 4 * INTERVAL
 """Older answers are not exported. A round that hangs must not keep a dead node's metric at 1."""
 
 
-def read_nodes(settings: Settings) -> list[NodeOverview]:
+def read_nodes(settings: Settings, slurm_jobs: Sequence[QueuedJob] = ()) -> list[NodeOverview]:
     """Ask all nodes. The cluster file is read again, since nodes may have been added."""
     if settings.cluster is None:
         raise NoClusterError()
-    return list(ask_nodes(Membership.of(settings).listing(), Cluster.load(settings.cluster)).values())
+    nodes = ask_nodes(Membership.of(settings).listing(), Cluster.load(settings.cluster))
+    note_allocations(nodes, slurm_jobs)
+    return list(nodes.values())
 
 
 class NodeMetrics:

@@ -15,6 +15,7 @@ from enum import Enum
 
 from cw_snapshot.coordinator.admin.status.risk import JobLoss, JobOverview, saved_at
 from cw_snapshot.coordinator.cluster.loss.proofs import JobKind, SilentNode, proofs_of
+from cw_snapshot.coordinator.host.slurm_allocation import UNCHANGED_LABEL
 from cw_snapshot.coordinator.policy.healing.outages import NO_PROOF, NO_SPARE, RECOVERING, Outage
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.owners import owner_of
@@ -51,6 +52,7 @@ class NodeOverview:
     witness: bool = False
     drained: str = ""
     """Why jobs must leave it; empty if they need not."""
+    slurm_jobs: list[str] = field(default_factory=list)
 
     @property
     def answers(self) -> bool:
@@ -71,7 +73,7 @@ class NodeOverview:
 
     @property
     def is_free_spare(self) -> bool:
-        return self.spare and self.answers and not (self.jobs or self.drained)
+        return self.spare and self.answers and not (self.jobs or self.slurm_jobs or self.drained)
 
 
 @dataclass(slots=True)
@@ -124,7 +126,8 @@ def is_recovered_by_us(record: ClusterJob) -> bool:
 
 def should_run(record: ClusterJob) -> bool:
     """Return whether the loss of a node is an outage of this job, which is listed as active."""
-    return is_recovered_by_us(record) and record.should_run is not False
+    is_requeued_by_slurm = UNCHANGED_LABEL in record.labels
+    return is_recovered_by_us(record) and record.should_run is not False and not is_requeued_by_slurm
 
 
 def assess_outage(

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import shutil
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -33,12 +34,14 @@ from cw_snapshot.coordinator.admin.status.risk import (
     assess_risk,
     by_urgency,
 )
+from cw_snapshot.coordinator.admin.status.slurm_fleet import SlurmFacts, note_allocations, read_slurm
 from cw_snapshot.coordinator.config.open_repository import repository_name
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.fabric.monitor import is_always_on, read_verdict
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.host.redaction import Redactor
+from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
 from cw_snapshot.coordinator.policy.jobs.documents import (
@@ -49,6 +52,7 @@ from cw_snapshot.coordinator.policy.jobs.documents import (
 from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY, read_stats
 from cw_snapshot.coordinator.policy.runner import runner_is_active
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
+from cw_snapshot.coordinator.policy.slurm.view import FleetView, TakenJob, view_of
 from cw_snapshot.coordinator.records import operation_records as records
 from cw_snapshot.coordinator.records.directory import StateDamagedError, read_json
 from cw_snapshot.coordinator.records.jobs import running_findings, start_findings
@@ -95,6 +99,8 @@ class StatusOverview:
     network: NetworkVerdict | None = None
     """None unless probes are always on."""
     recoveries: list[PastRecovery] = field(default_factory=list)
+    fleet: FleetView | None = None
+    """None unless a scheduler has listed its jobs."""
 
 
 def read_overview(settings: Settings, limit: timedelta, *, snapshots: bool = True) -> StatusOverview:
@@ -106,6 +112,7 @@ def read_overview(settings: Settings, limit: timedelta, *, snapshots: bool = Tru
     """
     reader = _OverviewReader(settings, limit).with_records()
     reader.ask_nodes()
+    reader.ask_slurm()
     if snapshots:
         reader.ask_repository()
         reader.ask_probes()  # last: its answer loads numpy, which starts threads
@@ -141,6 +148,9 @@ class _OverviewReader:
         self._warnings: list[str] = []
         self._series: dict[str, list[TimelineEvent]] = {}
         self._probing = False
+        self._slurm: SlurmFacts | None = None
+        self._slurm_jobs: dict[str, str] = {}
+        """By our job's id, the Slurm job that its label names."""
         self._network: NetworkVerdict | None = None
         self._recoveries: list[PastRecovery] = []
 
@@ -253,6 +263,28 @@ class _OverviewReader:
             },
             self._network,
             self._recoveries,
+            self._fleet(),
+        )
+
+    def _fleet(self) -> FleetView | None:
+        if self._slurm is None:
+            return None
+        taken = [
+            TakenJob(
+                job.id,
+                self._slurm_jobs[job.id],
+                self._owners[job.id],
+                has_snapshot=bool(job.stats.newest if job.snapshots is None else job.newest),
+                has_policy=bool(job.stats.policy),
+                failure=job.stats.failing.get("take", ""),
+                nodes=job.nodes,
+            )
+            for job in self._jobs.values()
+            if job.may_run and self._slurm_jobs.get(job.id)
+        ]
+        silent = {name for name, node in self._nodes.items() if not node.answers}
+        return view_of(
+            self._slurm.queue, self._slurm.fleet, self._slurm.records, taken, silent, has_runner=self._leader
         )
 
     @contextmanager
@@ -316,6 +348,7 @@ class _OverviewReader:
                 job.last_seen = Path(record.status if failed else record.log).lstat().st_mtime
         job.started, job.incarnation = _seconds(record.started), int(record.incarnation)
         job.restored_from, self._owners[job.id] = str(record.restored_from), owner_of(record)
+        self._slurm_jobs[job.id] = record.labels.get(JOB_LABEL, "")
         job.command = shlex.join(self._redactor.arguments(record.command))
         job.labels = " ".join(self._redactor.environment(f"{k}={v}" for k, v in record.labels.items()))
         job.findings = start_findings.from_record(record.start_findings)
@@ -385,6 +418,18 @@ class _OverviewReader:
                 self._unread += one.errors
         if why:
             self._unread.insert(0, f"nodes: {why}")
+
+    def ask_slurm(self) -> None:
+        if not (self._settings.cluster and shutil.which("squeue")):
+            return
+        answers, why = remote_status.collect_with_timeout(
+            self._limit, lambda: iter([read_slurm(self._settings, store_usable=self._store_usable)])
+        )
+        self._unread += [f"Slurm: {why}"] * bool(why)
+        self._slurm = answers[0] if answers else None
+        if self._slurm:
+            note_allocations(self._nodes, self._slurm.queue)
+            self._warnings += self._slurm.fleet.warnings
 
     def ask_repository(self) -> None:
         running = {job.id: job.restored_from for job in self._jobs.values() if job.may_run or job.should_run}

@@ -111,6 +111,12 @@ def _pod_owner(value: str) -> str:
     return value
 
 
+def _slurm_name(value: str) -> str:
+    if not re.fullmatch(r"[^\s,\\]{1,60}", value) or not value.isprintable():
+        raise ValueError(f"{value!r} is not one name or pattern; write several as [gpu, long*]")
+    return value
+
+
 def _share(value: Any) -> float:
     text = str(value)
     try:
@@ -128,6 +134,7 @@ Interval = Annotated[timedelta, BeforeValidator(_interval), _duration_schema("25
 HookCommand = str | list[str]
 """A shell command line, or a program and its arguments."""
 PodOwner = Annotated[str, AfterValidator(_pod_owner)]
+SlurmName = Annotated[str, AfterValidator(_slurm_name)]
 Threshold = Annotated[int, Field(ge=1)]
 HealthSignal = Literal["drain", "gpu", "nic", "slow", "command"]
 Count = Annotated[int, Field(ge=0, le=100_000)]
@@ -154,12 +161,17 @@ class JobSelector(_Section):
     namespace: str | list[str] | None = None
     pod_labels: dict[str, str] = Field(default_factory=dict)
     pod_owner: PodOwner | list[PodOwner] | None = None
+    partition: SlurmName | list[SlurmName] | None = None
+    account: SlurmName | list[SlurmName] | None = None
+    user: SlurmName | list[SlurmName] | None = None
 
     @model_validator(mode="after")
     def _check_not_empty(self) -> JobSelector:
         of_pods = self.namespace is not None or self.pod_labels or self.pod_owner is not None
         if of_pods and self.scheduler != "kubernetes":
             raise ValueError("namespace, pod_labels and pod_owner need `scheduler: kubernetes`")
+        if (self.partition, self.account, self.user) != (None, None, None) and self.scheduler != "slurm":
+            raise ValueError("partition, account and user need `scheduler: slurm`")
         if self.job_id is None and not self.labels and self.scheduler is None:
             raise ValueError('name jobs by job_id, labels or scheduler; for all jobs, write `job_id: "*"`')
         return self
@@ -345,6 +357,10 @@ class JobPolicy(PolicyOptions):
 
     name: str = Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$")
     selector: JobSelector
+    unchanged_jobs: Literal["protect", "observe", "ignore"] | None = None
+    """What Slurm's plugin does with the selected jobs that know nothing of cw-snapshot."""
+    resume_wait: Interval = timedelta(minutes=10)
+    """How long such a job waits after a requeue for an agent, the cluster store or the repository."""
 
 
 class PolicyDocument(_Section):

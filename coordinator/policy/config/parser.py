@@ -96,7 +96,8 @@ def _needs_more(policy: JobPolicy, defaults: PolicyOptions) -> Iterator[tuple[Ke
     recovers = (policy.on_node_loss or defaults.on_node_loss) == "recover"
     moves = policy.migrate or defaults.migrate
     # Only a policy that does nothing but migrate can do without snapshots.
-    if schedule is None and not triggers and (recovers or not moves):
+    needs_takes = (recovers or not moves) and policy.unchanged_jobs not in ("observe", "ignore")
+    if schedule is None and not triggers and needs_takes:
         yield (), "has neither a schedule nor triggers, and the defaults have none"
     recover = policy.recover or defaults.recover
     watches_gpus = moves and "gpu" in moves.on
@@ -115,6 +116,22 @@ def _does_nothing(policy: JobPolicy, defaults: PolicyOptions) -> Iterator[tuple[
         yield ("spares",), "does nothing without `on_node_loss: recover` or `migrate`"
 
 
+def _unfit_for_unchanged_jobs(policy: JobPolicy, defaults: PolicyOptions) -> Iterator[tuple[KeyPath, str]]:
+    selector = policy.selector
+    if not policy.unchanged_jobs:
+        if "resume_wait" in policy.model_fields_set:
+            yield ("resume_wait",), "does nothing without `unchanged_jobs`"
+    elif selector.scheduler != "slurm" or selector.job_id or selector.labels:
+        yield (
+            ("selector",),
+            "unchanged_jobs needs `scheduler: slurm`, and selects only by partition, account and user",
+        )
+    elif (
+        policy.paused if policy.paused is not None else defaults.paused
+    ) and policy.unchanged_jobs == "protect":
+        yield ("unchanged_jobs",), "a paused policy protects nothing; write `observe`"
+
+
 def _contradictions(document: PolicyDocument) -> Iterator[tuple[KeyPath, str]]:
     """Yield the path and error of each policy file field that is valid alone but conflicts with another."""
     names: set[str] = set()
@@ -127,6 +144,7 @@ def _contradictions(document: PolicyDocument) -> Iterator[tuple[KeyPath, str]]:
         for key, error in (
             *_needs_more(policy, document.defaults),
             *_does_nothing(policy, document.defaults),
+            *_unfit_for_unchanged_jobs(policy, document.defaults),
         ):
             yield ("policies", index, *key), error
         if policy.selector.scheduler == "kubernetes" and policy.on_node_loss == "recover":

@@ -242,6 +242,9 @@ def selects(selector: JobSelector, job: RunningJob) -> bool | None:
         scheduled[selector.scheduler]
         and _any_matches(selector.job_id, job.id)
         and _any_matches(selector.namespace, job.namespace)
+        and _any_matches(selector.partition, job.labels.get("slurm.partition", ""))
+        and _any_matches(selector.account, job.labels.get("slurm.account", ""))
+        and _any_matches(selector.user, job.labels.get("slurm.user", ""))
         and _all_match(selector.labels, job.labels)
     ):
         return False
@@ -261,9 +264,17 @@ def assign_rules(document: PolicyDocument, jobs: Iterable[RunningJob]) -> dict[s
     found = {}
     for job in jobs:
         for policy in document.policies:
+            is_unchanged = slurm_allocation.UNCHANGED_LABEL in job.labels
+            # To observe or ignore unchanged jobs must not take other jobs away from a later policy.
+            if policy.unchanged_jobs != "protect" and is_unchanged != bool(policy.unchanged_jobs):
+                continue
             selected = selects(policy.selector, job)
-            if selected:
+            if selected and policy.unchanged_jobs in (None, "protect"):
                 own = rules[policy.name]
+                if is_unchanged:  # Slurm replaces its nodes, and a time limit ends it
+                    own = replace(
+                        own, recover=None, migrate=None, same_step=False, stop=False, stop_on_notice=False
+                    )
                 found[job.id] = replace(own, gpu=True) if choice.uses_gpus(job.labels) else own
             if selected is not False:
                 break

@@ -29,7 +29,11 @@ def save_selectors(documents: PolicyStateStorage, document: PolicyDocument) -> N
 
     rules = rules_of(document)
     policies = [
-        {"name": one.name, "selector": one.selector.model_dump(), "on": rules[one.name].same_step}
+        {
+            "name": one.name,
+            "selector": one.selector.model_dump(exclude_none=True),
+            "on": rules[one.name].same_step,
+        }
         | ({"mirror": rules[one.name].mirror} if rules[one.name].mirror else {})
         for one in document.policies
     ]

@@ -11,11 +11,13 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
-from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL
+from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL, UNCHANGED_LABEL
 from cw_snapshot.coordinator.records.directory import make_private_dir, read_json, write_json
 from cw_snapshot.coordinator.records.jobs.local import ARRIVING, JobRecord, check_name
 from cw_snapshot.coordinator.records.liveness import process_alive
+from cw_snapshot.coordinator.records.slurm import local_tasks
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.kernel import procfs
 
@@ -47,6 +49,16 @@ def mark_saved(record: JobRecord) -> None:
     if record.standby:
         with dropping(OSError):  # a full disk only costs the exit status
             Path(record.status).with_name(SAVED).touch()
+        wrapper = pid_of(record.standby) if UNCHANGED_LABEL in record.labels else None
+        if wrapper:
+            local_tasks.leave_mark(wrapper, local_tasks.SAVED)
+
+
+def write_exit_status(record: JobRecord, wait_status: int) -> None:
+    """Record the end of a tree that has no cw-init."""
+    number = os.WTERMSIG(wait_status)
+    code = 128 + number if number else os.WEXITSTATUS(wait_status)
+    write_json(Path(record.status), {"exit_code": code, "signal": number, "ended": int(runtime.time())})
 
 
 def mark_replaced(record: JobRecord, successor: str) -> None:

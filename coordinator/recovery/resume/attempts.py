@@ -24,8 +24,8 @@ from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
 from cw_snapshot.storage.catalog.owners import ROOT
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.catalog.retention_candidates import snapshots_of
-from cw_snapshot.storage.errors import IntegrityError, ObjectMissingError
-from cw_snapshot.storage.format.commit import SnapshotRef
+from cw_snapshot.storage.errors import IntegrityError, ObjectMissingError, SnapshotNotFoundError
+from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 from cw_snapshot.storage.read.reader import TreeReader
 from cw_snapshot.storage.write.known_chunks import previous_commit
 
@@ -92,6 +92,7 @@ def resume(
     owner: str | None = None,
     *,
     strict: bool = False,
+    is_other_runs: Callable[[Commit], bool] = lambda _: False,
 ) -> ResumeResult:
     """Restore the newest snapshot of a job that is not marked as bad, if there is one. If that fails, try
     older ones.
@@ -100,6 +101,7 @@ def resume(
     :param log: receives each snapshot's failure before the next is tried.
     :param owner: the job's owner. None means the owner of the job's snapshots if they all have the same, or
         else root.
+    :param is_other_runs: says whether a snapshot is of another run under the same id, and so is left out.
     :raises CwError: the job runs, or may; or a snapshot needs another version of cw-snapshot.
     :raises NotResumedError, StrictlyNotResumedError: nothing was restored, and a fresh start would lose work.
     :raises OtherOwnersSnapshotsError: only other owners have snapshots under this job id.
@@ -110,8 +112,14 @@ def resume(
     def log_second_try(ref: SnapshotRef, error: CwError) -> None:
         log(f"{ref.snapshot} failed to restore, trying once more: {error.message}")
 
+    def is_own(ref: SnapshotRef) -> bool:
+        with dropping(IntegrityError, SnapshotNotFoundError):  # its restore says so
+            return not is_other_runs(repository.read_commit(ref))
+        return True
+
+    good = newest_good(repository, job, owner)
     restored = restore_newest(
-        newest_good(repository, job, owner),
+        filter(is_own, good),
         restore,
         RESUME,
         on_passing_over=failures.add,
@@ -125,6 +133,8 @@ def resume(
     if failures.of_undamaged:
         raise NotResumedError(job=job, evidence=failures.of_undamaged)
     why = "no good snapshot is left" if failures.entries else "there is no good snapshot"
+    if good and not failures.entries:
+        why = "the snapshots under its id are of another command, which has finished or is another step"
     return ResumeResult(job, None, why, failures.entries)
 
 

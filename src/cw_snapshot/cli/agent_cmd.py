@@ -61,6 +61,7 @@ def agent_command(
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda *_: ended.set())
     from cw_snapshot.coordinator.node.jobs.watcher_start import start_missing_watchers
+    from cw_snapshot.coordinator.records.slurm.fleet_rules import RULES_FILE
 
     server = None
     if node and listen and authority and certificate and key:
@@ -88,6 +89,10 @@ def agent_command(
             from cw_snapshot.coordinator.standby.service import serve_standbys
 
             serve_standbys(standby_dir, context.settings, node)
+        if server and (context.settings.state_dir / RULES_FILE).exists():
+            from cw_snapshot.coordinator.standby.slurm.service import serve_tasks
+
+            serve_tasks(context.settings)
         expire_in_background(context.settings)
         start_missing_watchers(context.settings)
         click.echo("ready")

@@ -12,6 +12,7 @@ CLUSTER_COMMANDS = {
     "init": "create a cluster's certificate authority",
     "issue": "issue or renew the nodes' certificates",
     "write": "write the cluster file",
+    "plugin": "build the plugin that protects unchanged Slurm jobs",
     "rotate": "replace the authority and all certificates",
     "check": "check a cluster file",
     "nodes": "list the nodes, their jobs, and which are spares, drained or off",

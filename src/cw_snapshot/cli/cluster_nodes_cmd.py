@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
@@ -32,9 +33,14 @@ def open_membership(context: CommandContext, nodes: Sequence[str] = ()) -> Membe
 def _ask_agents(context: CommandContext, listing: NodeListing) -> dict[str, NodeOverview]:
     """Return what the agents say; nothing, with a warning, if this machine can't ask them."""
     from cw_snapshot.coordinator.admin.status.cluster_status import ask_nodes
+    from cw_snapshot.coordinator.admin.status.slurm_fleet import note_allocations, read_slurm
 
     try:
-        return ask_nodes(listing, context.cluster())
+        nodes = ask_nodes(listing, context.cluster())
+        with suppress(CwError):  # `cluster status` reports it
+            slurm = read_slurm(context.settings, store_usable=False)
+            note_allocations(nodes, slurm.queue if slurm else ())
+        return nodes
     except CwError as error:
         note(f"warning: no agent was asked. {error}")
         return {}

@@ -19,6 +19,8 @@ from cw_snapshot.errors import CwError, ExitCode
 if TYPE_CHECKING:
     from prometheus_client import Metric
 
+    from cw_snapshot.coordinator.policy.slurm.fleet import SlurmFleet
+
 
 @command(
     "run",
@@ -64,7 +66,6 @@ def run_command(
         FabricMonitor,
         read_verdict,
     )
-    from cw_snapshot.coordinator.host.slurm_allocation import AllocationEndTimes
     from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
     from cw_snapshot.coordinator.policy.config.model import PolicyDocument
     from cw_snapshot.coordinator.policy.config.parser import read_policy
@@ -79,6 +80,7 @@ def run_command(
     from cw_snapshot.coordinator.policy.jobs.state import StateStore
     from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
     from cw_snapshot.coordinator.policy.runner import PolicyRunner, RunnerDeps, runner_lock
+    from cw_snapshot.coordinator.policy.slurm.fleet import SlurmFleet
     from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
     from cw_snapshot.coordinator.records.jobs.removal import expire_in_background
     from cw_snapshot.snapshot.kernel.procfs import boot_id
@@ -89,7 +91,9 @@ def run_command(
     fabric = FabricMonitor(partial(read_verdict, settings), note)
     shared = HealingContext(HealingStateStore(settings.state_dir, boot_id()), note, fabric=fabric)
     election, takes = Election(settings, note), RecoverableTakes(settings.state_dir)
-    healer, ends = Healer(settings, shared, election), AllocationEndTimes()
+    healer = Healer(settings, shared, election)
+    fleet = SlurmFleet(election, _log_event)
+    node_metrics = _node_metrics(settings, lambda: election.leads, fleet) if metrics or metrics_file else list
     numbers = PolicyMetrics(
         metrics_file,
         shared.supervisors.values(),
@@ -97,7 +101,7 @@ def run_command(
         _expiries(settings) if metrics or metrics_file else dict,
         election,
         fabric,
-        _node_metrics(settings, lambda: election.leads) if metrics or metrics_file else list,
+        lambda: [*node_metrics(), *fleet.families()],
     )
     server: PageServer | None = None
 
@@ -106,6 +110,7 @@ def run_command(
         if server is not None:
             server.show(current)
         work = CommandTaskExecutor(current, context.config, _log_event)
+        fleet.set_policy(document, current, work)
         healer.set_policy(document, work)
         election.set_policy(document, current.repository)
         return work
@@ -114,7 +119,7 @@ def run_command(
         find_jobs=partial(
             running_jobs,
             settings,
-            ends=ends,
+            ends=fleet,
             pods=PodTracker(),
             takes=takes,
             over=shared.over,
@@ -128,6 +133,7 @@ def run_command(
         metrics=numbers.update,
         healer=healer,
         election=election,
+        fleet=fleet,
         background_cpu=fabric.cpu_seconds,
     )
 
@@ -158,13 +164,15 @@ def _expiries(settings: Settings) -> Callable[[], dict[tuple[str, str], float]]:
     return expiry.earliest
 
 
-def _node_metrics(settings: Settings, leads: Callable[[], bool]) -> Callable[[], list[Metric]]:
+def _node_metrics(
+    settings: Settings, leads: Callable[[], bool], fleet: SlurmFleet
+) -> Callable[[], list[Metric]]:
     """Start to follow the cluster's nodes, if there is a cluster."""
     if settings.cluster is None:
         return list
     from cw_snapshot.coordinator.admin.status.node_metrics import NodeMetrics, read_nodes
 
-    nodes = NodeMetrics(partial(read_nodes, settings), leads, note)
+    nodes = NodeMetrics(lambda: read_nodes(settings, fleet.queue()), leads, note)
     nodes.start()
     return nodes.families
 

@@ -103,6 +103,7 @@ def resume_or_run_command(
     """
     with heavy_imports():
         from cw_snapshot.coordinator.recovery.resume.attempts import resume
+        from cw_snapshot.coordinator.recovery.resume.other_runs import NewRun
         from cw_snapshot.coordinator.recovery.resume.supervised import FileOptions, SupervisedJob
 
     if (on_signal or queue_again) and detach:
@@ -123,7 +124,10 @@ def resume_or_run_command(
         defer_until_supervised()
         job.restore(ref)
 
-    done = resume(job.repository, request.job, restore, note, owner, strict=strict)
+    run = NewRun.of(request.job, request.command, os.environ, context.store())
+    done = resume(
+        job.repository, request.job, restore, note, owner, strict=strict, is_other_runs=run.is_other_runs
+    )
     if done.snapshot is None:
         defer_until_supervised()
         print_start_notes(request, on_nodes=nodes is not None)

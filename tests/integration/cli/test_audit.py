@@ -135,6 +135,7 @@ RECORDED = {
 UNRECORDED = {
     "ps, logs, links, wait, status, list, repo key list, repo stats": "they show no memory",
     "status-page, weights follow": "they show no memory",
+    "cluster plugin": "it only compiles a file",
     "cluster init, cluster issue, cluster write, cluster rotate": "they only write files in their folder",
     "cluster check, cluster nodes, cluster savings, cluster status": "they touch no job and no snapshot",
     "network test, network probe, network plugin-path, goodput": "they touch no job and no snapshot",

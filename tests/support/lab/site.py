@@ -8,9 +8,11 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import signal
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 PROJECT = Path(__file__).parents[3]
@@ -34,6 +36,8 @@ done
 rm -rf /etc/cw-snapshot /var/lib/etcd
 mkdir -p /var/lib/cw-snapshot
 mount --no-mtab --bind "$2/state" /var/lib/cw-snapshot
+mkdir -p /run/cw-snapshot
+mount --no-mtab -t tmpfs -o mode=755 none /run/cw-snapshot
 cp "$2/../hosts" /etc/hosts
 echo up
 exec sleep infinity
@@ -91,6 +95,15 @@ class Site:
         """What a unit has printed, on all machines."""
         return "".join(f"== {log}\n{log.read_text()}" for log in sorted(self.folder.glob(f"*/{unit}.log")))
 
+    def kill_all(self, machine: str) -> None:
+        """Kill a machine's processes, but for the one that keeps its files."""
+        first = self._first[machine].pid
+        for number in (signal.SIGSTOP, signal.SIGKILL, signal.SIGKILL):  # none may see another's end
+            for process in Path("/proc").glob("[0-9]*"):
+                with suppress(OSError):
+                    if int(process.name) != first and (process / "ns/net").samefile(f"/proc/{first}/ns/net"):
+                        os.kill(int(process.name), number)
+
     def end(self) -> None:
         for first in self._first.values():
             first.kill()
@@ -114,6 +127,10 @@ def systemctl(*words: str) -> None:
     *verb, name = words
     assert verb in (["restart"], ["enable", "--now"]), words
     assert PACKAGES[name] in _INSTALLED.read_text(), f"{name} is not installed"
+    pid_file = Path(os.environ["LOGS"], f"{name}.pid")
+    if pid_file.exists() and Path(f"/proc/{pid_file.read_text()}/exe").exists():
+        assert verb != ["restart"], f"{name} runs"
+        return
     unit = ETCD_UNIT if name == "etcd" else (PROJECT / f"deploy/{name}.service").read_text()
     unit = unit.replace("\\\n", "").replace("%H", os.uname().nodename)
     unit = unit.replace("/usr/bin/cw-snapshot", f"{sys.prefix}/bin/cw-snapshot")
@@ -134,6 +151,7 @@ def systemctl(*words: str) -> None:
                 stdin=subprocess.DEVNULL, stdout=out, stderr=out,
             )  # fmt: skip
             assert line in values("ExecStart") or process.wait() == 0, log.read_text()
+    pid_file.write_text(str(process.pid))
     deadline = time.monotonic() + 120
     while READY[name] not in log.read_text():
         assert process.poll() is None and time.monotonic() < deadline, log.read_text()

@@ -19,6 +19,7 @@ from cw_snapshot.coordinator.host.logs import handler, lines
 from cw_snapshot.coordinator.node.monitoring import log_excerpts
 from cw_snapshot.coordinator.node.phases import upload
 from cw_snapshot.coordinator.node.quotas import calls, connections
+from cw_snapshot.coordinator.policy.slurm import reasons
 from cw_snapshot.coordinator.protocol import acceptor, deadlines
 from cw_snapshot.coordinator.protocol.messages import probes
 from cw_snapshot.coordinator.protocol.wire.service import KEEPALIVE
@@ -27,6 +28,7 @@ from cw_snapshot.coordinator.records.jobs.index.entries import RECENT
 from cw_snapshot.coordinator.records.operations import expiry
 from cw_snapshot.coordinator.records.store.interface import MAX_DOCUMENT_BYTES
 from cw_snapshot.coordinator.standby import request, service
+from cw_snapshot.coordinator.standby.slurm import service as slurm_service
 from cw_snapshot.snapshot.files.container import changes_take
 from cw_snapshot.snapshot.files.job_log.disk_reserve import RESERVE
 from cw_snapshot.snapshot.files.later import entries, moves
@@ -57,6 +59,12 @@ def test_the_page_has_the_values_of_the_code() -> None:
         **{f"size of {one.name}": [one.largest] for one in files},
         **{one.name: [one.each, one.total] for one in slots},
         service.CONTAINER.name: [service.CONTAINER.each],
+        "questions of a user's Slurm tasks on a node": [slurm_service._MOST_OF_USER],
+        "protected steps of a Slurm job": [
+            reasons.MOST_STEPS,
+            reasons.MOST_STEPS_AT_ONCE,
+            reasons.MOST_TASKS,
+        ],
         "nesting": [input_files.MAX_DEPTH],
         "values in a YAML file": [strict_yaml.MAX_VALUES],
         "characters of a job id, snapshot name or label": [MAX_IDENTITY_LENGTH],

@@ -9,11 +9,12 @@ from cw_snapshot._text import count_text, first_names
 from cw_snapshot.cli.base.tables import truncate
 from cw_snapshot.cli.status_page.markup import Html, tag
 from cw_snapshot.cli.status_page.savings_text import method_lines, saved_text
-from cw_snapshot.cli.status_page.texts import LONGEST, figure, span_text, utc_text
+from cw_snapshot.cli.status_page.texts import LONGEST, figure, fleet_jobs_text, span_text, utc_text
 from cw_snapshot.coordinator.admin.status.outages import NodeCondition, NodeOverview, OutageReport
 from cw_snapshot.coordinator.admin.status.overview import StatusOverview
 from cw_snapshot.coordinator.admin.status.risk import JobOverview
 from cw_snapshot.coordinator.admin.status.savings import RestartBaseline, add_up
+from cw_snapshot.coordinator.policy.slurm.view import FleetView, gpus_of
 
 _AT_ONCE = 5
 """How many outages, nodes with trouble, or recoveries are shown; the reader must click to see the rest."""
@@ -91,6 +92,38 @@ def cluster(found: StatusOverview) -> Iterator[Html]:
         rows.append(tag("details", tag("summary", title), *others))
     figures = tag("div.facts", _nodes_figure(found.nodes), _spares_figure(found.nodes), _store_figure(found))
     yield tag("section", tag("h2", "Cluster"), tag("div.card.lines", figures, *rows), id="cluster")
+
+
+def fleet(view: FleetView | None) -> Iterator[Html]:
+    """Yield the section about all of the scheduler's running jobs."""
+    if view is None:
+        return
+    figures = [figure("Protected jobs", f"{len(view.protected):,} of {len(view.jobs):,}", "that Slurm runs")]
+    if gpus_of(view.jobs):
+        figures.append(figure("Protected GPUs", f"{gpus_of(view.protected):,} of {gpus_of(view.jobs):,}", ""))
+    rows = [
+        tag(
+            "p",
+            tag("b", fleet_jobs_text(jobs)),
+            f": {truncate(jobs[0].explanation, LONGEST)}",
+            tag("span.dim", f" · Fix: {jobs[0].fix}"),
+        )
+        for jobs in view.by_reason
+    ]
+    rows += [
+        tag(
+            "p.watch",
+            tag("b", fleet_jobs_text([job])),
+            f" has started from the top: {truncate(job.started_anew, LONGEST)}",
+        )
+        for job in view.restarted
+    ]
+    yield tag(
+        "section",
+        tag("h2", "Fleet"),
+        tag("div.card.lines", tag("div.facts", *figures), *first_few(rows)),
+        id="fleet",
+    )
 
 
 def _nodes_figure(nodes: Sequence[NodeOverview]) -> Html:

@@ -6,6 +6,7 @@ from cw_snapshot._text import count_text
 from cw_snapshot.cli.base.tables import truncate
 from cw_snapshot.coordinator.admin.status.overview import StatusOverview
 from cw_snapshot.coordinator.admin.status.risk import RiskLevel
+from cw_snapshot.coordinator.policy.slurm.view import FleetView
 
 TITLES = {
     RiskLevel.RISK: "At risk",
@@ -31,7 +32,13 @@ def headline_of(found: StatusOverview) -> tuple[RiskLevel, str]:
         return RiskLevel.WATCH, f"The link {truncate(str(faults[0].link), _HEADLINE_LINK)} is faulty"
     if found.unread and RiskLevel.RISK not in levels:
         return RiskLevel.WATCH, "Some facts could not be read"
+    return _of_jobs(levels, found.fleet)
+
+
+def _of_jobs(levels: list[RiskLevel], fleet: FleetView | None) -> tuple[RiskLevel, str]:
     worst = min(levels, default=RiskLevel.OVER)
+    if fleet and fleet.jobs:
+        return min(worst, RiskLevel.WATCH if fleet.by_reason else RiskLevel.SAFE), fleet.headline
     if worst is RiskLevel.OVER:
         return worst, "No job runs here"
     return worst, f"{count_text(levels.count(worst), 'job')} {TITLES[worst].lower()}"

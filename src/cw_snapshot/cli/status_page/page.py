@@ -46,6 +46,7 @@ def render(found: StatusOverview) -> bytes:
     main = tag(
         "main",
         *cluster_sections.outages(found),
+        *cluster_sections.fleet(found.fleet),
         *cluster_sections.cluster(found),
         *([] if clear else network),
         *_problems(found),

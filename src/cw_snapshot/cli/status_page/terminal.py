@@ -9,12 +9,13 @@ from typing import Any
 import click
 
 from cw_snapshot._text import first_names
-from cw_snapshot.cli.base.tables import print_table, printable
+from cw_snapshot.cli.base.tables import print_table, printable, truncate
 from cw_snapshot.cli.status_page.headline import headline_of
-from cw_snapshot.cli.status_page.texts import span_text, utc_text
+from cw_snapshot.cli.status_page.texts import LONGEST, fleet_jobs_text, span_text, utc_text
 from cw_snapshot.coordinator.admin.status.outages import NodeOverview, OutageReport
 from cw_snapshot.coordinator.admin.status.overview import StatusOverview
 from cw_snapshot.coordinator.admin.status.risk import Risk, RiskLevel
+from cw_snapshot.coordinator.policy.slurm.view import FleetView
 from cw_snapshot.coordinator.schedulers.host_lists import compress
 
 _NAMED_JOBS = 5
@@ -39,6 +40,7 @@ def to_json(found: StatusOverview) -> dict[str, Any]:
             }
             for risk in _current_jobs(found)
         ],
+        "fleet": found.fleet.to_json() if found.fleet else None,
         "down": [asdict(outage) for outage in found.outages],
         "warnings": _warnings(found),
         "unread": found.unread,
@@ -50,6 +52,8 @@ def print_overview(found: StatusOverview) -> None:
     click.echo(f"{headline_of(found)[1]}  ({utc_text(found.at)} UTC)")
     for outage in found.outages:
         _print_lines(["", *_outage_lines(outage, found.at)])
+    if found.fleet:
+        _print_lines(list(_fleet_lines(found.fleet, headline_of(found)[1])))
     if found.nodes:
         click.echo()
         print_table(("NODES", "STATE", "USE"), _node_rows(found.nodes))
@@ -91,6 +95,16 @@ def _warnings(found: StatusOverview) -> list[str]:
     return warnings
 
 
+def _fleet_lines(fleet: FleetView, headline: str) -> Iterator[str]:
+    if fleet.headline != headline:
+        yield from ("", fleet.headline)
+    for jobs in fleet.by_reason:
+        yield f"  {fleet_jobs_text(jobs)}: {truncate(jobs[0].explanation, LONGEST)}"
+        yield f"    Fix: {jobs[0].fix}"
+    for job in fleet.restarted[:_NAMED_JOBS]:
+        yield f"  {fleet_jobs_text([job])} has started from the top: {truncate(job.started_anew, LONGEST)}"
+
+
 def _outage_lines(outage: OutageReport, now: float) -> Iterator[str]:
     duration = "" if outage.since is None else f" for {span_text(now - outage.since)}"
     yield f"job {outage.job} is down{duration}: {outage.cause}"
@@ -117,6 +131,8 @@ def _use(node: NodeOverview) -> str:
     uses = []
     if node.jobs:
         uses.append(f"job {first_names(node.jobs, _NAMED_JOBS)}")
+    elif node.slurm_jobs:
+        uses.append(f"Slurm job {first_names(node.slurm_jobs, _NAMED_JOBS)}")
     if node.drained:
         uses.append(f"drained: {node.drained}")
     if node.is_free_spare:

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 
+from cw_snapshot._text import count_text, first_names
 from cw_snapshot.cli.status_page.markup import Html, tag
+from cw_snapshot.coordinator.policy.slurm.view import FleetJob, gpus_of
 
 LONGEST = 1500
 """Commands and messages are truncated to this many characters."""
@@ -30,3 +33,10 @@ def figure(label: str, value: str, remark: str, tone: str = "") -> Html:
     """
     selector = f"span.figure.{tone}" if tone else "span.figure"
     return tag(selector, tag("small.label", label), tag("b", value), tag("small", remark))
+
+
+def fleet_jobs_text(jobs: Sequence[FleetJob]) -> str:
+    """Return words such as "jobs 7 (ada), 9 (bob), with 16 GPUs"."""
+    names = first_names([f"{job.id} ({job.user})" for job in jobs], 5)
+    gpus = f", with {count_text(gpus_of(jobs), 'GPU')}" if gpus_of(jobs) else ""
+    return f"{'job' if len(jobs) == 1 else 'jobs'} {names}{gpus}"

@@ -15,6 +15,7 @@ from cw_snapshot.coordinator.protocol.messages import (
     prune,
     restore,
     same_step,
+    slurm,
     surveys,
     topics,
 )
@@ -24,7 +25,19 @@ from cw_snapshot.coordinator.protocol.messages.checks import BadMessageError, ch
 def declared_types():
     """Return the types of question and answer for each declared topic."""
     types = {}
-    for module in (checkup, containers, gpu, mirror, probes, prune, restore, same_step, surveys, topics):
+    for module in (
+        checkup,
+        containers,
+        gpu,
+        mirror,
+        probes,
+        prune,
+        restore,
+        same_step,
+        slurm,
+        surveys,
+        topics,
+    ):
         for topic in vars(module).values():
             if isinstance(topic, topics.Topic):
                 types[topic] = type_arguments(topic)

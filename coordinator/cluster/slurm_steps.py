@@ -1,0 +1,77 @@
+"""Finds the tasks of Slurm's steps on their nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+
+from cw_snapshot.coordinator.cluster.agents import Cluster, ask_each
+from cw_snapshot.coordinator.protocol.messages.slurm import SLURM_TASKS, SlurmTasksQuestion, WrappedTask
+from cw_snapshot.coordinator.records.commands import digest
+from cw_snapshot.coordinator.records.slurm.job_record import UnprotectedReason
+from cw_snapshot.errors import CwError
+
+ANSWER_TIME = timedelta(seconds=5)
+"""Short, because a dead node must not use up the grace time of other jobs."""
+
+
+@dataclass(slots=True)
+class StepSurvey:
+    """The tasks of one step by rank, each with its node."""
+
+    placed: list[tuple[str, WrappedTask]] = field(default_factory=list)
+    silent: list[str] = field(default_factory=list)
+    reason: UnprotectedReason | None = None
+
+    @property
+    def tasks(self) -> list[WrappedTask]:
+        return [task for _, task in self.placed]
+
+    @property
+    def nodes(self) -> list[str]:
+        return [node for node, _ in self.placed]
+
+    @property
+    def is_complete(self) -> bool:
+        size = len(self.placed)
+        return size > 0 and all(
+            (task["rank"], task["size"]) == (rank, size) for rank, task in enumerate(self.tasks)
+        )
+
+    @property
+    def layout(self) -> str:
+        """Return a digest of which tasks share a node."""
+        first_ranks: dict[str, int] = {}
+        return digest(str([first_ranks.setdefault(node, rank) for rank, node in enumerate(self.nodes)]))
+
+
+def survey_steps(cluster: Cluster, steps: Mapping[str, tuple[int, Sequence[str]]]) -> dict[str, StepSurvey]:
+    """Ask each node once.
+
+    :param steps: the uid and the nodes of each step, by JOB.STEP.
+    """
+    questions: dict[str, SlurmTasksQuestion] = {}
+    for name, (uid, nodes) in steps.items():
+        for node in nodes:
+            questions.setdefault(node, {"steps": {}})["steps"][name] = uid
+    with cluster.connect([node for node in questions if node in cluster.nodes]) as clients:
+        asked = {node: (client, questions[node]) for node, client in clients.items()}
+        answers = ask_each(SLURM_TASKS, asked, ANSWER_TIME, only_reads=True)
+    surveys = {name: StepSurvey() for name in steps}
+    for node, question in questions.items():
+        answer = answers.get(node)
+        for name in question["steps"]:
+            survey = surveys[name]
+            if answer is None or isinstance(answer, CwError):
+                survey.silent.append(node)
+            elif name in answer["steps"]:
+                here = answer["steps"][name]
+                survey.placed += [(node, task) for task in here["tasks"]]
+                if here["reason"] == "no-agent":
+                    survey.silent.append(node)
+                elif here["reason"]:
+                    survey.reason = survey.reason or UnprotectedReason(here["reason"], here["evidence"])
+    for survey in surveys.values():
+        survey.placed.sort(key=lambda pair: pair[1]["rank"])
+    return surveys

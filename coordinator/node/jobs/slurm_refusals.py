@@ -1,0 +1,48 @@
+"""Refuses to take a task of an unchanged Slurm job whose snapshot would do harm when it is resumed."""
+
+from __future__ import annotations
+
+from cw_snapshot.coordinator.host.slurm_allocation import UNCHANGED_LABEL
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
+from cw_snapshot.coordinator.records.jobs.standbys import pid_of
+from cw_snapshot.coordinator.records.slurm import local_tasks
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.files.temporary.locations import environment_of
+from cw_snapshot.snapshot.runtimes.slurm_tasks import has_mpi_client
+
+
+class SlurmTaskRefusedError(CwError):
+    """This task of Slurm is not taken, because it {why}.
+
+    Fix: {fix}
+    """
+
+    code = "slurm-task-refused"
+    exit_code = ExitCode.REFUSED
+
+
+def check_signal(record: JobRecord | None) -> None:
+    """Refuse a task that is shutting down. Resumed, it would exit with 0, and Slurm would say COMPLETED.
+
+    Call this again in the pause, once the pending signals are saved.
+    """
+    wrapper = _wrapper_of(record)
+    facts = local_tasks.read(wrapper) if wrapper else None
+    if facts and facts.state == "terminating":
+        raise SlurmTaskRefusedError(
+            why="has got SIGTERM, and may be shutting down",
+            fix="use an earlier snapshot. To tell a job something, send it another signal.",
+        )
+
+
+def check_mpi(record: JobRecord | None) -> None:
+    """Refuse a task that has begun to use MPI since it was adopted."""
+    wrapper = _wrapper_of(record)
+    if wrapper and has_mpi_client(wrapper, environment_of(wrapper)):
+        raise SlurmTaskRefusedError(
+            why="is connected to Slurm's MPI server", fix="give srun --mpi=none, unless the job uses MPI."
+        )
+
+
+def _wrapper_of(record: JobRecord | None) -> int | None:
+    return pid_of(record.standby) if record and UNCHANGED_LABEL in record.labels else None

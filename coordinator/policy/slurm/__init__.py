@@ -1,0 +1,1 @@
+"""The policy runner's part in protecting unchanged Slurm jobs (docs/internals/slurm.md)."""

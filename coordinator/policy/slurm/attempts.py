@@ -1,0 +1,121 @@
+"""Keeps the records of Slurm's jobs in step with its queue: their attempts, steps and ends."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Iterable, Mapping
+
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
+from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
+from cw_snapshot.coordinator.records.slurm.job_record import ProtectedStep, RequeueCause, SlurmJobRecord
+from cw_snapshot.coordinator.schedulers import slurm_queue
+from cw_snapshot.coordinator.schedulers.slurm_queue import QueuedJob
+from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
+
+_WHOLE_QUEUE_SECONDS = 60
+JOBS_IN_A_LOOK = 200
+"""How many starts, and how many ends, one look records. A large array must not delay a preempted job."""
+
+
+class AttemptTracker:
+    def __init__(self, documents: SlurmDocuments, jobs: ClusterJobStore, log: Callable[[str], None]) -> None:
+        self._documents = documents
+        self._jobs = jobs
+        self._log = log
+        self._listed_at = -math.inf
+        self._owners_of_unknown: set[int] = set()
+
+    def note_queue(self, jobs: Iterable[QueuedJob], records: Mapping[int, SlurmJobRecord]) -> None:
+        """Call this first in each look."""
+        known = {number for number, record in records.items() if record.steps}
+        self._owners_of_unknown = {job.uid for job in jobs if job.runs and job.number not in known}
+
+    def _choose_files(self, record: SlurmJobRecord) -> None:
+        """A checkpoint in the job's folder may be of its owner's other job, whose folders we don't know."""
+        record.files = "rewind" if record.uid in self._owners_of_unknown else "set-aside"
+
+    def follow(self, job: QueuedJob, record: SlurmJobRecord | None, steps: Collection[str]) -> SlurmJobRecord:
+        """Return the record of a running job.
+
+        :param record: as it was before Slurm listed the steps, so that a missing step has ended.
+        """
+        if record and _is_of_another_job(record, job):
+            self._end(record)
+            record = None
+        if record is None:
+            record = SlurmJobRecord(job.number, job.uid, job.attempt, job.started, job.hostlist, job.labels)
+            self._documents.create(record)
+        if record.attempt < job.attempt:
+            cause = slurm_queue.cause_of_requeue(record)
+            return self._documents.change(
+                record, lambda stored: stored.begin_attempt(job.attempt, job.started, job.hostlist, cause)
+            )
+        # A preempted step may have died of its SIGTERM, and must resume from its last snapshot.
+        gone = [step for step in record.running if step.step not in (*steps, BATCH) and not job.preempted]
+        self.stop(gone)
+
+        def update(stored: SlurmJobRecord) -> None:
+            stored.labels = job.labels
+            stored.has_begun |= bool(steps)
+            stored.reasons = {step: why for step, why in stored.reasons.items() if step in (*steps, BATCH)}
+            for step in gone:
+                stored.end_step(step.id, "finished")
+            if job.preempted:
+                stored.note_cause(RequeueCause.PREEMPTION)
+                self._choose_files(stored)
+
+        return self._documents.change_if_needed(record, update)
+
+    def follow_others(self, records: Collection[SlurmJobRecord], queue: Mapping[int, QueuedJob]) -> None:
+        """Note why these jobs have lost their nodes, and which of them have ended for good."""
+        unclosed = [record for record in records if not record.is_over]
+        # Those first whose cause Slurm is about to forget.
+        unclosed.sort(key=lambda record: not record.unfinished)
+        for record in unclosed[:JOBS_IN_A_LOOK]:
+            with isolate_job_errors(f"{record.number} of Slurm", self._log):
+                if record.steps:
+                    self._close_attempt(record, queue.get(record.number))
+                else:
+                    self._end(record)
+        waiting = [record for record in records if record.steps]
+        if waiting and runtime.monotonic() - self._listed_at > _WHOLE_QUEUE_SECONDS:
+            self._listed_at = runtime.monotonic()
+            alive = slurm_queue.jobs_not_ended()
+            ended = [record for record in waiting if record.number not in alive]
+            for record in ended[:JOBS_IN_A_LOOK]:
+                self._end(record)
+            if len(ended) > JOBS_IN_A_LOOK:
+                self._listed_at = -math.inf
+
+    def stop(self, steps: Iterable[ProtectedStep]) -> None:
+        """Record that nobody is to take these steps or wait for them."""
+        for job in filter(None, (self._jobs.find(step.id) for step in steps)):
+            if not job.stopped:
+                self._jobs.mark_stopped(job)
+
+    def _close_attempt(self, record: SlurmJobRecord, job: QueuedJob | None) -> None:
+        # Read first: the next attempt's restore may replace these, and `mark_stopped` then leaves them alone.
+        own = [self._jobs.find(step.id) for step in record.steps if step.attempt == record.attempt]
+        cause = RequeueCause.PREEMPTION if job and job.preempted else slurm_queue.cause_of_requeue(record)
+
+        def note_end(stored: SlurmJobRecord) -> None:
+            stored.note_cause(cause)
+            self._choose_files(stored)
+
+        if self._documents.change(record, note_end).attempt == record.attempt:
+            for step_job in filter(None, own):
+                self._jobs.mark_stopped(step_job)
+            self._documents.change(record, lambda stored: setattr(stored, "is_over", True))
+
+    def _end(self, record: SlurmJobRecord) -> None:
+        self.stop(record.steps)
+        self._documents.end(record, runtime.time())
+
+
+def _is_of_another_job(record: SlurmJobRecord, job: QueuedJob) -> bool:
+    """Slurm uses a number again after MaxJobId, or when it has lost its state."""
+    if record.uid != job.uid or job.attempt < record.attempt:
+        return True
+    return job.attempt == record.attempt and job.started != record.started

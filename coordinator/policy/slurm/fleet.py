@@ -1,0 +1,97 @@
+"""Connects the policy runner to Slurm's queue. Quick to import: a runner without Slurm loads no more."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from prometheus_client import Metric
+from prometheus_client.core import GaugeMetricFamily
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL, UNCHANGED_LABEL, AllocationEndTimes
+from cw_snapshot.coordinator.policy.config.model import PolicyDocument
+from cw_snapshot.coordinator.policy.config.rules import RunningJob
+from cw_snapshot.coordinator.policy.election import Election
+from cw_snapshot.coordinator.policy.jobs.state import PolicyJobState, PolicyTask
+from cw_snapshot.coordinator.policy.slurm.view import TakenJob
+from cw_snapshot.coordinator.policy.tasks import TaskExecutor
+from cw_snapshot.coordinator.schedulers import slurm_queue
+from cw_snapshot.errors import UsageError
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.policy.slurm.watcher import SlurmWatcher
+
+
+class SlurmFleet(AllocationEndTimes):
+    """Also answers for the jobs' time limits, so that Slurm is not asked for each."""
+
+    def __init__(self, election: Election, log: Callable[[str], None]) -> None:
+        super().__init__()
+        self._election = election
+        self._log = log
+        self._watcher: SlurmWatcher | None = None
+        self._has_watcher = asyncio.Event()
+        self._taken: list[TakenJob] = []
+
+    def set_policy(self, document: PolicyDocument, settings: Settings, executor: TaskExecutor) -> None:
+        """:raises UsageError: a policy has `unchanged_jobs`, and the cluster has no store."""
+        is_needed = any(policy.unchanged_jobs for policy in document.policies)
+        if is_needed and not self._election.status.shared:
+            raise UsageError(
+                what="`unchanged_jobs` needs a cluster with a store; see docs/guides/slurm-cluster.md"
+            )
+        has_slurm = self._election.status.shared and settings.ask_slurm and slurm_queue.is_configured()
+        if self._watcher is None and (is_needed or has_slurm):
+            from cw_snapshot.coordinator.policy.slurm.watcher import SlurmWatcher  # it imports gRPC
+
+            self._watcher = SlurmWatcher(settings, self._election, self._log)
+            self._has_watcher.set()
+        if self._watcher:
+            self._watcher.set_policy(document, settings, executor)
+
+    async def run(self, on_change: Callable[[], None]) -> None:
+        await self._has_watcher.wait()
+        assert self._watcher is not None
+        await self._watcher.run(on_change)
+
+    def end_time(self, labels: Mapping[str, str], recorded_end: float | None) -> float | None:
+        if UNCHANGED_LABEL not in labels or self._watcher is None:
+            return super().end_time(labels, recorded_end)
+        return self._watcher.end_time(labels.get(JOB_LABEL, ""))
+
+    def note_jobs(self, jobs: Sequence[RunningJob], states: Mapping[str, PolicyJobState]) -> None:
+        self._taken = []
+        for job in (job for job in jobs if JOB_LABEL in job.labels and job.id in states):
+            stats = states[job.id].stats
+            has_snapshot = bool(stats.newest or (job.shared and job.shared.restored_from))
+            failure = stats.failing.get(PolicyTask.TAKE.value, "")
+            self._taken.append(
+                TakenJob(job.id, job.labels[JOB_LABEL], job.owner, has_snapshot, True, failure)
+            )
+
+    def queue(self) -> list[slurm_queue.QueuedJob]:
+        return list(self._watcher.queue.values()) if self._watcher else []
+
+    def families(self) -> list[Metric]:
+        view = self._watcher.view(self._taken) if self._watcher else None
+        if view is None:
+            return []
+        jobs = Counter({"protected": 0})
+        gpus = Counter({"protected": 0})
+        for job in view.jobs:
+            jobs[job.code or "protected"] += 1
+            gpus[job.code or "protected"] += job.gpus
+        text = "by `protected`, or the reason why they are not."
+        families = [
+            GaugeMetricFamily(
+                "cw_snapshot_fleet_jobs", f"The scheduler's running jobs, {text}", labels=["state"]
+            ),
+            GaugeMetricFamily("cw_snapshot_fleet_gpus", f"The GPUs of those jobs, {text}", labels=["state"]),
+        ]
+        for family, counts in zip(families, (jobs, gpus), strict=True):
+            for state, number in counts.items():
+                family.add_metric([state], number)
+        return [*families]

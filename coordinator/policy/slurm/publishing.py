@@ -1,0 +1,65 @@
+"""Turns the policy file into the rules of the plugin, and sends those to the nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from cw_snapshot.coordinator.cluster.agents import Cluster, ask_each
+from cw_snapshot.coordinator.cluster.slurm_steps import ANSWER_TIME
+from cw_snapshot.coordinator.policy.config.model import PolicyDocument
+from cw_snapshot.coordinator.policy.config.rules import rules_of
+from cw_snapshot.coordinator.protocol.messages.slurm import SLURM_RULES, SlurmRulesQuestion
+from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, FleetRule, plugin_text
+from cw_snapshot.errors import CwError
+
+
+def fleet_of(document: PolicyDocument, repository: str, slurm_conf: Mapping[str, str]) -> FleetDocument:
+    """Return what the runner applies, with what is wrong in Slurm's configuration."""
+    options = rules_of(document)
+    rules = [
+        FleetRule(
+            policy.name,
+            policy.unchanged_jobs,
+            _patterns(policy.selector.partition),
+            _patterns(policy.selector.account),
+            _patterns(policy.selector.user),
+            options[policy.name].gpu,
+            round(policy.resume_wait.total_seconds()),
+        )
+        for policy in document.policies
+        if policy.unchanged_jobs
+    ]
+    # cw-task could not hold a SIGTERM then, and the job would get each signal twice.
+    obstacle = ""
+    if slurm_conf.get("ProctrackType") != "proctrack/cgroup":
+        obstacle = f"ProctrackType={slurm_conf.get('ProctrackType')}"
+    if slurm_conf.get("SignalChildrenProcesses") == "yes":
+        obstacle = "SignalChildrenProcesses=yes"
+    warnings = []
+    if slurm_conf.get("JobFileAppend", "").lower() not in ("1", "yes"):
+        warnings.append("a resumed job loses its earlier output; set JobFileAppend=1 in slurm.conf")
+    if slurm_conf.get("JobAcctGatherType") == "jobacct_gather/linux":
+        warnings.append(
+            "sacct misses resumed tasks; set JobAcctGatherType=jobacct_gather/cgroup in slurm.conf"
+        )
+    if "enable_stepmgr" in slurm_conf.get("SlurmctldParameters", ""):
+        warnings.append(
+            "steps that `squeue --steps` omits are not protected; remove enable_stepmgr from slurm.conf"
+        )
+    return FleetDocument(rules, repository if document.store else "", obstacle, warnings if rules else [])
+
+
+def _patterns(given: str | list[str] | None) -> list[str]:
+    if given is None:
+        return ["*"]
+    return [given] if isinstance(given, str) else given
+
+
+def send_rules(fleet: FleetDocument, cluster: Cluster) -> list[str]:
+    """Return the nodes that have taken the rules."""
+    question = SlurmRulesQuestion(text=plugin_text(fleet))
+    with cluster.connect(list(cluster.nodes)) as clients:
+        answers = ask_each(
+            SLURM_RULES, {node: (client, question) for node, client in clients.items()}, ANSWER_TIME
+        )
+    return [node for node, answer in answers.items() if not isinstance(answer, CwError)]

@@ -1,0 +1,108 @@
+"""Saves all steps of a job that is about to lose its nodes, and requeues it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.policy.config.rules import JobRules
+from cw_snapshot.coordinator.policy.jobs.state import JobStats, PolicyTask
+from cw_snapshot.coordinator.policy.schedule.due import RunOutcome, RunReason
+from cw_snapshot.coordinator.policy.slurm.adoption import SelectedJob
+from cw_snapshot.coordinator.policy.tasks import TaskExecutor
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
+from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
+from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, SlurmJobRecord
+from cw_snapshot.coordinator.schedulers import slurm_queue
+
+_WHILE_BUSY_SECONDS = 1.0
+_AFTER_FAILURE_SECONDS = 4.0
+"""An agent may be restarting."""
+_TRIES = 3
+
+
+def is_due(chosen: SelectedJob, rules: JobRules, now: float) -> bool:
+    job = chosen.job
+    record = chosen.record
+    if chosen.rule.mode != "protect":
+        return False
+    if record.save == "failed":
+        return bool(chosen.stopped_steps) and not _needs_grace_time(chosen)
+    # A short time limit must leave time for work.
+    lead = min(rules.grace.total_seconds(), (job.ends - job.started) / 2)
+    is_at_limit = record.continues and record.running and 0 < job.ends < now + lead
+    return bool(record.save or job.preempted or is_at_limit or chosen.stopped_steps)
+
+
+def _needs_grace_time(chosen: SelectedJob) -> bool:
+    return bool(chosen.job.preempted and chosen.steps.keys() - chosen.stopped_steps)
+
+
+@dataclass(frozen=True, slots=True)
+class JobSaver:
+    """One save. Another runner may repeat it from any point."""
+
+    chosen: SelectedJob
+    rules: JobRules
+    executor: TaskExecutor
+    documents: SlurmDocuments
+    jobs: ClusterJobStore
+    log: Callable[[str], None]
+    leads: Callable[[], bool]
+
+    async def run(self, room: asyncio.Semaphore) -> None:
+        """:param room: limits the saves at once. The tasks hold their SIGTERM while this waits for it."""
+        job = self.chosen.job
+        record = await self._change(lambda stored: setattr(stored, "save", stored.save or "saving"))
+        if record.attempt != job.attempt:
+            return
+        async with room:
+            results = await asyncio.gather(*(self._save(step.id) for step in record.running))
+        if not (all(results) or self.leads()):
+            return  # a former leader's takes are refused; the next leader saves the job
+        # A job that has not reached its saved step yet has nothing new to lose.
+        is_saved = all(results) and bool(record.unfinished)
+        if is_saved and job.preempted and self.chosen.steps.keys() - record.protected_numbers:
+            return  # a requeue would end the grace time of those steps; the next look comes back here
+        # The tasks of a stopped step wait for ever.
+        requeues = is_saved or (any(results) and not _needs_grace_time(self.chosen))
+
+        def conclude(stored: SlurmJobRecord) -> None:
+            stored.save = "saved" if requeues else "failed"
+            if requeues:
+                stored.note_cause(RequeueCause.SAVED)
+
+        if (await self._change(conclude)).attempt != job.attempt:
+            return
+        if requeues:
+            await asyncio.to_thread(slurm_queue.requeue, job)
+            self.log(f"Slurm job {job.name}: {'saved' if is_saved else 'partly saved'} and requeued")
+        elif results:
+            self.log(f"Slurm job {job.name}: not saved; it gets Slurm's signals")
+
+    async def _change(self, edit: Callable[[SlurmJobRecord], None]) -> SlurmJobRecord:
+        return await asyncio.to_thread(self.documents.change, self.chosen.record, edit)
+
+    async def _save(self, job: str) -> bool:
+        """Take one step and stop it. Return whether it is stopped."""
+        # The job's record says whether it has GPUs.
+        rules = replace(self.rules, stop_on_notice=True, gpu=False)
+        why = RunReason.NOTICE if self.chosen.job.preempted else RunReason.TIME_LIMIT
+        failures = 0
+        while self.leads() and not 0 < self.chosen.job.ends < runtime.time():
+            record = await asyncio.to_thread(self.jobs.find, job)
+            if record is None or record.should_run is False:
+                return record is not None and record.stop_asked
+            outcome = await self.executor.execute(
+                PolicyTask.TAKE, job, rules, why, JobStats(owner=record.owner)
+            )
+            if outcome in (RunOutcome.GOOD, RunOutcome.IN_SAVE):
+                return True
+            is_busy = outcome is RunOutcome.BUSY  # a regular take is under way
+            failures += not is_busy
+            if failures == _TRIES:
+                break
+            await asyncio.sleep(_WHILE_BUSY_SECONDS if is_busy else _AFTER_FAILURE_SECONDS)
+        return False

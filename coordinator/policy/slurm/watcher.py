@@ -1,0 +1,245 @@
+"""The leading runner's loops over Slurm's queue. Each look asks Slurm twice, however many jobs there are."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
+
+from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
+from cw_snapshot.coordinator.config.open_repository import open_repository
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
+from cw_snapshot.coordinator.policy.config.model import PolicyDocument
+from cw_snapshot.coordinator.policy.config.rules import JobRules, rules_of
+from cw_snapshot.coordinator.policy.election import Election
+from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
+from cw_snapshot.coordinator.policy.slurm import expiry, publishing, saving
+from cw_snapshot.coordinator.policy.slurm.adoption import SelectedJob, StepAdopter
+from cw_snapshot.coordinator.policy.slurm.attempts import JOBS_IN_A_LOOK, AttemptTracker
+from cw_snapshot.coordinator.policy.slurm.reasons import by_slurms_facts
+from cw_snapshot.coordinator.policy.slurm.view import FleetView, TakenJob, view_of
+from cw_snapshot.coordinator.policy.tasks import TaskExecutor
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
+from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
+from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, rule_for
+from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
+from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.schedulers import slurm_queue
+from cw_snapshot.coordinator.schedulers.slurm_queue import QueuedJob
+from cw_snapshot.errors import CwError
+from cw_snapshot.storage.catalog.repository import Repository
+
+_LOOK_SECONDS = 5.0
+"""A preemption is seen this late at most."""
+_IDLE_LOOK_SECONDS = 60.0
+"""If no policy has `unchanged_jobs`, only the metrics need the queue."""
+_RENEW_SECONDS = 300.0
+"""For Slurm's configuration, and for the rules of a node that was installed anew."""
+_EXPIRY_SECONDS = 3600.0
+_SAVES_AT_ONCE = 64
+
+
+class SlurmWatcher:
+    """Call :meth:`set_policy` first."""
+
+    def __init__(self, settings: Settings, election: Election, log: Callable[[str], None]) -> None:
+        self._settings = settings
+        self._election = election
+        self._log = log
+        self._documents = SlurmDocuments(open_store(settings))
+        self._jobs = ClusterJobStore.of(settings)
+        self._problems: list[str] = []
+        self._logged: set[str] = set()
+        self._tracker = AttemptTracker(self._documents, self._jobs, self._problems.append)
+        self._adopter = StepAdopter(self._documents, self._jobs, self._tracker, self._problems.append)
+        self._fleet: FleetDocument | None = None
+        self._renewed_at = -math.inf
+        self._looked_at = -math.inf
+        self._cluster_name = ""
+        self._told: dict[str, FleetDocument] = {}
+        """What each node has got."""
+        self.queue: dict[str, QueuedJob] = {}
+        self._records: dict[int, SlurmJobRecord] = {}
+        self._saves: dict[int, asyncio.Task[None]] = {}
+        self._room = asyncio.Semaphore(_SAVES_AT_ONCE)
+
+    def set_policy(self, document: PolicyDocument, settings: Settings, executor: TaskExecutor) -> None:
+        """:param settings: with the policy file's repository."""
+        self._policy = document
+        self._rules = rules_of(document)
+        self._settings = settings
+        self._executor = executor
+        self._renewed_at = -math.inf
+
+    async def run(self, on_change: Callable[[], None]) -> None:
+        """Work until cancelled. A dead node or a slow repository must delay no save, so each has a loop."""
+        try:
+            await asyncio.gather(
+                self._repeat("Slurm's jobs can't be followed", lambda: self._look(on_change), _LOOK_SECONDS),
+                self._repeat(
+                    "the nodes can't be given their rules",
+                    lambda: asyncio.to_thread(self._tell_nodes),
+                    _LOOK_SECONDS,
+                ),
+                self._repeat(
+                    "snapshots of ended jobs can't expire",
+                    lambda: asyncio.to_thread(self._expire),
+                    _EXPIRY_SECONDS,
+                ),
+            )
+        finally:
+            await asyncio.gather(*self._saves.values())  # their jobs are about to be killed
+
+    def view(self, taken: Sequence[TakenJob]) -> FleetView | None:
+        """None unless this runner has a recent list of Slurm's jobs."""
+        if self._fleet is None or not self._is_current():
+            return None
+        return view_of(self.queue.values(), self._fleet, self._records, taken, has_runner=True)
+
+    def end_time(self, name: str) -> float | None:
+        """Return a Slurm job's time limit: None if it is unknown, or no take is to come before it."""
+        job = self.queue.get(name) if self._is_current() else None
+        if job is None:
+            return None
+        record = self._records.get(job.number)
+        is_saved_here = job.preempted or not job.runs or (record and record.continues)
+        return None if is_saved_here else job.ends or None
+
+    def _is_current(self) -> bool:
+        return self._election.leads and runtime.monotonic() - self._looked_at < 2 * _IDLE_LOOK_SECONDS
+
+    async def _repeat(self, failure: str, work: Callable[[], Awaitable[None]], seconds: float) -> None:
+        logged = ""
+        while True:
+            if not self._election.leads:
+                self._renewed_at = -math.inf
+                await asyncio.sleep(1)
+                continue
+            try:
+                await work()
+                logged = ""
+            except Exception as error:  # the next round may work
+                log_unexpected(error)
+                why = [error.message, *error.evidence] if isinstance(error, CwError) else [repr(error)]
+                line = " ".join([f"{failure}:", *why])
+                if line != logged:
+                    self._log(line)
+                logged = line
+            await asyncio.sleep(seconds)
+
+    def _cluster(self) -> Cluster:
+        if self._settings.cluster is None:
+            raise NoClusterError()
+        return Cluster.load(self._settings.cluster)
+
+    def _renew(self) -> FleetDocument:
+        if self._fleet is None or runtime.monotonic() - self._renewed_at > _RENEW_SECONDS:
+            policy = self._policy
+            slurm_conf = slurm_queue.configuration()
+            self._cluster_name = slurm_conf.get("ClusterName", "")
+            fleet = publishing.fleet_of(policy, self._settings.repository or "", slurm_conf)
+            if fleet.rules or self._documents.fleet():
+                self._documents.publish(fleet)
+            self._fleet = fleet
+            self._renewed_at = runtime.monotonic() if policy is self._policy else -math.inf
+        return self._fleet
+
+    def _tell_nodes(self) -> None:
+        fleet = self._renew()
+        cluster = self._cluster()
+        untold = [node for node in cluster.nodes if self._told.get(node) is not fleet]
+        # A cluster that has never had such a policy gets no file and no socket.
+        if untold and (fleet.rules or self._documents.fleet()):
+            untold = publishing.send_rules(fleet, cluster.only(untold))
+        self._told |= dict.fromkeys(untold, fleet)
+
+    def _expire(self) -> None:
+        def opened() -> Repository:
+            return audit.audit_deletions(self._settings, open_repository(self._settings))
+
+        for snapshot in expiry.expire(self._documents, opened, runtime.time()):
+            self._log(f"deleted {snapshot}: its Slurm job has ended {expiry.KEPT.days} days ago")
+
+    async def _look(self, on_change: Callable[[], None]) -> None:
+        fleet = self._fleet
+        if fleet is None or (not fleet.rules and runtime.monotonic() - self._looked_at < _IDLE_LOOK_SECONDS):
+            return
+        before = self._running_ids()
+        selected = await asyncio.to_thread(self._follow_queue, fleet)
+        if before != self._running_ids():
+            on_change()
+        documents = self._election.documents
+        self._saves = {number: task for number, task in self._saves.items() if not task.done()}
+        for chosen in selected:
+            rules = self._rules.get(chosen.rule.policy)
+            is_due = rules and saving.is_due(chosen, rules, runtime.time())
+            if documents and rules and is_due and chosen.job.number not in self._saves:
+                self._saves[chosen.job.number] = asyncio.create_task(
+                    self._save(chosen, replace(rules, term=documents.term))
+                )
+
+    def _running_ids(self) -> set[tuple[str, int]]:
+        return {(step.id, step.attempt) for record in self._records.values() for step in record.running}
+
+    async def _save(self, chosen: SelectedJob, rules: JobRules) -> None:
+        saver = saving.JobSaver(
+            chosen,
+            rules,
+            self._executor,
+            self._documents,
+            self._jobs,
+            self._log,
+            lambda: self._election.leads,
+        )
+        with isolate_job_errors(f"{chosen.job.name} of Slurm", self._log):
+            await saver.run(self._room)
+
+    def _follow_queue(self, fleet: FleetDocument) -> list[SelectedJob]:
+        leaders_state = self._election.documents
+        if leaders_state:
+            leaders_state.confirm()
+        # In this order: a recorded step that is missing while its job still runs has ended by itself.
+        records = self._documents.jobs()
+        steps = slurm_queue.running_steps() if fleet.rules else {}
+        queue = {job.number: job for job in slurm_queue.active_jobs()}
+        self._problems.clear()
+        self._tracker.note_queue(queue.values(), records)
+        selected = self._select(fleet, queue, records, steps)
+        self._adopter.look(selected, self._cluster(), self._cluster_name)
+        holding = {number for number, job in queue.items() if job.holds_nodes}
+        with isolate_job_errors("list of Slurm", self._problems.append):
+            self._tracker.follow_others([records[number] for number in records.keys() - holding], queue)
+        for line in set(self._problems) - self._logged:
+            self._log(line)
+        self._logged = set(self._problems)
+        self.queue = {job.name: job for job in queue.values()}
+        self._records = {chosen.job.number: chosen.record for chosen in selected}
+        self._looked_at = runtime.monotonic()
+        return selected
+
+    def _select(
+        self,
+        fleet: FleetDocument,
+        queue: Mapping[int, QueuedJob],
+        records: Mapping[int, SlurmJobRecord],
+        steps: Mapping[int, Mapping[str, str]],
+    ) -> list[SelectedJob]:
+        selected = []
+        new_jobs = 0
+        for job in (job for job in queue.values() if job.runs):
+            rule = rule_for(fleet.rules, job.partition, job.account, job.user)
+            if rule is None or by_slurms_facts(job, fleet):
+                continue
+            if job.number not in records and not job.preempted:
+                new_jobs += 1
+                if new_jobs > JOBS_IN_A_LOOK:
+                    continue
+            own_steps = steps.get(job.number, {})
+            with isolate_job_errors(f"{job.name} of Slurm", self._problems.append):
+                record = self._tracker.follow(job, records.get(job.number), own_steps)
+                selected.append(SelectedJob(job, rule, record, own_steps))
+        return selected

@@ -1,0 +1,65 @@
+"""Tells the snapshots of another run under the same job id, such as an earlier step of a batch script.
+
+Another command alone proves nothing: a restart may name other nodes, or a spare may have its own.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from cw_snapshot.coordinator.config import node_lists
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL, STEP_LABEL, with_allocation_labels
+from cw_snapshot.coordinator.protocol.messages.summary import job_of, summary_of
+from cw_snapshot.coordinator.records.commands import digests_of
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.local import read_records, tree_store
+from cw_snapshot.errors import CwError
+from cw_snapshot.storage.format.commit import Commit
+
+
+@dataclass(frozen=True, slots=True)
+class NewRun:
+    """A command that is about to be started or resumed, and what is known of the last run under its id."""
+
+    command: Sequence[str]
+    labels: Mapping[str, str]
+    last_command: Sequence[str] = ()
+    last_has_finished: bool = False
+    nodes: Sequence[str] = ()
+
+    @classmethod
+    def of(
+        cls, job: str, command: Sequence[str], environment: Mapping[str, str], records: JobRecords
+    ) -> NewRun:
+        runs = []
+        for store in (records, tree_store(records.state_dir, 0)):
+            runs += [
+                (v.record.incarnation, v.exit_code == 0, v.record.command)
+                for v in read_records([job], store.find)
+            ]
+        for known in filter(None, read_records([job], records.cluster.find)):
+            runs.append((known.incarnation, known.exit_code == 0, known.command))
+        _, has_finished, last_command = max(runs, default=(0, False, []))
+        nodes = [socket.gethostname()]
+        with dropping(CwError, ValueError):  # the variable is the user's
+            nodes += node_lists.parse(environment.get("SLURM_JOB_NODELIST", nodes[0]))
+        return cls(command, with_allocation_labels({}, environment), last_command, has_finished, nodes)
+
+    def is_other_runs(self, commit: Commit) -> bool:
+        taken = job_of(summary_of(commit))
+        theirs = taken.get("command")
+        nodes = {*self.nodes, *(tree.node for tree in commit.nodes)}
+        ours = digests_of(self.command, nodes).exact
+        if not theirs or digests_of(theirs, nodes).exact == ours:
+            return False
+        labels = taken.get("labels", {})
+        is_same_slurm_job = labels.get(JOB_LABEL) == self.labels.get(JOB_LABEL)
+        own_step = self.labels.get(STEP_LABEL)
+        if own_step and is_same_slurm_job and labels.get(STEP_LABEL, own_step) != own_step:
+            return True
+        # Without the second, this command would get the snapshot when it is restarted before its own first.
+        was_replaced = digests_of(self.last_command, nodes).exact == ours
+        return self.last_has_finished or was_replaced

@@ -1,0 +1,209 @@
+"""Asks Slurm about all its running jobs at once."""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from cw_snapshot.coordinator.config import node_lists
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL
+from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, SlurmJobRecord
+from cw_snapshot.coordinator.schedulers import slurm_client, slurm_output
+
+_CONFIGURATIONS = ("/etc/slurm/slurm.conf", "/etc/slurm-llnl/slurm.conf", "/run/slurm/conf/slurm.conf")
+_FIELDS = (
+    *("JobID", "JobArrayID", "UserID", "UserName", "State", "Partition", "Account", "NodeList", "BatchHost"),
+    *(
+        "BatchFlag",
+        "Requeue",
+        "RestartCnt",
+        "StartTime",
+        "EndTime",
+        "PreemptTime",
+        "tres-alloc",
+        "tres-per-node",
+    ),
+    "NumNodes",
+)
+_RUNNING = ("RUNNING", "SIGNALING", "RESIZING")
+_PAUSED = ("SUSPENDED", "STOPPED", "CONFIGURING")
+_ENDED = (
+    "BOOT_FAIL",
+    "CANCELLED",
+    "COMPLETED",
+    "DEADLINE",
+    "FAILED",
+    "NODE_FAIL",
+    "OUT_OF_MEMORY",
+    "PREEMPTED",
+    "TIMEOUT",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class QueuedJob:
+    """What Slurm's controller says about a job. Times are seconds since 1970, or 0."""
+
+    number: int
+    name: str
+    """For Slurm's commands: `12`, or `10_2` in an array, or `11+1` in a heterogeneous job."""
+    uid: int
+    user: str
+    state: str
+    partition: str
+    account: str
+    hostlist: str
+    batch_host: str
+    is_batch: bool
+    may_requeue: bool
+    attempt: int
+    started: int
+    ends: int
+    preempted: int
+    gpus: int
+
+    @property
+    def runs(self) -> bool:
+        return self.state in _RUNNING
+
+    @property
+    def holds_nodes(self) -> bool:
+        return self.runs or self.state in _PAUSED
+
+    @property
+    def nodes(self) -> list[str]:
+        return node_lists.parse(self.hostlist)
+
+    @property
+    def labels(self) -> dict[str, str]:
+        facts = {"slurm.partition": self.partition, "slurm.account": self.account, "slurm.user": self.user}
+        return {JOB_LABEL: self.name} | {label: value for label, value in facts.items() if value}
+
+
+def is_configured() -> bool:
+    """Return whether this machine belongs to a Slurm cluster, and does not merely have its commands."""
+    is_named = "SLURM_CONF" in os.environ or "SLURM_CONF_SERVER" in os.environ
+    return bool(shutil.which("squeue")) and (is_named or any(Path(path).exists() for path in _CONFIGURATIONS))
+
+
+def split_rows(text: str, separator: str, width: int) -> list[list[str]]:
+    """:raises ValueError: the text is cut short."""
+    *values, rest = text.split(separator)
+    if rest.strip() or len(values) % width:
+        raise ValueError(f"expected rows of {width} fields, got {text[-200:]!r}")
+    values = ["" if value == "(null)" else value.strip() for value in values]
+    return [values[at : at + width] for at in range(0, len(values), width)]
+
+
+def _number(text: str) -> int:
+    return int(text) if re.fullmatch(r"[0-9]{1,18}", text) else 0
+
+
+def parse_job(row: Sequence[str]) -> QueuedJob:
+    field = dict(zip(_FIELDS, row, strict=True))
+    # The first is there only if Slurm's accounting tracks GPUs.
+    allocated = re.search(r"gres/gpu=(\d{1,9})", field["tres-alloc"])
+    asked = re.search(r"gpu(?::(?!\d+(?:,|$))[^:,=]+)?(?:[:=](\d{1,9}))?", field["tres-per-node"])
+    on_each = int(asked[1] or 1) if asked else 0
+    return QueuedJob(
+        number=_number(field["JobID"]),
+        name=field["JobArrayID"],
+        uid=int(field["UserID"]),
+        user=field["UserName"],
+        state=field["State"],
+        partition=field["Partition"],
+        account=field["Account"],
+        hostlist=field["NodeList"],
+        batch_host=field["BatchHost"],
+        is_batch=field["BatchFlag"] != "0",
+        may_requeue=field["Requeue"] != "0",
+        attempt=_number(field["RestartCnt"]),
+        started=_number(field["StartTime"]),
+        ends=_number(field["EndTime"]),
+        preempted=_number(field["PreemptTime"]),
+        gpus=int(allocated[1]) if allocated else on_each * _number(field["NumNodes"]),
+    )
+
+
+def _rows(fields: Sequence[str], *options: str) -> list[list[str]]:
+    # A user may put any text into an account's name, and must not forge another job's row with it.
+    separator = f"|{runtime.token_hex(6)}"
+    columns = ",".join(f"{name}:{separator}" for name in fields)
+    words = ("squeue", *options, f"--Format={columns}")
+    return slurm_client.ask("list its jobs", lambda text: split_rows(text, separator, len(fields)), *words)
+
+
+def active_jobs() -> list[QueuedJob]:
+    """Return the jobs that have nodes, or are giving them up.
+
+    :raises SlurmRefusedError: as do all functions that ask Slurm.
+    """
+    return list(map(parse_job, _rows(_FIELDS, f"--states={','.join([*_RUNNING, *_PAUSED, 'COMPLETING'])}")))
+
+
+def single_job(number: int) -> QueuedJob | None:
+    # The number of an array's last task also selects the others.
+    jobs = map(parse_job, _rows(_FIELDS, f"--jobs={number}", "--states=all"))
+    return next((job for job in jobs if job.number == number), None)
+
+
+def running_steps() -> dict[int, dict[str, str]]:
+    """Return the hostlist of each step that srun has started, by job and step."""
+    steps: dict[int, dict[str, str]] = {}
+    for job, name, hostlist in _rows(("JobID", "StepID", "Nodes"), "--steps"):
+        step = name.partition(".")[2]
+        if step[:1].isdecimal():
+            steps.setdefault(_number(job), {})[step] = hostlist
+    return steps
+
+
+def jobs_not_ended() -> set[int]:
+    """Also lists all waiting jobs, so it costs the controller more."""
+    return {
+        _number(job)
+        for job, state in _rows(("JobID", "State"), "--array", "--states=all")
+        if state not in _ENDED
+    }
+
+
+def cause_of_requeue(record: SlurmJobRecord) -> RequeueCause:
+    """Return why a job's recorded attempt has ended. Slurm forgets a preemption at once, so whoever sees one
+    records it. A failed node stays down, or has booted since.
+    """
+    if record.cause or not record.unfinished:
+        return record.cause or RequeueCause.OTHER
+    try:
+        shown = slurm_client.run(
+            "describe the job's nodes", "scontrol", "-o", "show", "node", record.nodes
+        ).stdout
+    except slurm_client.SlurmRefusedError:
+        if set(node_lists.parse(record.nodes)) <= slurm_client.nodes().keys():
+            raise
+        return RequeueCause.NODE_FAILURE  # a node has left the cluster
+    has_booted = any(int(time) > record.started for time in re.findall(r" BootTime=(\d+)", shown))
+    is_down = re.search(r" State=(\S*\+)?(DOWN|NOT_RESPONDING)", shown)
+    return RequeueCause.NODE_FAILURE if is_down or has_booted else RequeueCause.OTHER
+
+
+def requeue(job: QueuedJob) -> None:
+    # `incomplete`, or a job that was cancelled meanwhile would run again.
+    slurm_client.run(f"requeue job {job.name}", "scontrol", "requeue", "incomplete", job.name)
+
+
+def configuration() -> dict[str, str]:
+    shown = slurm_client.run("show its configuration", "scontrol", "show", "config").stdout
+    settings = slurm_output.parse_configuration(shown)
+    # scontrol does not show this one.
+    for path in filter(None, (os.environ.get("SLURM_CONF"), settings.get("SLURM_CONF"), *_CONFIGURATIONS)):
+        with dropping(OSError):
+            text = Path(path).with_name("cgroup.conf").read_text(errors="replace")
+            if re.search(r"(?im)^[^#\n]*SignalChildrenProcesses\s*=\s*(yes|true|1)", text):
+                settings["SignalChildrenProcesses"] = "yes"
+            break
+    return settings

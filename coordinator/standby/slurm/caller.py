@@ -1,0 +1,82 @@
+"""The cw-task at the other end of a connection, as the kernel identifies it."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable, Hashable
+from concurrent.futures import Future
+from dataclasses import dataclass
+from typing import Generic, TypeVar
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.node.local_socket import SocketPeer, UnknownPeerError, peer_of
+from cw_snapshot.coordinator.records.slurm import local_tasks
+from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
+from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
+from cw_snapshot.coordinator.records.slurm.local_tasks import WrapperFacts
+from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.runtimes.slurm_tasks import SlurmStepId, served_by
+
+_T = TypeVar("_T")
+_TASKS_EACH_SECOND = 1000
+
+
+@dataclass(frozen=True, slots=True)
+class TaskCaller:
+    settings: Settings
+    peer: SocketPeer
+    step: SlurmStepId
+    daemon: int
+    """The pid of its slurmstepd. Unlike the step's number, it differs after a requeue."""
+    facts: WrapperFacts
+
+    @classmethod
+    def of(cls, connection: socket.socket, settings: Settings) -> TaskCaller:
+        """:raises UnknownPeerError: the process is no task's wrapper."""
+        peer = peer_of(connection)
+        daemon = procfs.read_stat(procfs.read_stat(peer.pid).ppid).ppid
+        step = served_by(daemon)
+        facts = local_tasks.read(peer.pid) if step else None
+        peer.confirm()
+        if step is None or facts is None:
+            raise UnknownPeerError()
+        return cls(settings, peer, step, daemon, facts)
+
+    @property
+    def documents(self) -> SlurmDocuments:
+        return SlurmDocuments(open_store(self.settings))
+
+    @property
+    def poll_seconds(self) -> float:
+        """How often this node reads the store for the step. A larger step has more nodes that do."""
+        return min(5, 0.4 + self.facts.size / _TASKS_EACH_SECOND)
+
+    def job_record(self) -> SlurmJobRecord | None:
+        return self.documents.find(self.step.job, self.peer.uid)
+
+
+class SharedAnswers(Generic[_T]):
+    """Lets the tasks of a step on this node share one question to Slurm or to the store."""
+
+    def __init__(self) -> None:
+        self._lock = runtime.new_lock()
+        self._answers: dict[Hashable, tuple[float, Future[_T]]] = {}
+
+    def get(self, key: Hashable, ask: Callable[[], _T], seconds: float) -> _T:
+        """Return what `ask` has returned for this key within so many seconds, or else call it."""
+        now = runtime.monotonic()
+        with self._lock:
+            self._answers = {
+                k: (end, a) for k, (end, a) in self._answers.items() if now < end or not a.done()
+            }
+            if key not in self._answers:
+                self._answers[key] = (now + seconds, runtime.in_background(ask))
+            _, answer = self._answers[key]
+        return answer.result()
+
+    def keep(self, key: Hashable, seconds: float) -> None:
+        with self._lock:
+            if key in self._answers:
+                self._answers[key] = (runtime.monotonic() + seconds, self._answers[key][1])

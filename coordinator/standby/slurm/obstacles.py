@@ -1,0 +1,132 @@
+"""Why a task on this node can't be protected. `policy/slurm/reasons.py` has the words for each code."""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from collections.abc import Mapping
+from functools import partial
+
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.records.slurm.job_record import UnprotectedReason
+from cw_snapshot.snapshot.containers.preflight_checks import hard_refusals
+from cw_snapshot.snapshot.files.temporary.locations import environment_of
+from cw_snapshot.snapshot.kernel import procfs
+from cw_snapshot.snapshot.kernel.access.credentials import call_as, of_account
+from cw_snapshot.snapshot.runtimes import sandboxes
+from cw_snapshot.snapshot.runtimes.slurm_tasks import has_mpi_client, uid_of
+
+_STATE_VARIABLE = "SLURM_CW_SNAPSHOT"
+_LAUNCHER = re.compile(rb"(?m)^(?![ \t]*#).*?\b(srun|mpirun|mpiexec)\b")
+_LOG_FILTERS = ("tee", "cat", "grep", "sed", "tr", "ts", "logger")
+_MPI_DAEMONS = ("orted", "prted", "hydra_")
+_LOG_NAMES = (".log", ".out", ".err", "/log", "/log.txt")
+_SCRIPT_FDS = {255, 10}
+"""Where bash and dash keep the script that they run."""
+_SCRIPT_BYTES = 1 << 20
+_MOST_PROCESSES = 64
+
+
+def of_unwrapped(pid: int) -> UnprotectedReason | None:
+    """Return why the plugin has put no cw-task in front of a task; None if that is only starting."""
+    if procfs.read_stat(pid).comm == "cw-task":
+        return None
+    state = environment_of(pid).get(_STATE_VARIABLE, "")
+    if re.fullmatch(r"[a-z-]{1,20}", state):
+        return UnprotectedReason(state)
+    return UnprotectedReason("not-wrapped" if state else "no-plugin")
+
+
+def of_wrapped(reaper: int, root: int, *, is_batch: bool) -> UnprotectedReason | None:
+    """Return what is known beforehand to keep a task from being resumed. A take checks the rest."""
+    names = _first_processes(root)
+    if not {"cw-snapshot", "cw-standby"}.isdisjoint(names.values()):
+        return UnprotectedReason("own-wrapper")
+    reader = _consumer_of_steps(names) if is_batch else ""
+    if reader:
+        return UnprotectedReason("piped-output", reader)
+    for pid, name in names.items():
+        with dropping(OSError, procfs.ProcessGoneError):  # it has exited
+            if is_batch and (name == "srun" or _script_launches(pid)):
+                return UnprotectedReason("between-steps")
+            if sandboxes.identity(pid) != sandboxes.identity(os.getpid()):
+                return UnprotectedReason("container")
+    variables = environment_of(reaper)
+    is_mpiruns = not is_batch and names.get(root, "").startswith(_MPI_DAEMONS)
+    if is_mpiruns or "PMI_FD" in variables or has_mpi_client(reaper, variables):
+        return UnprotectedReason("mpi")
+    refusals = hard_refusals(reaper)
+    return UnprotectedReason("takes-fail", str(refusals[0])) if refusals else None
+
+
+def _first_processes(root: int) -> dict[int, str]:
+    names: dict[int, str] = {}
+    pending = [root]
+    while pending and len(names) < _MOST_PROCESSES:
+        pid = pending.pop(0)
+        with dropping(procfs.ProcessGoneError):
+            names[pid] = procfs.read_stat(pid).comm
+            pending += procfs.children(pid)
+    return names
+
+
+def _consumer_of_steps(names: Mapping[int, str]) -> str:
+    """Return the name of a process that computes something from an srun's output, as in `srun … | sort`.
+
+    It would start again after a requeue, and give a wrong result from only the rest.
+    """
+    pipes: dict[int, dict[int, str]] = {}
+    for pid in names:
+        with dropping(OSError, procfs.ProcessGoneError):
+            pipes[pid] = {d.fd: d.target for d in procfs.descriptors(pid) if d.target.startswith("pipe:")}
+    writers = [pid for pid in pipes if names[pid] == "srun"]
+    for writer in writers:  # it grows meanwhile
+        for pid, held in pipes.items():
+            ends = [fd for fd, pipe in held.items() if pipe == pipes[writer].get(1)]
+            # The link has the permissions of its descriptor (proc(5)).
+            is_reader = any((procfs.PROC / f"{pid}/fd/{fd}").lstat().st_mode & stat.S_IRUSR for fd in ends)
+            if is_reader and pid not in writers:
+                if names[pid] not in _LOG_FILTERS or _empties_results(pid):
+                    return names[pid]
+                writers.append(pid)
+    return ""
+
+
+def _empties_results(pid: int) -> bool:
+    """As `grep loss >results.csv`. The plugin asks the same about srun itself."""
+    target = os.readlink(procfs.PROC / f"{pid}/fd/1")
+    flags = int(procfs.fdinfo(pid, 1).split()[3], 8)
+    is_file = target.startswith("/") and not target.startswith("/dev/")
+    return is_file and not flags & os.O_APPEND and not target.endswith(_LOG_NAMES)
+
+
+def may_launch_later(script: bytes, position: int) -> bool:
+    """Return whether a shell that has read its script up to a position may still start a step.
+
+    A restored shell has the old allocation's variables, with which srun fails. A line that does not begin
+    with the launcher may be in a loop or a function.
+    """
+    return any(line.end() > position or line.start(1) > line.start() for line in _LAUNCHER.finditer(script))
+
+
+def _script_launches(pid: int) -> bool:
+    if not procfs.read_stat(pid).comm.endswith(("sh", "slurm_script")):
+        return False
+    for number in _SCRIPT_FDS.intersection(held.fd for held in procfs.descriptors(pid)):
+        # dash reads ahead, so only bash's position says anything.
+        position = int(procfs.fdinfo(pid, number).split()[1]) if number == max(_SCRIPT_FDS) else 0
+        handle = os.open(procfs.PROC / f"{pid}/fd/{number}", os.O_PATH)
+        try:
+            if may_launch_later(call_as(of_account(uid_of(pid)), partial(_read, handle)), position):
+                return True
+        finally:
+            os.close(handle)
+    return False
+
+
+def _read(handle: int) -> bytes:
+    if not stat.S_ISREG(os.fstat(handle).st_mode):
+        return b""
+    with os.fdopen(os.open(f"/proc/self/fd/{handle}", os.O_RDONLY | os.O_NONBLOCK), "rb") as file:
+        return file.read(_SCRIPT_BYTES) or b""

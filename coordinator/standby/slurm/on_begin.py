@@ -1,0 +1,123 @@
+"""Answers a task that waits after a requeue: whether it starts from the top, or is being restored."""
+
+from __future__ import annotations
+
+import logging
+import os
+import subprocess
+import sys
+from functools import partial
+
+from cw_snapshot.coordinator.config import node_lists
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
+from cw_snapshot.coordinator.records.slurm.documents import restore_hold
+from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord, step_digests
+from cw_snapshot.coordinator.schedulers import slurm_queue
+from cw_snapshot.coordinator.standby.slurm.caller import SharedAnswers, TaskCaller
+from cw_snapshot.coordinator.standby.slurm.tasks import wrapped_task
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.files.later.moves import CheckpointMoves
+from cw_snapshot.snapshot.kernel.access.credentials import of_account
+from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
+from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
+
+_log = logging.getLogger(__name__)
+_RESTORER = (sys.executable, "-I", "-m", "cw_snapshot.coordinator.standby.slurm.restorer")
+_OLD_TIME = (
+    "resumed with the date or time in its first command, so it still writes to the paths of that start"
+)
+_answers = SharedAnswers[str]()
+_restoring: set[int] = set()
+"""The step daemons for which a restorer of this agent runs."""
+
+
+def answer(caller: TaskCaller, waited: int) -> str:
+    """Return `wait`, `restoring`, `restored [LINE]`, `fail`, or `start STEPS LINE`.
+
+    :param waited: seconds.
+    :raises CwError: the store or Slurm is away. The task then asks again, until its own time is over.
+    """
+    key = (caller.daemon, caller.facts.rank == 0)
+    return _answers.get(
+        key, partial(_decide, caller, caller.facts.wait_seconds - waited), caller.poll_seconds
+    )
+
+
+def _decide(caller: TaskCaller, seconds_left: int) -> str:
+    record = caller.job_record()
+    if record is None:
+        return "start -"
+    if caller.step.step == BATCH:
+        record = _in_this_attempt(caller, record)
+        record = caller.documents.change_if_needed(record, lambda stored: setattr(stored, "has_begun", True))
+        numbers = record.waiting_numbers
+        if BATCH not in numbers and BATCH not in record.starts:
+            return _start(caller, record, f",{','.join(numbers)}," if numbers else "-", record.why_anew)
+    return _follow_start(caller, record, seconds_left)
+
+
+def _in_this_attempt(caller: TaskCaller, record: SlurmJobRecord) -> SlurmJobRecord:
+    job = slurm_queue.single_job(record.number) if record.attempt != caller.facts.restarts else None
+    if job is None or job.attempt <= record.attempt:
+        return record
+    cause = slurm_queue.cause_of_requeue(record)
+    return caller.documents.change(
+        record, lambda stored: stored.begin_attempt(job.attempt, job.started, job.hostlist, cause)
+    )
+
+
+def _follow_start(caller: TaskCaller, record: SlurmJobRecord, seconds_left: int) -> str:
+    step = caller.step.step
+    documents = caller.documents
+    is_first = caller.facts.rank == 0
+    task = wrapped_task(caller.peer.pid) if is_first and step not in record.starts else None
+    if task:
+        digests = step_digests(step, task["folder"], task["command"], node_lists.parse(record.nodes))
+        record = documents.change(
+            record, lambda stored: stored.match(step, task["size"], digests, task["variables"])
+        )
+    has_restorer = documents.store.holder(restore_hold(record.number, step)) is not None
+    if seconds_left < 0 and not has_restorer:
+        why = "the agent on the node of its first task does not work"
+        record = documents.change(record, lambda stored: stored.start_anew(step, why))
+    start = record.starts.get(step)
+    if start and start.outcome == "resumed":
+        return f"restored {_OLD_TIME}" if start.has_old_time else "restored"
+    if start and start.outcome == "failed":
+        return "fail"
+    if start and start.outcome == "anew":
+        return _start(caller, record, "-", start.why)
+    if is_first and not has_restorer and caller.daemon not in _restoring:
+        _restoring.add(caller.daemon)
+        runtime.start_thread(_run_restorer, caller, seconds_left, name="restorer")
+    return "restoring" if has_restorer else "wait"
+
+
+def _start(caller: TaskCaller, record: SlurmJobRecord, steps: str, why: str) -> str:
+    if not why:
+        return f"start {steps}"
+    why = "".join(filter(str.isprintable, " ".join(why.split())))  # it may have names of files
+    _log.info("Slurm step %s starts from the top: %s", caller.step, why)
+    _put_back(caller, record)
+    return f"start {steps} starting from the top, because {why}; snapshots are kept"
+
+
+def _put_back(caller: TaskCaller, record: SlurmJobRecord) -> None:
+    """The job will look for its own newest checkpoint, which a restore may have set aside."""
+    for step in record.steps:
+        with dropping(OSError, CwError):  # no reason to keep a job from starting
+            job = ClusterJobStore.of(caller.settings).find(step.id) if step.state != "finished" else None
+            if job and job.restored_from and step not in record.running:
+                CheckpointMoves(step.id, [step.folder], job.command, ROOT, of_account(record.uid)).put_back()
+
+
+def _run_restorer(caller: TaskCaller, seconds_left: int) -> None:
+    words = map(str, (caller.step.job, caller.step.step, caller.peer.uid, seconds_left))
+    environment = {**os.environ, **caller.settings.to_environment()}
+    try:
+        subprocess.run([*_RESTORER, *words], env=environment, stdin=subprocess.DEVNULL, check=False)
+        runtime.sleep(2 * caller.poll_seconds)  # until the answers that were read before its end are gone
+    finally:
+        _restoring.discard(caller.daemon)

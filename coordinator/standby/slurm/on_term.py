@@ -1,0 +1,61 @@
+"""Decides whether a task holds the SIGTERM that Slurm has sent it. In any doubt it does not."""
+
+from __future__ import annotations
+
+import logging
+from functools import partial
+
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, SlurmJobRecord
+from cw_snapshot.coordinator.schedulers import slurm_queue
+from cw_snapshot.coordinator.schedulers.slurm_queue import QueuedJob
+from cw_snapshot.coordinator.standby.slurm.caller import SharedAnswers, TaskCaller
+
+_log = logging.getLogger(__name__)
+_RUNNER_SECONDS = 30
+"""How long after a preemption the policy runner must have begun to save the job."""
+_JOBS_SHARE = 0.1
+"""The part of the grace time that is left to the job's own handler if the save is too slow."""
+_jobs = SharedAnswers[QueuedJob | None]()
+_verdicts = SharedAnswers[bool]()
+
+
+def must_hold(caller: TaskCaller) -> bool:
+    # To wait for the runner's next look at Slurm would delay every `scancel`.
+    job = _jobs.get(caller.daemon, partial(slurm_queue.single_job, caller.step.job), caller.poll_seconds)
+    if job is None or not job.preempted:
+        return False
+    # The task asks again and again, and delivers a second SIGTERM without asking.
+    _jobs.keep(caller.daemon, _RUNNER_SECONDS)
+    return _verdicts.get(caller.daemon, partial(_may_be_saved, caller, job), caller.poll_seconds)
+
+
+def _may_be_saved(caller: TaskCaller, job: QueuedJob) -> bool:
+    record = caller.job_record()
+    if record and not record.cause.resumes:
+        # Without a grace time, Slurm forgets the preemption before the runner has seen it.
+        caller.documents.change(record, lambda stored: stored.note_cause(RequeueCause.PREEMPTION))
+    why = why_deliver(job, record, caller.step.step, runtime.time())
+    if why:
+        _log.info("Slurm step %s is preempted, and gets its SIGTERM: %s", caller.step, why)
+    return not why
+
+
+def why_deliver(job: QueuedJob, record: SlurmJobRecord | None, step: str, now: float) -> str:
+    """Return why a preempted job's step will not be saved; "" if it still may be."""
+    save = record.save if record else ""
+    # squeue tells no end of a job without a time limit. Then Slurm's second SIGTERM ends the wait.
+    is_late = job.ends and now > job.ends - (job.ends - job.preempted) * _JOBS_SHARE
+    if is_late or not job.runs:
+        return "its grace time is over"
+    reason = record.reasons.get(step) if record else None
+    # The runner looks at those two again before it saves.
+    if not job.may_requeue or (reason and reason.code not in ("no-agent", "tasks-ended")):
+        return "it is not protected"
+    if save == "failed":
+        return "its save has failed"
+    # A runner may be restarting. But a short grace time must not be spent waiting for it.
+    patience = min(_RUNNER_SECONDS, (job.ends - job.preempted) / 2) if job.ends else _RUNNER_SECONDS
+    if not save and now > job.preempted + patience:
+        return "the policy runner has not begun to save it"
+    return ""

@@ -1,0 +1,200 @@
+"""Restores one step of a requeued job into its waiting tasks, or records that all start from the top.
+
+    python -I -m cw_snapshot.coordinator.standby.slurm.restorer JOB STEP UID SECONDS
+
+Invariant: the record says `restoring` whenever a tree may run, so nobody is told to start then.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sys
+from dataclasses import replace
+from datetime import timedelta
+from functools import partial
+from typing import Literal
+
+from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError, answers_of, ask_all
+from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey, survey_steps
+from cw_snapshot.coordinator.config import node_lists
+from cw_snapshot.coordinator.config.open_repository import open_repository
+from cw_snapshot.coordinator.config.settings import Settings, load_settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.logs.setup import set_up_logging
+from cw_snapshot.coordinator.host.resource_limits import forbid_core_dumps, raise_descriptor_limit
+from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
+from cw_snapshot.coordinator.operations.executor import NoProgress
+from cw_snapshot.coordinator.operations.failures import RestoreInDoubtError
+from cw_snapshot.coordinator.operations.requests import RestoreRequest
+from cw_snapshot.coordinator.operations.restore import restore
+from cw_snapshot.coordinator.records import requester
+from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.records.jobs.standbys import TargetContainer
+from cw_snapshot.coordinator.records.operation_records import JobBeingRestoredError
+from cw_snapshot.coordinator.records.owners import of_uid
+from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments, restore_hold
+from cw_snapshot.coordinator.records.slurm.job_record import CLOCK_SKEW, SlurmJobRecord
+from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.recovery.resume.attempts import NotResumedError, resume
+from cw_snapshot.coordinator.schedulers.host_lists import compress
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.errors.handling import Retry
+from cw_snapshot.snapshot.containers.placeholder import Placeholder
+from cw_snapshot.snapshot.files.restore.rules import FilePolicy
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import SnapshotRef
+
+_log = logging.getLogger("cw_snapshot.coordinator.standby.slurm.restorer")
+_BETWEEN_TRIES = 1.0
+_MOST_FAILURES = 2
+"""The first may have met the death of an agent, for which the next try waits."""
+_LONGEST_REASON = 600
+
+
+class StepRestorer:
+    def __init__(
+        self, settings: Settings, documents: SlurmDocuments, record: SlurmJobRecord, step: str
+    ) -> None:
+        if settings.cluster is None:
+            raise NoClusterError()
+        self._settings = settings
+        self._cluster = Cluster.load(settings.cluster)
+        self._jobs = JobRecords.of(settings)
+        self._documents = documents
+        self._record = record
+        self._step = step
+        self._failures = 0
+        self._saved = next(saved for saved in record.steps if saved.id == record.starts[step].id)
+        self._may_have_trees = record.starts[step].outcome == "restoring"
+        """After a restorer that has died, or a restore whose last phase has lost a node."""
+
+    def run(self, deadline: float) -> None:
+        """Try until the step is resumed, can't be, or the monotonic time is over."""
+        while True:
+            why, may_pass = self._try()
+            if not (may_pass and runtime.monotonic() < deadline):
+                break
+            runtime.sleep(_BETWEEN_TRIES)
+        _log.info("%s: %s", self._saved.id, f"not resumed: {why}" if why else "resumed")
+        if not why:
+            self._documents.change(self._record, lambda stored: stored.note_resumed(self._step))
+        elif self._may_have_trees:
+            self._move("restoring", "failed")
+        else:
+            self._move("restoring", "waiting")
+            self._documents.change(
+                self._record, lambda stored: stored.start_anew(self._step, why[:_LONGEST_REASON])
+            )
+
+    def _try(self) -> tuple[str, bool]:
+        """Return why the step is not resumed, or "", and whether that may pass."""
+        name = f"{self._record.number}.{self._step}"
+        nodes = node_lists.parse(self._record.nodes)
+        survey = survey_steps(self._cluster, {name: (self._record.uid, nodes)})[name]
+        if survey.reason or any(task["state"] != "waiting" for task in survey.tasks):
+            return "some of its tasks have not waited for a restore", False
+        if not survey.is_complete:
+            if survey.silent:
+                return f"the agent of {compress(survey.silent)} does not answer", True
+            return "some of its tasks are missing", bool(survey.tasks)
+        if self._saved.layout not in ("", survey.layout):
+            return "its tasks are spread over the nodes in another way than before", False
+        try:
+            if self._may_have_trees and self._keep_whole_or_kill(survey):
+                return "", False
+            repository = open_repository(self._settings)
+        except CwError as error:  # a folder that is not mounted yet has no repository
+            return f"its restore can't begin: {error.message.rstrip('.')}", True
+        try:
+            return self._resume(survey, repository), False
+        except CwError as error:
+            lines = error.evidence if isinstance(error, NotResumedError) else [error.message, *error.evidence]
+            if error.retry != Retry.LATER and error.exit_code is not ExitCode.UNREACHABLE:
+                self._failures += 1
+            return (
+                f"its restore has failed: {'; '.join(lines[:3]).rstrip('.')}",
+                self._failures < _MOST_FAILURES,
+            )
+
+    def _keep_whole_or_kill(self, survey: StepSurvey) -> bool:
+        """Return True if an earlier restore has brought back all trees. Otherwise kill those that it has."""
+        job = self._saved.id
+        with self._jobs.cluster.lock(job), self._cluster.connect(survey.nodes) as clients:
+            nodes = answers_of(
+                ask_all({node: partial(client.describe, job) for node, client in clients.items()})
+            )
+            for operation in (operation for facts in nodes.values() for operation in facts.restores):
+                raise JobBeingRestoredError(job=job, operation=operation)
+            running = {tree: node for node, facts in nodes.items() for tree in facts.running_trees}
+            if len(running) == len(survey.tasks):
+                return True
+            answers_of(ask_all({t: partial(clients[n].end, job, t, timedelta()) for t, n in running.items()}))
+        self._may_have_trees = False
+        return False
+
+    def _resume(self, survey: StepSurvey, repository: Repository) -> str:
+        if not self._move("waiting", "restoring"):
+            return "its tasks were told to start"
+        done = resume(
+            repository,
+            self._saved.id,
+            partial(self._restore, survey, repository),
+            partial(_log.info, "%s"),
+            of_uid(self._record.uid),
+            is_other_runs=lambda commit: commit.created.timestamp() < self._saved.adopted - CLOCK_SKEW,
+        )
+        return "" if done.snapshot else done.why
+
+    def _restore(self, survey: StepSurvey, repository: Repository, ref: SnapshotRef) -> None:
+        record = self._record
+        placeholders = (Placeholder(task["pid"], task["starttime"], task["tether"]) for task in survey.tasks)
+        targets = [TargetContainer(place, of_uid(record.uid), None, record.labels) for place in placeholders]
+        # Slurm starts a job again only when each of its old nodes has ended it, or is down.
+        known = self._jobs.cluster.find(ref.job)
+        former = {*(known.nodes if known else ()), *(tree.node for tree in repository.read_commit(ref).nodes)}
+        request = RestoreRequest(ref, FilePolicy(record.files), assume_dead=sorted(former), into=targets)
+        executor = ClusterExecutor(
+            self._jobs, self._settings, survey.nodes, self._cluster.only({*former, *survey.nodes})
+        )
+        try:
+            for line in restore(request, executor, repository, NoProgress()).notes:
+                _log.info("%s: %s", ref.job, line)
+        except RestoreInDoubtError:
+            self._may_have_trees = True
+            raise
+
+    def _move(self, old: str, new: Literal["waiting", "restoring", "failed"]) -> bool:
+        """Change the outcome if it is `old`, and return whether it is `new` then."""
+
+        def edit(stored: SlurmJobRecord) -> None:
+            if stored.starts[self._step].outcome == old:
+                stored.starts[self._step].outcome = new
+
+        stored = self._documents.change(self._record, edit)
+        return stored.attempt == self._record.attempt and stored.starts[self._step].outcome == new
+
+
+def main(number: int, step: str, uid: int, seconds: float) -> None:
+    deadline = runtime.monotonic() + seconds
+    requester.act_for({"via": "standby", "uid": uid, "owner": of_uid(uid)})
+    settings = load_settings(os.environ, {})
+    documents = SlurmDocuments(open_store(settings))
+    fleet = documents.fleet()
+    if fleet and fleet.repository:
+        settings = replace(settings, repository=fleet.repository)
+    with documents.store.hold(restore_hold(number, step)):
+        record = documents.find(number, uid)
+        start = record.starts.get(step) if record else None
+        if record and start and start.outcome in ("waiting", "restoring"):
+            StepRestorer(settings, documents, record, step).run(deadline)
+
+
+if __name__ == "__main__":
+    forbid_core_dumps()
+    set_up_logging("restorer")
+    raise_descriptor_limit()
+    try:
+        main(int(sys.argv[1]), sys.argv[2], int(sys.argv[3]), float(sys.argv[4]))
+    except CwError as failure:  # the agent starts another
+        _log.warning("Slurm job %s: %s", sys.argv[1], failure.message)

@@ -1,0 +1,156 @@
+"""Finds the tasks of Slurm's steps on this node, and records them as trees."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from concurrent.futures import Future
+from functools import partial
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.node.jobs.set_aside import working_folder
+from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
+from cw_snapshot.coordinator.protocol.messages.slurm import (
+    AdoptQuestion,
+    SlurmTasksAnswer,
+    SlurmTasksQuestion,
+    StepOnNode,
+    WrappedTask,
+)
+from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.commands import digest_of_variables
+from cw_snapshot.coordinator.records.directory import job_lock
+from cw_snapshot.coordinator.records.jobs.local import new_record, tree_store
+from cw_snapshot.coordinator.records.jobs.standbys import container_log, process_key
+from cw_snapshot.coordinator.records.slurm import local_tasks
+from cw_snapshot.coordinator.standby.slurm import obstacles
+from cw_snapshot.snapshot.files.temporary.locations import environment_of
+from cw_snapshot.snapshot.kernel import orphans, procfs
+from cw_snapshot.snapshot.process.launch import LaunchedTree
+from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH, REAPER, SlurmStepId, served_by, uid_of
+
+_LONGEST_EVIDENCE = 300
+_STEP_SECONDS = 3
+_looking = runtime.new_lock()
+_looks: dict[int, Future[StepOnNode | None]] = {}
+"""By the pid of the step's daemon."""
+
+
+def find(_node: str, _settings: Settings, question: SlurmTasksQuestion) -> SlurmTasksAnswer:
+    """Describe the steps that are asked for. One that hangs on its user's files holds up no other."""
+    wanted = {}
+    with _looking:
+        for pid in [pid for pid, look in _looks.items() if look.done()]:
+            del _looks[pid]
+        for pid, step in _local_daemons():
+            uid = question["steps"].get(str(step))
+            if uid is None:
+                continue
+            if pid not in _looks:
+                _looks[pid] = runtime.in_background(partial(_unless_ending, pid, uid, step))
+            wanted[str(step)] = _looks[pid]
+    runtime.completed_within(wanted.values(), _STEP_SECONDS)
+    late = StepOnNode(tasks=[], reason="no-agent", evidence="")
+    steps = {name: look.result() if look.done() else late for name, look in wanted.items()}
+    return {"steps": {name: step for name, step in steps.items() if step}}
+
+
+def _local_daemons() -> Iterator[tuple[int, SlurmStepId]]:
+    for pid in map(int, filter(str.isdecimal, os.listdir(procfs.PROC))):
+        step = served_by(pid)
+        with dropping(OSError, procfs.ProcessGoneError):  # it is ending
+            # Virtual nodes see each other's processes.
+            if step and procfs.namespace(pid, "net") == procfs.namespace(os.getpid(), "net"):
+                yield pid, step
+
+
+def _unless_ending(daemon: int, uid: int, step: SlurmStepId) -> StepOnNode | None:
+    with dropping(OSError, procfs.ProcessGoneError):
+        return _describe(daemon, uid, is_batch=step.step == BATCH)
+    return None
+
+
+def _describe(daemon: int, uid: int, *, is_batch: bool) -> StepOnNode:
+    tasks = []
+    reason = None
+    for child in orphans.living(procfs.children(daemon)):
+        is_starting = procfs.read_stat(child).comm.startswith("slurmstepd")
+        if is_starting or uid_of(child) != uid:
+            continue
+        task = next(filter(None, map(wrapped_task, orphans.children_by_age(child)[:1])), None)
+        if task is None:
+            reason = reason or obstacles.of_unwrapped(child)
+            continue
+        tasks.append(task)
+        # The tasks of a node are alike, and each check costs time.
+        if len(tasks) == 1 and task["state"] == "started" and not task["is_saved"]:
+            reason = reason or obstacles.of_wrapped(task["pid"], _root_of(task), is_batch=is_batch)
+    evidence = reason.evidence[:_LONGEST_EVIDENCE] if reason else ""
+    return {"tasks": tasks, "reason": reason.code if reason else "", "evidence": evidence}
+
+
+def wrapped_task(pid: int) -> WrappedTask | None:
+    """Describe the task of a cw-reaper; None for any other process."""
+    process = procfs.read_stat(pid)
+    facts = local_tasks.read(pid) if process.comm == REAPER else None
+    if facts is None:
+        return None
+    return {
+        "pid": pid,
+        "starttime": process.starttime,
+        "rank": facts.rank,
+        "size": facts.size,
+        "state": facts.state,
+        "is_saved": facts.is_saved,
+        "tether": facts.tether,
+        "gpu": facts.gpu,
+        "choice": facts.choice,
+        "command": [] if facts.rank else facts.command,
+        "folder": os.fsencode(working_folder(pid)).decode(errors="replace"),
+        "variables": "" if facts.rank else digest_of_variables(environment_of(pid)),
+    }
+
+
+def _root_of(task: WrappedTask) -> int:
+    children = orphans.children_by_age(task["pid"])
+    if not (children and procfs.is_running(task["pid"], task["starttime"])):
+        raise procfs.ProcessGoneError(pid=task["pid"])
+    return children[0]
+
+
+def adopt(_node: str, settings: Settings, question: AdoptQuestion) -> NoAnswer:
+    """:raises ProcessGoneError: a task has ended."""
+    with audit.action(settings, "run", job=question["job"], owner=question["owner"], who={"via": "policy"}):
+        for task in question["tasks"]:
+            _record(task, question, settings)
+            local_tasks.leave_mark(task["pid"], local_tasks.ADOPTED)
+    return {}
+
+
+def _record(task: WrappedTask, question: AdoptQuestion, settings: Settings) -> None:
+    job = question["job"]
+    store = tree_store(settings.state_dir, task["rank"])
+    key = process_key(task["pid"], task["starttime"])
+    if store.knows(job) and store.find(job).record.standby == key:
+        return
+    root = _root_of(task)
+    with job_lock(store.lock_path(job), job):
+        _, folder = store.next_incarnation(job)
+        record = new_record(
+            job,
+            0,
+            LaunchedTree(task["pid"], task["starttime"], root),
+            root=root,
+            command=task["command"],
+            folder=task["folder"],
+            log=container_log(folder),
+            status=folder / "status.json",
+            labels=question["labels"],
+            owner=question["owner"],
+            standby=key,
+        )
+        store.save(record)
+    start_watcher(store, record, settings, {}, gpu=task["gpu"])

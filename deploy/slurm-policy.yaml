@@ -1,0 +1,13 @@
+# Protects every Slurm job that can be protected. docs/reference/policy-file.md explains each field.
+version: 1
+policies:
+  - name: slurm
+    # To choose, add for example `partition: [train, "long*"]`, `account: vision` or `user: ada`.
+    selector: {scheduler: slurm}
+    # `observe` touches no job, and `cw-snapshot cluster status` says what `protect` would do.
+    unchanged_jobs: protect
+    # Jobs on GPUs need `gpu: true`. It turns off NCCL's NVLS and SHARP: docs/guides/gpu.md.
+    gpu: false
+    schedule: {optimal: {mtbf_per_node: 10000h, max: 1h}, start_after: 5m}
+    triggers: [before_time_limit]
+    retention: {keep_last: 2}

@@ -1,0 +1,9 @@
+# Static, so that the job's LD_PRELOAD and LD_LIBRARY_PATH mean nothing to it.
+add_executable(cw-task task.c supervisor.c variables.c)
+target_compile_options(cw-task PRIVATE ${CW_STATIC_OPTIONS})
+target_link_options(cw-task PRIVATE -static -s ${CW_STATIC_OPTIONS})
+install(TARGETS cw-task RUNTIME DESTINATION cw_snapshot/native)
+
+# A plugin fits only one release of Slurm, so each site builds it: `cw-snapshot cluster plugin`.
+install(FILES spank.c ../criu_cow/init/io_uring_filter.c ../criu_cow/init/io_uring_filter.h
+        DESTINATION cw_snapshot/native/slurm-plugin)

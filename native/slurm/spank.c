@@ -1,0 +1,205 @@
+/* The SPANK plugin that puts cw-task in front of the tasks of unchanged batch jobs (docs/internals/slurm.md).
+ *
+ *     optional /path/to/this.so /path/to/cw-task /path/to/slurm-rules
+ *
+ * It waits for nobody, and no hook fails. The batch script's node decides for the whole job, and the steps
+ * inherit that in STATE. A user can forge all that is read here, and gains nothing: the policy runner asks
+ * Slurm itself which jobs it protects.
+ */
+#define _GNU_SOURCE
+#include "io_uring_filter.h"
+
+#include <fcntl.h>
+#include <fnmatch.h>
+#include <slurm/slurm.h>
+#include <slurm/spank.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/stat.h>
+#include <unistd.h>
+
+SPANK_PLUGIN(cw_snapshot, 1);
+
+/* "JOB CHOICE OPTIONS..." in a job whose tasks get cw-task, or else the reason why they don't. Slurm passes
+ * on variables that begin with SLURM_ even with --export=NONE. */
+#define STATE "SLURM_CW_SNAPSHOT"
+
+enum { TEXT = 4096 };
+
+/* The patterns are for a word of sbatch's or srun's command line, and for a line of the batch script. */
+static const struct {
+	const char *reason, *word, *line;
+} exceptions[] = {
+	{ "no-requeue", "--no-requeue", "#SBATCH*--no-requeue*" },
+	{ "own-signal", "--signal*", "#SBATCH*--signal*" },
+	{ "own-wrapper", "?(*/)@(cw-standby|cw-snapshot)", "*@(cw-standby|cw-snapshot run|cw-snapshot res|cw-snapshot take)*" },
+	{ "input", "--input*", "" },
+	{ "container", "--container*", "#SBATCH*--container*" },
+	{ "container", "?(*/)@(apptainer|singularity|enroot|podman|shifter)", "" },
+	{ "terminal", "--pty*", "" },
+	{ "mpi", "?(--mpi=)@(pmi2|pmix*)", "" },
+};
+
+static char choice[16] = "default";
+static int wraps;
+
+static int choose(int value, const char *word, int remote)
+{
+	snprintf(choice, sizeof(choice), "%s", word);
+	if (!fnmatch("@(on|off|continue)", word, FNM_EXTMATCH))
+		return 0;
+	slurm_error("--snapshot takes on, off or continue");
+	return -1;
+}
+
+int slurm_spank_init(spank_t spank, int argc, char **argv)
+{
+	static struct spank_option option = {
+		"snapshot", "on|off|continue", "off: no snapshots. on: even with --signal. continue: also go on past the time limit.",
+		1, 0, choose
+	};
+
+	spank_option_register(spank, &option);
+	return 0;
+}
+
+static int asks_for_ours(void)
+{
+	return !strcmp(choice, "on") || !strcmp(choice, "continue");
+}
+
+/* Return why a job or step with this command line or script is left alone, or NULL. */
+static const char *exception_in(const char *path, int separator)
+{
+	const char *reason = strcmp(choice, "off") ? NULL : "opted-out";
+	FILE *file = fdopen(open(path, O_RDONLY | O_NOFOLLOW | O_NONBLOCK | O_CLOEXEC), "r");
+	char *text = NULL;
+	size_t room = 0;
+
+	while (file && !reason && getdelim(&text, &room, separator, file) > 0)
+		for (size_t i = 0; i < sizeof(exceptions) / sizeof(*exceptions); i++) {
+			int is_waived = asks_for_ours() && !strcmp(exceptions[i].reason, "own-signal");
+			if (!is_waived && !fnmatch(separator ? exceptions[i].line : exceptions[i].word, text, FNM_EXTMATCH))
+				reason = exceptions[i].reason;
+		}
+	free(text);
+	if (file)
+		fclose(file);
+	return reason;
+}
+
+/* After a requeue the script would send srun its input again, and would empty the file with its output. */
+static const char *exception_in_streams(void)
+{
+	struct stat input, output;
+	char path[TEXT] = "";
+
+	if (!fstat(STDIN_FILENO, &input) && !S_ISCHR(input.st_mode))
+		return "input";
+	int is_emptied = !fstat(STDOUT_FILENO, &output) && S_ISREG(output.st_mode) && !(fcntl(STDOUT_FILENO, F_GETFL) & O_APPEND);
+	int is_log = readlink("/proc/self/fd/1", path, sizeof(path) - 1) > 0 && !fnmatch("@(*.log|*.out|*.err|log|log.txt)", basename(path), FNM_EXTMATCH);
+	return is_emptied && !is_log ? "output" : NULL;
+}
+
+/* In sbatch, salloc and srun. Slurm tells nobody else of a job's --signal. */
+int slurm_spank_init_post_opt(spank_t spank, int argc, char **argv)
+{
+	int submits = spank_context() == S_CTX_ALLOCATOR;
+
+	if (!submits && spank_context() != S_CTX_LOCAL)
+		return 0;
+	const char *reason = exception_in("/proc/self/cmdline", '\0');
+	if (!reason && submits && getenv("SBATCH_SIGNAL") && !asks_for_ours())
+		reason = "own-signal";
+	if (!reason && !submits)
+		reason = exception_in_streams();
+	if (reason)
+		setenv(STATE, reason, 1);
+	else if (submits)
+		unsetenv(STATE); /* it may be that of the job which submits this one */
+	return 0;
+}
+
+static int variable_matches(spank_t spank, const char *name, const char *pattern)
+{
+	char value[TEXT] = "";
+
+	spank_getenv(spank, name, value, sizeof(value));
+	return !fnmatch(pattern, value, 0);
+}
+
+/* Each line of the rules is PARTITION ACCOUNT USER OPTIONS. The first that matches counts; "-" means no. */
+static void decide(spank_t spank, uint32_t job, const char *rules, char *state)
+{
+	char partition[256], account[256], user[256], options[TEXT / 2];
+	FILE *file = fopen(rules, "re");
+
+	while (file && fscanf(file, "%255s %255s %255s %2047[^\n]", partition, account, user, options) == 4)
+		if (variable_matches(spank, "SLURM_JOB_PARTITION", partition) &&
+		    variable_matches(spank, "SLURM_JOB_ACCOUNT", account) && variable_matches(spank, "SLURM_JOB_USER", user)) {
+			if (strcmp(options, "-"))
+				snprintf(state, TEXT, "%u %s %s", job, choice, options);
+			break;
+		}
+	if (file)
+		fclose(file);
+}
+
+static uint32_t number(spank_t spank, spank_item_t item)
+{
+	uint32_t value = 0;
+
+	spank_get_item(spank, item, &value);
+	return value;
+}
+
+int slurm_spank_task_init_privileged(spank_t spank, int argc, char **argv)
+{
+	uint32_t job = number(spank, S_JOB_ID), step = number(spank, S_JOB_STEPID);
+	char state[TEXT] = "", **words;
+	int count;
+
+	if (argc < 2 || spank_get_item(spank, S_JOB_ARGV, &count, &words) || count < 1)
+		return 0;
+	spank_getenv(spank, STATE, state, sizeof(state));
+	if (step == SLURM_BATCH_SCRIPT && (!*state || atol(state))) {
+		strcpy(state, exception_in(words[0], '\n') ?: "");
+		if (!*state && !variable_matches(spank, "SLURM_HET_SIZE", "?*"))
+			decide(spank, job, argv[1], state);
+		*state ? spank_setenv(spank, STATE, state, 1) : spank_unsetenv(spank, STATE);
+	}
+	wraps = strtoul(state, NULL, 10) == job && (step == SLURM_BATCH_SCRIPT || step <= SLURM_MAX_NORMAL_STEP_ID);
+	/* Only root can add a filter without no_new_privs, which would disable setuid programs. */
+	if (wraps && !geteuid())
+		cw_deny_io_uring();
+	return 0;
+}
+
+static int is_program(spank_t spank, const char *name)
+{
+	char folders[16 * TEXT] = "", path[TEXT], *rest = folders;
+
+	spank_getenv(spank, "PATH", folders, sizeof(folders));
+	for (char *folder; !strchr(name, '/') && (folder = strsep(&rest, ":"));)
+		if (snprintf(path, sizeof(path), "%s/%s", folder, name) < TEXT && !access(path, X_OK))
+			return 1;
+	/* --bcast names a folder. */
+	return !access(name, X_OK) && name[strlen(name) - 1] != '/';
+}
+
+int slurm_spank_task_init(spank_t spank, int argc, char **argv)
+{
+	char task[TEXT + 128], **words, *wrapper;
+	int count;
+
+	/* Slurm reports a missing program best. Another plugin may have entered a container, which lacks ours. */
+	if (!wraps || spank_get_item(spank, S_JOB_ARGV, &count, &words) || !is_program(spank, words[0]) ||
+	    access(argv[0], X_OK) || !(wrapper = strdup(argv[0])))
+		return 0;
+	snprintf(task, sizeof(task), "%d %u %u %s", number(spank, S_JOB_STEPID) == SLURM_BATCH_SCRIPT,
+		 number(spank, S_TASK_GLOBAL_ID), number(spank, S_JOB_TOTAL_TASK_COUNT), words[0]);
+	if (!spank_setenv(spank, STATE "_TASK", task, 1))
+		words[0] = wrapper;
+	return 0;
+}

@@ -1,0 +1,366 @@
+/* Starts a task or waits for its restore, passes signals on to it, and holds a preemption's SIGTERM.
+ *
+ * Invariant: no step mixes resumed and new tasks. A restore needs the tether of every task, so a task that has
+ * closed its tether unused may start anew on its own. One that has had a tree starts anew only when the agent
+ * says that all do.
+ */
+#define _GNU_SOURCE
+#include "task.h"
+
+#include <fcntl.h>
+#include <poll.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <sys/prctl.h>
+#include <sys/signalfd.h>
+#include <sys/socket.h>
+#include <sys/syscall.h>
+#include <sys/un.h>
+#include <sys/wait.h>
+#include <time.h>
+#include <unistd.h>
+
+#define AGENT_SOCKET "/run/cw-snapshot/slurm.sock"
+
+enum { PROTOCOL = 1, MESSAGE = 4096, PIDFD_OPEN = 434 };
+
+/* In seconds. */
+#define BETWEEN_QUESTIONS 0.5
+#define UNTIL_RECEIPT 2.0
+#define UNTIL_ANSWER 15.0
+#define AGENTS_RESTART 10.0 /* a SIGTERM that it has told us to hold stays held so long without it */
+#define AFTER_AGENTS_LIMIT 5.0 /* so that a working agent decides, and records that */
+
+/* The first two bytes of the memfd in which the agent reads about us (records/slurm/local_tasks.py). */
+enum { OUR_STATE, AGENTS_MARK };
+enum { WAITING = 'w', STARTED = 's', RESTORED = 'r', TERMINATING = 't' };
+enum { UNKNOWN = '-', SAVED = 'S' };
+
+static const struct task *task;
+static int facts = -1;
+static char state;
+static pid_t child;
+static int tether[2] = { -1, -1 }; /* ours, and the end that the agent gives to a cw-init */
+static int init = -1; /* a pidfd, while a cw-init has the tether */
+static int has_had_tree;
+static int is_saved;
+static int holds_term, has_passed_term;
+static sigset_t sent_to_group; /* these signals will come from the front too */
+static double began, give_up, hold_until;
+static struct {
+	int agent; /* the connection, while a question is open */
+	double due; /* of its answer, or else of the next question */
+} question = { .agent = -1 };
+
+static double now(void)
+{
+	struct timespec time;
+
+	clock_gettime(CLOCK_MONOTONIC, &time);
+	return (double)time.tv_sec + (double)time.tv_nsec / 1e9;
+}
+
+static void close_fd(int *fd)
+{
+	if (*fd >= 0)
+		close(*fd);
+	*fd = -1;
+}
+
+static void tell_owner(const char *text)
+{
+	if (*text && !task->rank)
+		dprintf(STDERR_FILENO, "cw-snapshot: %s\n", text);
+}
+
+/* -- the agent ------------------------------------------------------------------------------------------ */
+
+static void publish_facts(int has_gpu_variables)
+{
+	facts = memfd_create("cw-task", MFD_CLOEXEC);
+	dprintf(facts, "%c%c %d %u %u %u %d %d %.0f %s%c", UNKNOWN, UNKNOWN, PROTOCOL, task->restarts, task->rank, task->size,
+		tether[1], has_gpu_variables, task->wait, task->choice, '\0');
+	for (char **word = task->command; *word; word++)
+		dprintf(facts, "%s%c", *word, '\0');
+}
+
+static void set_state(char new_state)
+{
+	char shown = has_passed_term ? TERMINATING : new_state;
+
+	state = new_state;
+	if (pwrite(facts, &shown, 1, OUR_STATE) != 1)
+		close_fd(&facts); /* the agent then takes us for an unprotected task */
+}
+
+static char agents_mark(void)
+{
+	char mark;
+
+	return pread(facts, &mark, 1, AGENTS_MARK) == 1 ? mark : UNKNOWN;
+}
+
+/* Send `WORD NUMBER`, and return the connection; -1 if no agent listens. */
+static int ask(const char *word, int number)
+{
+	struct sockaddr_un address = { AF_UNIX, AGENT_SOCKET };
+	int agent = socket(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC | SOCK_NONBLOCK, 0);
+
+	if (connect(agent, (struct sockaddr *)&address, sizeof(address)) || dprintf(agent, "%s %d", word, number) < 0)
+		close_fd(&agent);
+	return agent;
+}
+
+/* -- the task ------------------------------------------------------------------------------------------- */
+
+static void start(void)
+{
+	int started[2] = { -1, -1 };
+	char nothing;
+
+	close_fd(&tether[0]);
+	close_fd(&tether[1]);
+	close_fd(&init);
+	if (pipe2(started, O_CLOEXEC) || (child = fork()) < 0)
+		cw_execute(task);
+	if (!child) {
+		setsid();
+		cw_execute(task);
+	}
+	/* Wait for the exec. Until then there is no process group to signal, and nothing to take. */
+	close(started[1]);
+	if (read(started[0], &nothing, 1) <= 0)
+		close(started[0]);
+	set_state(STARTED);
+}
+
+static void on_end(int status)
+{
+	child = 0;
+	/* If a saved task exited, the batch script would run its next line. Slurm ends us at the requeue. */
+	is_saved = status == SIGKILL && agents_mark() == SAVED;
+	if (state == RESTORED || agents_mark() != UNKNOWN) {
+		/* The agent must find us alive, and hangs up when it has recorded the end. */
+		struct pollfd agent = { .fd = ask(has_passed_term ? "terminated" : "ended", status), .events = POLLRDHUP };
+		if (agent.fd >= 0)
+			poll(&agent, 1, (int)(UNTIL_RECEIPT * 1000));
+		close_fd(&agent.fd);
+	}
+	if (!is_saved)
+		cw_end_with(status);
+	holds_term = 0;
+	close_fd(&question.agent);
+}
+
+static void pass_on(int number, int to_group)
+{
+	has_passed_term |= number == SIGTERM;
+	set_state(state); /* before the signal, so that a take which has saved the signal sees this */
+	if (child) {
+		kill(to_group ? -child : child, number);
+	} else if (init >= 0) {
+		dprintf(tether[0], "%s %d", to_group ? "group" : "signal", number);
+	} else if (number == SIGTERM || number == SIGINT || number == SIGHUP) {
+		if (!task->is_batch)
+			sleep(1); /* the batch script must get its own SIGTERM first */
+		cw_end_with(number);
+	}
+}
+
+/* Read what cw-init has sent (init_container.h). */
+static void read_tether(void)
+{
+	union {
+		struct cmsghdr head;
+		char room[CMSG_SPACE(sizeof(struct ucred))];
+	} sender;
+
+	for (;;) {
+		char text[32] = "";
+		struct iovec part = { text, sizeof(text) - 1 };
+		struct msghdr message = { .msg_iov = &part, .msg_iovlen = 1, .msg_control = &sender, .msg_controllen = sizeof(sender) };
+		struct ucred from;
+		int code, number;
+
+		if (recvmsg(tether[0], &message, MSG_DONTWAIT) <= 0)
+			return;
+		close_fd(&init);
+		if (sscanf(text, "exit %d %d", &code, &number) != 2) {
+			memcpy(&from, CMSG_DATA(&sender.head), sizeof(from));
+			init = (int)syscall(PIDFD_OPEN, from.pid, 0);
+			has_had_tree = 1;
+		} else if (state == RESTORED || number != SIGKILL || agents_mark() == SAVED) {
+			/* Otherwise a restore was aborted, and another may follow. */
+			set_state(RESTORED);
+			on_end(number ? number : code << 8);
+		}
+	}
+}
+
+/* -- events --------------------------------------------------------------------------------------------- */
+
+static void on_own_signal(int signals)
+{
+	struct signalfd_siginfo info;
+	int status;
+
+	if (read(signals, &info, sizeof(info)) != sizeof(info))
+		return;
+	if ((pid_t)info.ssi_pid == task->step_daemon) {
+		sigaddset(&sent_to_group, (int)info.ssi_signo);
+		pass_on((int)info.ssi_signo, 1);
+	}
+	for (pid_t pid; (pid = waitpid(-1, &status, WNOHANG | __WALL)) > 0;)
+		if (pid == child)
+			on_end(status);
+}
+
+static void release_term(void)
+{
+	holds_term = 0;
+	close_fd(&question.agent);
+	pass_on(SIGTERM, 0);
+}
+
+static void on_fronts_signal(int front)
+{
+	struct signalfd_siginfo info;
+
+	if (read(front, &info, sizeof(info)) != sizeof(info)) {
+		pass_on(SIGKILL, 0);
+		_exit(EXIT_FAILURE);
+	}
+	int number = (int)info.ssi_signo, is_slurms = (pid_t)info.ssi_pid == task->step_daemon;
+	if (is_slurms && sigismember(&sent_to_group, number)) {
+		sigdelset(&sent_to_group, number);
+	} else if (number != SIGTERM || !is_slurms || is_saved) {
+		pass_on(number, 0);
+	} else if (holds_term) { /* `scancel`, or the end of the grace time */
+		release_term();
+	} else {
+		holds_term = 1;
+		close_fd(&question.agent);
+		question.due = 0;
+	}
+}
+
+static _Noreturn void fail(void)
+{
+	dprintf(STDERR_FILENO, "cw-snapshot: an agent has failed while it resumed this step. Task %u is not started anew, "
+			       "because others may have resumed\n", task->rank);
+	_exit(EXIT_FAILURE);
+}
+
+static void give_up_waiting(void)
+{
+	shutdown(tether[0], SHUT_RDWR);
+	read_tether();
+	if (has_had_tree)
+		fail();
+	tell_owner("starting from the top, because the node's agent or the cluster store does not answer; snapshots are kept");
+	start();
+}
+
+/* `answer` is empty if the agent is away, or has not answered in time. */
+static void on_answer(char *answer)
+{
+	char *word = strsep(&answer, " ");
+
+	if (!strcmp(word, "received")) {
+		question.due = now() + UNTIL_ANSWER;
+		return;
+	}
+	close_fd(&question.agent);
+	question.due = now() + BETWEEN_QUESTIONS;
+	if (holds_term) {
+		if (!strcmp(word, "hold"))
+			hold_until = now() + AGENTS_RESTART;
+		else if (*word || now() > hold_until)
+			release_term();
+	} else if (!strcmp(word, "restoring")) {
+		give_up = now() + task->wait + AFTER_AGENTS_LIMIT;
+	} else if (!strcmp(word, "restored")) {
+		tell_owner(answer ?: "");
+		set_state(RESTORED);
+	} else if (!strcmp(word, "fail")) {
+		fail();
+	} else if (!strcmp(word, "start") && answer) {
+		char *steps = strsep(&answer, " ");
+		if (strcmp(steps, "-"))
+			setenv(STEPS_VARIABLE, steps, 1);
+		tell_owner(answer ?: "");
+		start();
+	} else if (init < 0 && now() > give_up) {
+		give_up_waiting();
+	}
+}
+
+static int has_question(void)
+{
+	return holds_term || state == WAITING;
+}
+
+static void keep_asking(int has_answer)
+{
+	char answer[MESSAGE] = "";
+
+	if (!has_answer && now() < question.due)
+		return;
+	if (question.agent < 0) {
+		question.agent = ask(holds_term ? "term" : "begin", (int)(now() - began));
+		question.due = now() + UNTIL_RECEIPT;
+		if (question.agent >= 0)
+			return;
+	}
+	recv(question.agent, answer, sizeof(answer) - 1, MSG_DONTWAIT);
+	on_answer(answer);
+}
+
+static int may_resume(void)
+{
+	char step[32];
+
+	snprintf(step, sizeof(step), ",%s,", cw_variable("SLURM_STEP_ID"));
+	return task->is_batch ? task->restarts > 0 : strstr(cw_variable(STEPS_VARIABLE), step) != NULL;
+}
+
+void cw_supervise(const struct task *given, int front, int signals)
+{
+	enum { OWN_SIGNAL, FRONT, TETHER, INIT, AGENT, SOURCES };
+
+	task = given;
+	began = now();
+	give_up = began + task->wait + AFTER_AGENTS_LIMIT;
+	/* By this name a take knows that our other children are the task's orphans. */
+	prctl(PR_SET_NAME, "cw-reaper");
+	prctl(PR_SET_CHILD_SUBREAPER, 1);
+	int waits = may_resume() && !socketpair(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0, tether) &&
+		    !setsockopt(tether[0], SOL_SOCKET, SO_PASSCRED, &(int){ 1 }, sizeof(int));
+	publish_facts(cw_set_variables(task));
+	waits ? set_state(WAITING) : start();
+	for (;;) {
+		struct pollfd ready[SOURCES] = { { signals, POLLIN, 0 }, { front, POLLIN, 0 }, { tether[0], POLLIN, 0 },
+						 { init, POLLIN, 0 }, { question.agent, POLLIN, 0 } };
+		double left = question.due - now();
+
+		poll(ready, SOURCES, !has_question() ? -1 : left > 0 ? (int)(left * 1000) + 1 : 0);
+		/* One at a time, in this order. The kernel signals the youngest of a group first. */
+		if (ready[OWN_SIGNAL].revents)
+			on_own_signal(signals);
+		else if (ready[FRONT].revents)
+			on_fronts_signal(front);
+		else if (ready[TETHER].revents)
+			read_tether();
+		else if (ready[INIT].revents)
+			close_fd(&init);
+		else if (has_question())
+			keep_asking(ready[AGENT].revents);
+		if (state == RESTORED && init < 0 && !is_saved) {
+			read_tether();
+			if (init < 0 && !is_saved)
+				on_end(SIGKILL); /* its cw-init was killed */
+		}
+	}
+}

@@ -1,0 +1,127 @@
+/* cw-task: what Slurm starts in place of a protected task (docs/internals/slurm.md).
+ *
+ *     slurmstepd
+ *       cw-task        this file: passes signals down, and the exit status up
+ *         cw-reaper    supervisor.c
+ *           command    in a session of its own, as criu needs it
+ *
+ * `scancel --batch` signals Slurm's child, and `scancel --full` its process group. It takes two processes to
+ * tell which.
+ */
+#define _GNU_SOURCE
+#include "task.h"
+
+#include <errno.h>
+#include <fcntl.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/prctl.h>
+#include <sys/signalfd.h>
+#include <sys/stat.h>
+#include <sys/wait.h>
+#include <unistd.h>
+
+#define TASK_VARIABLE STATE_VARIABLE "_TASK"
+
+enum { EXIT_USAGE = 2 };
+
+void cw_execute(const struct task *task)
+{
+	sigprocmask(SIG_SETMASK, &task->mask, NULL);
+	execv(task->command[0], task->command);
+	int error = errno;
+	dprintf(STDERR_FILENO, "slurmstepd: error: execve(): %s: %s\n", task->command[0],
+		error == ENOENT ? "bad interpreter" : strerror(error));
+	_exit(error);
+}
+
+void cw_end_with(int status)
+{
+	sigset_t fatal;
+
+	if (WIFEXITED(status))
+		_exit(WEXITSTATUS(status));
+	prctl(PR_SET_DUMPABLE, 0); /* our core file would replace the task's */
+	signal(WTERMSIG(status), SIG_DFL);
+	sigemptyset(&fatal);
+	sigaddset(&fatal, WTERMSIG(status));
+	sigprocmask(SIG_UNBLOCK, &fatal, NULL);
+	kill(getpid(), WTERMSIG(status));
+	_exit(128 + WTERMSIG(status));
+}
+
+/* Find the program as slurmstepd would. A TaskProlog may have changed PATH since the plugin has run. */
+static char *full_path(char *name)
+{
+	char *folders = name[0] == '.' ? getcwd(NULL, 0) : strdup(cw_variable("PATH")), *path;
+	struct stat about;
+
+	for (char *folder; name[0] != '/' && (folder = strsep(&folders, name[0] == '.' ? "" : ":"));)
+		if (*folder && asprintf(&path, "%s/%s", folder, name) > 0 && !stat(path, &about) && !S_ISDIR(about.st_mode))
+			return path;
+	return name;
+}
+
+/* Copy the command, and blank it in our command line. Or `pkill -f train.py` would signal the task thrice. */
+static char **take_command(int argc, char **argv)
+{
+	char **command = calloc((size_t)argc + 1, sizeof(*command));
+
+	for (int i = 0; i < argc; i++)
+		if (!command || !(command[i] = strdup(argv[i])))
+			return argv;
+	for (int i = 1; i < argc; i++)
+		memset(argv[i], 0, strlen(argv[i]));
+	return command;
+}
+
+static _Noreturn void relay(pid_t reaper, int signals, int down)
+{
+	for (;;) {
+		struct signalfd_siginfo info;
+		int status;
+
+		if (read(signals, &info, sizeof(info)) != sizeof(info))
+			continue;
+		if (waitpid(reaper, &status, WNOHANG) == reaper)
+			cw_end_with(status);
+		if ((pid_t)info.ssi_pid != reaper && write(down, &info, sizeof(info)) < 0)
+			continue; /* it has exited, and SIGCHLD follows */
+	}
+}
+
+int main(int argc, char **argv)
+{
+	struct task task = { .step_daemon = getppid() };
+	char *given = getenv(TASK_VARIABLE), *state = getenv(STATE_VARIABLE);
+	int program = 0, variables = 0, link[2];
+	sigset_t all;
+
+	if (!given || sscanf(given, "%d %u %u %n", &task.is_batch, &task.rank, &task.size, &program) < 3) {
+		fputs("cw-task is started by cw-snapshot's plugin for Slurm; see docs/guides/slurm-cluster.md\n", stderr);
+		return EXIT_USAGE;
+	}
+	argv[0] = full_path(given + program);
+	task.command = take_command(argc, argv);
+	unsetenv(TASK_VARIABLE);
+	sigfillset(&all);
+	sigprocmask(SIG_BLOCK, &all, &task.mask);
+	if (!state || sscanf(state, "%*u %15s %lf %n", task.choice, &task.wait, &variables) < 2)
+		cw_execute(&task);
+	task.gpu_variables = state + variables;
+	if (task.is_batch) {
+		task.restarts = (unsigned)atoi(cw_variable("SLURM_RESTART_COUNT"));
+		task.rank = 0;
+		task.size = 1;
+		unsetenv(STEPS_VARIABLE); /* it may be that of the job which has submitted this one */
+	}
+	int signals = signalfd(-1, &all, SFD_CLOEXEC);
+	pid_t reaper = signals < 0 || pipe2(link, O_CLOEXEC) ? -1 : fork();
+	if (reaper < 0)
+		cw_execute(&task);
+	close(link[!reaper]);
+	if (reaper)
+		relay(reaper, signals, link[1]);
+	cw_supervise(&task, link[0], signals);
+}

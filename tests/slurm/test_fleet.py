@@ -1,0 +1,129 @@
+"""What the administrator sees of all jobs, and what becomes of their snapshots."""
+
+from __future__ import annotations
+
+import re
+import signal
+import sys
+import time
+from contextlib import suppress
+
+import pytest
+
+pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.slow]
+REASONS = {
+    "": "srun sleep 600",
+    "no-requeue": "#SBATCH --no-requeue\nsrun sleep 600",
+    "own-signal": "#SBATCH --signal=USR1@60\nsrun sleep 600",
+    "opted-out": "srun --snapshot=off sleep 600",
+    "mpi": "SLURM_MPI_TYPE=pmi2 srun sleep 600",
+    "input": "srun sleep 600 <count.py",
+    "output": "srun sleep 600 >results.csv",
+    "piped-output": "best=$(srun sleep 600 | grep loss)",
+    "between-steps": "sleep 600\nsrun true",
+    "takes-fail": "srun python3 -c 'import os, time; os.pidfd_open(os.getppid()); time.sleep(600)'",
+}
+METRICS = "import urllib.request as u; print(u.urlopen('http://127.0.0.1:9465/metrics').read().decode())"
+
+
+def test_each_unprotected_job_has_its_reason_in_every_view(site):
+    site.write_policy(start_after="1s")
+    expected = {
+        site.submit(script, *["--gres=gpu:1"] * (code in ("", "mpi"))): code
+        for code, script in REASONS.items()
+    }
+    with suppress(AssertionError):
+        site.wait("all are judged", lambda: site.reasons() == expected, 60)
+    assert site.reasons() == expected
+    text = site.type("cw-snapshot cluster status")
+    print(text)
+    assert "1 of 10 running jobs are protected, with 1 of 2 GPUs" in text
+    assert "Fix: submit it with --requeue" in text and "free spares: none" in text
+    site.type(f"cw-snapshot status-page --output {site.home}/page.html")
+    assert "it has its own --signal" in (site.home / "page.html").read_text()
+
+    def metrics():
+        return dict(
+            re.findall(r'fleet_jobs\{state="(.*)"\} (.*)', site.type(f'{sys.executable} -c "{METRICS}"'))
+        )
+
+    site.wait("the metrics agree", lambda: metrics() == {code or "protected": "1.0" for code in REASONS})
+
+
+def test_results_behind_a_filter_and_a_script_with_our_commands_are_left_alone(site):
+    filtered = site.submit("srun sleep 600 | grep loss >logits.csv")
+    own = site.submit("grep Seccomp: /proc/self/status; sleep 600 && cw-snapshot run -- true")
+    site.wait("their reasons", lambda: site.reasons() == {filtered: "piped-output", own: "own-wrapper"})
+    assert site.output(own).split() == ["Seccomp:", "0"]
+
+
+def test_observing_touches_no_job(site):
+    site.write_policy(start_after="1s", mode="observe")
+    job = site.submit(
+        "srun sh -c 'cat /proc/$PPID/comm; grep Seccomp: /proc/self/status; env | grep CW_; sleep 600'"
+    )
+    other = site.submit("srun sleep 600", "--signal=USR1")
+    site.wait("it says what it would do", lambda: site.reasons() == {job: "observed", other: "own-signal"})
+    assert site.output(job).split() == ["slurmstepd", "Seccomp:", "0"]
+
+
+def test_a_job_is_protected_once_its_agent_is_back(site):
+    site.write_policy(start_after="1s")
+    site.signal_unit("n1", "cw-snapshot-agent", signal.SIGKILL)
+    job = site.submit("srun -u python3 count.py train", "--nodelist=n1")
+    site.wait_counting(job, "train0")
+    site.wait("its reason", lambda: site.reasons() == {job: "no-agent"})
+    site.type("systemctl enable --now cw-snapshot-agent", "n1")
+    site.wait("it is protected", lambda: site.reasons() == {job: ""}, 60)
+    site.preempt("n1")
+    site.wait("it is saved", lambda: site.slurm.state(job) == "PENDING")
+    site.slurm.run("scancel", "--partition=urgent")
+    site.restart(job)
+    site.wait_counting(job, "train0")
+    assert len(site.runs(job, "train0")) == 1
+
+
+def test_only_a_task_that_may_use_jax_gets_the_library_for_its_clock(site):
+    (site.home / "venv/lib/python3.12/site-packages/jaxlib").mkdir(parents=True)
+    (site.home / "venv/bin").mkdir()
+    show = "srun sh -c 'echo $CWSNAP_HIDE_GAP:${LD_PRELOAD##*/}'"
+    job = site.submit(f"{show}\nPATH=$PWD/venv/bin:$PATH {show}", "-n2")
+    site.finish(job)
+    assert site.output(job).split() == [":", ":", "jaxlib:libcwclock.so", "jaxlib:libcwclock.so"]
+
+
+PRINTS_ENDED = """
+import os
+from cw_snapshot.coordinator.config.settings import load_settings
+from cw_snapshot.coordinator.records.store.opening import open_store
+store = open_store(load_settings(os.environ, {}))
+print(*store.list("slurm/ended"))
+"""
+EXPIRES = """
+import sys, time
+from cw_snapshot.coordinator.config.open_repository import open_repository
+from cw_snapshot.coordinator.policy.slurm.expiry import SlurmDocuments, expire
+now = time.time() + 86400 * float(sys.argv[1])
+print(*expire(SlurmDocuments(store), lambda: open_repository(load_settings(os.environ, {})), now))
+"""
+
+
+def test_snapshots_expire_seven_days_after_the_end_unless_pinned_or_queued(site):
+    ended, queued = (site.submit(f"srun python3 count.py {name}") for name in ("train", "other"))
+
+    def snapshots(job):
+        return site.type("cw-snapshot list").count(f"{job}.0 ")
+
+    def after_days(days):
+        return site.type(f"{sys.executable} -c '{PRINTS_ENDED}{EXPIRES}' {days}")
+
+    site.take(f"{ended}.0")
+    site.type(f"cw-snapshot pin latest:slurm-test-{ended}.0")
+    site.take(f"{ended}.0")
+    site.take(f"{queued}.0")
+    site.slurm.run("scontrol", "requeuehold", queued)
+    site.finish(ended, "train")
+    site.wait("its end is recorded", lambda: ended in after_days(6.9) or time.sleep(3))
+    assert (snapshots(ended), snapshots(queued)) == (2, 1)
+    after_days(7.1)
+    assert (snapshots(ended), snapshots(queued)) == (1, 1)

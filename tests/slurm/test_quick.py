@@ -1,0 +1,36 @@
+"""The one test of the plugin that every change must pass."""
+
+from __future__ import annotations
+
+import pytest
+
+pytestmark = [pytest.mark.root, pytest.mark.lab]
+
+
+@pytest.mark.quick("P15", "slurm-plugin")
+def test_preempted_jobs_go_on_and_the_others_are_listed(site):
+    steps = site.submit(
+        "srun echo before\nsrun -n2 python3 count.py train | cat\nsrun -n1 echo after\nexit 7", "-N1", "-n2"
+    )
+    script = site.submit("word=$RANDOM; echo $word; python3 count.py plain; echo $word; kill -SEGV $$")
+    opted_out = site.submit("srun sleep 600", "--snapshot=off", "--nodelist=n3", "--gres=gpu:1")
+    site.wait_counting(steps, "train1")
+    site.wait_counting(script, "plain0")
+    assert {site.slurm.facts(job)["NodeList"] for job in (steps, script)} == {"n1"}
+    urgent = site.preempt("n1")
+    site.restart(steps, script)
+    site.wait_counting(steps, "train1")
+    site.wait_counting(script, "plain0")
+    expected = {steps: "", script: "", opted_out: "opted-out", urgent: "not-selected"}
+    site.wait("the status shows it", lambda: site.reasons() == expected)
+    assert "2 of 4 running jobs are protected, with 0 of 1 GPUs" in site.type("cw-snapshot cluster status")
+
+    assert site.finish(steps, "train") == ("FAILED", "7:0")
+    assert site.finish(script, "plain") == ("FAILED", "0:11")
+    for job, name in ((steps, "train0"), (steps, "train1"), (script, "plain0")):
+        (numbers,) = site.runs(job, name)
+        assert numbers == list(range(len(numbers)))
+    assert site.output(steps).count("after") == 1
+    lines = site.output(script).splitlines()
+    assert lines[0] == lines[-1]
+    assert "cw-" not in site.output(steps) + site.output(script)

@@ -1,0 +1,295 @@
+"""A site with a real Slurm, etcd and our plugin, whose users know nothing of cw-snapshot."""
+
+from __future__ import annotations
+
+import json
+import os
+import pwd
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from tempfile import TemporaryDirectory, mkdtemp
+from unittest import mock
+
+from cw_snapshot.lab import agents, certificates, host_names, labs, namespaces
+from cw_snapshot.snapshot.native import native_dir
+from tests.support.engine import COMMAND, eventually
+from tests.support.lab.site import PROJECT, Site
+from tests.support.lab.slurm import start_now
+from tests.support.slurm import Slurm
+
+USER = "nobody"
+OTHER_USER = "daemon"
+ADMIN = "admin1"
+ENDED = ("COMPLETED", "FAILED", "CANCELLED", "TIMEOUT")
+POLICY = """
+version: 1
+policies:
+  - name: fleet
+    selector: {{scheduler: slurm, partition: main}}
+    unchanged_jobs: {mode}
+    resume_wait: {wait}
+    gpu: {gpu}
+    max_pause: 120s
+    schedule: {{every: 1h, start_after: {start_after}}}
+    triggers: [before_time_limit]
+"""
+COUNT = """
+import itertools, os, sys, time
+name, run = sys.argv[1] + os.environ.get("SLURM_PROCID", ""), os.urandom(3).hex()
+for step in itertools.count():
+    os.write(1, f"{name} {run} {step}\\n".encode())
+    if os.path.exists(sys.argv[1] + ".end"):
+        break
+    time.sleep(0.2)
+"""
+"""`count.py NAME` prints NAME with its rank, a word for each start, and a number, until NAME.end."""
+
+
+class SlurmSite:
+    def __init__(self, folder: Path, nodes: int, stack: ExitStack, variables: dict[str, str]) -> None:
+        self.folder = folder
+        self.nodes = [f"n{number + 1}" for number in range(nodes)]
+        name = f"test{os.getpid()}s"
+        with (
+            mock.patch.object(certificates, "write_certificates"),
+            mock.patch.object(agents, "start_missing", return_value=[]),
+        ):
+            self.lab = labs.up(name, nodes + 1, 1)[0]
+        stack.callback(labs.down, name)
+        plan = self.lab.plan
+        networks = [namespaces.command_prefix(node.namespace) for node in plan.members]
+        workers = replace(plan, nodes=nodes)
+        environment = {
+            "PATH": f"{COMMAND.parent}:/usr/sbin:/usr/bin:/sbin:/bin",
+            "SLURM_CONF": str(folder / "slurm/slurm.conf"),
+            "CW_SNAPSHOT_LOG_LEVEL": "info",
+            **variables,
+        }
+        hosts = host_names.hosts_file(workers, "127.0.0.1 localhost")
+        self.site = Site(
+            folder / "machines", dict(zip((*self.nodes, ADMIN), networks, strict=True)), hosts, environment
+        )
+        stack.callback(self.site.end)
+        enter = {node: self.site.enter(node) for node in self.nodes}
+        self.slurm = Slurm(folder / "slurm", "cgroup", 120, workers, gpus=True, enter=enter, accounting=True)
+        stack.callback(self.slurm.end)
+        stack.callback(self._end_jobs)
+        # Users may not reach the checkout.
+        self.python = self.share(Path(sys.prefix)) / "bin/python"
+        shutil.copytree(native_dir(), folder / "native")
+        self.site.path(ADMIN, "/etc/cw-snapshot").mkdir()
+        self.write_policy()
+        self.type(f"""
+            for machine in {" ".join(self.nodes)}; do ssh $machine apt-get install -y cw-snapshot_; done
+            apt-get install -y cw-snapshot_ etcd-server
+            cw-snapshot cluster init
+            cw-snapshot cluster issue --slurm --etcd {ADMIN}={plan.members[-1].address}
+            cw-snapshot cluster write --etcd {ADMIN}
+            cd /etc/cw-snapshot
+            printf 'cluster: %s\\nrepository: %s\\n' $PWD/cluster.json {folder}/repo >config.yaml
+            {PROJECT}/deploy/start-cluster
+        """)
+        self._plugin_line = self.type(
+            f"CW_SNAPSHOT_NATIVE_DIR={folder}/native cw-snapshot cluster plugin {folder}/cws.so"
+        )
+        self.plug(True)
+        self._wait_for_rules("main * * 90\n")
+        self.new_home()
+
+    def type(self, text: str, machine: str = ADMIN) -> str:
+        """Run shell commands as root, and return their output."""
+        done = subprocess.run(
+            [*self.site.login(machine), f"set -e; {text.strip()}"],
+            capture_output=True,
+            text=True,
+            check=False,
+            stdin=subprocess.DEVNULL,
+        )
+        assert done.returncode == 0, f"{text}\n{done.stdout}\n{done.stderr}"
+        return done.stdout
+
+    def share(self, source: Path) -> Path:
+        """Mount a folder where the users of all nodes can reach it."""
+        shared = Path(mkdtemp(prefix="shared-", dir=self.folder))
+        for node in self.nodes:
+            self.type(f"mount --no-mtab --bind -o ro {source} {shared}", node)
+        return shared
+
+    def plug(self, on: bool) -> None:
+        (self.slurm.folder / "plugstack.conf").write_text(self._plugin_line * on)
+
+    def write_policy(self, start_after="1h", mode="protect", wait=90, gpu=False) -> None:
+        text = POLICY.format(start_after=start_after, mode=mode, wait=wait, gpu=str(gpu).lower())
+        path = self.site.path(ADMIN, "/etc/cw-snapshot/policy.yaml")
+        if not path.exists():
+            path.write_text(text)
+        elif path.read_text() != text:
+            reads = self.runner_log.count("read /etc")
+            path.write_text(text)
+            eventually("the runner has read it", lambda: self.runner_log.count("read /etc") > reads)
+            self._wait_for_rules(f"main * * {wait if mode == 'protect' else '-'}" + (" " if gpu else "\n"))
+
+    def _wait_for_rules(self, beginning: str) -> None:
+        for node in self.nodes:
+            path = self.site.path(node, "/var/lib/cw-snapshot/slurm-rules")
+            self.wait(
+                "the nodes have their rules",
+                lambda path=path: path.exists() and path.read_text().startswith(beginning),
+            )
+
+    @property
+    def runner_log(self) -> str:
+        return self.site.logs("cw-snapshot-policy")
+
+    def wait(self, what, condition, seconds=120):
+        return eventually(what, condition, seconds, 0.2)
+
+    def status(self) -> dict:
+        return json.loads(self.type("cw-snapshot cluster status --json"))
+
+    def reasons(self) -> dict[str, str]:
+        return {job["id"]: job["code"] for job in self.status()["fleet"]["jobs"]}
+
+    # -- users --------------------------------------------------------------------------
+
+    def new_home(self) -> None:
+        self.home = self.folder / f"home-{len(list(self.folder.glob('home-*')))}"
+        self.home.mkdir()
+        self.home.chmod(0o1777)
+        shutil.chown(self.home, USER)
+        (self.home / "count.py").write_text(COUNT)
+
+    def as_user(self, *words, user=USER, text="") -> str:
+        entry = pwd.getpwnam(user)
+        environment = {
+            "PATH": "/usr/bin:/bin",
+            "HOME": str(self.home),
+            "OMP_NUM_THREADS": "1",
+            **self.slurm.own,
+        }
+        done = subprocess.run(
+            list(map(str, words)),
+            input=text,
+            env=environment,
+            cwd=self.home,
+            user=entry.pw_uid,
+            group=entry.pw_gid,
+            extra_groups=[],
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert done.returncode == 0, done.stderr
+        return done.stdout
+
+    def submit(self, script: str, *options: str, user=USER) -> str:
+        return self.as_user(
+            "sbatch", "--parsable", *options, user=user, text=f"#!/bin/bash\n{script}\n"
+        ).strip()
+
+    def output(self, job) -> str:
+        path = self.home / f"slurm-{job}.out"
+        return path.read_text(errors="replace") if path.exists() else ""
+
+    def runs(self, job, name: str) -> list[list[int]]:
+        """The numbers that each start of `count.py` has printed."""
+        runs: dict[str, list[int]] = {}
+        for run, step in re.findall(rf"(?m)^{name} (\w+) (\d+)$", self.output(job)):
+            runs.setdefault(run, []).append(int(step))
+        return list(runs.values())
+
+    def wait_counting(self, job, name: str) -> None:
+        before = sum(map(len, self.runs(job, name)))
+        self.wait(f"{name} counts", lambda: sum(map(len, self.runs(job, name))) > before + 1)
+
+    def wait_adopted(self, step: str) -> str:
+        """Return our id of JOB.STEP."""
+        self.wait(f"{step} is protected", lambda: f"slurm-test-{step}: protected" in self.runner_log)
+        return f"slurm-test-{step}"
+
+    def take(self, step: str, options: str = "") -> None:
+        self.type(f"cw-snapshot take {self.wait_adopted(step)} --max-pause 120s {options}")
+
+    def finish(self, job, *names: str) -> tuple[str, str]:
+        """Let the counters end, and return the job's state and exit status."""
+        for name in names:
+            (self.home / f"{name}.end").touch()
+        self.wait(f"job {job} ends", lambda: self.slurm.state(job) in ENDED, 240)
+        facts = self.slurm.facts(job)
+        return facts["JobState"], facts["ExitCode"]
+
+    # -- what happens to jobs -----------------------------------------------------------
+
+    def preempt(self, node: str) -> str:
+        """Submit a job that takes all of a node."""
+        return self.submit(
+            "sleep 900", "--partition=urgent", "--exclusive", f"--nodelist={node}", user=OTHER_USER
+        )
+
+    def restart(self, *jobs) -> None:
+        for job in jobs:
+            self.wait(f"job {job} is requeued", lambda job=job: self.slurm.state(job) in ("PENDING", *ENDED))
+            assert self.slurm.state(job) == "PENDING"
+            start_now(self.slurm, job)
+
+    def lose(self, node: str) -> None:
+        """Kill all that runs on a node, and let Slurm notice."""
+        self.site.kill_all(node)
+        self.slurm.run("scontrol", "update", f"NodeName={node}", "State=DOWN", "Reason=Not responding")
+
+    def signal_unit(self, machine: str, unit: str, number: int) -> None:
+        os.kill(int((self.site.folder / machine / f"{unit}.pid").read_text()), number)
+
+    def _end_jobs(self) -> None:
+        for user in (USER, OTHER_USER, "root"):
+            self.slurm.run("scancel", f"--user={user}", check=False)
+        with suppress(AssertionError):
+            eventually("no job is left", lambda: not self.slurm.run("squeue", "-h"), 30, 0.2)
+
+    def reset(self) -> None:
+        """Undo what a test has done."""
+        for node in self.nodes:
+            with suppress(ProcessLookupError):
+                self.signal_unit(node, "cw-snapshot-agent", signal.SIGCONT)
+            self.type("systemctl enable --now cw-snapshot-agent", node)
+            self.slurm.revive(node)
+        self.type("systemctl enable --now cw-snapshot-policy")
+        self._end_jobs()
+        self.plug(True)
+        self.write_policy()
+        self.new_home()
+
+    def print_logs(self) -> None:
+        for path in sorted(self.home.glob("*.out")):
+            print(
+                "==",
+                path,
+                *[
+                    line
+                    for line in path.read_text(errors="replace").splitlines()
+                    if not re.fullmatch(r"\w+ \w{6} [1-9]\d*", line)
+                ][-30:],
+                sep="\n",
+            )
+        for log in sorted(self.site.folder.glob("*/cw-snapshot-*.log")):
+            print(
+                "==",
+                log,
+                *[line for line in log.read_text().splitlines() if "worker[" not in line][-20:],
+                sep="\n",
+            )
+
+
+@contextmanager
+def slurm_site(nodes: int, **variables: str) -> Iterator[SlurmSite]:
+    """:param variables: for all our commands and daemons."""
+    with TemporaryDirectory(prefix="cw-site-", dir="/var/tmp") as folder, ExitStack() as stack:
+        Path(folder).chmod(0o755)
+        yield SlurmSite(Path(folder), nodes, stack, variables)
