@@ -96,8 +96,10 @@ def run_all(site):
     for name, job in jobs.items():
         text = site.output(job).replace(str(site.home), "~").replace(job, "JOB")
         text = re.sub(r"(?<![a-z])n[123]\b|\d{4}-\d\d-\d\dT[\d:]+", "*", text)
+        # Slurm may record the job's end before that of its last step, unless the script goes on for a while.
+        of_steps = r"DerivedExitCode=\S+ " if name == "adopted" else ""
         accounted = re.findall(
-            rf"JobId={job} .*JobState=(\S+).* (DerivedExitCode=\S+ ExitCode=\S+)",
+            rf"JobId={job} .*JobState=(\S+).* ({of_steps}ExitCode=\S+)",
             (site.slurm.folder / "completed").read_text(),
         )
         assert accounted
