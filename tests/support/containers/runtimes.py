@@ -379,6 +379,15 @@ class Bubblewrap(Runtime):
     def entry(self, box: Box) -> list[object]:
         return ["nsenter", f"--target={box.pid}", "--mount", "--net", f"-S{box.user}", f"-G{box.user}"]
 
+    def remove(self, box: Box) -> None:
+        """Without a pid namespace, the children would outlive the first process and keep its log open."""
+        pids = [box.pid] if box.pid and box.client.poll() is None else []
+        for pid in pids:  # it grows meanwhile
+            with suppress(OSError):
+                pids += map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())
+                os.kill(pid, signal.SIGKILL)
+        super().remove(box)
+
 
 if __name__ == "__main__":
     with Podman(), Containerd():
