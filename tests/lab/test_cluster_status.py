@@ -105,7 +105,9 @@ def test_both_alerts_fire_once_a_node_is_dead_and_the_last_spare_is_used(engine,
 @pytest.mark.slow
 def test_the_plan_of_a_restore_has_the_notes_of_its_run(engine, make_lab):
     engine.environment["CW_SNAPSHOT_CLUSTER"] = str(make_lab(nodes=3, nics=1).cluster_file)
-    engine.ok("run", "--job-id", "train", "--nodes", "n1,n2", "--", "sleep", "1000")
+    # A restore names the new entries in the job's folder, so the state directory must not lie there.
+    (engine.folder / "job").mkdir()
+    engine.ok("run", "--job-id", "train", "--nodes", "n1,n2", "--", "env", "-C", "job", "sleep", "1000")
     engine.ok("take", "train", "--stop")
     words = ("restore", "latest:train", "--nodes", "n2,n3")
     planned = engine.ok(*words, "--plan").err.splitlines()
