@@ -47,7 +47,7 @@ _ENDED = (
 
 
 @dataclass(frozen=True, slots=True)
-class QueuedJob:
+class SqueueJob:
     """What Slurm's controller says about a job. Times are seconds since 1970, or 0."""
 
     number: int
@@ -105,13 +105,13 @@ def _number(text: str) -> int:
     return int(text) if re.fullmatch(r"[0-9]{1,18}", text) else 0
 
 
-def parse_job(row: Sequence[str]) -> QueuedJob:
+def parse_job(row: Sequence[str]) -> SqueueJob:
     field = dict(zip(_FIELDS, row, strict=True))
     # The first is there only if Slurm's accounting tracks GPUs.
     allocated = re.search(r"gres/gpu=(\d{1,9})", field["tres-alloc"])
     asked = re.search(r"gpu(?::(?!\d+(?:,|$))[^:,=]+)?(?:[:=](\d{1,9}))?", field["tres-per-node"])
     on_each = int(asked[1] or 1) if asked else 0
-    return QueuedJob(
+    return SqueueJob(
         number=_number(field["JobID"]),
         name=field["JobArrayID"],
         uid=int(field["UserID"]),
@@ -139,7 +139,7 @@ def _rows(fields: Sequence[str], *options: str) -> list[list[str]]:
     return slurm_client.ask("list its jobs", lambda text: split_rows(text, separator, len(fields)), *words)
 
 
-def active_jobs() -> list[QueuedJob]:
+def active_jobs() -> list[SqueueJob]:
     """Return the jobs that have nodes, or are giving them up.
 
     :raises SlurmRefusedError: as do all functions that ask Slurm.
@@ -147,7 +147,7 @@ def active_jobs() -> list[QueuedJob]:
     return list(map(parse_job, _rows(_FIELDS, f"--states={','.join([*_RUNNING, *_PAUSED, 'COMPLETING'])}")))
 
 
-def single_job(number: int) -> QueuedJob | None:
+def single_job(number: int) -> SqueueJob | None:
     # The number of an array's last task also selects the others.
     jobs = map(parse_job, _rows(_FIELDS, f"--jobs={number}", "--states=all"))
     return next((job for job in jobs if job.number == number), None)
@@ -191,7 +191,7 @@ def cause_of_requeue(record: SlurmJobRecord) -> RequeueCause:
     return RequeueCause.NODE_FAILURE if is_down or has_booted else RequeueCause.OTHER
 
 
-def requeue(job: QueuedJob) -> None:
+def requeue(job: SqueueJob) -> None:
     # `incomplete`, or a job that was cancelled meanwhile would run again.
     slurm_client.run(f"requeue job {job.name}", "scontrol", "requeue", "incomplete", job.name)
 

@@ -19,7 +19,7 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.schedulers.membership import Membership
-from cw_snapshot.coordinator.schedulers.slurm_queue import QueuedJob
+from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 
 INTERVAL = timedelta(seconds=30)
 """The time between two rounds of questions to all nodes."""
@@ -27,7 +27,7 @@ _OLDEST = 4 * INTERVAL
 """Older answers are not exported. A round that hangs must not keep a dead node's metric at 1."""
 
 
-def read_nodes(settings: Settings, slurm_jobs: Sequence[QueuedJob] = ()) -> list[NodeOverview]:
+def read_nodes(settings: Settings, slurm_jobs: Sequence[SqueueJob] = ()) -> list[NodeOverview]:
     """Ask all nodes. The cluster file is read again, since nodes may have been added."""
     if settings.cluster is None:
         raise NoClusterError()

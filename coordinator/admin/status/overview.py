@@ -52,7 +52,7 @@ from cw_snapshot.coordinator.policy.jobs.documents import (
 from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY, read_stats
 from cw_snapshot.coordinator.policy.runner import runner_is_active
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
-from cw_snapshot.coordinator.policy.slurm.view import FleetView, TakenJob, view_of
+from cw_snapshot.coordinator.policy.slurm.view import FleetView, JobSnapshotStatus, view_of
 from cw_snapshot.coordinator.records import operation_records as records
 from cw_snapshot.coordinator.records.directory import StateDamagedError, read_json
 from cw_snapshot.coordinator.records.jobs import running_findings, start_findings
@@ -270,7 +270,7 @@ class _OverviewReader:
         if self._slurm is None:
             return None
         taken = [
-            TakenJob(
+            JobSnapshotStatus(
                 job.id,
                 self._slurm_jobs[job.id],
                 self._owners[job.id],

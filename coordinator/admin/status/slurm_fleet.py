@@ -12,12 +12,12 @@ from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument
 from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.schedulers import slurm_queue
-from cw_snapshot.coordinator.schedulers.slurm_queue import QueuedJob
+from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 
 
 @dataclass(frozen=True, slots=True)
 class SlurmFacts:
-    queue: list[QueuedJob]
+    queue: list[SqueueJob]
     fleet: FleetDocument
     records: dict[int, SlurmJobRecord]
 
@@ -36,7 +36,7 @@ def read_slurm(settings: Settings, *, store_usable: bool) -> SlurmFacts | None:
     return SlurmFacts(slurm_queue.active_jobs(), fleet or FleetDocument(), documents.jobs() if fleet else {})
 
 
-def note_allocations(nodes: Mapping[str, NodeOverview], queue: Iterable[QueuedJob]) -> None:
+def note_allocations(nodes: Mapping[str, NodeOverview], queue: Iterable[SqueueJob]) -> None:
     """A node that Slurm has given to a job is no free spare."""
     for job in (job for job in queue if job.holds_nodes):
         for name in nodes.keys() & job.nodes:

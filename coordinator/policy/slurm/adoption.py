@@ -17,7 +17,7 @@ from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
 from cw_snapshot.coordinator.policy.slurm import reasons
 from cw_snapshot.coordinator.policy.slurm.attempts import AttemptTracker
-from cw_snapshot.coordinator.protocol.messages.slurm import SLURM_ADOPT, AdoptQuestion
+from cw_snapshot.coordinator.protocol.messages.slurm import SLURM_ADOPT, AdoptTasksQuestion
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.local import now_text
 from cw_snapshot.coordinator.records.owners import of_uid
@@ -30,7 +30,7 @@ from cw_snapshot.coordinator.records.slurm.job_record import (
     step_digests,
 )
 from cw_snapshot.coordinator.schedulers.host_lists import compress
-from cw_snapshot.coordinator.schedulers.slurm_queue import QueuedJob
+from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 
 _ASK_AGAIN_SECONDS = 20
@@ -52,7 +52,7 @@ _JOBS_AT_ONCE = 16
 class SelectedJob:
     """A running job that a policy with `unchanged_jobs` selects."""
 
-    job: QueuedJob
+    job: SqueueJob
     rule: FleetRule
     record: SlurmJobRecord
     steps: Mapping[str, str]
@@ -170,7 +170,7 @@ class StepAdopter:
         labels = chosen.job.labels | {UNCHANGED_LABEL: "yes"}
         labels = choice.as_gpu_job(labels) if gpu else labels
         questions = {
-            node: AdoptQuestion(job=job, tasks=[], owner=owner, labels=labels) for node in survey.nodes
+            node: AdoptTasksQuestion(job=job, tasks=[], owner=owner, labels=labels) for node in survey.nodes
         }
         for node, task in survey.placed:
             questions[node]["tasks"].append(task)

@@ -11,7 +11,7 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.job_record import ProtectedStep, RequeueCause, SlurmJobRecord
 from cw_snapshot.coordinator.schedulers import slurm_queue
-from cw_snapshot.coordinator.schedulers.slurm_queue import QueuedJob
+from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 
 _WHOLE_QUEUE_SECONDS = 60
@@ -27,7 +27,7 @@ class AttemptTracker:
         self._listed_at = -math.inf
         self._owners_of_unknown: set[int] = set()
 
-    def note_queue(self, jobs: Iterable[QueuedJob], records: Mapping[int, SlurmJobRecord]) -> None:
+    def note_queue(self, jobs: Iterable[SqueueJob], records: Mapping[int, SlurmJobRecord]) -> None:
         """Call this first in each look."""
         known = {number for number, record in records.items() if record.steps}
         self._owners_of_unknown = {job.uid for job in jobs if job.runs and job.number not in known}
@@ -36,7 +36,7 @@ class AttemptTracker:
         """A checkpoint in the job's folder may be of its owner's other job, whose folders we don't know."""
         record.files = "rewind" if record.uid in self._owners_of_unknown else "set-aside"
 
-    def follow(self, job: QueuedJob, record: SlurmJobRecord | None, steps: Collection[str]) -> SlurmJobRecord:
+    def follow(self, job: SqueueJob, record: SlurmJobRecord | None, steps: Collection[str]) -> SlurmJobRecord:
         """Return the record of a running job.
 
         :param record: as it was before Slurm listed the steps, so that a missing step has ended.
@@ -68,7 +68,7 @@ class AttemptTracker:
 
         return self._documents.change_if_needed(record, update)
 
-    def follow_others(self, records: Collection[SlurmJobRecord], queue: Mapping[int, QueuedJob]) -> None:
+    def follow_others(self, records: Collection[SlurmJobRecord], queue: Mapping[int, SqueueJob]) -> None:
         """Note why these jobs have lost their nodes, and which of them have ended for good."""
         unclosed = [record for record in records if not record.is_over]
         # Those first whose cause Slurm is about to forget.
@@ -95,7 +95,7 @@ class AttemptTracker:
             if not job.stopped:
                 self._jobs.mark_stopped(job)
 
-    def _close_attempt(self, record: SlurmJobRecord, job: QueuedJob | None) -> None:
+    def _close_attempt(self, record: SlurmJobRecord, job: SqueueJob | None) -> None:
         # Read first: the next attempt's restore may replace these, and `mark_stopped` then leaves them alone.
         own = [self._jobs.find(step.id) for step in record.steps if step.attempt == record.attempt]
         cause = RequeueCause.PREEMPTION if job and job.preempted else slurm_queue.cause_of_requeue(record)
@@ -114,7 +114,7 @@ class AttemptTracker:
         self._documents.end(record, runtime.time())
 
 
-def _is_of_another_job(record: SlurmJobRecord, job: QueuedJob) -> bool:
+def _is_of_another_job(record: SlurmJobRecord, job: SqueueJob) -> bool:
     """Slurm uses a number again after MaxJobId, or when it has lost its state."""
     if record.uid != job.uid or job.attempt < record.attempt:
         return True

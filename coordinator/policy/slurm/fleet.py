@@ -16,7 +16,7 @@ from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.election import Election
 from cw_snapshot.coordinator.policy.jobs.state import PolicyJobState, PolicyTask
-from cw_snapshot.coordinator.policy.slurm.view import TakenJob
+from cw_snapshot.coordinator.policy.slurm.view import JobSnapshotStatus
 from cw_snapshot.coordinator.policy.tasks import TaskExecutor
 from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.errors import UsageError
@@ -34,7 +34,7 @@ class SlurmFleet(AllocationEndTimes):
         self._log = log
         self._watcher: SlurmWatcher | None = None
         self._has_watcher = asyncio.Event()
-        self._taken: list[TakenJob] = []
+        self._taken: list[JobSnapshotStatus] = []
 
     def set_policy(self, document: PolicyDocument, settings: Settings, executor: TaskExecutor) -> None:
         """:raises UsageError: a policy has `unchanged_jobs`, and the cluster has no store."""
@@ -69,10 +69,10 @@ class SlurmFleet(AllocationEndTimes):
             has_snapshot = bool(stats.newest or (job.shared and job.shared.restored_from))
             failure = stats.failing.get(PolicyTask.TAKE.value, "")
             self._taken.append(
-                TakenJob(job.id, job.labels[JOB_LABEL], job.owner, has_snapshot, True, failure)
+                JobSnapshotStatus(job.id, job.labels[JOB_LABEL], job.owner, has_snapshot, True, failure)
             )
 
-    def queue(self) -> list[slurm_queue.QueuedJob]:
+    def queue(self) -> list[slurm_queue.SqueueJob]:
         return list(self._watcher.queue.values()) if self._watcher else []
 
     def families(self) -> list[Metric]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, rule_for
 from cw_snapshot.coordinator.records.slurm.job_record import UnprotectedReason
-from cw_snapshot.coordinator.schedulers.slurm_queue import QueuedJob
+from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 
 MOST_TASKS = 4096
 MOST_STEPS = 1000
@@ -63,7 +63,7 @@ TEXTS = {
 }
 
 
-def by_slurms_facts(job: QueuedJob, fleet: FleetDocument) -> UnprotectedReason | None:
+def by_slurms_facts(job: SqueueJob, fleet: FleetDocument) -> UnprotectedReason | None:
     """Return why a job is not protected whatever its nodes say."""
     if rule_for(fleet.rules, job.partition, job.account, job.user) is None:
         return UnprotectedReason("not-selected")

@@ -11,12 +11,12 @@ from cw_snapshot.coordinator.records.owners import ROOT, of_uid
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument
 from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord, UnprotectedReason
 from cw_snapshot.coordinator.schedulers.host_lists import compress
-from cw_snapshot.coordinator.schedulers.slurm_queue import QueuedJob
+from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 
 
 @dataclass(frozen=True, slots=True)
-class TakenJob:
+class JobSnapshotStatus:
     """One of our running jobs, with the Slurm job that its label names."""
 
     id: str
@@ -90,16 +90,16 @@ def gpus_of(jobs: Iterable[FleetJob]) -> int:
 
 
 def view_of(
-    queue: Iterable[QueuedJob],
+    queue: Iterable[SqueueJob],
     fleet: FleetDocument,
     records: Mapping[int, SlurmJobRecord],
-    taken: Iterable[TakenJob],
+    taken: Iterable[JobSnapshotStatus],
     silent: Set[str] = frozenset(),
     *,
     has_runner: bool,
 ) -> FleetView:
     """:param silent: the nodes whose agents are known not to answer."""
-    ours: dict[str, list[TakenJob]] = {}
+    ours: dict[str, list[JobSnapshotStatus]] = {}
     for own in taken:
         ours.setdefault(own.slurm_job, []).append(own)
     jobs = []
@@ -136,7 +136,7 @@ def view_of(
 
 
 def _reason(
-    job: QueuedJob, fleet: FleetDocument, record: SlurmJobRecord, own_jobs: Sequence[TakenJob]
+    job: SqueueJob, fleet: FleetDocument, record: SlurmJobRecord, own_jobs: Sequence[JobSnapshotStatus]
 ) -> UnprotectedReason | None:
     of_steps = [reason for step, reason in record.reasons.items() if step != BATCH]
     if not any(own.has_policy for own in own_jobs):

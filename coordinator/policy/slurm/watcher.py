@@ -20,7 +20,7 @@ from cw_snapshot.coordinator.policy.slurm import expiry, publishing, saving
 from cw_snapshot.coordinator.policy.slurm.adoption import SelectedJob, StepAdopter
 from cw_snapshot.coordinator.policy.slurm.attempts import JOBS_IN_A_LOOK, AttemptTracker
 from cw_snapshot.coordinator.policy.slurm.reasons import by_slurms_facts
-from cw_snapshot.coordinator.policy.slurm.view import FleetView, TakenJob, view_of
+from cw_snapshot.coordinator.policy.slurm.view import FleetView, JobSnapshotStatus, view_of
 from cw_snapshot.coordinator.policy.tasks import TaskExecutor
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
@@ -29,7 +29,7 @@ from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, rul
 from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.schedulers import slurm_queue
-from cw_snapshot.coordinator.schedulers.slurm_queue import QueuedJob
+from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.catalog.repository import Repository
 
@@ -62,7 +62,7 @@ class SlurmWatcher:
         self._cluster_name = ""
         self._told: dict[str, FleetDocument] = {}
         """What each node has got."""
-        self.queue: dict[str, QueuedJob] = {}
+        self.queue: dict[str, SqueueJob] = {}
         self._records: dict[int, SlurmJobRecord] = {}
         self._saves: dict[int, asyncio.Task[None]] = {}
         self._room = asyncio.Semaphore(_SAVES_AT_ONCE)
@@ -94,7 +94,7 @@ class SlurmWatcher:
         finally:
             await asyncio.gather(*self._saves.values())  # their jobs are about to be killed
 
-    def view(self, taken: Sequence[TakenJob]) -> FleetView | None:
+    def view(self, taken: Sequence[JobSnapshotStatus]) -> FleetView | None:
         """None unless this runner has a recent list of Slurm's jobs."""
         if self._fleet is None or not self._is_current():
             return None
@@ -224,7 +224,7 @@ class SlurmWatcher:
     def _select(
         self,
         fleet: FleetDocument,
-        queue: Mapping[int, QueuedJob],
+        queue: Mapping[int, SqueueJob],
         records: Mapping[int, SlurmJobRecord],
         steps: Mapping[int, Mapping[str, str]],
     ) -> list[SelectedJob]:

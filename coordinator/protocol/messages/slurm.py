@@ -54,7 +54,7 @@ class SlurmTasksAnswer(TypedDict):
 SLURM_TASKS = Topic[SlurmTasksQuestion, SlurmTasksAnswer]("slurm-tasks")
 
 
-class AdoptQuestion(JobQuestion):
+class AdoptTasksQuestion(JobQuestion):
     """Asks a node to record running tasks as the trees of a job. May be repeated."""
 
     tasks: list[WrappedTask]
@@ -62,4 +62,4 @@ class AdoptQuestion(JobQuestion):
     labels: dict[str, str]
 
 
-SLURM_ADOPT = Topic[AdoptQuestion, NoAnswer]("slurm-adopt")
+SLURM_ADOPT = Topic[AdoptTasksQuestion, NoAnswer]("slurm-adopt")

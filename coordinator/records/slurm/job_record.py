@@ -60,7 +60,7 @@ class ProtectedStep:
 
 
 @dataclass(slots=True)
-class StepStart:
+class StepStartDecision:
     """The one decision that binds all tasks of a step after a requeue.
 
     `waiting` leads to `restoring` or `anew`. Only the restoring process leaves `restoring`. The last three
@@ -98,7 +98,7 @@ class SlurmJobRecord:
     cause: RequeueCause = RequeueCause.UNKNOWN
     save: Literal["", "saving", "saved", "failed"] = ""
     reasons: dict[str, UnprotectedReason] = field(default_factory=dict)
-    starts: dict[str, StepStart] = field(default_factory=dict)
+    starts: dict[str, StepStartDecision] = field(default_factory=dict)
     why_anew: str = ""
     has_begun: bool = True
     """Whether the script is known to have started. After a failed prolog, Slurm requeues it before that."""
@@ -174,12 +174,12 @@ class SlurmJobRecord:
         same = [step for step in same if not self._may_be_another(step, number, variables)]
         if same:
             has_old_time = same[0].digests.exact != digests.exact
-            self.starts[number] = StepStart("waiting", same[0].id, has_old_time=has_old_time)
+            self.starts[number] = StepStartDecision("waiting", same[0].id, has_old_time=has_old_time)
         elif any(step.step == number for step in self.resumable):
             why = f"step {number} has another command, folder, environment or size than before the requeue"
-            self.starts[number] = StepStart("anew", why=why)
+            self.starts[number] = StepStartDecision("anew", why=why)
         else:
-            self.starts[number] = StepStart("anew")
+            self.starts[number] = StepStartDecision("anew")
 
     def _may_be_another(self, saved: ProtectedStep, number: str, variables: str) -> bool:
         """Return whether a waiting step with a saved one's command may be another step of the script."""
@@ -194,7 +194,7 @@ class SlurmJobRecord:
 
     def start_anew(self, number: str, why: str) -> None:
         """Decide that, unless a restore is under way or the decision is made."""
-        start = self.starts.setdefault(number, StepStart("waiting"))
+        start = self.starts.setdefault(number, StepStartDecision("waiting"))
         if start.outcome == "waiting":
             start.outcome = "anew"
             start.why = why

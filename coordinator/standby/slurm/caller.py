@@ -24,7 +24,7 @@ _TASKS_EACH_SECOND = 1000
 
 
 @dataclass(frozen=True, slots=True)
-class TaskCaller:
+class CallingTask:
     settings: Settings
     peer: SocketPeer
     step: SlurmStepId
@@ -33,7 +33,7 @@ class TaskCaller:
     facts: WrapperFacts
 
     @classmethod
-    def of(cls, connection: socket.socket, settings: Settings) -> TaskCaller:
+    def of(cls, connection: socket.socket, settings: Settings) -> CallingTask:
         """:raises UnknownPeerError: the process is no task's wrapper."""
         peer = peer_of(connection)
         daemon = procfs.read_stat(procfs.read_stat(peer.pid).ppid).ppid
@@ -57,7 +57,7 @@ class TaskCaller:
         return self.documents.find(self.step.job, self.peer.uid)
 
 
-class SharedAnswers(Generic[_T]):
+class SingleFlightCache(Generic[_T]):
     """Lets the tasks of a step on this node share one question to Slurm or to the store."""
 
     def __init__(self) -> None:

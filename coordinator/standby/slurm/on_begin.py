@@ -15,7 +15,7 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
 from cw_snapshot.coordinator.records.slurm.documents import restore_hold
 from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord, step_digests
 from cw_snapshot.coordinator.schedulers import slurm_queue
-from cw_snapshot.coordinator.standby.slurm.caller import SharedAnswers, TaskCaller
+from cw_snapshot.coordinator.standby.slurm.caller import CallingTask, SingleFlightCache
 from cw_snapshot.coordinator.standby.slurm.tasks import wrapped_task
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.files.later.moves import CheckpointMoves
@@ -28,12 +28,12 @@ _RESTORER = (sys.executable, "-I", "-m", "cw_snapshot.coordinator.standby.slurm.
 _OLD_TIME = (
     "resumed with the date or time in its first command, so it still writes to the paths of that start"
 )
-_answers = SharedAnswers[str]()
+_answers = SingleFlightCache[str]()
 _restoring: set[int] = set()
 """The step daemons for which a restorer of this agent runs."""
 
 
-def answer(caller: TaskCaller, waited: int) -> str:
+def answer(caller: CallingTask, waited: int) -> str:
     """Return `wait`, `restoring`, `restored [LINE]`, `fail`, or `start STEPS LINE`.
 
     :param waited: seconds.
@@ -45,7 +45,7 @@ def answer(caller: TaskCaller, waited: int) -> str:
     )
 
 
-def _decide(caller: TaskCaller, seconds_left: int) -> str:
+def _decide(caller: CallingTask, seconds_left: int) -> str:
     record = caller.job_record()
     if record is None:
         return "start -"
@@ -58,7 +58,7 @@ def _decide(caller: TaskCaller, seconds_left: int) -> str:
     return _follow_start(caller, record, seconds_left)
 
 
-def _in_this_attempt(caller: TaskCaller, record: SlurmJobRecord) -> SlurmJobRecord:
+def _in_this_attempt(caller: CallingTask, record: SlurmJobRecord) -> SlurmJobRecord:
     job = slurm_queue.single_job(record.number) if record.attempt != caller.facts.restarts else None
     if job is None or job.attempt <= record.attempt:
         return record
@@ -68,7 +68,7 @@ def _in_this_attempt(caller: TaskCaller, record: SlurmJobRecord) -> SlurmJobReco
     )
 
 
-def _follow_start(caller: TaskCaller, record: SlurmJobRecord, seconds_left: int) -> str:
+def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int) -> str:
     step = caller.step.step
     documents = caller.documents
     is_first = caller.facts.rank == 0
@@ -95,7 +95,7 @@ def _follow_start(caller: TaskCaller, record: SlurmJobRecord, seconds_left: int)
     return "restoring" if has_restorer else "wait"
 
 
-def _start(caller: TaskCaller, record: SlurmJobRecord, steps: str, why: str) -> str:
+def _start(caller: CallingTask, record: SlurmJobRecord, steps: str, why: str) -> str:
     if not why:
         return f"start {steps}"
     why = "".join(filter(str.isprintable, " ".join(why.split())))  # it may have names of files
@@ -104,7 +104,7 @@ def _start(caller: TaskCaller, record: SlurmJobRecord, steps: str, why: str) -> 
     return f"start {steps} starting from the top, because {why}; snapshots are kept"
 
 
-def _put_back(caller: TaskCaller, record: SlurmJobRecord) -> None:
+def _put_back(caller: CallingTask, record: SlurmJobRecord) -> None:
     """The job will look for its own newest checkpoint, which a restore may have set aside."""
     for step in record.steps:
         with dropping(OSError, CwError):  # no reason to keep a job from starting
@@ -113,7 +113,7 @@ def _put_back(caller: TaskCaller, record: SlurmJobRecord) -> None:
                 CheckpointMoves(step.id, [step.folder], job.command, ROOT, of_account(record.uid)).put_back()
 
 
-def _run_restorer(caller: TaskCaller, seconds_left: int) -> None:
+def _run_restorer(caller: CallingTask, seconds_left: int) -> None:
     words = map(str, (caller.step.job, caller.step.step, caller.peer.uid, seconds_left))
     environment = {**os.environ, **caller.settings.to_environment()}
     try:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from cw_snapshot.coordinator.records.jobs.local import tree_store
 from cw_snapshot.coordinator.records.jobs.standbys import process_key, write_exit_status
-from cw_snapshot.coordinator.standby.slurm.caller import TaskCaller
+from cw_snapshot.coordinator.standby.slurm.caller import CallingTask
 
 
-def record_end(caller: TaskCaller, wait_status: int, *, by_itself: bool) -> None:
+def record_end(caller: CallingTask, wait_status: int, *, by_itself: bool) -> None:
     """:param by_itself: the task has got no SIGTERM, after which many exit with 0 too."""
     key = process_key(caller.peer.pid, caller.peer.starttime)
     store = tree_store(caller.settings.state_dir, caller.facts.rank)

@@ -8,19 +8,19 @@ from functools import partial
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.records.slurm.job_record import RequeueCause, SlurmJobRecord
 from cw_snapshot.coordinator.schedulers import slurm_queue
-from cw_snapshot.coordinator.schedulers.slurm_queue import QueuedJob
-from cw_snapshot.coordinator.standby.slurm.caller import SharedAnswers, TaskCaller
+from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
+from cw_snapshot.coordinator.standby.slurm.caller import CallingTask, SingleFlightCache
 
 _log = logging.getLogger(__name__)
 _RUNNER_SECONDS = 30
 """How long after a preemption the policy runner must have begun to save the job."""
 _JOBS_SHARE = 0.1
 """The part of the grace time that is left to the job's own handler if the save is too slow."""
-_jobs = SharedAnswers[QueuedJob | None]()
-_verdicts = SharedAnswers[bool]()
+_jobs = SingleFlightCache[SqueueJob | None]()
+_verdicts = SingleFlightCache[bool]()
 
 
-def must_hold(caller: TaskCaller) -> bool:
+def must_hold(caller: CallingTask) -> bool:
     # To wait for the runner's next look at Slurm would delay every `scancel`.
     job = _jobs.get(caller.daemon, partial(slurm_queue.single_job, caller.step.job), caller.poll_seconds)
     if job is None or not job.preempted:
@@ -30,7 +30,7 @@ def must_hold(caller: TaskCaller) -> bool:
     return _verdicts.get(caller.daemon, partial(_may_be_saved, caller, job), caller.poll_seconds)
 
 
-def _may_be_saved(caller: TaskCaller, job: QueuedJob) -> bool:
+def _may_be_saved(caller: CallingTask, job: SqueueJob) -> bool:
     record = caller.job_record()
     if record and not record.cause.resumes:
         # Without a grace time, Slurm forgets the preemption before the runner has seen it.
@@ -41,7 +41,7 @@ def _may_be_saved(caller: TaskCaller, job: QueuedJob) -> bool:
     return not why
 
 
-def why_deliver(job: QueuedJob, record: SlurmJobRecord | None, step: str, now: float) -> str:
+def why_deliver(job: SqueueJob, record: SlurmJobRecord | None, step: str, now: float) -> str:
     """Return why a preempted job's step will not be saved; "" if it still may be."""
     save = record.save if record else ""
     # squeue tells no end of a job without a time limit. Then Slurm's second SIGTERM ends the wait.

@@ -22,7 +22,7 @@ from cw_snapshot.coordinator.protocol.messages.slurm import SlurmRulesQuestion
 from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer
 from cw_snapshot.coordinator.records.slurm.fleet_rules import RULES_FILE
 from cw_snapshot.coordinator.standby.slurm import on_begin, on_ended, on_term
-from cw_snapshot.coordinator.standby.slurm.caller import TaskCaller
+from cw_snapshot.coordinator.standby.slurm.caller import CallingTask
 from cw_snapshot.errors import CwError
 
 _log = logging.getLogger(__name__)
@@ -32,7 +32,7 @@ _QUESTION_SECONDS = 2
 _MOST_OF_USER = 256
 _ANSWER_BYTES = 2048
 _starting = runtime.new_lock()
-_servers: list[TaskServer] = []
+_servers: list[SlurmTaskServer] = []
 
 
 def store_rules(_node: str, settings: Settings, question: SlurmRulesQuestion) -> NoAnswer:
@@ -55,11 +55,11 @@ def serve_tasks(settings: Settings) -> None:
     with _starting:
         if not _servers:
             listener = local_socket.listen(SOCKET)
-            _servers.append(TaskServer(settings))
+            _servers.append(SlurmTaskServer(settings))
             runtime.start_thread(_servers[0].accept, listener, name=SOCKET.name)
 
 
-class TaskServer:
+class SlurmTaskServer:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
         self._last_error = ""
@@ -108,7 +108,7 @@ class TaskServer:
         if question is None:
             return
         connection.send(b"received")
-        caller = TaskCaller.of(connection, self._settings)
+        caller = CallingTask.of(connection, self._settings)
         number = int(question[2])
         if question[1] == "begin":
             connection.send(on_begin.answer(caller, number).encode(errors="replace")[:_ANSWER_BYTES])

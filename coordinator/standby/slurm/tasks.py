@@ -13,7 +13,7 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.jobs.set_aside import working_folder
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.protocol.messages.slurm import (
-    AdoptQuestion,
+    AdoptTasksQuestion,
     SlurmTasksAnswer,
     SlurmTasksQuestion,
     StepOnNode,
@@ -121,7 +121,7 @@ def _root_of(task: WrappedTask) -> int:
     return children[0]
 
 
-def adopt(_node: str, settings: Settings, question: AdoptQuestion) -> NoAnswer:
+def adopt(_node: str, settings: Settings, question: AdoptTasksQuestion) -> NoAnswer:
     """:raises ProcessGoneError: a task has ended."""
     with audit.action(settings, "run", job=question["job"], owner=question["owner"], who={"via": "policy"}):
         for task in question["tasks"]:
@@ -130,7 +130,7 @@ def adopt(_node: str, settings: Settings, question: AdoptQuestion) -> NoAnswer:
     return {}
 
 
-def _record(task: WrappedTask, question: AdoptQuestion, settings: Settings) -> None:
+def _record(task: WrappedTask, question: AdoptTasksQuestion, settings: Settings) -> None:
     job = question["job"]
     store = tree_store(settings.state_dir, task["rank"])
     key = process_key(task["pid"], task["starttime"])

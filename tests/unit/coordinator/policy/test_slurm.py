@@ -18,7 +18,7 @@ from cw_snapshot.coordinator.policy.config.parser import PolicyFileError, parse_
 from cw_snapshot.coordinator.policy.config.rules import RunningJob, assign_rules
 from cw_snapshot.coordinator.policy.slurm.publishing import fleet_of
 from cw_snapshot.coordinator.policy.slurm.reasons import TEXTS, by_slurms_facts
-from cw_snapshot.coordinator.policy.slurm.view import TakenJob, view_of
+from cw_snapshot.coordinator.policy.slurm.view import JobSnapshotStatus, view_of
 from cw_snapshot.coordinator.records.commands import digest_of_variables, digests_of
 from cw_snapshot.coordinator.records.slurm import local_tasks
 from cw_snapshot.coordinator.records.slurm.fleet_rules import plugin_text
@@ -254,13 +254,15 @@ def test_gpus_are_counted(allocated, asked, gpus):
 
 @pytest.mark.parametrize(("nodes", "code"), [(["n1", "n2"], "no-agent"), (["n1", "n3"], "")])
 def test_a_silent_node_counts_until_the_job_has_left_it(nodes, code):
-    taken = TakenJob("job", "7", "uid:1000", True, True, "", nodes)
+    taken = JobSnapshotStatus("job", "7", "uid:1000", True, True, "", nodes)
     assert view_of([JOB], FLEET, {}, [taken], {"n2"}, has_runner=True).jobs[0].code == code
 
 
 def test_another_users_label_protects_no_job():
     for owner, protected in (("uid:1000", 1), ("uid:1001", 0)):
-        view = view_of([JOB], FLEET, {}, [TakenJob("job", "7", owner, True, True, "")], has_runner=True)
+        view = view_of(
+            [JOB], FLEET, {}, [JobSnapshotStatus("job", "7", owner, True, True, "")], has_runner=True
+        )
         assert view.headline == f"{protected} of 1 running jobs are protected"
 
 
