@@ -9,7 +9,7 @@ from datetime import timedelta
 from cw_snapshot.coordinator.cluster.agents import Cluster, ask_each
 from cw_snapshot.coordinator.protocol.messages.slurm import SLURM_TASKS, SlurmTasksQuestion, WrappedTask
 from cw_snapshot.coordinator.records.commands import digest
-from cw_snapshot.coordinator.records.slurm.job_record import UnprotectedReason
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.errors import CwError
 
 ANSWER_TIME = timedelta(seconds=5)

@@ -26,7 +26,7 @@ _NODES = 4
 _FIX = (
     "let the network accept TCP flows that begin without a SYN: run Calico without its eBPF mode, "
     "remove firewall rules against such flows, and set net.netfilter.nf_conntrack_tcp_loose = 1; "
-    "see docs/guides/kubernetes.md"
+    "see docs/reference/kubernetes.md"
 )
 
 

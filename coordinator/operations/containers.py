@@ -6,6 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any, TypedDict
 
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import with_allocation_labels
 from cw_snapshot.coordinator.operations.placement import (
     Interfaces,
@@ -14,9 +16,11 @@ from cw_snapshot.coordinator.operations.placement import (
     participant_names,
     place,
 )
-from cw_snapshot.coordinator.protocol.messages.summary import summary_of
+from cw_snapshot.coordinator.protocol.messages.summary import job_of, summary_of
 from cw_snapshot.coordinator.records.jobs.standbys import TargetContainer
+from cw_snapshot.coordinator.records.kubernetes.run_record import RUN_LABEL
 from cw_snapshot.coordinator.records.owners import owner_of_commit
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import namespace_of
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.format.commit import Commit
 
@@ -138,3 +142,15 @@ def container_fields(
         "owner": target.owner,
         "former_addresses": placement.former if placement else {},
     }
+
+
+def note_snapshot_of_run(settings: Settings, job: str, commit: Commit) -> None:
+    """If the job is in wrapped pods, tell their drivers that it has a snapshot. They have no repository."""
+    record = job_of(summary_of(commit))
+    namespace = namespace_of(record.get("owner", ""))
+    run = record.get("labels", {}).get(RUN_LABEL)
+    if namespace and run:
+        from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments  # slow to import
+
+        with dropping(CwError):  # the policy runner repeats it
+            PodRunDocuments.of(settings).note_snapshot(namespace, run, job)

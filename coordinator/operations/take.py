@@ -18,6 +18,7 @@ from cw_snapshot.coordinator.node.phases.take_errors import (
     restore_obstacles,
 )
 from cw_snapshot.coordinator.operations import terminals
+from cw_snapshot.coordinator.operations.containers import note_snapshot_of_run
 from cw_snapshot.coordinator.operations.executor import Executor, NoProgress, ProgressSink
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult, PhaseDriver
 from cw_snapshot.coordinator.operations.placement import participant_names
@@ -214,6 +215,8 @@ def _take(
 
     done = driver.run_to_end(before, conclude, deadlines.undo_limit(gpu=request.gpu))
     report.phase_ends, report.phase_durations = done.times, done.durations
+    if report.snapshot:
+        note_snapshot_of_run(executor.settings, request.job, pending())
     if caches and report.snapshot:
         caches.committed()
         if caches.why_not and not request.stop:

@@ -39,6 +39,7 @@ from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
 from cw_snapshot.coordinator.policy.jobs.obstacles import Obstacle, obstacles_of_kind, same_step_obstacles
 from cw_snapshot.coordinator.policy.jobs.starts import save_selectors
 from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY, PolicyJobState, PolicyTask, StateStore
+from cw_snapshot.coordinator.policy.kubernetes.fleet import KubernetesFleet
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.schedule.due import URGENT_REASONS, JobTiming, RunOutcome, ScheduledJob
 from cw_snapshot.coordinator.policy.slurm.fleet import SlurmFleet
@@ -125,7 +126,7 @@ class RunnerDeps:
     poll_interval: timedelta = POLL_INTERVAL
     healer: Healer | None = None
     election: Election | None = None
-    fleet: SlurmFleet | None = None
+    fleets: Sequence[SlurmFleet | KubernetesFleet] = ()
     background_cpu: Callable[[], float] = float
     """Returns the CPU seconds so far of threads that do no part of a poll, and so must not delay the next."""
 
@@ -216,8 +217,8 @@ class PolicyRunner:
             self._spawn(self.deps.healer.run(self._poll_soon))
         if self.deps.election:
             self._spawn(self.deps.election.run(self._on_election))
-        if self.deps.fleet:
-            self._spawn(self.deps.fleet.run(self._poll_soon))
+        for fleet in self.deps.fleets:
+            self._spawn(fleet.run(self._poll_soon))
         try:
             while not self._ending:
                 self._woken.clear()
@@ -313,8 +314,8 @@ class PolicyRunner:
             jobs = await asyncio.to_thread(self.deps.find_jobs, self.deps.now(), problems.append)
             self._update_timetables(jobs, self.deps.now(), problems.append)
             self._notice_pods(jobs)
-            if self.deps.fleet:
-                self.deps.fleet.note_jobs(jobs, self._job_states)
+            for fleet in self.deps.fleets:
+                fleet.note_jobs(jobs, self._job_states)
         except Exception as error:
             log_unexpected(error)
             problems.append(f"jobs can't be listed: {error}")

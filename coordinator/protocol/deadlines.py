@@ -330,6 +330,11 @@ def rescue_begin_seconds(nodes: int) -> float:
     return GIVE_UP.total_seconds() + 2 * loss_poll_seconds(0, nodes)
 
 
+def adoption_poll_seconds(waited: float) -> float:
+    """Return how long to sleep before asking again for the trees of a wrapped job. Some may never come."""
+    return min(max(waited / 10, 0.5), 60.0)
+
+
 def container_poll_seconds(waited: float) -> float:
     """Return how many seconds to sleep before asking the nodes again whether a job's new containers have
     started. The interval grows with the seconds already `waited`.

@@ -39,7 +39,7 @@ _IDLE = timedelta(seconds=30)
 class NotInPodError(CwError):
     """The Kubernetes API server is unknown: KUBERNETES_SERVICE_HOST or KUBERNETES_SERVICE_PORT is not set.
 
-    Fix: run this command in the agent's pod; see docs/guides/kubernetes.md.
+    Fix: run this command in the agent's pod; see docs/guides/kubernetes-cluster.md.
     """
 
     code = "not-in-pod"

@@ -69,7 +69,9 @@ def admit(caller: StandbyClient) -> None:
     :raises StartRefusedError: there are preflight findings, and the setting `strict_start` is on.
     """
     job, owner = caller.job, caller.container.owner
-    if (bound := caller.standbys.bind(caller.container.init, job)) != job:
+    wanted = caller.request.run or job  # a wrapped pod may see several generations of its run
+    bound = caller.standbys.bind(caller.container.init, wanted)
+    if bound != wanted:
         raise ContainerHasJobError(job=job, bound=bound)
     views = [store.find(job) for store in (caller.records, caller.store) if store.knows(job)]
     if any(blocks_id(one, owner) for one in (*views, caller.records.cluster.find(job)) if one):

@@ -28,7 +28,7 @@ def _serve(caller: StandbyClient) -> None:
     container whose job has exited can't exit itself before its `ended` request is answered.
     """
     try:
-        claim_slot(caller.request.kind, caller.container.owner)
+        claim_slot("begin" if caller.request.kind == "adopt" else caller.request.kind, caller.container.owner)
     except LimitError as error:
         caller.log(str(error))  # without `refused`, the standby asks again
         return
@@ -37,6 +37,11 @@ def _serve(caller: StandbyClient) -> None:
 
         check_job_limit(caller.settings, caller.container.owner, caller.job)
         handle_begin(caller)
+    elif caller.request.kind == "adopt":
+        from cw_snapshot.coordinator.standby.unchanged.on_adopt import handle_adopt
+
+        check_job_limit(caller.settings, caller.container.owner, caller.job)
+        handle_adopt(caller)
     elif caller.request.kind == "notice":
         from cw_snapshot.coordinator.standby.on_notice import handle_notice
 

@@ -34,10 +34,12 @@ from cw_snapshot.coordinator.records.jobs.migration_files import PREPARED_FILE
 from cw_snapshot.coordinator.records.jobs.rollback_marks import has_stayed
 from cw_snapshot.coordinator.records.jobs.standbys import Standby, StandbyRegistry, is_arriving, process_key
 from cw_snapshot.coordinator.records.jobs.start_findings import to_record, warnings
+from cw_snapshot.coordinator.records.kubernetes.run_record import RUN_LABEL
 from cw_snapshot.coordinator.records.liveness import lock_is_held
 from cw_snapshot.coordinator.records.store.opening import kubernetes_api
 from cw_snapshot.coordinator.recovery.resume.other_runs import NewRun
 from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES, parse
+from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
 from cw_snapshot.snapshot.gpu.environment import for_snapshots
 from cw_snapshot.snapshot.kernel import procfs
@@ -70,6 +72,8 @@ class StandbyClient:
         self.settings = with_container_strictness(settings, self.environment)
         self.request = request = parse(message, self.environment)
         namespace = self.container.namespace  # it has no dots, so two namespaces never share a job id
+        if (request.run or request.kind == "adopt") and not (request.run and namespace):
+            raise UsageError(what="only the driver of a pod gives cw-standby a run")
         self.job = check_name(
             "job id", shorten_id(f"{namespace}.{request.job}") if namespace else request.job
         )
@@ -87,7 +91,7 @@ class StandbyClient:
         """Whether the job's last survey gives this standby the first of the lost trees."""
         self.afterwards: Callable[[], None] = lambda: None
         """What is left to do once the standby has its job."""
-        for tree, store, view in self._records() if request.stay else ():
+        for tree, store, view in self._records() if request.stay or request.run else ():
             if has_stayed(view.record):
                 self.stayed, self.tree, self.store = view, tree, store
                 self.request = replace(request, tree=tree)
@@ -100,7 +104,7 @@ class StandbyClient:
 
     def is_other_runs(self, commit: Commit) -> bool:
         """Return whether a snapshot is of another run under this id. A spare has another command anyway."""
-        if self.request.spare or self.stayed:
+        if self.request.spare or self.stayed or self.request.run:
             return False
         return NewRun.of(self.job, self.request.command, self.environment, self.records).is_other_runs(commit)
 
@@ -142,6 +146,7 @@ class StandbyClient:
         request, peer = self.request, self.peer
         target = target_of(self.container, Placeholder(peer.pid, peer.starttime, request.number))
         labels = with_allocation_labels(request.labels, self.environment) | target.labels
+        labels |= {RUN_LABEL: request.run} if request.run else {}
         target = replace(target, labels=labels, ends=allocation_end(self.environment))
         place = (self.job, request.tree, request.trees, self.node)
         hook = request.same_step if request.stay else None

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import itertools
 import os
-import re
 import select
 import signal
 from collections.abc import Callable, Collection, Sequence
@@ -23,26 +22,18 @@ from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.dataplane.cache.agent_cache import AgentCache
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
-from cw_snapshot.coordinator.node.gpu import choice
-from cw_snapshot.coordinator.node.gpu.stored_verdicts import THIS_NODE, holding_here
-from cw_snapshot.coordinator.node.jobs.set_aside import put_back_in_container
-from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
-from cw_snapshot.coordinator.node.same_step.injection import with_hooks, zone_variables
 from cw_snapshot.coordinator.operations.executor import NoProgress
 from cw_snapshot.coordinator.operations.executor_choice import executor_on
 from cw_snapshot.coordinator.operations.requests import RestoreRequest
 from cw_snapshot.coordinator.operations.restore import restore
-from cw_snapshot.coordinator.policy.jobs.starts import mirror_policy, same_step_policy
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.messages.mirror import mirror_budget, with_mirror
+from cw_snapshot.coordinator.protocol.messages.mirror import mirror_budget
 from cw_snapshot.coordinator.protocol.messages.same_step import with_same_step
 from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError, error_document
-from cw_snapshot.coordinator.records import audit
-from cw_snapshot.coordinator.records.directory import job_lock
 from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.records.jobs.local import new_record, now_text
-from cw_snapshot.coordinator.records.jobs.standbys import Standby, container_log
+from cw_snapshot.coordinator.records.jobs.local import now_text
+from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.recovery.resume.attempts import (
     NotResumedError,
@@ -52,19 +43,15 @@ from cw_snapshot.coordinator.recovery.resume.attempts import (
 from cw_snapshot.coordinator.recovery.silence_watch import assuming_dead
 from cw_snapshot.coordinator.standby.admission import admit, admit_to_snapshots, findings_of
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
+from cw_snapshot.coordinator.standby.first_start import gets_hook, gpu_choice, start_command, with_its_mirror
 from cw_snapshot.coordinator.standby.pod_hosts import PodHosts
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError, gather
-from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES
-from cw_snapshot.coordinator.standby.service import clock_library_for, libraries_for
+from cw_snapshot.coordinator.standby.unchanged.run_notes import RunNotResumedError, restoring
 from cw_snapshot.coordinator.standby.waiting.arrival import ArrivalWatch
-from cw_snapshot.errors import CwError, ExitCode, UsageError
+from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Retry
-from cw_snapshot.snapshot import wall_clock
-from cw_snapshot.snapshot.gpu.environment import with_libraries
-from cw_snapshot.snapshot.kernel import rseq
 from cw_snapshot.snapshot.network.translation import remembered
 from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
-from cw_snapshot.snapshot.process.launch import LaunchedTree, host_pid
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import SnapshotRef
 
@@ -161,7 +148,7 @@ def _wait_for_decision(caller: StandbyClient, arrival: ArrivalWatch, deadline: f
     early, hook = answer.get("connects_early", False), answer.get("same_step", False)
     mirror = answer.get("mirror", 0)
     gpu = answer.get("gpu", {}) if caller.request.gpu else {}
-    _start(caller, answer["why"], answer["incarnation"], gpu, early=early, hook=hook, mirror=mirror)
+    start_command(caller, answer["why"], answer["incarnation"], gpu, early=early, hook=hook, mirror=mirror)
 
 
 def _coordinate(caller: StandbyClient, arrival: ArrivalWatch, deadline: float) -> None:
@@ -226,7 +213,7 @@ class _Attempts:
         try:
             with caller.standbys.announced(first := replace(caller.standby, tree=0, deciding=True)):
                 standbys, spares, silent = self._gather(first)
-                used = self._rolls_back or bool(caller.stayed)
+                used = caller.request.stay and (self._rolls_back or bool(caller.stayed))
                 _resume_or_start(caller, standbys, spares, silent, used=used, unproven=self._unproven)
                 return True
         except CwError as error:
@@ -387,6 +374,17 @@ def _resume(
     return done
 
 
+def _resume_run(
+    caller: StandbyClient, silent: Sequence[str], bring_back: Callable[[SnapshotRef, Repository], None]
+) -> ResumeResult:
+    """As :func:`_resume`, for wrapped pods. Only their driver starts them from the beginning."""
+    with restoring(caller):
+        done = _resume(caller, silent, bring_back)
+        if not done.snapshot:
+            raise RunNotResumedError(job=caller.job, why=done.why)
+        return done
+
+
 def _resume_or_start(
     caller: StandbyClient,
     standbys: Sequence[Standby],
@@ -432,7 +430,7 @@ def _resume_or_start(
             caller.log(f"note: {line}")
         caller.warn(report.start_findings)
 
-    done = _resume(caller, silent, bring_back)
+    done = (_resume_run if caller.request.run else _resume)(caller, silent, bring_back)
     if not done.snapshot and used:
         raise stay.NoRollbackError(job=job, why=done.why)
     if not done.snapshot and not done.failed and _uses_spare(caller, standbys):
@@ -447,12 +445,12 @@ def _resume_or_start(
         raise ContainerTaintedError(job=job)
     elif caller.alone:
         with _leased_start(caller, _single_container(caller), silent), replacing():
-            _start(caller, done.why, 0, _gpu_choice(caller, nodes), early=True, hook=False)
+            start_command(caller, done.why, 0, gpu_choice(caller, nodes), early=True, hook=False)
     else:
         incarnation, own = max(known.incarnation + 1 if known else 0, least), targets[0]
         kept = start_findings.to_record(job, found, strict=settings.strict_start)
-        hook = _gets_hook(caller, standbys)
-        gpu = _gpu_choice(caller, nodes)
+        hook = gets_hook(caller, standbys)
+        gpu = gpu_choice(caller, nodes)
         record = ClusterJob(
             job,
             incarnation,
@@ -467,7 +465,7 @@ def _resume_or_start(
             should_run=True,
         )
         with caller.records.cluster.lock(job), _leased_start(caller, record, silent), replacing():
-            record = _with_its_mirror(caller, standbys, record) if hook else record
+            record = with_its_mirror(caller, standbys, record) if hook else record
             mirror = mirror_budget(record.labels) if hook else 0
             caller.records.cluster.save(record)
             early = all(one.connects_early for one in standbys)
@@ -481,145 +479,4 @@ def _resume_or_start(
                 mirror=mirror,
                 gpu=gpu,
             )
-            _start(caller, done.why, incarnation, gpu, early=early, hook=hook, mirror=mirror)
-
-
-def _gpu_choice(caller: StandbyClient, nodes: Sequence[str]) -> dict[str, str]:
-    """Return the labels that `--gpu` adds for a job whose trees start on these nodes."""
-    if not caller.request.gpu:
-        return {}
-    if caller.alone:
-        verdicts = {THIS_NODE: holding_here(caller.settings)}
-    else:
-        from cw_snapshot.coordinator.cluster.gpu_nodes import verdicts_of  # gRPC is slow to import
-        from cw_snapshot.coordinator.standby.peers import cluster_of
-
-        verdicts = verdicts_of(cluster_of(caller), nodes)
-    return choice.choose(caller.request.labels, verdicts, len(nodes), caller.settings)
-
-
-def _with_its_mirror(caller: StandbyClient, standbys: Sequence[Standby], job: ClusterJob) -> ClusterJob:
-    """Set up the mirror that a container or else a policy asks for, and return the job with its label.
-
-    :raises CwError: a container asks for it, and the job can't have it. A policy keeps no job from starting.
-    """
-    from cw_snapshot.coordinator.standby import peers
-
-    asked = max(one.mirror for one in standbys)
-    labels = standbys[0].target.labels
-    if not (budget := asked or mirror_policy(caller.settings, job.id, labels, caller.container.namespace)):
-        return job
-    mirrored = replace(job, labels=with_mirror(job.labels, budget))
-    try:
-        if len(set(job.nodes)) < 2:
-            raise UsageError(what=f"--mirror needs another node, and all containers are on {job.nodes[0]}")
-        peers.set_up_mirror(caller, mirrored)
-    except CwError as error:
-        if asked:
-            raise
-        caller.log(f"warning: the job starts without the mirror that its policy asks for: {error.message}")
-        return job
-    caller.log(f"the mirror may use {budget >> 20} MiB on each node")
-    return mirrored
-
-
-def _gets_hook(caller: StandbyClient, standbys: Sequence[Standby]) -> bool:
-    """Return whether the job starts with the same-step hook. All trees get it or none, since ranks that have
-    it wait for all others at each step.
-
-    :raises UsageError: one container asks for it, and another can't have it.
-    """
-    asked = any(one.same_step for one in standbys)
-    if unable := [f"rank {one.tree} on {one.node}" for one in standbys if one.same_step is None]:
-        if asked:
-            what = "--same-step needs --stay in all containers, and agents of this version"
-            raise UsageError(what=what, evidence=unable[:8])
-        return False
-    if asked:
-        return True
-    labels, namespace = standbys[0].target.labels, caller.container.namespace
-    if policy := same_step_policy(caller.settings, caller.job, labels, namespace):
-        caller.log(f"policy {policy} turns on --same-step")
-    return bool(policy)
-
-
-def _start(
-    caller: StandbyClient,
-    why: str,
-    incarnation: int,
-    gpu: dict[str, str],
-    *,
-    early: bool,
-    hook: bool,
-    mirror: int = 0,
-) -> None:
-    """Have the standby fork the job's command, record the job, and only then let it run.
-
-    :param incarnation: the job's. As in a restore, the trees of several containers all get it, even on a node
-        that has used the number: policies take a tree with another for a different run of the job.
-    :param gpu: the labels that `--gpu` has chosen.
-    """
-    job, store, peer, target = caller.job, caller.store, caller.peer, caller.standby.target
-    trail = audit.action(caller.settings, "run", job=job, owner=target.owner)
-    with trail, job_lock(store.lock_path(job), job):
-        unused, own = store.next_incarnation(job, incarnation)
-        for line in put_back_in_container(job, peer.pid, caller.container, caller.request.command):
-            caller.log(f"note: {line}")
-        variables = _variables(caller, gpu, early=early, hook=hook, mirror=mirror)
-        for name, value in variables.items() - caller.environment.items():
-            send(caller.connection, f"env {name}={value}")
-        send(caller.connection, "fork")
-        if not (forked := re.fullmatch(rb"forked ([0-9]{1,7})", caller.connection.recv(MAX_MESSAGE_BYTES))):
-            raise UsageError(what="cw-standby did not start the job's command")
-        root = int(forked[1])
-        host_pid(peer.pid, root)  # it must be its own child
-        record = new_record(
-            job,
-            unused if caller.alone else incarnation,
-            LaunchedTree(peer.pid, peer.starttime, root),
-            root=root,
-            command=caller.request.command,
-            folder="",
-            log=container_log(own),
-            status=own / "status.json",
-            labels=with_mirror(with_same_step(target.labels | gpu, on=hook), mirror),
-            ends=target.ends,
-            owner=target.owner,
-            standby=caller.key,
-            start_findings=caller.findings,
-        )
-        store.save(record)
-    caller.warn(caller.findings)
-    for line in choice.describe(job, record.labels):
-        caller.log(line)
-    caller.log(f"{job} starts from the beginning: {why}")
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the standby hangs up now, and our holds must be released
-    send(caller.connection, "go")
-    start_watcher(store, record, caller.settings, caller.environment, gpu=caller.request.gpu)
-
-
-def _variables(
-    caller: StandbyClient, gpu: dict[str, str], *, early: bool, hook: bool, mirror: int = 0
-) -> dict[str, str]:
-    """Return the job's environment, with the variables added that takes need.
-
-    :param early: whether to set NCCL_RUNTIME_CONNECT=0 for a GPU job. True only if the agents of all trees
-        can set it, because ranks that differ in it hang.
-    """
-    variables = caller.environment | rseq.job_variables(caller.environment)
-    labels = with_mirror(with_same_step(caller.request.labels | gpu, on=hook), mirror)
-    variables = with_hooks(variables, labels, caller.request.folder)
-    if mirror:
-        from cw_snapshot.coordinator.standby import peers
-
-        variables |= zone_variables(labels, peers.zone_of_node(caller))
-    if caller.request.hide_gap:
-        variables[wall_clock.VARIABLE] = caller.request.hide_gap
-    if variables.get(wall_clock.VARIABLE):
-        library = clock_library_for(caller.peer.pid, caller.request.folder, caller.settings)
-        variables = wall_clock.with_library(variables, library)
-    if not caller.request.gpu:
-        return variables
-    added = choice.job_variables(caller.job, caller.request.tree, variables, labels)
-    variables |= {name: value for name, value in added.items() if early or name != "NCCL_RUNTIME_CONNECT"}
-    return with_libraries(variables, libraries_for(caller.peer.pid, caller.request.folder, caller.settings))
+            start_command(caller, done.why, incarnation, gpu, early=early, hook=hook, mirror=mirror)

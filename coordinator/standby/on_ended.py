@@ -9,7 +9,7 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.jobs.local import JobRecord
-from cw_snapshot.coordinator.records.jobs.rollback_marks import mark_stayed
+from cw_snapshot.coordinator.records.jobs.rollback_marks import mark_left, mark_stayed
 from cw_snapshot.coordinator.records.jobs.standbys import SAVED, replaced_by, write_exit_status
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.errors import CwError, ExitCode
@@ -31,7 +31,11 @@ def handle_ended(caller: StandbyClient) -> None:
     status, wait_status = Path(view.record.status), caller.request.number
     if view.record.init == caller.peer.pid:  # otherwise its cw-init has done this
         write_exit_status(view.record, wait_status)
-    if status.with_name(SAVED).exists():
+    is_saved = status.with_name(SAVED).exists()
+    if caller.request.run and (is_saved or caller.request.leaving):
+        _end_for_eviction(caller, view.record, is_saved=is_saved)
+        return
+    if is_saved:
         caller.log(f"{caller.job} was saved and ended; start the container again to resume it")
         send(caller.connection, f"exit {ExitCode.AGAIN:d}")
     elif successor := replaced_by(view.record):
@@ -50,6 +54,25 @@ def handle_ended(caller: StandbyClient) -> None:
         caller.connection.shutdown(socket.SHUT_WR)  # the container need not wait for the store
         with dropping(CwError):  # the job's next pod then asks the nodes
             _release_hosts(caller)
+
+
+def _end_for_eviction(caller: StandbyClient, record: JobRecord, *, is_saved: bool) -> None:
+    """Let the evicted ones of a run's wrapped pods exit, and keep the others: an exit counts as a failure."""
+    mark_left(record)  # it has not ended by itself, whatever its status
+    if is_saved:
+        caller.log(f"{caller.job} was saved, and resumes once all its pods are there")
+        send(caller.connection, "saved")
+    if caller.request.leaving:
+        _wait_until_unused(caller)
+        send(caller.connection, "none")
+        caller.connection.shutdown(socket.SHUT_WR)
+    # Before this standby may ask again: its next restore writes the hosts under the same name.
+    if caller.tree == 0:
+        with dropping(CwError):
+            _release_hosts(caller)
+    if not caller.request.leaving:
+        mark_stayed(record)
+        send(caller.connection, "again")
 
 
 def _stays(caller: StandbyClient, record: JobRecord) -> bool:

@@ -23,11 +23,13 @@ from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.operations.abort import request_abort_of_migrations
 from cw_snapshot.coordinator.recovery.resume.preemption import PreemptionNotice
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
+from cw_snapshot.coordinator.standby.unchanged.run_notes import note_eviction
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import label, merge_similar
 from cw_snapshot.snapshot.kernel import procfs
 
 _PASS_AGAIN = timedelta(seconds=2)
+_MOST_FAILURES = 3
 
 
 def handle_notice(caller: StandbyClient) -> None:
@@ -39,13 +41,27 @@ def handle_notice(caller: StandbyClient) -> None:
     left = caller.request.grace - timedelta(seconds=caller.request.number)
     try:
         left -= _wait_for_arrival(caller, left)
-        if caller.tree == 0:
+        if caller.tree == 0 and caller.request.run:
+            _save_run(caller, left)
+        elif caller.tree == 0:
             PreemptionNotice(signal.SIGTERM, left, caller.log).retry_take(lambda: _take(caller))
         elif _runs(caller):
             _wait_for_coordinator(caller, left)
     except CwError as error:
         caller.log(f"the job could not be saved: {error}")
     send(caller.connection, "done")
+
+
+def _save_run(caller: StandbyClient, left: timedelta) -> None:
+    """Save the job of wrapped pods. Their owner has not asked for that, so a failing save soon gives way."""
+    if not _runs(caller):
+        return
+    note_eviction(caller, "saving")
+    try:
+        PreemptionNotice(signal.SIGTERM, left, caller.log).retry_take(lambda: _take(caller), _MOST_FAILURES)
+    except CwError:
+        note_eviction(caller, "unsaved")
+        raise
 
 
 def _wait_for_arrival(caller: StandbyClient, left: timedelta) -> timedelta:

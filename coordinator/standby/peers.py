@@ -86,6 +86,12 @@ def still_occupied(caller: StandbyClient, nodes: Sequence[str]) -> set[str]:
     return set(nodes) - set(vacant_nodes(caller.job, cluster_of(caller).only(nodes)))
 
 
+def running_trees(caller: StandbyClient) -> list[tuple[int, str]]:
+    """Return each running tree of the job with its node, in order. Silent nodes are left out."""
+    awake = _responding(describe_nodes(caller.job, cluster_of(caller), [caller.node]))
+    return sorted((tree, node) for node, facts in awake.items() for tree in facts.running_trees)
+
+
 def set_up_mirror(caller: StandbyClient, job: ClusterJob) -> None:
     """Set up the mirror of a job that is about to start.
 

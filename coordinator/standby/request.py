@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -22,7 +22,7 @@ MAX_MESSAGE_BYTES = 16384
 """The size in bytes of the largest message between a cw-standby and the agent. It must match
 native/standby/standby.h.
 """
-_HEAD = re.compile(r"1 (begin|notice|ended) ([0-9]{1,7})")
+_HEAD = re.compile(r"1 (begin|adopt|notice|ended) ([0-9]{1,7})")
 _RANKS = ("NODE_RANK", "JOB_COMPLETION_INDEX", "SLURM_NODEID")
 _MAX_TREES = 4096
 _POLICIES = ("rewind", "set-aside", "keep", "refuse")
@@ -37,6 +37,7 @@ class StandbyRequest:
     """The request's numeric argument, whose meaning depends on the kind of request:
 
     - `begin`: the standby's descriptor of the socket that will link it to a restored job's cw-init.
+    - `adopt`: the pid of the command that a wrapped pod has started.
     - `notice`: the seconds since the standby got the preemption signal.
     - `ended`: the job's wait(2) status.
     """
@@ -60,6 +61,10 @@ class StandbyRequest:
     """Whether a silent node must be proven dead before the job goes on here. `lease` implies it."""
     lease: timedelta | None = None
     hide_gap: str = ""
+    run: str = ""
+    """The name of the run, in a pod that admission has wrapped."""
+    leaving: bool = False
+    """Whether such a pod has got its stop signal."""
 
     @property
     def spare(self) -> bool:
@@ -86,9 +91,7 @@ def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
     trees = _number("--nnodes", given.get("nnodes", "1"), 1, _MAX_TREES)
     if (files := given.get("files", "rewind")) not in _POLICIES:
         raise UsageError(what=f"--files takes {', '.join(_POLICIES)}; not {files!r}")
-    labels = parse_labels(value for name, value in fields if name == "label")
-    if reserved := [key for key in labels if key.startswith("kubernetes.")]:
-        raise UsageError(what=f"the label {reserved[0]} is set by the agent")
+    labels = _labels(fields)
     # Only a start gives a job these labels: a restore has the hook if its snapshot has.
     mirror = parse_mirror_option(given.get("mirror"))
     same_step = wants_same_step(labels) or "same-step" in given or mirror > 0
@@ -116,9 +119,18 @@ def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
         require_proof="require-proof" in given or "lease" in given,
         lease=_time("--lease", given["lease"]) if "lease" in given else None,
         hide_gap=parse_names(given["hide-gap"]) if "hide-gap" in given else "",
+        run=check_name("run", given["run"]) if "run" in given else "",
+        leaving="leaving" in given,
         folder=Path(given.get("folder", "/")),
         command=[value for name, value in fields if name == "command"],
     )
+
+
+def _labels(fields: Sequence[tuple[str, str]]) -> dict[str, str]:
+    labels = parse_labels(value for name, value in fields if name == "label")
+    if reserved := [key for key in labels if key.startswith("kubernetes.")]:
+        raise UsageError(what=f"the label {reserved[0]} is set by the agent")
+    return labels
 
 
 def _number(option: str, text: str, least: int, most: int) -> int:

@@ -53,7 +53,7 @@ def serve_standbys(folder: Path, settings: Settings, node: str | None) -> None:
     environment = {**os.environ, **settings.to_environment(), NODE: node or ""}
     attendant = "cw_snapshot.coordinator.standby.attendant"
     local_socket.serve(folder / "standby.sock", attendant, environment, LIMITS)
-    _install(native_dir() / "cw-standby", folder / "cw-standby")
+    install_standby(folder)
     publish_hook(folder)
     LibraryBuilds.publish(make_private_dir(builds_registry(settings.state_dir)), folder, native_dir())
 
@@ -85,10 +85,12 @@ def clock_library_for(pid: int, folder: Path, settings: Settings) -> Path:
     return folder / BUILDS / build / wall_clock.LIBRARY
 
 
-def _install(source: Path, target: Path) -> None:
-    """Copy an executable to `target`, unless that already has the same contents. The copy is renamed into
-    place rather than overwriting `target`, which running standbys have mapped into memory.
+def install_standby(folder: Path) -> None:
+    """Copy cw-standby into a folder, unless it is there already. The copy is renamed into place, since
+    running standbys have mapped the old file into memory.
     """
+    source = native_dir() / "cw-standby"
+    target = folder / source.name
     if target.is_file() and filecmp.cmp(source, target, shallow=False):
         return
     new = target.with_name(f".{target.name}.new")

@@ -13,6 +13,16 @@ nodeSelector: {}
 # No pod takes a node's silence for its death, as if each had `cw-standby --require-proof`.
 requireDeathProof: false
 
+# Protects the unchanged jobs of each namespace with the label cw-snapshot/protect=true: docs/reference/unchanged-pods.md.
+# It runs a privileged CSI driver on every Linux node, whatever `nodeSelector` and `leastPrivilege` say.
+protect: true
+# Is added to the grace period of those jobs' pods. It must cover a whole take, and a regular one that is under way.
+saveSeconds: 300
+# What changes those pods: a MutatingAdmissionPolicy (`policy`), a `webhook`, or with `auto` the first if the cluster has it.
+admission: auto
+# The kubelet's --root-dir.
+kubeletFolder: /var/lib/kubelet
+
 # The metrics on port 9465 name every tenant's jobs and need no login, so a NetworkPolicy blocks other namespaces.
 # Who may read the metrics, as in a NetworkPolicy's `from`:
 # [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]

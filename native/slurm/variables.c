@@ -3,7 +3,8 @@
 #define _GNU_SOURCE
 #include "task.h"
 
-#include <glob.h>
+#include "../standby/jax.h"
+
 #include <libgen.h>
 #include <limits.h>
 #include <stdio.h>
@@ -36,42 +37,11 @@ static int preload(const char *name)
 	       !setenv("LD_PRELOAD", list, 1);
 }
 
-static int has_match(const char *folder, const char *rest)
-{
-	char pattern[PATH_MAX];
-	glob_t matches;
-
-	snprintf(pattern, sizeof(pattern), "%s/%s", folder, rest);
-	if (glob(pattern, GLOB_NOSORT, NULL, &matches))
-		return 0;
-	globfree(&matches);
-	return 1;
-}
-
-static int any_has_match(const char *folders, const char *rest)
-{
-	char *list = strdupa(folders);
-
-	for (char *folder; (folder = strsep(&list, ":"));)
-		if (*folder && has_match(folder, rest))
-			return 1;
-	return 0;
-}
-
-static int may_use_jax(const struct task *task)
-{
-	static const char beside_programs[] = "../lib/python3*/*-packages/jaxlib";
-
-	return has_match(dirname(strdupa(task->command[0])), beside_programs) ||
-	       any_has_match(cw_variable("PATH"), beside_programs) || any_has_match(cw_variable("PYTHONPATH"), "jaxlib");
-}
-
 int cw_set_variables(const struct task *task)
 {
 	char host[128];
 
-	/* JAX's processes end each other when the wall clock jumps (docs/internals/wall-clock.md). */
-	if (task->size > 1 && !getenv(GAP_VARIABLE) && may_use_jax(task))
+	if (task->size > 1 && !getenv(GAP_VARIABLE) && cw_may_use_jax(task->command[0]))
 		setenv(GAP_VARIABLE, "jaxlib", 1);
 	if (*cw_variable(GAP_VARIABLE))
 		preload("libcwclock.so");

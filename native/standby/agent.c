@@ -26,11 +26,16 @@ void cw_log(const char *format, ...)
 
 int cw_send_request(const struct options *o, const char *request, int number)
 {
+	return cw_send_request_to(o->socket, o, request, number);
+}
+
+int cw_send_request_to(const char *socket_path, const struct options *o, const char *request, int number)
+{
 	struct sockaddr_un address = { .sun_family = AF_UNIX };
 	char message[MESSAGE];
 
 	/* By descriptor, because an address holds only 108 bytes. */
-	int path = open(o->socket, O_PATH | O_CLOEXEC);
+	int path = open(socket_path, O_PATH | O_CLOEXEC);
 	if (path < 0)
 		return -1;
 	snprintf(address.sun_path, sizeof(address.sun_path), "/proc/self/fd/%d", path);
@@ -54,7 +59,7 @@ void cw_send(int fd, const char *word, int number)
 	send(fd, message, (size_t)sprintf(message, "%s %d", word, number), MSG_NOSIGNAL | MSG_DONTWAIT);
 }
 
-char *cw_receive(int fd)
+char *cw_receive_quietly(int fd)
 {
 	static char message[MESSAGE + 1];
 
@@ -65,7 +70,14 @@ char *cw_receive(int fd)
 	if (size <= 0)
 		return NULL;
 	message[size] = '\0';
-	if (!strncmp(message, "note ", 5))
+	return message;
+}
+
+char *cw_receive(int fd)
+{
+	char *message = cw_receive_quietly(fd);
+
+	if (message && !strncmp(message, "note ", 5))
 		cw_log("%s", message + 5);
 	return message;
 }

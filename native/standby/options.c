@@ -62,7 +62,7 @@ static const char help[] =
 	"  75   the job was saved and ended: start the container again\n"
 	"  127  CMD could not be executed\n";
 
-enum { FOR_AGENT = 1, JOB_ID, ON_SIGNAL, GRACE, WAIT, SOCKET, IO_URING, STAY, VERSION, HELP = 'h' };
+enum { FOR_AGENT = 1, JOB_ID, ON_SIGNAL, GRACE, WAIT, SOCKET, IO_URING, STAY, POD, ENTRY_POINT, VERSION, HELP = 'h' };
 
 static const struct option known[] = {
 	{ "job-id", required_argument, NULL, JOB_ID },
@@ -84,6 +84,9 @@ static const struct option known[] = {
 	{ "socket", required_argument, NULL, SOCKET },
 	{ "allow-io-uring", no_argument, NULL, IO_URING },
 	{ "stay", no_argument, NULL, STAY },
+	/* Only the chart's admission writes these two: docs/internals/unchanged-pods.md. */
+	{ "pod", required_argument, NULL, POD },
+	{ "entry-point", no_argument, NULL, ENTRY_POINT },
 	{ "version", no_argument, NULL, VERSION },
 	{ "help", no_argument, NULL, HELP },
 	{ 0 },
@@ -95,8 +98,7 @@ static _Noreturn void wrong(const char *what, const char *value)
 	exit(EXIT_USAGE);
 }
 
-/* Returns whether there was room. */
-static int add(struct options *o, const char *name, const char *value)
+int cw_add_field(struct options *o, const char *name, const char *value)
 {
 	size_t room = sizeof(o->fields) - o->size;
 	size_t size = (size_t)snprintf(o->fields + o->size, room, "%s=%s", name, value) + 1;
@@ -138,6 +140,16 @@ static double seconds_of(const char *text)
 	return 0;
 }
 
+/* The driver keeps its own copy of this program in a subfolder, where no agent of another release replaces it. */
+static void use_drivers_folder(struct options *o, const char *subfolder)
+{
+	const char *folder = dirname(strdupa(subfolder));
+
+	snprintf(o->driver_socket, sizeof(o->driver_socket), "%s/driver.sock", subfolder);
+	snprintf(o->socket, sizeof(o->socket), "%s/standby.sock", folder);
+	cw_add_field(o, "folder", folder);
+}
+
 void cw_read_options(struct options *o, int argc, char **argv)
 {
 	char program[PATH_MAX] = "";
@@ -145,7 +157,7 @@ void cw_read_options(struct options *o, int argc, char **argv)
 
 	const char *folder = readlink("/proc/self/exe", program, sizeof(program) - 1) > 0 ? dirname(program) : ".";
 	snprintf(o->socket, sizeof(o->socket), "%s/standby.sock", folder);
-	add(o, "folder", folder);
+	cw_add_field(o, "folder", folder);
 	o->wait = 600;
 	o->grace = 30;
 	opterr = 0;
@@ -163,15 +175,23 @@ void cw_read_options(struct options *o, int argc, char **argv)
 		if (found == SOCKET)
 			snprintf(o->socket, sizeof(o->socket), "%s", optarg);
 		o->allow_io_uring |= found == IO_URING;
+		if (found == POD)
+			o->own_grace = seconds_of(optarg);
+		o->pod |= found == POD;
+		o->needs_entry_point |= found == ENTRY_POINT;
 		o->stay |= found == STAY;
 		named |= found == JOB_ID;
-		if (!add(o, known[index].name, known[index].has_arg ? optarg : ""))
+		if (!cw_add_field(o, known[index].name, known[index].has_arg ? optarg : ""))
 			wrong("the options exceed 16 KiB at --", known[index].name);
 	}
 	o->command = argv + optind;
+	if (o->pod && (o->command[0] || o->needs_entry_point)) {
+		use_drivers_folder(o, folder);
+		return;
+	}
 	if (!named || !o->command[0])
 		wrong(named ? "the command" : "--job-id", " is missing");
 	/* Only for display, so a long one may be cut. */
-	for (char **word = o->command; *word && add(o, "command", *word); word++)
+	for (char **word = o->command; *word && cw_add_field(o, "command", *word); word++)
 		;
 }

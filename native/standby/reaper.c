@@ -55,10 +55,11 @@ void cw_kill_descendants(void)
 static _Noreturn void relay(pid_t reaper, const sigset_t *signals)
 {
 	for (;;) {
-		int status, number = sigwaitinfo(signals, NULL);
+		siginfo_t info;
+		int status, number = sigwaitinfo(signals, &info);
 
 		if (number > 0 && number != SIGCHLD)
-			kill(reaper, number);
+			sigqueue(reaper, number, (union sigval){ .sival_int = info.si_pid });
 		for (pid_t pid; (pid = waitpid(-1, &status, WNOHANG | __WALL)) > 0;) {
 			if (pid != reaper)
 				continue;

@@ -5,12 +5,13 @@
  * the agent.
  *
  * Invariant: the job runs once or not at all. The command starts only after the agent has recorded it, and a
- * restored job is killed when its tether closes.
+ * restored job is killed when its tether closes. With --pod, the driver allows the start instead (pod.c).
  */
 #define _GNU_SOURCE
 #include "standby.h"
 
 #include "../criu_cow/init/io_uring_filter.h"
+#include "pod.h"
 
 #include <errno.h>
 #include <fcntl.h>
@@ -30,6 +31,8 @@
 #define PEERS_NOTICE SIGPWR
 
 enum { NO_STATUS = -1, AGAIN = -1, RETRY_MS = 500, RESTART_SECONDS = 30, FOR_EVER = -1 };
+/* With --pod: how long the agent may take to answer `ended`, and the rest after it has refused a restore. */
+enum { SUCCESS_SECONDS = 3, FAILURE_SECONDS = 90, REFUSED_MS = 3000 };
 
 static const int watched[] = { SIGCHLD, SIGTERM, SIGINT,   SIGHUP,  SIGQUIT,
 			       SIGUSR1, SIGUSR2, SIGWINCH, SIGXCPU, PEERS_NOTICE };
@@ -48,6 +51,8 @@ static int arrivals = -1; /* the tether, while we wait for the answer to `begin`
 static int cut_short; /* the notice that has ended that wait */
 static int notes = -1; /* the connection of `begin` after `restored`: the agent may go on to lead a replay */
 static double give_up; /* when, unless an agent answers */
+static int from_runtime; /* whether the last signal came from outside the container */
+static int saved, moved; /* what the agent has said of the last tree's end */
 static sigset_t inherited_mask;
 static struct {
 	pid_t child; /* until it is reaped */
@@ -67,7 +72,7 @@ static _Noreturn void fail(const char *what)
 	exit(EXIT_ABORTED);
 }
 
-static double now(void)
+double cw_now(void)
 {
 	struct timespec time;
 
@@ -82,6 +87,8 @@ static int asks_to_end(int number)
 
 static int is_notice(int number)
 {
+	if (options.pod) /* an image may have another STOPSIGNAL than TERM */
+		return from_runtime && (asks_to_end(number) || number == PEERS_NOTICE);
 	return number && (number == options.notice || number == PEERS_NOTICE);
 }
 
@@ -98,6 +105,9 @@ static int next_signal(void)
 
 	if (read(signals, &info, sizeof(info)) != sizeof(info))
 		return 0;
+	/* pid_namespaces(7): a sender outside has the pid 0. We ourselves only repeat such a signal. */
+	pid_t sender = front && (pid_t)info.ssi_pid == front ? info.ssi_int : (pid_t)info.ssi_pid;
+	from_runtime = sender == 0 || sender == getpid();
 	if (front && getppid() != front) {
 		cw_kill_descendants();
 		exit(128 + SIGKILL);
@@ -105,7 +115,7 @@ static int next_signal(void)
 	for (pid_t pid; (pid = waitpid(-1, &status, WNOHANG | __WALL)) > 0;) {
 		if (pid == job.child) {
 			kill(-pid, SIGKILL);
-			if (front || options.stay)
+			if (front || options.stay || options.pod)
 				cw_kill_descendants();
 			job.child = 0;
 			job.status = status;
@@ -122,6 +132,19 @@ static int has_had_init(int tether)
 	return recv(tether, &first, 1, MSG_PEEK | MSG_DONTWAIT) == 1;
 }
 
+/* As poll(2) on two descriptors. But a pod waits for a restore only while the driver wants that, and for any
+ * other answer until `give_up`. */
+static int await_ready(struct pollfd *ready, int milliseconds)
+{
+	if (!options.pod || milliseconds != FOR_EVER)
+		return poll(ready, 2, milliseconds);
+	while (!poll(ready, 2, RETRY_MS)) {
+		if (arrivals >= 0 ? cw_pod_start(&options) != POD_RESUME : cw_now() > give_up)
+			return 0;
+	}
+	return 1;
+}
+
 /* While no job runs, wait for a message. NULL at the end of the connection or of the time.
  *
  * A tree that a migration has brought may be the job's only copy before the agent has said `restored`. So once
@@ -131,15 +154,16 @@ static char *await(int agent, int milliseconds)
 {
 	struct pollfd ready[] = { { .fd = agent, .events = POLLIN }, { .fd = signals, .events = POLLIN } };
 
-	while (poll(ready, 2, milliseconds)) {
+	while (await_ready(ready, milliseconds)) {
 		if (ready[0].revents)
 			return cw_receive(agent);
 		int number = next_signal();
+		leaving |= is_notice(number) && asks_to_end(number);
 		if (is_notice(number) && job.status != NO_STATUS)
 			continue; /* only the agent knows whether a take has just saved the job */
 		if (is_notice(number)) {
 			early_notice = number;
-			early_notice_came = now();
+			early_notice_came = cw_now();
 			if (asks_to_end(number) && arrivals >= 0 && has_had_init(arrivals)) {
 				cut_short = number;
 				expecting = leaving = 1;
@@ -152,6 +176,15 @@ static char *await(int agent, int milliseconds)
 	return NULL;
 }
 
+static _Noreturn void execute_command(void)
+{
+	cw_pod_set_variables();
+	sigprocmask(SIG_SETMASK, &inherited_mask, NULL);
+	execvp(options.command[0], options.command);
+	cw_log("%s could not be executed: %s", options.command[0], strerror(errno));
+	_exit(127);
+}
+
 static _Noreturn void become_command(int gate)
 {
 	char go;
@@ -161,10 +194,7 @@ static _Noreturn void become_command(int gate)
 		_exit(EXIT_ABORTED);
 	if (!options.allow_io_uring && cw_deny_io_uring())
 		cw_log("warning: io_uring can't be denied (%s); a job that uses it can't be taken", strerror(errno));
-	sigprocmask(SIG_SETMASK, &inherited_mask, NULL);
-	execvp(options.command[0], options.command);
-	cw_log("%s could not be executed: %s", options.command[0], strerror(errno));
-	_exit(127);
+	execute_command();
 }
 
 /* Fork the command. It waits for a byte on the returned descriptor. */
@@ -188,6 +218,11 @@ static int follow_agent(int agent)
 	int gate = -1, code, served = 0;
 
 	for (char *word; (word = await(agent, FOR_EVER));) {
+		/* Only the driver gives a pod's restore up. An older agent would start the job instead. */
+		if (options.pod && (!strncmp(word, "refused ", 8) || !strcmp(word, "fork"))) {
+			await(-1, REFUSED_MS);
+			return 0;
+		}
 		if (sscanf(word, "refused %d", &code) == 1)
 			exit(code);
 		if (!strncmp(word, "restored ", 9)) {
@@ -208,7 +243,7 @@ static int follow_agent(int agent)
 			return !close(gate);
 	}
 	if (served) /* a spare waits for months: --wait counts from when its agent has gone */
-		give_up = now() + options.wait;
+		give_up = cw_now() + options.wait;
 	errno = ECONNRESET;
 	if (gate >= 0)
 		fail("the agent went away during the start");
@@ -242,13 +277,13 @@ static int try_to_begin(void)
 
 static void begin(void)
 {
-	give_up = now() + options.wait;
+	give_up = cw_now() + options.wait;
 	job.status = NO_STATUS;
 	expecting = restored = early_notice = 0;
 	for (int told = 0; !try_to_begin(); await(-1, RETRY_MS)) {
 		if (!told++)
 			cw_log("waiting for the agent at %s: %s", options.socket, strerror(errno));
-		if (now() > give_up) {
+		if (cw_now() > give_up) {
 			cw_log("no agent answers. The job was not started, because it may have a snapshot.\n"
 			       "Fix: run `cw-snapshot agent --standby-dir DIR` on the node, and mount all of DIR.");
 			exit(EXIT_ABORTED);
@@ -282,7 +317,7 @@ static void read_tether(void)
 /* The agent is away or full, has died, or has refused. All of that may pass. */
 static void retry_notice(const char *why)
 {
-	notice.next_try = now() + RETRY_MS / 1e3;
+	notice.next_try = cw_now() + RETRY_MS / 1e3;
 	notice.open = notice.next_try < notice.came + options.grace;
 	if (!notice.open)
 		cw_log("the job could not be saved within --grace: the agent at %s: %s", options.socket, why);
@@ -293,7 +328,7 @@ static void retry_notice(const char *why)
 static void send_notice(void)
 {
 	notice.tries++;
-	notice.agent = cw_send_request(&options, "notice", (int)(now() - notice.came));
+	notice.agent = cw_send_request(&options, "notice", (int)(cw_now() - notice.came));
 	if (notice.agent < 0)
 		retry_notice(strerror(errno));
 }
@@ -320,6 +355,20 @@ static void close_notes(void)
 	notes = -1;
 }
 
+/* Do what a pod needs twice a second while its job runs. */
+static void tend_pod(int withheld)
+{
+	cw_pod_offer(&options, job.child);
+	if (cw_pod_is_overdue(&options))
+		exit(128 + SIGKILL);
+	if (withheld && !cw_pod_holds_signal(&options, notice.agent >= 0)) {
+		if (notice.agent >= 0)
+			close(notice.agent);
+		notice.agent = -1;
+		notice.open = 0;
+	}
+}
+
 /* Until the job has ended, and the agent has answered a notice that it got. */
 static void supervise(void)
 {
@@ -331,13 +380,13 @@ static void supervise(void)
 					  { .fd = notice.agent, .events = POLLIN },
 					  { .fd = notes, .events = POLLIN } };
 
-		poll(ready, 4, notice.open && notice.agent < 0 ? RETRY_MS : FOR_EVER);
+		poll(ready, 4, options.pod || (notice.open && notice.agent < 0) ? RETRY_MS : FOR_EVER);
 		if (ready[3].revents && !cw_receive(notes))
 			close_notes();
 		if (ready[1].revents)
 			read_tether();
 		int number = next_signal();
-		leaving |= asks_to_end(number);
+		leaving |= asks_to_end(number) && (from_runtime || !options.pod);
 		if (ready[2].revents)
 			read_answer();
 		if (is_notice(number)) {
@@ -345,14 +394,18 @@ static void supervise(void)
 			if (!notice.open && notice.agent < 0) {
 				notice.open = 1;
 				notice.tries = 0;
-				notice.came = notice.next_try = now();
+				notice.came = notice.next_try = cw_now();
 			}
 		} else if (number) {
 			pass_on(number);
 		}
-		if (notice.open && notice.agent < 0 && now() >= notice.next_try)
+		if (options.pod)
+			tend_pod(withheld);
+		if (notice.open && notice.agent < 0 && cw_now() >= notice.next_try)
 			send_notice();
 		if (withheld && !notice.open && notice.agent < 0) {
+			if (options.pod)
+				cw_pod_note_delivery();
 			pass_on(withheld); /* a job that was not saved gets its chance to shut down */
 			withheld = 0;
 		}
@@ -370,7 +423,7 @@ static void supervise(void)
 static int report_end(int code)
 {
 	int killed = WIFSIGNALED(job.status) && WTERMSIG(job.status) == SIGKILL, in_doubt = expecting && !restored;
-	double deadline = now() + (in_doubt ? options.wait : RESTART_SECONDS);
+	double deadline = cw_now() + (in_doubt ? options.wait : RESTART_SECONDS);
 
 	for (int silent = 0, told = 0;; await(-1, RETRY_MS)) {
 		int agent = cw_send_request(&options, "ended", job.status), heard = 0, answered = 0;
@@ -379,6 +432,8 @@ static int report_end(int code)
 			cw_log("waiting for the agent at %s, which knows whether the job was saved", options.socket);
 		for (char *word; agent >= 0 && (word = await(agent, FOR_EVER)); heard = 1) {
 			answered |= sscanf(word, "exit %d", &code) == 1 || !strncmp(word, "refused ", 8);
+			saved |= !strcmp(word, "saved");
+			moved |= !strcmp(word, "exit 0");
 			if ((!strcmp(word, "again") && (!leaving || cut_short)) || (!strcmp(word, "none") && in_doubt))
 				code = AGAIN;
 			answered |= !strcmp(word, "again") || !strcmp(word, "none");
@@ -386,7 +441,7 @@ static int report_end(int code)
 		if (agent >= 0)
 			close(agent);
 		silent = agent >= 0 && !heard ? silent + 1 : 0;
-		if (answered || !(killed || (options.stay && job.status && !leaving)) || silent == 2 || now() > deadline)
+		if (answered || !(killed || (options.stay && job.status && !leaving)) || silent == 2 || cw_now() > deadline)
 			return code;
 	}
 }
@@ -396,7 +451,7 @@ static int serve(void)
 {
 	begin();
 	/* A notice that a spare got long ago was not meant for the tree that has come since. */
-	if (early_notice && (cut_short || !expecting || now() < early_notice_came + options.grace))
+	if (early_notice && (cut_short || !expecting || cw_now() < early_notice_came + options.grace))
 		kill(getpid(), early_notice);
 	supervise();
 	if (job.status != NO_STATUS)
@@ -409,6 +464,88 @@ static int serve(void)
 	return code;
 }
 
+/* Wait until the agent has brought a tree, which gives POD_RESUME, or until the driver wants something else. */
+static enum pod_start await_pods_job(void)
+{
+	job.status = NO_STATUS;
+	restored = notice.open = 0;
+	for (int told = 0;; await(-1, RETRY_MS)) {
+		enum pod_start how = cw_pod_start(&options);
+
+		expecting = how == POD_RESUME;
+		if (how == POD_UNDECIDED)
+			continue;
+		if (how != POD_RESUME || try_to_begin())
+			return how;
+		if (errno != ECONNRESET && !told++)
+			cw_log("this job has saved work, so it waits for the node's agent: %s", strerror(errno));
+	}
+}
+
+static void start_in_pod(enum pod_start how)
+{
+	/* The filter sets no_new_privs, which would take sudo from a user who has it. */
+	int may_gain_rights = getuid() && prctl(PR_GET_NO_NEW_PRIVS, 0, 0, 0, 0) != 1;
+
+	if (how == POD_EXEC)
+		execute_command();
+	options.allow_io_uring = how != POD_RUN || may_gain_rights;
+	int gate = fork_held();
+	if (write(gate, "", 1) != 1 || close(gate))
+		fail("fork");
+}
+
+/* Return whether a pod's tree has ended for a restore in this container, as far as the agent knows. */
+static int ended_for_restore(void)
+{
+	if (!cw_pod_end_offer() && !expecting)
+		return 0;
+	if (leaving)
+		cw_add_field(&options, "leaving", "");
+	give_up = cw_now() + (job.status == SIGKILL || (job.status && options.stay && !leaving) ? FAILURE_SECONDS :
+												 SUCCESS_SECONDS);
+	return report_end(0) == AGAIN;
+}
+
+/* Run the job of a pod that admission has wrapped. Returns the status that it would have had without us. */
+static int serve_pod(void)
+{
+	int failure = 0; /* of a tree that has died with a peer: it stands unless a restore follows */
+
+	cw_pod_begin_wait();
+	while (!cw_pod_find_command(&options))
+		await(-1, RETRY_MS);
+	for (;;) {
+		enum pod_start how = await_pods_job();
+
+		if (how == POD_OVER || (how != POD_RESUME && failure))
+			return failure ?: 128 + SIGTERM;
+		if (how != POD_RESUME)
+			start_in_pod(how);
+		if (cut_short)
+			kill(getpid(), cut_short);
+		supervise();
+		int has_run = how != POD_RESUME || restored;
+		int restore_was_cut_off = !has_run && job.status == NO_STATUS;
+		job.status = job.status == NO_STATUS ? SIGKILL : job.status;
+		saved = 0;
+		int stays = restore_was_cut_off || ended_for_restore();
+		if (moved)
+			return 0;
+		/* Not 75: a PyTorchJob fails at a status below 128, and may take 0 for its success. */
+		if (leaving)
+			return saved || stays ? 128 + SIGTERM : exit_code();
+		if (!stays) {
+			cw_pod_note_end(&options);
+			return exit_code();
+		}
+		if (has_run || saved) {
+			failure = saved ? 0 : exit_code();
+			cw_pod_begin_wait();
+		}
+	}
+}
+
 int main(int argc, char **argv)
 {
 	sigset_t set;
@@ -419,12 +556,17 @@ int main(int argc, char **argv)
 	sigemptyset(&set);
 	for (size_t i = 0; i < sizeof(watched) / sizeof(*watched); i++)
 		sigaddset(&set, watched[i]);
+	if (options.pod) /* its owner knows nothing of us, and may send any signal */
+		sigfillset(&set);
+	sigdelset(&set, SIGPIPE);
 	signals = signalfd(-1, &set, SFD_CLOEXEC | SFD_NONBLOCK);
 	sigaddset(&set, SIGPIPE);
 	if (signals < 0 || sigprocmask(SIG_BLOCK, &set, &inherited_mask))
 		fail("signals");
 	if (getpid() != 1 && (front = cw_become_reaper(&set)) < 0)
 		fail("fork");
+	if (options.pod)
+		return serve_pod();
 	if (isatty(STDIN_FILENO) || isatty(STDOUT_FILENO) || isatty(STDERR_FILENO))
 		cw_log("warning: a job that holds this terminal can't be saved.\n"
 		       "Fix: start the container without one (-t, --pty, `tty: true`).");

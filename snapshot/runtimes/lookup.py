@@ -91,6 +91,12 @@ def of_pid(pid: int) -> Container | None:
         return found and _refuse_unclaimed_pod(found)
 
 
+def bundle_of_pid(pid: int) -> OciBundle | None:
+    """As :func:`of_pid`, but only for the runtimes that run as root, and without a question to them."""
+    with _translate_read_errors(pid):
+        return _bundle_of(pid, bundles.running())
+
+
 def namespace_init(pid: int) -> int | None:
     """Return pid 1 of a process's pid namespace, whose death ends that process too. That is a tree's cw-init,
     or the first process of its container. None if the process has no such namespace.

@@ -23,13 +23,13 @@ from tests.support.kubernetes.cluster import API_ADDRESS, NODES, Kubernetes, run
 from tests.support.kubernetes.deployment import (
     DEPLOY,
     Tenant,
-    agents_mounts,
+    add_checkout,
     install_nvml,
     losses,
     name_of,
     wait_for_agents,
 )
-from tests.support.kubernetes.pods import node_of, undisturbed
+from tests.support.kubernetes.pods import APART, node_of, undisturbed
 from tests.support.s3.servers import BUCKET, KEYS
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(1500)]
@@ -109,6 +109,7 @@ class Reader:
         self.afterwards: dict[str, Callable[[], object]] = {
             "helm upgrade": self.complete_the_agents,
             "kubectl create namespace": self.make_data_claim,
+            "cp deploy": self.edit_job,
             "kubectl apply -f job.yaml": self.watch_the_start,
         }
 
@@ -121,11 +122,10 @@ class Reader:
                 assert text.startswith("$ ")
                 for command, *sample in map(str.splitlines, re.split(r"(?m)^\$ ", text)[1:]):
                     self.type(command, sample)
-            elif named := re.search(r"Write `([\w.]+)`", before):
-                (self.folder / named[1]).write_text(text)
             else:
-                assert before.endswith("Keep this command:"), f"nothing is done with this block:\n{text}"
-                self.edit_job(yaml.safe_load(text))
+                named = re.search(r"Write `([\w.]+)`", before)
+                assert named, f"nothing is done with this block:\n{text}"
+                (self.folder / named[1]).write_text(text)
         assert not self.stand_ins and not self.afterwards, "the page has lost a command"
 
     def type(self, command: str, sample: list[str]) -> None:
@@ -180,20 +180,20 @@ class Reader:
         """Add the stand-in for NVML and, without a release, this checkout. No agent has started yet."""
         patch = ("patch", "-n", "cw-snapshot")
         self.cluster.kubectl(*patch, "cm/settings", "-p", json.dumps({"data": self.nvml}))
-        if images.AGENT_MOUNTS:
-            pod = json.dumps({"spec": {"template": {"spec": agents_mounts()}}})
-            self.cluster.kubectl(*patch, "ds/agent", "-p", pod)
-            self.cluster.kubectl("delete", "-n", "cw-snapshot", "pods", "--all", "--now")
+        add_checkout(self.cluster)
 
     def make_data_claim(self) -> None:
         self.team = Tenant(self.cluster, "training", only_data=True)
 
-    def edit_job(self, excerpt: dict[str, object]) -> None:
+    def edit_job(self) -> None:
         """Enter a training that needs no GPU."""
         file = self.folder / "job.yaml"
-        job, *others = yaml.safe_load_all(file.read_text())
-        assert excerpt.items() <= job["spec"]["template"]["spec"]["containers"][0].items()
-        file.write_text(yaml.safe_dump_all([self.team.example(file), *others]))
+        _, *others = yaml.safe_load_all(file.read_text())
+        job = self.team.example(file)
+        pod = job["spec"]["template"]["spec"]
+        del pod["containers"][0]["resources"]
+        pod["affinity"] = APART
+        file.write_text(yaml.safe_dump_all([job, *others]))
 
     def watch_the_start(self) -> None:
         self.first = self.team.training(2)
@@ -242,7 +242,7 @@ def test_the_page_leads_to_a_job_that_heals(site: Kubernetes, tmp_path: Path) ->
         site.kubectl("wait", "--for=condition=Ready", f"node/{node_of(lost)}", "--timeout=240s")
         wait_for_agents(site)
         assert sorted(team.finish()) == ["begun", "done", "done"], "only the survivor has begun the command"
-    assert team.kubectl("get", "jobs", "-o", "jsonpath={.items[0].status.failed}") == ""
+    assert team.kubectl("get", "jobs", "-o", "jsonpath={.items[0].status.failed}") == "1"
     # The job appends, so the steps after the snapshot are there twice. The first step is not.
     for name, lines in undisturbed(2).items():
         assert set(losses(team.data)[name]) == set(lines)

@@ -42,7 +42,8 @@ def objects(text: str) -> dict[tuple[str, str, str], Any]:
 
 
 def rendered(*words: object) -> dict[tuple[str, str, str], Any]:
-    return objects(run("helm", "template", CHART, *words))
+    """Without the webhook, whose certificate is new each time."""
+    return objects(run("helm", "template", CHART, "--set=admission=policy", *words))
 
 
 def agents_pod(found: dict[tuple[str, str, str], Any]) -> Any:
@@ -64,7 +65,7 @@ def test_the_chart_renders_what_kustomize_does(components: list[str], tmp_path: 
     values = ["image=example.org/cw:1", "settings.CW_SNAPSHOT_THREADS=8", *map(OPTIONS.get, components)]
     chosen = [f"--set={value}" for value in values]
     run("helm", "lint", "--strict", CHART, *chosen)
-    ours = rendered(*chosen)
+    ours = rendered(*chosen, "--set=protect=false")
     pod = agents_pod(ours)
     del pod["metadata"]["annotations"]["checksum/settings"]  # kustomize renames the ConfigMap instead
     assert ours == objects(run("kubectl", "kustomize", copy))
@@ -93,6 +94,9 @@ def test_a_value_of_the_wrong_type_is_refused(value: str) -> None:
         (r"--set=podLabels.app\.kubernetes\.io/name=mine", "find each other"),
         ("--set=extraVolumes[0].name=state", 'already has a volume "state"'),
         ("--set=extraVolumeMounts[0].name=data", 'no volume "data"'),
+        ("--set=admission=hook", "auto, policy or webhook"),
+        ("--set=saveSeconds=5m", "must be a number"),
+        ("--set=saveSeconds=0", "must be a number"),
         ("--set=image=", '"image" is empty'),
         ("--set=settings.CW_SNAPSHOT_REPOSITRY=/r", 'no setting "CW_SNAPSHOT_REPOSITRY"'),
         ("--set=policy=nonsense", "must be the text of a policy file"),
@@ -220,7 +224,7 @@ def test_the_first_charts_values_suffice(tmp_path: Path) -> None:
     defaults = yaml.safe_load((CHART / "values.yaml").read_text())
     first = "image settings policy nodeSelector healing leastPrivilege selinux hostFolder"
     (copy / "values.yaml").write_text(json.dumps({name: defaults[name] for name in first.split()}))
-    assert objects(run("helm", "template", copy)) == rendered()
+    assert objects(run("helm", "template", copy)) == rendered("--set=protect=false")
 
 
 def test_install_and_upgrade(tmp_path: Path) -> None:

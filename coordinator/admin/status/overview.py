@@ -43,6 +43,7 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.host.redaction import Redactor
 from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
+from cw_snapshot.coordinator.policy.fleet.view import FleetView, combined
 from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
 from cw_snapshot.coordinator.policy.jobs.documents import (
     LocalPolicyState,
@@ -50,20 +51,23 @@ from cw_snapshot.coordinator.policy.jobs.documents import (
     cluster_documents,
 )
 from cw_snapshot.coordinator.policy.jobs.state import REPOSITORY, read_stats
+from cw_snapshot.coordinator.policy.kubernetes.listing import KubernetesFacts, read_kubernetes
+from cw_snapshot.coordinator.policy.kubernetes.view import view_of_pods
 from cw_snapshot.coordinator.policy.runner import runner_is_active
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
-from cw_snapshot.coordinator.policy.slurm.view import FleetView, JobSnapshotStatus, view_of
+from cw_snapshot.coordinator.policy.slurm.view import JobSnapshotStatus, view_of
 from cw_snapshot.coordinator.records import operation_records as records
 from cw_snapshot.coordinator.records.directory import StateDamagedError, read_json
 from cw_snapshot.coordinator.records.jobs import running_findings, start_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, JobRecords, unimported_warning
 from cw_snapshot.coordinator.records.jobs.local import InvalidNameError, JobRecord
+from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.records.leader import current_leader
 from cw_snapshot.coordinator.records.operations.shared import SharedOperations
 from cw_snapshot.coordinator.records.owners import owner_of
 from cw_snapshot.coordinator.records.recovery_history import PastRecovery, read_recoveries
 from cw_snapshot.coordinator.records.store.interface import StoreHealth
-from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.records.store.opening import kubernetes_api, open_store
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel.procfs import boot_id
 from cw_snapshot.storage.catalog.kinds import EntryKind
@@ -113,6 +117,7 @@ def read_overview(settings: Settings, limit: timedelta, *, snapshots: bool = Tru
     reader = _OverviewReader(settings, limit).with_records()
     reader.ask_nodes()
     reader.ask_slurm()
+    reader.ask_kubernetes()
     if snapshots:
         reader.ask_repository()
         reader.ask_probes()  # last: its answer loads numpy, which starts threads
@@ -149,6 +154,8 @@ class _OverviewReader:
         self._series: dict[str, list[TimelineEvent]] = {}
         self._probing = False
         self._slurm: SlurmFacts | None = None
+        self._in_kubernetes = False
+        self._pods: FleetView | None = None
         self._slurm_jobs: dict[str, str] = {}
         """By our job's id, the Slurm job that its label names."""
         self._network: NetworkVerdict | None = None
@@ -179,6 +186,7 @@ class _OverviewReader:
         documents = cluster_documents(settings) if self._store_usable else None
         if shared.shared:
             self._leader = False
+            self._in_kubernetes = kubernetes_api(settings) is not None
             self._warnings += filter(None, [unimported_warning(settings.state_dir)])
             with self._noting_errors("the leading policy runner"):
                 self._leader = bool(documents and current_leader(shared))
@@ -263,10 +271,10 @@ class _OverviewReader:
             },
             self._network,
             self._recoveries,
-            self._fleet(),
+            combined(self._slurm_fleet(), self._pods),
         )
 
-    def _fleet(self) -> FleetView | None:
+    def _slurm_fleet(self) -> FleetView | None:
         if self._slurm is None:
             return None
         taken = [
@@ -430,6 +438,20 @@ class _OverviewReader:
         if self._slurm:
             note_allocations(self._nodes, self._slurm.queue)
             self._warnings += self._slurm.fleet.warnings
+
+    def ask_kubernetes(self) -> None:
+        def read() -> Iterator[KubernetesFacts | None]:
+            api = kubernetes_api(self._settings)
+            yield read_kubernetes(api, PodRunDocuments.of(self._settings)) if api else None
+
+        if not (self._in_kubernetes and self._store_usable):
+            return
+        answers, why = remote_status.collect_with_timeout(self._limit, read)
+        self._unread += [f"Kubernetes: {why}"] * bool(why)
+        for facts in filter(None, answers):
+            agents = {name for name, node in self._nodes.items() if node.answers}
+            self._pods = view_of_pods(facts, agents, runtime.time())
+            self._warnings += facts.warnings
 
     def ask_repository(self) -> None:
         running = {job.id: job.restored_from for job in self._jobs.values() if job.may_run or job.should_run}

@@ -8,7 +8,7 @@ from datetime import timedelta
 from typing import cast
 
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.node.jobs import slurm_refusals
+from cw_snapshot.coordinator.node.jobs import pod_refusals, slurm_refusals
 from cw_snapshot.coordinator.node.mirror.ranks import detach_ranks, kept_detached
 from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.node.phases.participant import OperationContext, Participant
@@ -152,6 +152,7 @@ class TakeParticipant(Participant):
         """Return the take of the running tree, which has not begun; the tree's size; and the findings."""
         request = self._request
         slurm_refusals.check_signal(self._record)
+        pod_refusals.check_signal(self._record)
         slurm_refusals.check_mpi(self._record)
         tree = trees.find(self._root)
         self._root_start = procfs.read_stat(self._root).starttime
@@ -331,6 +332,7 @@ class TakeParticipant(Participant):
     def _skeleton(self) -> DumpResult:
         self._tree_take.skeleton()
         slurm_refusals.check_signal(self._record)
+        pod_refusals.check_signal(self._record)
         return {**self._tree_take.drain.facts, "unread_terminals": self._tree_take.unread_terminals()}
 
     def receive_input(self, data: ShadowInput) -> None:

@@ -358,9 +358,13 @@ class JobPolicy(PolicyOptions):
     name: str = Field(pattern=r"^[A-Za-z0-9][A-Za-z0-9._-]{0,63}$")
     selector: JobSelector
     unchanged_jobs: Literal["protect", "observe", "ignore"] | None = None
-    """What Slurm's plugin does with the selected jobs that know nothing of cw-snapshot."""
+    """What becomes of the selected jobs that know nothing of cw-snapshot. Pods default to `protect`."""
     resume_wait: Interval = timedelta(minutes=10)
-    """How long such a job waits after a requeue for an agent, the cluster store or the repository."""
+    """How long such a job waits at a restart for an agent, the cluster store or the repository."""
+
+    @property
+    def is_for_slurms_plugin(self) -> bool:
+        return bool(self.unchanged_jobs) and self.selector.scheduler == "slurm"
 
 
 class PolicyDocument(_Section):

@@ -118,13 +118,16 @@ def _does_nothing(policy: JobPolicy, defaults: PolicyOptions) -> Iterator[tuple[
 
 def _unfit_for_unchanged_jobs(policy: JobPolicy, defaults: PolicyOptions) -> Iterator[tuple[KeyPath, str]]:
     selector = policy.selector
+    is_for_pods = selector.scheduler == "kubernetes"
+    suits_slurm = selector.scheduler == "slurm" and not (selector.job_id or selector.labels)
     if not policy.unchanged_jobs:
-        if "resume_wait" in policy.model_fields_set:
+        if "resume_wait" in policy.model_fields_set and not is_for_pods:
             yield ("resume_wait",), "does nothing without `unchanged_jobs`"
-    elif selector.scheduler != "slurm" or selector.job_id or selector.labels:
+    elif not (is_for_pods or suits_slurm):
         yield (
             ("selector",),
-            "unchanged_jobs needs `scheduler: slurm`, and selects only by partition, account and user",
+            "unchanged_jobs needs `scheduler: slurm`, and selects only by partition, account and user; "
+            "or `scheduler: kubernetes`",
         )
     elif (
         policy.paused if policy.paused is not None else defaults.paused

@@ -18,6 +18,7 @@ from cw_snapshot.coordinator.policy.config.model import (
     FREE_AFTER,
     DrillConfig,
     HooksConfig,
+    JobPolicy,
     JobSelector,
     MigrateConfig,
     NotifyConfig,
@@ -32,6 +33,7 @@ from cw_snapshot.coordinator.policy.schedule.cron import Cron
 from cw_snapshot.coordinator.policy.schedule.due import JobTiming
 from cw_snapshot.coordinator.policy.schedule.interval import IntervalChoice, choose_interval
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.kubernetes.run_record import RUN_LABEL
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import PodInfo
 from cw_snapshot.storage.catalog.retention import RetentionPolicy
 
@@ -261,24 +263,33 @@ def assign_rules(document: PolicyDocument, jobs: Iterable[RunningJob]) -> dict[s
     snapshots.
     """
     rules = rules_of(document)
-    found = {}
+    assigned = {}
     for job in jobs:
-        for policy in document.policies:
-            is_unchanged = slurm_allocation.UNCHANGED_LABEL in job.labels
-            # To observe or ignore unchanged jobs must not take other jobs away from a later policy.
-            if policy.unchanged_jobs != "protect" and is_unchanged != bool(policy.unchanged_jobs):
-                continue
+        for policy in (policy for policy in document.policies if _may_apply(policy, job)):
             selected = selects(policy.selector, job)
             if selected and policy.unchanged_jobs in (None, "protect"):
-                own = rules[policy.name]
-                if is_unchanged:  # Slurm replaces its nodes, and a time limit ends it
-                    own = replace(
-                        own, recover=None, migrate=None, same_step=False, stop=False, stop_on_notice=False
-                    )
-                found[job.id] = replace(own, gpu=True) if choice.uses_gpus(job.labels) else own
+                assigned[job.id] = _fitted(rules[policy.name], job)
             if selected is not False:
                 break
-    return found
+    return assigned
+
+
+def _may_apply(policy: JobPolicy, job: RunningJob) -> bool:
+    if RUN_LABEL in job.labels:
+        return True
+    if slurm_allocation.UNCHANGED_LABEL in job.labels:
+        return policy.unchanged_jobs is not None
+    # To observe or ignore unchanged jobs must not take other jobs away from a later policy.
+    return policy.unchanged_jobs in (None, "protect")
+
+
+def _fitted(rules: JobRules, job: RunningJob) -> JobRules:
+    """Return the rules without what does not apply to this kind of job."""
+    if slurm_allocation.UNCHANGED_LABEL in job.labels:  # Slurm replaces its nodes, and a time limit ends it
+        rules = replace(rules, recover=None, migrate=None, same_step=False, stop=False, stop_on_notice=False)
+    if RUN_LABEL in job.labels:  # its pods would stay, and resume it at once
+        rules = replace(rules, same_step=False, mirror=0, stop=False, stop_on_notice=False)
+    return replace(rules, gpu=True) if choice.uses_gpus(job.labels) else rules
 
 
 def optimal_interval(rules: JobRules, job: RunningJob, measured: TakeTimes) -> IntervalChoice | None:

@@ -14,8 +14,8 @@ from cw_snapshot.coordinator.config import node_lists
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.slurm_allocation import UNCHANGED_LABEL
 from cw_snapshot.coordinator.node.gpu import choice
+from cw_snapshot.coordinator.policy.fleet import reasons
 from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
-from cw_snapshot.coordinator.policy.slurm import reasons
 from cw_snapshot.coordinator.policy.slurm.attempts import AttemptTracker
 from cw_snapshot.coordinator.protocol.messages.slurm import SLURM_ADOPT, AdoptTasksQuestion
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
@@ -23,12 +23,8 @@ from cw_snapshot.coordinator.records.jobs.local import now_text
 from cw_snapshot.coordinator.records.owners import of_uid
 from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetRule
-from cw_snapshot.coordinator.records.slurm.job_record import (
-    ProtectedStep,
-    SlurmJobRecord,
-    UnprotectedReason,
-    step_digests,
-)
+from cw_snapshot.coordinator.records.slurm.job_record import ProtectedStep, SlurmJobRecord, step_digests
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.schedulers.host_lists import compress
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
@@ -224,7 +220,7 @@ def _why_not(chosen: SelectedJob, step: str, survey: StepSurvey) -> UnprotectedR
     # The code may come from a user's variable, and becomes a metric's label.
     reason = (
         survey.reason
-        if survey.reason is None or survey.reason.code in reasons.TEXTS
+        if survey.reason is None or survey.reason.code in reasons.SLURM_TEXTS
         else UnprotectedReason("no-plugin")
     )
     if observes and (reason is None or reason.code == "no-plugin"):

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
-
-from prometheus_client import Metric
-from prometheus_client.core import GaugeMetricFamily
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL, UNCHANGED_LABEL, AllocationEndTimes
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import RunningJob
 from cw_snapshot.coordinator.policy.election import Election
+from cw_snapshot.coordinator.policy.fleet.view import FleetView
 from cw_snapshot.coordinator.policy.jobs.state import PolicyJobState, PolicyTask
 from cw_snapshot.coordinator.policy.slurm.view import JobSnapshotStatus
 from cw_snapshot.coordinator.policy.tasks import TaskExecutor
@@ -38,7 +35,7 @@ class SlurmFleet(AllocationEndTimes):
 
     def set_policy(self, document: PolicyDocument, settings: Settings, executor: TaskExecutor) -> None:
         """:raises UsageError: a policy has `unchanged_jobs`, and the cluster has no store."""
-        is_needed = any(policy.unchanged_jobs for policy in document.policies)
+        is_needed = any(policy.is_for_slurms_plugin for policy in document.policies)
         if is_needed and not self._election.status.shared:
             raise UsageError(
                 what="`unchanged_jobs` needs a cluster with a store; see docs/guides/slurm-cluster.md"
@@ -75,23 +72,5 @@ class SlurmFleet(AllocationEndTimes):
     def queue(self) -> list[slurm_queue.SqueueJob]:
         return list(self._watcher.queue.values()) if self._watcher else []
 
-    def families(self) -> list[Metric]:
-        view = self._watcher.view(self._taken) if self._watcher else None
-        if view is None:
-            return []
-        jobs = Counter({"protected": 0})
-        gpus = Counter({"protected": 0})
-        for job in view.jobs:
-            jobs[job.code or "protected"] += 1
-            gpus[job.code or "protected"] += job.gpus
-        text = "by `protected`, or the reason why they are not."
-        families = [
-            GaugeMetricFamily(
-                "cw_snapshot_fleet_jobs", f"The scheduler's running jobs, {text}", labels=["state"]
-            ),
-            GaugeMetricFamily("cw_snapshot_fleet_gpus", f"The GPUs of those jobs, {text}", labels=["state"]),
-        ]
-        for family, counts in zip(families, (jobs, gpus), strict=True):
-            for state, number in counts.items():
-                family.add_metric([state], number)
-        return [*families]
+    def view(self) -> FleetView | None:
+        return self._watcher.view(self._taken) if self._watcher else None

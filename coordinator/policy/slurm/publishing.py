@@ -27,7 +27,7 @@ def fleet_of(document: PolicyDocument, repository: str, slurm_conf: Mapping[str,
             round(policy.resume_wait.total_seconds()),
         )
         for policy in document.policies
-        if policy.unchanged_jobs
+        if policy.unchanged_jobs and policy.is_for_slurms_plugin
     ]
     # cw-task could not hold a SIGTERM then, and the job would get each signal twice.
     obstacle = ""

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence, Set
-from dataclasses import asdict, dataclass
-from typing import Any
+from dataclasses import dataclass
 
-from cw_snapshot.coordinator.policy.slurm.reasons import TEXTS, by_slurms_facts
+from cw_snapshot.coordinator.policy.fleet.reasons import SLURM_TEXTS
+from cw_snapshot.coordinator.policy.fleet.view import FleetJob, FleetView
 from cw_snapshot.coordinator.records.owners import ROOT, of_uid
-from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument
-from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord, UnprotectedReason
+from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument, rule_for
+from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.schedulers.host_lists import compress
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
@@ -26,67 +27,6 @@ class JobSnapshotStatus:
     has_policy: bool
     failure: str
     nodes: Sequence[str] = ()
-
-
-@dataclass(frozen=True, slots=True)
-class FleetJob:
-    id: str
-    """The scheduler's."""
-    user: str
-    nodes: str
-    gpus: int
-    code: str = ""
-    """Empty for a protected job."""
-    reason: str = ""
-    evidence: str = ""
-    fix: str = ""
-    started_anew: str = ""
-    """Why it has lost its work at its last requeue."""
-
-    @property
-    def explanation(self) -> str:
-        return f"{self.reason} ({self.evidence})" if self.evidence else self.reason
-
-
-@dataclass(frozen=True, slots=True)
-class FleetView:
-    jobs: list[FleetJob]
-
-    @property
-    def protected(self) -> list[FleetJob]:
-        return [job for job in self.jobs if not job.code]
-
-    @property
-    def restarted(self) -> list[FleetJob]:
-        return [job for job in self.jobs if job.started_anew]
-
-    @property
-    def by_reason(self) -> list[list[FleetJob]]:
-        """Return the other jobs in groups that need the same fix, the most GPUs first."""
-        groups: dict[tuple[str, str], list[FleetJob]] = {}
-        for job in (job for job in self.jobs if job.code):
-            groups.setdefault((job.code, job.evidence), []).append(job)
-        return sorted(groups.values(), key=lambda jobs: (-gpus_of(jobs), -len(jobs)))
-
-    @property
-    def headline(self) -> str:
-        text = f"{len(self.protected):,} of {len(self.jobs):,} running jobs are protected"
-        if gpus_of(self.jobs):
-            text += f", with {gpus_of(self.protected):,} of {gpus_of(self.jobs):,} GPUs"
-        return text
-
-    def to_json(self) -> dict[str, Any]:
-        return {
-            "running_jobs": len(self.jobs),
-            "protected_jobs": len(self.protected),
-            "running_gpus": gpus_of(self.jobs),
-            "protected_gpus": gpus_of(self.protected),
-            "jobs": [asdict(job) for job in self.jobs],
-        }
-
-
-def gpus_of(jobs: Iterable[FleetJob]) -> int:
-    return sum(job.gpus for job in jobs)
 
 
 def view_of(
@@ -117,21 +57,8 @@ def view_of(
         if unreachable and reason is None:
             reason = UnprotectedReason("no-agent", compress(unreachable))
         anew = "; ".join(filter(None, [record.why_anew, *(start.why for start in record.starts.values())]))
-        code = reason.code if reason else ""
-        text, fix = TEXTS.get(code, (code, ""))
-        jobs.append(
-            FleetJob(
-                job.name,
-                job.user,
-                job.hostlist,
-                job.gpus,
-                code,
-                text,
-                reason.evidence if reason else "",
-                fix,
-                anew,
-            )
-        )
+        listed = FleetJob(job.name, job.user, job.hostlist, job.gpus, started_anew=anew)
+        jobs.append(listed.with_reason(reason, SLURM_TEXTS))
     return FleetView(jobs)
 
 
@@ -150,3 +77,16 @@ def _reason(
         if own.failure:
             return UnprotectedReason("takes-fail", f"{own.id}: {own.failure}")
     return None if all(own.has_snapshot for own in own_jobs) else UnprotectedReason("too-young")
+
+
+def by_slurms_facts(job: SqueueJob, fleet: FleetDocument) -> UnprotectedReason | None:
+    """Return why a job is not protected whatever its nodes say."""
+    if rule_for(fleet.rules, job.partition, job.account, job.user) is None:
+        return UnprotectedReason("not-selected")
+    if not job.is_batch:
+        return UnprotectedReason("interactive")
+    if not job.may_requeue:
+        return UnprotectedReason("no-requeue")
+    if "+" in job.name:
+        return UnprotectedReason("heterogeneous")
+    return UnprotectedReason("slurm-conf", fleet.obstacle) if fleet.obstacle else None

@@ -11,16 +11,17 @@ from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 from cw_snapshot.coordinator.policy.config.rules import JobRules, rules_of
 from cw_snapshot.coordinator.policy.election import Election
+from cw_snapshot.coordinator.policy.fleet.expiry import KEPT
+from cw_snapshot.coordinator.policy.fleet.repeating import repeat
+from cw_snapshot.coordinator.policy.fleet.view import FleetView
 from cw_snapshot.coordinator.policy.jobs.isolation import isolate_job_errors
 from cw_snapshot.coordinator.policy.slurm import expiry, publishing, saving
 from cw_snapshot.coordinator.policy.slurm.adoption import SelectedJob, StepAdopter
 from cw_snapshot.coordinator.policy.slurm.attempts import JOBS_IN_A_LOOK, AttemptTracker
-from cw_snapshot.coordinator.policy.slurm.reasons import by_slurms_facts
-from cw_snapshot.coordinator.policy.slurm.view import FleetView, JobSnapshotStatus, view_of
+from cw_snapshot.coordinator.policy.slurm.view import JobSnapshotStatus, by_slurms_facts, view_of
 from cw_snapshot.coordinator.policy.tasks import TaskExecutor
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJobStore
@@ -30,7 +31,6 @@ from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.schedulers import slurm_queue
 from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
-from cw_snapshot.errors import CwError
 from cw_snapshot.storage.catalog.repository import Repository
 
 _LOOK_SECONDS = 5.0
@@ -113,23 +113,12 @@ class SlurmWatcher:
         return self._election.leads and runtime.monotonic() - self._looked_at < 2 * _IDLE_LOOK_SECONDS
 
     async def _repeat(self, failure: str, work: Callable[[], Awaitable[None]], seconds: float) -> None:
-        logged = ""
-        while True:
+        def leads() -> bool:
             if not self._election.leads:
                 self._renewed_at = -math.inf
-                await asyncio.sleep(1)
-                continue
-            try:
-                await work()
-                logged = ""
-            except Exception as error:  # the next round may work
-                log_unexpected(error)
-                why = [error.message, *error.evidence] if isinstance(error, CwError) else [repr(error)]
-                line = " ".join([f"{failure}:", *why])
-                if line != logged:
-                    self._log(line)
-                logged = line
-            await asyncio.sleep(seconds)
+            return self._election.leads
+
+        await repeat(failure, work, seconds, leads, self._log)
 
     def _cluster(self) -> Cluster:
         if self._settings.cluster is None:
@@ -162,7 +151,7 @@ class SlurmWatcher:
             return audit.audit_deletions(self._settings, open_repository(self._settings))
 
         for snapshot in expiry.expire(self._documents, opened, runtime.time()):
-            self._log(f"deleted {snapshot}: its Slurm job has ended {expiry.KEPT.days} days ago")
+            self._log(f"deleted {snapshot}: its Slurm job has ended {KEPT.days} days ago")
 
     async def _look(self, on_change: Callable[[], None]) -> None:
         fleet = self._fleet

@@ -37,7 +37,7 @@ def mark_stayed(record: JobRecord) -> None:
 
 
 def mark_left(record: JobRecord) -> None:
-    """Note that a tree has ended here only because it has migrated. This outlasts its standby."""
+    """Note that a tree has ended here only for a migration or an eviction. This outlasts its standby."""
     Path(record.status).with_name(_LEFT).touch()
 
 

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from copy import deepcopy
-from typing import TypeVar
 
 import msgspec
 
-from cw_snapshot.coordinator.host.trusted_paths import warn_once
-from cw_snapshot.coordinator.records.directory import StateDamagedError
 from cw_snapshot.coordinator.records.slurm.fleet_rules import FleetDocument
 from cw_snapshot.coordinator.records.slurm.job_record import SlurmJobRecord
 from cw_snapshot.coordinator.records.store.interface import ClusterStore, Document
+from cw_snapshot.coordinator.records.store.typed import get_as, list_as, parse_as
 
-_T = TypeVar("_T")
 _FLEET = "slurm/fleet.json"
 _JOBS = "slurm/jobs"
 _ENDED = "slurm/ended"
@@ -32,18 +29,18 @@ class SlurmDocuments:
         self.store = store
 
     def fleet(self) -> FleetDocument | None:
-        return self._get(_FLEET, FleetDocument)
+        return get_as(self.store, _FLEET, FleetDocument)
 
     def publish(self, fleet: FleetDocument) -> None:
         self.store.update(_FLEET, lambda _: msgspec.to_builtins(fleet))
 
     def find(self, number: int, uid: int) -> SlurmJobRecord | None:
         """Slurm uses a number again, so another user's record is not this job's."""
-        record = self._get(f"{_JOBS}/{number}.json", SlurmJobRecord)
+        record = get_as(self.store, f"{_JOBS}/{number}.json", SlurmJobRecord)
         return record if record and record.uid == uid else None
 
     def jobs(self) -> dict[int, SlurmJobRecord]:
-        return {record.number: record for record in self._list(_JOBS).values()}
+        return {record.number: record for record in list_as(self.store, _JOBS, SlurmJobRecord).values()}
 
     def create(self, record: SlurmJobRecord) -> None:
         self.store.put(f"{_JOBS}/{record.number}.json", msgspec.to_builtins(record), None)
@@ -56,14 +53,14 @@ class SlurmDocuments:
         key = f"{_JOBS}/{record.number}.json"
 
         def edited(document: Document | None) -> Document | None:
-            stored = _parse(key, document, SlurmJobRecord) if document else None
+            stored = parse_as(key, document, SlurmJobRecord) if document else None
             if stored is None or (stored.uid, stored.attempt) != (record.uid, record.attempt):
                 return document
             edit(stored)
             return dict(msgspec.to_builtins(stored))
 
         document = self.store.update(key, edited)
-        return _parse(key, document, SlurmJobRecord) if document else record
+        return parse_as(key, document, SlurmJobRecord) if document else record
 
     def change_if_needed(
         self, record: SlurmJobRecord, edit: Callable[[SlurmJobRecord], object]
@@ -82,27 +79,7 @@ class SlurmDocuments:
 
     def ended(self) -> dict[str, SlurmJobRecord]:
         """Return the records of ended jobs by their keys."""
-        return self._list(_ENDED)
+        return list_as(self.store, _ENDED, SlurmJobRecord)
 
     def delete(self, key: str) -> None:
         self.store.update(key, lambda _: None)
-
-    def _get(self, key: str, form: type[_T]) -> _T | None:
-        stored = self.store.get(key)
-        return _parse(key, stored.document, form) if stored else None
-
-    def _list(self, folder: str) -> dict[str, SlurmJobRecord]:
-        records = {}
-        for key, stored in self.store.list(folder).items():
-            try:
-                records[key] = _parse(key, stored.document, SlurmJobRecord)
-            except StateDamagedError as error:  # it must hide no other
-                warn_once(error.message)
-        return records
-
-
-def _parse(key: str, document: Document, form: type[_T]) -> _T:
-    try:
-        return msgspec.convert(document, form)
-    except msgspec.ValidationError as error:
-        raise StateDamagedError(path=key, why=str(error)) from error

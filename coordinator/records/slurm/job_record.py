@@ -15,6 +15,7 @@ from enum import StrEnum
 from typing import Literal
 
 from cw_snapshot.coordinator.records.commands import CommandDigests, digests_of
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 
 CLOCK_SKEW = 60
@@ -72,13 +73,6 @@ class StepStartDecision:
     why: str = ""
     has_old_time: bool = False
     """Whether the saved step has another date or time in its command than the script has given now."""
-
-
-@dataclass(frozen=True, slots=True)
-class UnprotectedReason:
-    code: str
-    """A key of `policy/slurm/reasons.py`."""
-    evidence: str = ""
 
 
 @dataclass(slots=True)

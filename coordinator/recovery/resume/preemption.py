@@ -109,13 +109,15 @@ class PreemptionNotice:
             if not runs():
                 return False
 
-    def retry_take(self, take: Callable[[], T]) -> T:
+    def retry_take(self, take: Callable[[], T], most_failures: int | None = None) -> T:
         """Call `take` and return its result. After a failure that may pass, such as a busy job or an
         unreachable store, call it again until the preemption's grace period is over.
 
+        :param most_failures: gives up earlier. To wait for another operation is no failure.
         :raises CwError: why the last take did not succeed.
         """
         begun, last_logged = runtime.monotonic(), ""
+        failures = 0
         while True:
             try:
                 return take()
@@ -127,6 +129,9 @@ class PreemptionNotice:
                     and error.code not in ("job-ended", "not-ended")
                     and not causing_signal(error)
                 )
+                failures += not (busy or full)
+                if failures == most_failures:
+                    raise
                 if not helps or runtime.monotonic() - begun >= self.grace.total_seconds():
                     raise
                 if error.message != last_logged:

@@ -25,11 +25,17 @@ class EventReason(StrEnum):
     RESTORED = "Restored"
     ROLLED_BACK = "RolledBack"
     CANNOT_HEAL = "CannotHeal"
+    UNPROTECTED = "Unprotected"
+    STARTED_ANEW = "StartedAnew"
 
 
-def post_event(api: KubernetesApi | None, namespace: str, pod: str, reason: EventReason, text: str) -> None:
+def post_event(
+    api: KubernetesApi | None, namespace: str, pod: str, reason: EventReason, text: str, once: str = ""
+) -> None:
     """Add an Event to a pod. Nothing happens without a server, its answer, or the right to create Events,
     which is optional.
+
+    :param once: a pod gets no second Event with this word, as long as Kubernetes keeps the first.
     """
     if api is None or not (namespace and pod):
         return
@@ -37,7 +43,7 @@ def post_event(api: KubernetesApi | None, namespace: str, pod: str, reason: Even
     with suppress(KubernetesApiError):
         uid = api.get(pod_path(namespace, pod), lambda found: found["metadata"]["uid"])
         event = {
-            "metadata": {"generateName": f"{pod}-"},
+            "metadata": {"name": f"{uid}.{once}"} if once else {"generateName": f"{pod}-"},
             "involvedObject": dict(apiVersion="v1", kind="Pod", namespace=namespace, name=pod, uid=uid),  # noqa: C408
             "type": "Normal" if reason in (EventReason.MIGRATED, EventReason.RESTORED) else "Warning",
             "reason": reason,

@@ -98,7 +98,7 @@ def _of_placement(pod: Any, job: Any) -> Iterator[Finding]:
     if sign := _sign_of_kueue_topology(pod, template):
         what = "Kueue's topology-aware scheduling has no place for a new pod while the old pod runs"
         fix = (
-            "save the job and have Kueue admit it again (docs/guides/kubernetes.md, Kueue), "
+            "save the job and have Kueue admit it again (docs/reference/kubernetes.md, Kueue), "
             "or submit it to a ResourceFlavor without topologyName"
         )
         yield refusal("pod-kueue-topology", what, sign, fix)

@@ -1,4 +1,4 @@
-"""Why a task on this node can't be protected. `policy/slurm/reasons.py` has the words for each code."""
+"""Why a task on this node can't be protected. `policy/fleet/reasons.py` has the words for each code."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from functools import partial
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
-from cw_snapshot.coordinator.records.slurm.job_record import UnprotectedReason
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.snapshot.containers.preflight_checks import hard_refusals
 from cw_snapshot.snapshot.files.temporary.locations import environment_of
 from cw_snapshot.snapshot.kernel import procfs

@@ -175,7 +175,8 @@ def _follow(caller: StandbyClient, summary: LossSummary, *, is_own: bool) -> str
     if caller.is_first_replacement and not is_own:
         # Only this standby may rescue. It may also reach a node or a store that the surveyor can't.
         summary = _survey_and_act(caller)
-    if caller.stayed and summary["why_over"]:
+    # A wrapped pod also stays when its job was saved, and its driver says when that is over.
+    if caller.stayed and summary["why_over"] and not caller.request.run:
         refusal = NoRollbackError(job=caller.job, why=summary["why_over"])
         caller.standbys.answer(caller.key, {"error": error_document(refusal)})
     return summary["obstacle"]

@@ -1,4 +1,4 @@
-# The agents. docs/guides/kubernetes.md shows the overlay that names your image and repository.
+# The agents. docs/reference/kubernetes.md shows the overlay that names your image and repository.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [namespace.yaml, quota.yaml, rbac.yaml, store.yaml, agent.yaml, network.yaml, read-only-claim.yaml]

@@ -1,6 +1,13 @@
 version: 1
 prune: false  # every node has a runner; run `cw-snapshot repo prune` from one place
 policies:
+  # The jobs of labelled namespaces, with the schedule and retention of deploy/slurm-policy.yaml.
+  - name: unchanged
+    selector: {scheduler: kubernetes, labels: {kubernetes.run: "*"}}
+    schedule: {optimal: {mtbf_per_node: 10000h, max: 1h}, start_after: 5m}
+    max_pause: 5m
+    retention: {keep_last: 2}
+  # Those that start cw-standby themselves.
   - name: pods
     selector: {scheduler: kubernetes}
     schedule: {every: 30m, start_after: 10m, jitter: 5m}

@@ -1,5 +1,5 @@
 # A job of two pods that Kubernetes replaces one at a time. A pod's ranks can migrate to a new pod, and after
-# a node's death the other pod is rolled back where it is. docs/guides/kubernetes-cluster.md runs it.
+# a node's death the other pod is rolled back where it is.
 apiVersion: batch/v1
 kind: Job
 metadata: {name: gemma, namespace: training}

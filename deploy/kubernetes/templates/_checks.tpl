@@ -3,13 +3,14 @@
   {{- $required := dict "image" "string" "healing" "bool" "leastPrivilege" "bool" "selinux" "bool" }}
   {{- /* `helm upgrade --reuse-values` from an older chart leaves these out. */}}
   {{- $optional := dict
+    "protect" "bool" "admission" "string" "kubeletFolder" "string"
     "requireDeathProof" "bool" "gpu" "bool" "runtimeClassName" "string"
     "imagePullSecrets" "list" "imagePullPolicy" "string"
     "serviceAccount" "map" "podAnnotations" "map" "podLabels" "map" "tolerations" "list" "affinity" "map"
     "priorityClassName" "string" "updateStrategy" "map" "resources" "map"
     "extraEnv" "list" "extraVolumes" "list" "extraVolumeMounts" "list"
     "podMonitor" "bool" "podMonitorLabels" "map" "metricsFrom" "list" }}
-  {{- $known := concat (keys $required $optional) (list "settings" "policy" "nodeSelector" "hostFolder" "global") }}
+  {{- $known := concat (keys $required $optional) (list "settings" "policy" "nodeSelector" "hostFolder" "saveSeconds" "global") }}
   {{- range $name, $_ := . }}
     {{- if not (has $name $known) }}
       {{- fail (printf "there is no value %q; values.yaml lists them" $name) }}
@@ -39,6 +40,12 @@
     {{- end }}
   {{- end }}
 
+  {{- if not (has (.admission | default "auto") (list "auto" "policy" "webhook")) }}
+    {{- fail (printf "the value \"admission\" must be auto, policy or webhook; not %q" .admission) }}
+  {{- end }}
+  {{- if not (or (kindIs "invalid" .saveSeconds) (regexMatch "^[1-9][0-9]{0,4}$" (toString .saveSeconds))) }}
+    {{- fail (printf "the value \"saveSeconds\" must be a number from 1 to 99999; not %s" (toJson .saveSeconds)) }}
+  {{- end }}
   {{- if and .gpu .leastPrivilege }}
     {{- fail "gpu needs the privileged agent, which may open the GPUs of other pods; set leastPrivilege=false" }}
   {{- end }}

@@ -11,6 +11,12 @@
       {{- $_ := set $object.metadata "annotations" $account_annotations }}
       {{- $text = toYaml $object }}
     {{- end }}
+    {{- /* The driver outlasts the chart, and needs these two. */}}
+    {{- $kind_and_name := print $object.kind "/" $object.metadata.name }}
+    {{- if and $.Values.protect (has $kind_and_name (list "Namespace/cw-snapshot" "ResourceQuota/agents")) }}
+      {{- $_ := merge $object.metadata (printf "{%s}" (include "kept" $) | fromYaml) }}
+      {{- $text = toYaml $object }}
+    {{- end }}
 ---
 {{ $text }}
   {{- end }}

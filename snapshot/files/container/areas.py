@@ -24,6 +24,10 @@ _STORED_EMPTY_DIRS = (_SHM, "/tmp", "/var/tmp")
 """The mount points at which an emptyDir is stored in the snapshot. Elsewhere an emptyDir tends to hold a data
 set, or credentials that the new pod gets afresh.
 """
+WRAPPED_POD_MOUNT = "/.cw-snapshot"
+"""Where admission mounts cw-standby. The owner of such a pod reads no warning about files that are left out,
+so each of its emptyDirs on a disk is stored. Credentials are kept in those in memory.
+"""
 
 
 def innermost(path: str, folders: Collection[str]) -> str:
@@ -69,7 +73,8 @@ class WritableAreas:
         """Sort in a writable mount. One that the host has too is a volume, and outlasts the container."""
         outside = [other.point for other in host if other.device == mount.device]
         if any(_EMPTY_DIR in path for path in (outside if mount.kind == "tmpfs" else [mount.source])):
-            (self.carried if point in _STORED_EMPTY_DIRS else self.left_out).append(point)
+            is_wrapped_pods = WRAPPED_POD_MOUNT in self.points and mount.kind != "tmpfs"
+            (self.carried if point in _STORED_EMPTY_DIRS or is_wrapped_pods else self.left_out).append(point)
         elif point == "/dev":
             self.own_dev = _is_private(mount, outside)
         elif _is_private(mount, outside) or (point == "/" and overlay):

@@ -47,6 +47,8 @@ SECTIONS = {
         "cluster": "set up a cluster, show its state, and drain nodes",
         "agent": "run this node's daemon",
         "kubernetes-peers": "connect the agents of a Kubernetes cluster",
+        "kubernetes-driver": "serve the wrapped pods of a node",
+        "kubernetes-webhook": "wrap new pods",
         "lab": "run a virtual cluster on this machine",
     },
     "Repository": {
@@ -71,7 +73,7 @@ SECTIONS = {
 }
 """The commands under their headings. Each `NAME` lives in `NAME_cmd.py`."""
 COMMANDS = {name: summary for section in SECTIONS.values() for name, summary in section.items()}
-UNLISTED = ("settle", "gpu-back", "kubernetes-peers", "setup-criu")
+UNLISTED = ("settle", "gpu-back", "kubernetes-peers", "kubernetes-driver", "kubernetes-webhook", "setup-criu")
 """The commands that `--help` leaves out: a message or a manifest names each of them when it is needed."""
 
 

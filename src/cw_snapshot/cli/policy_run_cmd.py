@@ -71,6 +71,8 @@ def run_command(
     from cw_snapshot.coordinator.policy.config.parser import read_policy
     from cw_snapshot.coordinator.policy.config.settings import settings_of
     from cw_snapshot.coordinator.policy.election import Election
+    from cw_snapshot.coordinator.policy.fleet.metrics import fleet_families
+    from cw_snapshot.coordinator.policy.fleet.view import combined
     from cw_snapshot.coordinator.policy.healing.healer import Healer
     from cw_snapshot.coordinator.policy.healing.state_store import HealingStateStore
     from cw_snapshot.coordinator.policy.healing.supervisor import HealingContext
@@ -78,11 +80,13 @@ def run_command(
     from cw_snapshot.coordinator.policy.jobs.pods import PodTracker
     from cw_snapshot.coordinator.policy.jobs.recoverable_takes import RecoverableTakes
     from cw_snapshot.coordinator.policy.jobs.state import StateStore
+    from cw_snapshot.coordinator.policy.kubernetes.fleet import KubernetesFleet
     from cw_snapshot.coordinator.policy.metrics import PolicyMetrics
     from cw_snapshot.coordinator.policy.runner import PolicyRunner, RunnerDeps, runner_lock
     from cw_snapshot.coordinator.policy.slurm.fleet import SlurmFleet
     from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
     from cw_snapshot.coordinator.records.jobs.removal import expire_in_background
+    from cw_snapshot.coordinator.records.store.opening import kubernetes_api
     from cw_snapshot.snapshot.kernel.procfs import boot_id
 
     context.store()
@@ -93,6 +97,8 @@ def run_command(
     election, takes = Election(settings, note), RecoverableTakes(settings.state_dir)
     healer = Healer(settings, shared, election)
     fleet = SlurmFleet(election, _log_event)
+    api = kubernetes_api(settings)
+    pods = KubernetesFleet(api, settings, lambda: election.leads, _log_event) if api else None
     node_metrics = _node_metrics(settings, lambda: election.leads, fleet) if metrics or metrics_file else list
     numbers = PolicyMetrics(
         metrics_file,
@@ -101,7 +107,7 @@ def run_command(
         _expiries(settings) if metrics or metrics_file else dict,
         election,
         fabric,
-        lambda: [*node_metrics(), *fleet.families()],
+        lambda: [*node_metrics(), *fleet_families(combined(fleet.view(), pods.view() if pods else None))],
     )
     server: PageServer | None = None
 
@@ -111,6 +117,8 @@ def run_command(
             server.show(current)
         work = CommandTaskExecutor(current, context.config, _log_event)
         fleet.set_policy(document, current, work)
+        if pods:
+            pods.settings = current
         healer.set_policy(document, work)
         election.set_policy(document, current.repository)
         return work
@@ -133,7 +141,7 @@ def run_command(
         metrics=numbers.update,
         healer=healer,
         election=election,
-        fleet=fleet,
+        fleets=[fleet, pods] if pods else [fleet],
         background_cpu=fabric.cpu_seconds,
     )
 

@@ -263,12 +263,15 @@ class Podman(Runtime):
 class Containerd(Runtime):
     """A containerd of its own, driven by ctr."""
 
-    def __init__(self) -> None:
+    def __init__(self, namespace: str = "default") -> None:
         super().__init__()
         self.socket = self.folder / "containerd.sock"
-        self.command = ["ctr", f"--address={self.socket}"]
+        self.command = ["ctr", f"--address={self.socket}", f"--namespace={namespace}"]
         # Its databases are copied; the unpacked layers are shared.
-        loaded, store = cached("containerd", self._load), self.folder / "root"
+        loaded, store = (
+            cached(f"containerd-{namespace}".removesuffix("-default"), self._load),
+            self.folder / "root",
+        )
         shutil.copytree(loaded, store, ignore=shutil.ignore_patterns("fs", "sha256"))
         for layer in loaded.glob("*/snapshots/*/fs"):
             (store / layer.relative_to(loaded)).symlink_to(layer)

@@ -204,7 +204,7 @@ def _configure(folder: Path) -> None:
 
 
 @contextmanager
-def running(folder: Path) -> Iterator[Kubernetes]:
+def running(folder: Path, admission_policies: bool = False) -> Iterator[Kubernetes]:
     """Start a cluster whose nodes have the archives in `folder`/images. Its logs stay in `folder`."""
     assert PROGRAMS.exists(), "run scripts/kubernetes, which installs Kubernetes"
     _configure(folder)
@@ -217,6 +217,11 @@ def running(folder: Path) -> Iterator[Kubernetes]:
         cgroups += own
     apart = ["setpriv", "--pdeathsig=KILL", "unshare", "--net", "--pid", "--kill-child", "--mount-proc"]
     command = [*apart, "bash", str(Path(__file__).with_name("control.sh")), str(len(NODES))]
+    if admission_policies:  # off by default before Kubernetes 1.36
+        command += [
+            "--feature-gates=MutatingAdmissionPolicy=true",
+            "--runtime-config=admissionregistration.k8s.io/v1beta1=true",
+        ]
     with (folder / "cluster.log").open("w") as log:
         first = subprocess.Popen(
             command, cwd=folder, env=cluster.environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log

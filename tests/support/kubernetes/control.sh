@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The control plane, as pid 1 of new pid, mount and network namespaces: control.sh NODES
+# The control plane, as pid 1 of new pid, mount and network namespaces: control.sh NODES [API SERVER OPTIONS]
 # The working directory is the cluster's folder. The network has no route to anywhere else.
 set -euo pipefail
 mount -t tmpfs -o mode=755 run /run
@@ -12,12 +12,13 @@ ip link set switch up
 mkdir -m 700 /run/etcd
 etcd --data-dir /run/etcd --listen-client-urls http://127.0.0.1:2379 \
     --advertise-client-urls http://127.0.0.1:2379 &>etcd.log &
-# No kube-proxy runs, so the API server has its service's address and port itself.
+# No kube-proxy runs, so the API server has its service's address and port itself, and calls webhooks at their pods.
 ip address add 10.93.0.1/32 dev switch
 kube-apiserver --etcd-servers http://127.0.0.1:2379 --service-cluster-ip-range 10.93.0.0/24 \
     --advertise-address 10.91.0.254 --secure-port 443 --tls-cert-file pki/api.pem --tls-private-key-file pki/api.key \
     --service-account-key-file pki/api.pem --service-account-signing-key-file pki/api.key \
     --service-account-issuer https://kubernetes.default.svc --token-auth-file tokens.csv \
+    --enable-aggregator-routing "${@:2}" \
     --authorization-mode RBAC --allow-privileged --kubelet-preferred-address-types InternalIP &>apiserver.log &
 until kubectl get --raw /readyz &>/dev/null; do sleep 2; done
 common=(--kubeconfig "$KUBECONFIG" --leader-elect=false --secure-port 0)

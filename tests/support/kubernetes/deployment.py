@@ -1,9 +1,10 @@
-"""Installs deploy/kubernetes with kustomize, as docs/guides/kubernetes.md says, and runs its examples
+"""Installs deploy/kubernetes with kustomize, as docs/reference/kubernetes.md says, and runs its examples
 with a cheap training.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 from pathlib import Path
@@ -44,7 +45,7 @@ policies:
 """
 # The cluster has no DNS, so rank 0 leaves its address in a file.
 _TRAIN = f"""
-export RANK=${{JOB_COMPLETION_INDEX:-0}} MASTER_PORT=29500
+export RANK=${{RANK:-${{LWS_WORKER_INDEX:-${{JOB_COMPLETION_INDEX:-0}}}}}} MASTER_PORT=29500
 echo begun
 [ $RANK != 0 ] || echo $POD_IP >/data/master
 until [ -s /data/master ]; do sleep 0.2; done
@@ -53,11 +54,11 @@ python3 /exchange.py --out /data --steps {STEPS} --slow-while /data/slow && echo
 """
 
 
-def host_folders(paths: list[str]) -> tuple[list[Any], list[Any]]:
+def host_folders(paths: list[str], prefix: str = "host") -> tuple[list[Any], list[Any]]:
     """Volumes and mounts that show folders of the node at their own paths."""
-    volumes = [{"name": f"host{n}", "hostPath": {"path": path}} for n, path in enumerate(paths)]
+    volumes = [{"name": f"{prefix}{n}", "hostPath": {"path": path}} for n, path in enumerate(paths)]
     mounts = [
-        {"name": f"host{n}", "mountPath": path, "readOnly": path in images.AGENT_MOUNTS}
+        {"name": f"{prefix}{n}", "mountPath": path, "readOnly": path in images.AGENT_MOUNTS}
         for n, path in enumerate(paths)
     ]
     return volumes, mounts
@@ -71,6 +72,31 @@ def agents_mounts(*more: str) -> dict[str, Any]:
         "initContainers": [{"name": "join", "volumeMounts": mounts}],
         "containers": [{"name": name, "volumeMounts": mounts} for name in ("agent", "policy", "peers")],
     }
+
+
+def add_checkout(cluster: Kubernetes) -> None:
+    """Give this checkout to those of the chart's pods that lack it, unless they run a release."""
+    volumes, mounts = host_folders(images.AGENT_MOUNTS)
+    ours = ("-n", "cw-snapshot")
+    for workload in (
+        json.loads(cluster.kubectl("get", *ours, "ds,deploy", "-o", "json"))["items"] if volumes else ()
+    ):
+        name = name_of(workload)
+        pod = {"volumes": volumes, "containers": [{"name": name, "volumeMounts": mounts}]}
+        patch = {"spec": {"template": {"spec": agents_mounts() if name == "agent" else pod}}}
+        if volumes[0]["name"] not in [
+            volume["name"] for volume in workload["spec"]["template"]["spec"]["volumes"]
+        ]:
+            cluster.kubectl("patch", *ours, workload["kind"], name, "-p", json.dumps(patch))
+            (label,) = workload["spec"]["selector"]["matchLabels"].items()
+            cluster.kubectl("delete", *ours, "pods", "-l", "=".join(label), "--now")
+
+
+def make_authority(folder: Path) -> None:
+    """Write tls.crt and tls.key with the guide's command."""
+    manual = (images.CHECKOUT / "docs/guides/kubernetes-cluster.md").read_text().splitlines()
+    openssl = next(line for line in manual if line.startswith("$ openssl")).split()[1:]
+    subprocess.run(openssl, cwd=folder, check=True, capture_output=True)
 
 
 def sensors(cluster: Kubernetes, node: str) -> Path:
@@ -95,9 +121,7 @@ def deploy(cluster: Kubernetes, *components: str, store: bool = True) -> None:
     overlay, repository = cluster.folder / "overlay", cluster.folder / "repository"
     if not overlay.exists():
         overlay.mkdir()
-        manual = (images.CHECKOUT / "docs/guides/kubernetes-cluster.md").read_text().splitlines()
-        openssl = next(line for line in manual if line.startswith("$ openssl")).split()[1:]
-        subprocess.run(openssl, cwd=overlay, check=True, capture_output=True)
+        make_authority(overlay)
         init = [str(images.CHECKOUT / ".venv/bin/cw-snapshot"), "repo", "init", "--repo", str(repository)]
         subprocess.run(init, check=True)
         variables = install_nvml(cluster).items()
@@ -134,7 +158,8 @@ def wait_for_agents(cluster: Kubernetes) -> None:
 
 def in_agent(cluster: Kubernetes, node: str, *words: str) -> list[str | Path]:
     """The arguments with which kubectl runs cw-snapshot in a node's agent."""
-    pod = next(p["metadata"]["name"] for p in cluster.pods("cw-snapshot") if p["spec"]["nodeName"] == node)
+    names = (name_of(pod) for pod in cluster.pods("cw-snapshot") if pod["spec"].get("nodeName") == node)
+    pod = next(name for name in names if name.startswith("agent-"))
     program = "cw-snapshot" if images.RELEASED else images.CHECKOUT / ".venv/bin/cw-snapshot"
     return ["exec", "-n", "cw-snapshot", pod, "--", program, *words]
 
@@ -173,7 +198,7 @@ class Tenant:
         if shipped["kind"] == "JobSet":
             spec = spec["replicatedJobs"][0]["template"]["spec"]
         container = spec["template"]["spec"]["containers"][0]
-        container["command"] = [word for word in container["command"] if word != "--gpu"]
+        container["command"] = [word for word in container.get("command", ()) if word != "--gpu"]
         container["args"] = ["sh", "-c", _TRAIN]
         container["env"] = [
             {"name": "WORLD_SIZE", "value": str(spec.get("completions", 1))},

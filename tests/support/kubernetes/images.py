@@ -21,6 +21,8 @@ CHECKOUT = Path(__file__).parents[3]
 RELEASED = os.environ.get("AGENT_IMAGE")
 TAG = version("cw-snapshot")
 AGENT = f"localhost/cw-snapshot:{TAG}"
+WITH_ENTRY_POINT = "localhost/entry-point:1"
+"""Prints each of its arguments, which are by default the word `default`."""
 AGENT_MOUNTS = [] if RELEASED else sorted({"/usr", sys.base_prefix, str(CHECKOUT)})
 """Without a release, the agent's image is empty and gets these folders from the node."""
 
@@ -30,7 +32,9 @@ def _output(*words: str | Path) -> str:
 
 
 @contextmanager
-def _image(archive: Path, name: str, *entrypoint: str, more_path: str = "") -> Iterator[Path]:
+def _image(
+    archive: Path, name: str, *entrypoint: str, more_path: str = "", arguments: tuple[str, ...] = ()
+) -> Iterator[Path]:
     """Yields a root to fill, and packs it as `docker save` does."""
     with tempfile.TemporaryDirectory() as temporary:
         work, root = Path(temporary), Path(temporary, "root")
@@ -47,7 +51,11 @@ def _image(archive: Path, name: str, *entrypoint: str, more_path: str = "") -> I
         config = {
             "architecture": _output("dpkg", "--print-architecture"),
             "os": "linux",
-            "config": {"Entrypoint": entrypoint, "Env": [f"PATH=/usr/sbin:/usr/bin{more_path}"]},
+            "config": {
+                "Entrypoint": entrypoint,
+                "Cmd": arguments,
+                "Env": [f"PATH=/usr/sbin:/usr/bin{more_path}"],
+            },
             "rootfs": {"type": "layers", "diff_ids": [f"sha256:{digest}"]},
         }
         (work / "config").write_text(json.dumps(config))
@@ -73,6 +81,8 @@ def build(folder: Path) -> None:
         tools = [f"/usr/bin/{name}" for name in ("python3", "sh", "sleep")]
         _install(root, *tools, *Path(library).glob("lib-dynload/*.so"))
         shutil.copy(CHECKOUT / "tests/support/jobs/exchange.py", root)
+    with _image(folder / "entry", WITH_ENTRY_POINT, "printf", "[%s]\n", arguments=("default",)) as root:
+        _install(root, "/usr/bin/printf")
     if RELEASED:
         (folder / "agent").symlink_to(Path(RELEASED).absolute())
     else:

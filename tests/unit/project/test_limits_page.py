@@ -19,7 +19,7 @@ from cw_snapshot.coordinator.host.logs import handler, lines
 from cw_snapshot.coordinator.node.monitoring import log_excerpts
 from cw_snapshot.coordinator.node.phases import upload
 from cw_snapshot.coordinator.node.quotas import calls, connections
-from cw_snapshot.coordinator.policy.slurm import reasons
+from cw_snapshot.coordinator.policy.fleet import reasons
 from cw_snapshot.coordinator.protocol import acceptor, deadlines
 from cw_snapshot.coordinator.protocol.messages import probes
 from cw_snapshot.coordinator.protocol.wire.service import KEEPALIVE
@@ -27,7 +27,9 @@ from cw_snapshot.coordinator.records.jobs import local
 from cw_snapshot.coordinator.records.jobs.index.entries import RECENT
 from cw_snapshot.coordinator.records.operations import expiry
 from cw_snapshot.coordinator.records.store.interface import MAX_DOCUMENT_BYTES
+from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.runs import MOST_PODS
 from cw_snapshot.coordinator.standby import request, service
+from cw_snapshot.coordinator.standby.driver.service import MOST_OF_CONTAINER
 from cw_snapshot.coordinator.standby.slurm import service as slurm_service
 from cw_snapshot.snapshot.files.container import changes_take
 from cw_snapshot.snapshot.files.job_log.disk_reserve import RESERVE
@@ -60,6 +62,8 @@ def test_the_page_has_the_values_of_the_code() -> None:
         **{one.name: [one.each, one.total] for one in slots},
         service.CONTAINER.name: [service.CONTAINER.each],
         "questions of a user's Slurm tasks on a node": [slurm_service._MOST_OF_USER],
+        "pods of a wrapped job": [MOST_PODS],
+        "questions of a container to the driver": [MOST_OF_CONTAINER],
         "protected steps of a Slurm job": [
             reasons.MOST_STEPS,
             reasons.MOST_STEPS_AT_ONCE,

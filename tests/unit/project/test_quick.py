@@ -26,7 +26,7 @@ FEATURES = {
     "hf-trainer",
     "accelerate",
     "probes", "rdma-by-itself", "hide-gap", "own-inputs", "remembered-addresses", "cluster-status",
-    "temporary-files", "set-aside", "slurm-plugin",
+    "temporary-files", "set-aside", "slurm-plugin", "wrapped-pods",
 }  # fmt: skip
 
 

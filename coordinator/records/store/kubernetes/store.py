@@ -39,7 +39,7 @@ class NoKubernetesServerError(ClusterStoreUnreachableError):
     server.
 
     Fix: run it in an agent's pod, or add `server`, `authority` and `token_file` to `store.kubernetes`; see
-    docs/guides/kubernetes.md.
+    docs/reference/kubernetes.md.
     """
 
     code = "no-kubernetes-server"
@@ -52,6 +52,7 @@ class KubernetesStore(ClusterStore):
 
     def __init__(self, api: KubernetesApi, namespace: str) -> None:
         self.api = api
+        self.namespace = namespace
         self._documents = NamespacedObjects(api, namespace, "ConfigMap")
         self._leases = NamespacedObjects(api, namespace, "Lease")
         self._holds = KubernetesHolds(self._leases)

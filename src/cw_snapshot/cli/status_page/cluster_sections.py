@@ -14,7 +14,7 @@ from cw_snapshot.coordinator.admin.status.outages import NodeCondition, NodeOver
 from cw_snapshot.coordinator.admin.status.overview import StatusOverview
 from cw_snapshot.coordinator.admin.status.risk import JobOverview
 from cw_snapshot.coordinator.admin.status.savings import RestartBaseline, add_up
-from cw_snapshot.coordinator.policy.slurm.view import FleetView, gpus_of
+from cw_snapshot.coordinator.policy.fleet.view import FleetView, gpus_of
 
 _AT_ONCE = 5
 """How many outages, nodes with trouble, or recoveries are shown; the reader must click to see the rest."""
@@ -98,7 +98,9 @@ def fleet(view: FleetView | None) -> Iterator[Html]:
     """Yield the section about all of the scheduler's running jobs."""
     if view is None:
         return
-    figures = [figure("Protected jobs", f"{len(view.protected):,} of {len(view.jobs):,}", "that Slurm runs")]
+    figures = [
+        figure("Protected jobs", f"{len(view.protected):,} of {len(view.jobs):,}", "that the scheduler runs")
+    ]
     if gpus_of(view.jobs):
         figures.append(figure("Protected GPUs", f"{gpus_of(view.protected):,} of {gpus_of(view.jobs):,}", ""))
     rows = [

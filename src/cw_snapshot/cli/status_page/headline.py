@@ -6,7 +6,7 @@ from cw_snapshot._text import count_text
 from cw_snapshot.cli.base.tables import truncate
 from cw_snapshot.coordinator.admin.status.overview import StatusOverview
 from cw_snapshot.coordinator.admin.status.risk import RiskLevel
-from cw_snapshot.coordinator.policy.slurm.view import FleetView
+from cw_snapshot.coordinator.policy.fleet.view import FleetView
 
 TITLES = {
     RiskLevel.RISK: "At risk",

@@ -15,7 +15,7 @@ from cw_snapshot.cli.status_page.texts import LONGEST, fleet_jobs_text, span_tex
 from cw_snapshot.coordinator.admin.status.outages import NodeOverview, OutageReport
 from cw_snapshot.coordinator.admin.status.overview import StatusOverview
 from cw_snapshot.coordinator.admin.status.risk import Risk, RiskLevel
-from cw_snapshot.coordinator.policy.slurm.view import FleetView
+from cw_snapshot.coordinator.policy.fleet.view import FleetView
 from cw_snapshot.coordinator.schedulers.host_lists import compress
 
 _NAMED_JOBS = 5

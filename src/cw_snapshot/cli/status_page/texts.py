@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from cw_snapshot._text import count_text, first_names
 from cw_snapshot.cli.status_page.markup import Html, tag
-from cw_snapshot.coordinator.policy.slurm.view import FleetJob, gpus_of
+from cw_snapshot.coordinator.policy.fleet.view import FleetJob, gpus_of
 
 LONGEST = 1500
 """Commands and messages are truncated to this many characters."""

@@ -115,7 +115,7 @@ def test_the_agent_tries_again_while_another_is_full_or_away(monkeypatch, tree):
     monkeypatch.setattr(on_notice, "_runs", lambda _: bool(answers))
     monkeypatch.setattr(on_notice, "send", lambda _, word: sent.append(word))
     monkeypatch.setattr(time, "sleep", lambda _: None)
-    request = SimpleNamespace(grace=timedelta(hours=1), number=0, trees=2)
+    request = SimpleNamespace(run="", grace=timedelta(hours=1), number=0, trees=2)
     caller = SimpleNamespace(request=request, tree=tree, own_tree=lambda: None, log=print, connection=None)
     caller.is_busy = lambda: False
     caller.container = SimpleNamespace(owner="")

@@ -8,7 +8,7 @@ from unittest.mock import MagicMock
 import pytest
 
 from cw_snapshot.coordinator.records.jobs.standbys import Standby, TargetContainer
-from cw_snapshot.coordinator.standby import on_begin
+from cw_snapshot.coordinator.standby import first_start, on_begin
 from cw_snapshot.coordinator.standby.waiting import stay
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
@@ -21,15 +21,17 @@ OLDER = {name: value for name, value in NEWER.items() if name != "connects_early
 def test_nccl_connects_early_in_all_trees_or_in_none(second, monkeypatch):
     caller = MagicMock(job="job", environment={}, alone=False)
     variables, word = [], {}
-    caller.request.stay = caller.request.spare = caller.request.hide_gap = False
-    for name in ("findings_of", "ClusterJob", "_leased_start", "_gpu_choice"):
+    caller.request.stay = caller.request.run = caller.request.spare = caller.request.hide_gap = False
+    for name in ("findings_of", "ClusterJob", "_leased_start", "gpu_choice"):
         monkeypatch.setattr(on_begin, name, MagicMock())
-    monkeypatch.setattr(on_begin, "libraries_for", lambda *_: None)
+    monkeypatch.setattr(first_start, "libraries_for", lambda *_: None)
     monkeypatch.setattr(on_begin, "_resume", lambda *_: MagicMock(snapshot="", failed=False))
     caller.records.cluster.find.return_value = None
     monkeypatch.setattr(on_begin, "_send_decision", lambda *_, **told: word.update(told))
     monkeypatch.setattr(
-        on_begin, "_start", lambda *_, **how: variables.append(on_begin._variables(caller, {}, **how))
+        on_begin,
+        "start_command",
+        lambda *_, **how: variables.append(first_start._variables(caller, {}, **how)),
     )
     standbys = [Standby.from_json(NEWER), Standby.from_json(second)]
     on_begin._resume_or_start(caller, standbys, [], [], used=False)
@@ -49,19 +51,19 @@ def test_nccl_connects_early_in_all_trees_or_in_none(second, monkeypatch):
     ],
 )
 def test_all_trees_get_the_same_step_hook_or_none(asked, policy, expected, monkeypatch):
-    monkeypatch.setattr(on_begin, "same_step_policy", lambda *_: policy)
+    monkeypatch.setattr(first_start, "same_step_policy", lambda *_: policy)
     standbys = [Standby.from_json(NEWER | {"tree": tree, "same_step": one}) for tree, one in enumerate(asked)]
     if isinstance(expected, bool):
-        assert on_begin._gets_hook(MagicMock(), standbys) is expected
+        assert first_start.gets_hook(MagicMock(), standbys) is expected
     else:
         with pytest.raises(UsageError, match=expected):
-            on_begin._gets_hook(MagicMock(), standbys)
+            first_start.gets_hook(MagicMock(), standbys)
 
 
 def test_the_standby_knows_that_its_job_runs_before_the_replay_is_led(monkeypatch):
     """Until then it passes on no signals."""
     caller, calls = MagicMock(job="job", alone=False), MagicMock()
-    caller.request.spare = False
+    caller.request.run = caller.request.spare = False
     for name in ("findings_of", "executor_on", "restore", "signal"):
         monkeypatch.setattr(on_begin, name, MagicMock())
     monkeypatch.setattr(on_begin, "send", calls.send)

@@ -1,0 +1,32 @@
+"""Refuses to take a wrapped pod whose snapshot would do harm when it is resumed."""
+
+from __future__ import annotations
+
+from cw_snapshot.coordinator.records.jobs.local import JobRecord
+from cw_snapshot.coordinator.records.jobs.standbys import pid_of
+from cw_snapshot.coordinator.records.kubernetes.run_record import RUN_LABEL
+from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.snapshot.kernel import procfs
+
+_MARK = "/memfd:cw-terminating"
+"""native/standby/pod.c opens it before it delivers the signal."""
+
+
+class PodTerminatingError(CwError):
+    """This pod is not taken, because its job has got its stop signal, and may be shutting down.
+
+    Fix: none is needed. The job's next pods resume from an earlier snapshot, if there is one.
+    """
+
+    code = "pod-terminating"
+    exit_code = ExitCode.REFUSED
+
+
+def check_signal(record: JobRecord | None) -> None:
+    """Refuse a job that is shutting down. Resumed, it would exit with 0, and its owner would be complete.
+
+    Call this again in the pause, once the pending signals are saved.
+    """
+    standby = pid_of(record.standby) if record and record.standby and RUN_LABEL in record.labels else None
+    if standby and any(held.target.startswith(_MARK) for held in procfs.descriptors(standby)):
+        raise PodTerminatingError()

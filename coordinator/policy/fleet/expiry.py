@@ -1,0 +1,31 @@
+"""Deletes the snapshots of an unchanged job that has ended long ago. Retention always leaves some."""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from datetime import timedelta
+
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.records.slurm.job_record import CLOCK_SKEW
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.catalog.retention_candidates import snapshots_of
+from cw_snapshot.storage.errors import SnapshotNotFoundError
+
+KEPT = timedelta(days=7)
+
+
+def delete_unpinned(
+    repository: Repository, job: str, owner: str, began: float, ended: float
+) -> Generator[str, None, bool]:
+    """Delete, and yield the id of each deleted snapshot. Return whether a pinned one is left."""
+    has_pinned = False
+    for snapshot in snapshots_of(repository, job, owner):
+        # Somebody may have used the id for another job, or restored this one by hand.
+        if not began - CLOCK_SKEW < snapshot.created.timestamp() < ended + CLOCK_SKEW:
+            continue
+        has_pinned |= snapshot.pinned
+        if not snapshot.pinned:
+            with dropping(SnapshotNotFoundError):
+                repository.delete_snapshot(snapshot.ref)
+                yield snapshot.ref.snapshot
+    return has_pinned

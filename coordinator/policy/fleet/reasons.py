@@ -1,0 +1,134 @@
+"""Why a job is not protected, and what helps. A code means the same under both schedulers. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import OUT_OF_SERVICE
+from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.runs import MOST_PODS
+
+ReasonTexts = Mapping[str, tuple[str, str]]
+"""The reason and the fix, by code."""
+MOST_TASKS = 4096
+MOST_STEPS = 1000
+MOST_STEPS_AT_ONCE = 64
+_GUIDE = "docs/guides/slurm-cluster.md"
+_OWN_WAY = "docs/reference/slurm-scripts.md"
+_ANYWHERE = {
+    "observed": ("it would be protected, but its policy only observes", "write `unchanged_jobs: protect`"),
+    "too-young": ("it has no snapshot yet", "wait for its first take"),
+    "takes-fail": ("its takes fail", "`cw-snapshot take --plan` with its id gives the fix"),
+}
+SLURM_TEXTS = _ANYWHERE | {
+    "not-selected": ("no policy selects it", f"add a policy with `unchanged_jobs: protect`; see {_GUIDE}"),
+    "no-runner": (
+        "no policy runner leads, or its store is away",
+        "start cw-snapshot-policy; run `cw-snapshot doctor`",
+    ),
+    "no-agent": (
+        "a node has no working agent",
+        "start cw-snapshot-agent there, under Slurm's name of the node",
+    ),
+    "no-plugin": (
+        "it has started before its node had the plugin and the policy",
+        "check plugstack.conf there; the job's next start is protected",
+    ),
+    "not-wrapped": (
+        "the plugin could not start cw-task for it",
+        "let all users execute cw-task; give srun a program that it finds, without --multi-prog",
+    ),
+    "slurm-conf": (
+        "Slurm signals every process of a task",
+        "set ProctrackType=proctrack/cgroup, without SignalChildrenProcesses",
+    ),
+    "opted-out": ("its owner has given --snapshot=off", "submit it without that option"),
+    "own-signal": ("it has its own --signal", "add --snapshot=on, if it should not save itself"),
+    "own-wrapper": (
+        "it runs cw-snapshot or cw-standby itself, and this runner does not take it",
+        "leave that to the plugin, give it --nodes, or start a policy runner on its node",
+    ),
+    "no-requeue": ("Slurm may not requeue it", "submit it with --requeue"),
+    "interactive": ("nothing would start it again", "submit it with sbatch"),
+    "heterogeneous": ("it is heterogeneous", "submit it as one component, without `:` or hetjob"),
+    "terminal": ("it has a terminal", "leave out --pty"),
+    "mpi": ("its tasks are connected to Slurm's MPI server", "give srun --mpi=none, unless it uses MPI"),
+    "container": ("it runs in a container", f"start it through cw-standby; see {_OWN_WAY}"),
+    "input": ("srun passes it input, which would begin again", "let the program open the file itself"),
+    "output": ("its script would empty the file with its results", "write `>>`, or name the file *.log"),
+    "piped-output": (
+        "a program reads its output, and would get only the rest",
+        "append the output to a file, and read that",
+    ),
+    "between-steps": ("its script is before or between its steps", "start long work with srun"),
+    "tasks-ended": ("some tasks of its step have ended", "let all tasks run to the step's end"),
+    "too-many": (
+        f"it is past a limit: {MOST_TASKS} tasks a step, {MOST_STEPS} steps, or {MOST_STEPS_AT_ONCE} at once",
+        "start one task for each node, or use an array",
+    ),
+}
+KUBERNETES_TEXTS = _ANYWHERE | {
+    "not-selected": (
+        "no policy selects it",
+        "add one to the chart's `policy`; the job's next run is protected",
+    ),
+    "gpu-off": (
+        "it has GPUs, and its policy lacks `gpu: true`",
+        "set the chart's `gpu`, and `gpu: true` in a policy of your own",
+    ),
+    "no-runner": (
+        "no policy runner takes it",
+        "read the log of the container `policy` beside rank 0's agent",
+    ),
+    "no-agent": (
+        "a node has no working agent",
+        "check the agent's pod there, and the chart's `nodeSelector`",
+    ),
+    "not-wrapped": (
+        "a pod was made before its namespace had the label, or while the webhook was away",
+        "its next pods are wrapped; if not, check the Deployment `webhook`",
+    ),
+    "not-adopted": (
+        "the agents have not recorded all its pods as one start",
+        "if only some pods have restarted, restart the others; else read the agents' logs",
+    ),
+    "opted-out": (
+        "its pods have the label cw-snapshot/protect=false",
+        "remove that label from their template",
+    ),
+    "own-wrapper": (
+        "it runs cw-snapshot or cw-standby itself, and no runner takes it",
+        "leave that to the namespace's label, or add a policy that selects it",
+    ),
+    "no-owner": ("nothing would make its pod again", "run it as a Job"),
+    "other-owner": (
+        "pods of this kind of owner can't be resumed",
+        "use a Job, JobSet, PyTorchJob, TrainJob or LeaderWorkerSet",
+    ),
+    "no-ranks": (
+        "its pods have no fixed ranks",
+        "set `completionMode: Indexed`, with `parallelism` equal to `completions`",
+    ),
+    "elastic": ("its number of pods may change", "make minReplicas and maxReplicas equal"),
+    "several-containers": ("several containers of a pod have GPUs", "start their work from one container"),
+    "terminal": ("it has a terminal or an input", "leave out `tty` and `stdin`"),
+    "probes": ("its probes would fail during a take or a restore", "remove the training container's probes"),
+    "sandbox": ("its pods have a setting with which they can't be saved", "leave that setting out"),
+    "init-system": ("its command must be pid 1", "give the training itself as the container's `command`"),
+    "tasks-ended": ("some of its pods have ended", "let all pods run to the job's end"),
+    "too-many": (f"it has more than {MOST_PODS} pods", "start one pod for each node"),
+    "resuming": (
+        "it waits to be resumed",
+        "see that all its pods get a node; their logs say what they wait for",
+    ),
+    "needs-proof": (
+        "it waits, because it may still run on a silent node",
+        f"bring the node back; or power it off, and taint it with {OUT_OF_SERVICE}=nodeshutdown:NoExecute",
+    ),
+}
+
+
+def pod_event_text(reason: UnprotectedReason) -> str:
+    text, fix = KUBERNETES_TEXTS.get(reason.code, (reason.code, ""))
+    evidence = f" ({reason.evidence})" if reason.evidence else ""
+    return f"This job is not protected: {text}{evidence}. Fix: {fix}"

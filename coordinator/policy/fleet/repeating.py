@@ -1,0 +1,35 @@
+"""A loop of the policy runner that outlasts the errors of its work."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
+from cw_snapshot.errors import CwError
+
+
+async def repeat(
+    failure: str,
+    work: Callable[[], Awaitable[None]],
+    seconds: float,
+    when: Callable[[], bool],
+    log: Callable[[str], None],
+) -> None:
+    """Repeat the work while `when` holds, until cancelled. A lasting error is logged once."""
+    logged = ""
+    while True:
+        if not when():
+            await asyncio.sleep(1)
+            continue
+        try:
+            await work()
+            logged = ""
+        except Exception as error:  # the next round may work
+            log_unexpected(error)
+            why = [error.message, *error.evidence] if isinstance(error, CwError) else [repr(error)]
+            line = " ".join([f"{failure}:", *why])
+            if line != logged:
+                log(line)
+            logged = line
+        await asyncio.sleep(seconds)

@@ -1,0 +1,1 @@
+"""The policy's part for unchanged jobs in Kubernetes (docs/internals/unchanged-pods.md)."""

@@ -1,0 +1,136 @@
+"""The policy runner's work for the labelled namespaces.
+
+Every runner publishes how the takes of its own jobs go. The leader also posts Events, has the metrics, and
+lets snapshots expire. No pod's start or eviction depends on any of that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import cache, partial
+
+from cw_snapshot.coordinator.config.cluster_file import ClusterFile
+from cw_snapshot.coordinator.config.open_repository import open_repository
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.policy.config.rules import RunningJob
+from cw_snapshot.coordinator.policy.fleet.reasons import pod_event_text
+from cw_snapshot.coordinator.policy.fleet.repeating import repeat
+from cw_snapshot.coordinator.policy.fleet.view import FleetView
+from cw_snapshot.coordinator.policy.jobs.state import PolicyJobState, PolicyTask
+from cw_snapshot.coordinator.policy.kubernetes.expiry import expire_runs
+from cw_snapshot.coordinator.policy.kubernetes.listing import labelled_namespaces, read_kubernetes
+from cw_snapshot.coordinator.policy.kubernetes.view import PUBLISH_SECONDS, judged_runs
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
+from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
+from cw_snapshot.coordinator.records.kubernetes.run_record import LONGEST_TEXT, RUN_LABEL, PodJobTakes
+from cw_snapshot.coordinator.records.store.interface import ClusterStoreDeniedError
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+from cw_snapshot.coordinator.schedulers.kubernetes.events import EventReason, post_event
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import POD_LABEL
+
+_NOTE_SECONDS = 2
+_LOOK_SECONDS = 20
+_EXPIRY_SECONDS = 900
+_EVENT_SECONDS = 1800
+"""Kubernetes deletes an Event after an hour."""
+_NO_EVENT = ("", "too-young", "resuming", "opted-out", "own-wrapper", "tasks-ended")
+"""Healthy jobs pass through these states, or their owners have chosen them."""
+
+
+class KubernetesFleet:
+    def __init__(
+        self, api: KubernetesApi, settings: Settings, leads: Callable[[], bool], log: Callable[[str], None]
+    ) -> None:
+        self.settings = settings
+        """With the policy file's repository."""
+        self._api = api
+        self._documents = PodRunDocuments.of(settings)
+        self._leads = leads
+        self._log = log
+        self._takes: list[tuple[PodJobTakes, str]] = []
+        """Of this runner's jobs, each with its run if it has one."""
+        self._published: dict[PodJobTakes, float] = {}
+        self._posted: dict[tuple[str, str, str], float] = {}
+        self._view: FleetView | None = None
+
+    async def run(self, _on_change: Callable[[], None]) -> None:
+        """Work until cancelled."""
+        loops = [
+            ("the takes of pods can't be published", self._publish, _NOTE_SECONDS, lambda: True),
+            ("the labelled namespaces can't be listed", self._look, _LOOK_SECONDS, self._leads),
+            ("snapshots of ended runs can't expire", self._expire, _EXPIRY_SECONDS, self._leads),
+        ]
+        await asyncio.gather(
+            *(
+                repeat(failure, partial(asyncio.to_thread, work), seconds, when, self._log)
+                for failure, work, seconds, when in loops
+            )
+        )
+
+    def note_jobs(self, jobs: Sequence[RunningJob], states: Mapping[str, PolicyJobState]) -> None:
+        noted = []
+        for job in (job for job in jobs if job.namespace and job.id in states):
+            stats = states[job.id].stats
+            failure = stats.failing.get(PolicyTask.TAKE.value, "")[:LONGEST_TEXT]
+            if failure.startswith("hook "):  # its command line and output may hold anything
+                failure = "a hook failed; see the runner's log"
+            takes = PodJobTakes(
+                job.id, job.namespace, job.labels.get(POD_LABEL, ""), bool(stats.newest), failure
+            )
+            noted.append((takes, job.labels.get(RUN_LABEL, "")))
+        self._takes = noted
+
+    def view(self) -> FleetView | None:
+        return self._view if self._leads() else None
+
+    def _publish(self) -> None:
+        now = runtime.time()
+        self._published = {takes: self._published.get(takes, 0) for takes, _ in self._takes}
+        for takes, run in self._takes:
+            if now - self._published.get(takes, 0) < PUBLISH_SECONDS:
+                continue
+            with dropping(ClusterStoreDeniedError):  # the chart's `protect` is off
+                if run and takes.has_snapshot:  # the take itself may not have reached the API server
+                    self._documents.note_snapshot(takes.namespace, run, takes.job)
+                self._documents.publish_takes(takes.job, replace(takes, at=now))
+            self._published[takes] = now
+
+    def _look(self) -> None:
+        try:
+            facts = read_kubernetes(self._api, self._documents)
+        except Exception:
+            self._view = None
+            raise
+        if facts is None or self.settings.cluster is None:
+            self._view = None
+            return
+        now = runtime.time()
+        judged = list(judged_runs(facts, set(ClusterFile.load(self.settings.cluster).nodes), now))
+        self._view = FleetView([job for _, job in judged])
+        self._posted = {key: at for key, at in self._posted.items() if now - at < _EVENT_SECONDS}
+        for listed, job in judged:
+            key = (listed.run.namespace, listed.run.name, job.code)
+            if job.code not in _NO_EVENT and key not in self._posted:
+                text = pod_event_text(UnprotectedReason(job.code, job.evidence))
+                post_event(
+                    self._api,
+                    listed.run.namespace,
+                    listed.pods[0],
+                    EventReason.UNPROTECTED,
+                    text,
+                    once=job.code,
+                )
+                self._posted[key] = now
+
+    def _expire(self) -> None:
+        if labelled_namespaces(self._api) is None:
+            return
+        # An owner that the server's cache does not have yet would count as deleted.
+        read = cache(lambda path: self._api.get(path, dict, cached=False))
+        opened = cache(lambda: open_repository(self.settings))
+        for snapshot in expire_runs(self._documents, read, opened, runtime.time()):
+            self._log(f"snapshot {snapshot} has expired: nothing resumes its run")

@@ -1,0 +1,148 @@
+"""Reads the running jobs of the labelled namespaces from the API server."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cache
+from http import HTTPStatus
+from typing import Any
+
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi, KubernetesApiError
+from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
+from cw_snapshot.coordinator.records.kubernetes.run_record import PodJobTakes, PodRun, PodRunRecord
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import MIGRATING, has_ended, pod_path
+from cw_snapshot.coordinator.schedulers.kubernetes.unchanged import wrapping
+from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.runs import ReadOwner, RunMember, member_of
+
+_NAMESPACES = "/api/v1/namespaces"
+_SERVICES = ("ReplicaSet", "ReplicationController", "DaemonSet", "StatefulSet", "Node")
+"""The kinds of owners whose pods are no jobs."""
+
+
+@dataclass(frozen=True, slots=True)
+class ListedRun:
+    """A run with at least one running pod."""
+
+    run: PodRun
+    pods: list[str]
+    """The names of those pods, by rank."""
+    nodes: list[str]
+    gpus: int
+    reason: UnprotectedReason | None
+    """What its pods and their owner say against its protection."""
+
+
+@dataclass(frozen=True, slots=True)
+class KubernetesFacts:
+    runs: list[ListedRun]
+    records: list[PodRunRecord]
+    takes: list[PodJobTakes]
+    warnings: list[str]
+
+
+def labelled_namespaces(api: KubernetesApi) -> dict[str, str] | None:
+    """Return the value of our label by namespace; None if the chart's `protect` is off."""
+    status, answer = api.call("GET", _NAMESPACES, None, api.limit, labelSelector=wrapping.PROTECT_LABEL)
+    if status == HTTPStatus.FORBIDDEN:
+        return None
+    if status != HTTPStatus.OK:
+        raise KubernetesApiError(host=api.host, path=_NAMESPACES, why=f"{status} {answer.get('message')}")
+    return {
+        space["metadata"]["name"]: wrapping.labels_of(space)[wrapping.PROTECT_LABEL]
+        for space in answer["items"]
+    }
+
+
+def read_kubernetes(api: KubernetesApi, documents: PodRunDocuments) -> KubernetesFacts | None:
+    """Return None if no namespace has our label.
+
+    :raises CwError: the API server does not answer.
+    """
+    namespaces = labelled_namespaces(api)
+    if not namespaces:
+        return None
+    runs: list[ListedRun] = []
+    warnings = []
+    waiting_nodes = set()
+    read = _reader_of_lists(api)
+    for namespace, value in namespaces.items():
+        if value == "true":
+            pods = _items(
+                api, pod_path(namespace), fieldSelector="status.phase!=Succeeded,status.phase!=Failed"
+            )
+            runs += runs_among(pods, read)
+            waiting_nodes |= {pod["spec"].get("nodeName") for pod in pods if _needs_driver_now(pod)}
+        elif value != "false":
+            warnings.append(
+                f"namespace {namespace} is not protected: its label {wrapping.PROTECT_LABEL} must be `true`"
+            )
+    warnings += _missing_drivers(api, sorted(filter(None, waiting_nodes)))
+    return KubernetesFacts(runs, documents.runs(), documents.takes(), warnings)
+
+
+def runs_among(pods: Sequence[Any], read: ReadOwner) -> Iterator[ListedRun]:
+    """Group the running pods of one namespace."""
+    members: defaultdict[str, list[tuple[RunMember, Any]]] = defaultdict(list)
+    for pod in filter(_is_of_running_job, pods):
+        member = member_of(pod, read)
+        members[member.run.name].append((member, pod))
+    for ranked in members.values():
+        ranked.sort(key=lambda pair: pair[0].rank)
+        first = ranked[0][0]
+        own = [pod for _, pod in ranked]
+        unwrapped = [pod for pod in own if not wrapping.is_wrapped(pod)]
+        reason = first.reason
+        if unwrapped:
+            reason = wrapping.why_left_alone(unwrapped[0]) or reason or UnprotectedReason("not-wrapped")
+        yield ListedRun(
+            first.run,
+            [pod["metadata"]["name"] for pod in own],
+            sorted({pod["spec"]["nodeName"] for pod in own}),
+            sum(wrapping.gpus_in(container) for pod in own for container in pod["spec"]["containers"]),
+            reason,
+        )
+
+
+def _is_of_running_job(pod: Any) -> bool:
+    if pod["status"]["phase"] != "Running" or has_ended(pod):
+        return False
+    if MIGRATING in wrapping.labels_of(pod):  # it has left its Job, whose new pod stands for it
+        return False
+    return wrapping.controller_of(pod).get("kind") not in _SERVICES or wrapping.is_of_leader_worker_set(pod)
+
+
+def _needs_driver_now(pod: Any) -> bool:
+    return wrapping.is_wrapped(pod) and pod["status"]["phase"] == "Pending"
+
+
+def _missing_drivers(api: KubernetesApi, nodes: Sequence[str]) -> Iterator[str]:
+    registered = {
+        node["metadata"]["name"]
+        for node in (_items(api, "/apis/storage.k8s.io/v1/csinodes") if nodes else ())
+        if any(driver["name"] == wrapping.DRIVER for driver in node["spec"].get("drivers") or ())
+    }
+    for node in nodes:
+        if node not in registered:
+            command = f"kubectl get pods -n cw-snapshot --field-selector spec.nodeName={node}"
+            yield f"wrapped pods can't start on {node}, which has no driver; see `{command}`"
+
+
+def _items(api: KubernetesApi, path: str, **query: str) -> list[Any]:
+    return api.get(path, lambda listed: list(listed["items"]), cached=True, **query) or []
+
+
+def _reader_of_lists(api: KubernetesApi) -> ReadOwner:
+    """Return a reader that makes one request for all owners of a kind in a namespace."""
+
+    @cache
+    def owners(path: str) -> dict[str, Any]:
+        return {owner["metadata"]["name"]: owner for owner in _items(api, path)}
+
+    def read(path: str) -> Any:
+        kind, _, name = path.rpartition("/")
+        return owners(kind).get(name)
+
+    return read

@@ -1,0 +1,78 @@
+"""Which running jobs of the labelled namespaces are protected. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Set
+
+from cw_snapshot.coordinator.policy.fleet.reasons import KUBERNETES_TEXTS
+from cw_snapshot.coordinator.policy.fleet.view import FleetJob, FleetView
+from cw_snapshot.coordinator.policy.kubernetes.listing import KubernetesFacts, ListedRun
+from cw_snapshot.coordinator.records.kubernetes.run_record import PodJobTakes, PodRunRecord
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+from cw_snapshot.coordinator.schedulers.host_lists import compress
+
+PUBLISH_SECONDS = 300
+"""How often a runner repeats what it knows of a job's takes."""
+_SETTLES_WITHIN = 120
+"""The seconds after which a start should have been adopted, or a waiting pod has asked again."""
+
+
+def view_of_pods(facts: KubernetesFacts, agents: Set[str], now: float) -> FleetView:
+    """:param agents: the nodes with a working agent."""
+    return FleetView([job for _, job in judged_runs(facts, agents, now)])
+
+
+def judged_runs(facts: KubernetesFacts, agents: Set[str], now: float) -> Iterator[tuple[ListedRun, FleetJob]]:
+    records = {(record.run.namespace, record.run.name): record for record in facts.records}
+    fresh = [takes for takes in facts.takes if now - takes.at < 2 * PUBLISH_SECONDS]
+    by_job = {takes.job: takes for takes in fresh}
+    by_pod = {(takes.namespace, takes.pod): takes for takes in fresh}
+    for listed in sorted(facts.runs, key=lambda listed: (listed.run.namespace, listed.run.title)):
+        namespace = listed.run.namespace
+        record = records.get((namespace, listed.run.name))
+        by_hand = next(filter(None, (by_pod.get((namespace, pod)) for pod in listed.pods)), None)
+        reason = _reason(listed, record, by_job.get(record.job) if record else by_hand, agents, now)
+        anew = record.generation.why_anew if record else ""
+        job = FleetJob(listed.run.title, namespace, compress(listed.nodes), listed.gpus, started_anew=anew)
+        yield listed, job.with_reason(reason, KUBERNETES_TEXTS)
+
+
+def _reason(
+    listed: ListedRun, record: PodRunRecord | None, takes: PodJobTakes | None, agents: Set[str], now: float
+) -> UnprotectedReason | None:
+    is_wrapped_by_hand = record is None and takes is not None
+    decided = listed.reason or (record.reason if record else None)
+    if decided and not is_wrapped_by_hand:
+        return decided
+    without_agent = set(listed.nodes) - agents
+    if without_agent:
+        return UnprotectedReason("no-agent", compress(without_agent))
+    unsettled = _why_unsettled(listed, record, now) if record else None
+    if unsettled:
+        return unsettled
+    if takes is None:
+        is_new = record is None or now - record.generation.since < _SETTLES_WITHIN
+        return UnprotectedReason("too-young" if is_new else "no-runner")
+    if takes.failure:
+        return UnprotectedReason("takes-fail", f"{takes.job}: {takes.failure}")
+    has_snapshot = record.generation.has_snapshot if record else takes.has_snapshot
+    return None if has_snapshot else UnprotectedReason("too-young")
+
+
+def _why_unsettled(listed: ListedRun, record: PodRunRecord, now: float) -> UnprotectedReason | None:
+    """Return why a run is not one whole running job of ours."""
+    generation = record.generation
+    if generation.state == "ended":
+        return UnprotectedReason("tasks-ended")
+    if generation.state == "starting":
+        if generation.obstacle:
+            return UnprotectedReason("not-adopted", generation.obstacle)
+        is_late = len(listed.pods) >= record.run.size and now - generation.since > _SETTLES_WITHIN
+        return UnprotectedReason("not-adopted" if is_late else "too-young")
+    # Only a waiting pod has the run's pods listed.
+    census = generation.census
+    if census is None or census.is_migrating or census.at < max(generation.since, now - _SETTLES_WITHIN):
+        return None
+    if census.overdue_node:
+        return UnprotectedReason("needs-proof", census.overdue_node)
+    return UnprotectedReason("resuming", generation.obstacle)

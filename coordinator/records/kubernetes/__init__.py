@@ -1,0 +1,1 @@
+"""What is recorded about unchanged jobs in Kubernetes (docs/internals/unchanged-pods.md)."""

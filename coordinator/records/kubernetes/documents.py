@@ -1,0 +1,88 @@
+"""The documents about unchanged jobs in Kubernetes.
+
+They have a namespace of their own. The driver writes them on every node, and whoever can write the cluster's
+store is root on the nodes with an agent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import msgspec
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.records.kubernetes.run_record import PodJobTakes, PodRunRecord, RunGeneration
+from cw_snapshot.coordinator.records.store.interface import ClusterStore, Document
+from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
+from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.records.store.typed import get_as, list_as, parse_as
+
+
+def runs_namespace(agents_namespace: str) -> str:
+    return f"{agents_namespace}-runs"
+
+
+class PodRunDocuments:
+    """Every method raises ClusterStoreUnreachableError while the API server is away."""
+
+    def __init__(self, store: ClusterStore) -> None:
+        self._store = store
+
+    @classmethod
+    def of(cls, settings: Settings) -> PodRunDocuments:
+        """Return the documents that lie beside the cluster's store."""
+        store = open_store(settings)
+        if isinstance(store, KubernetesStore):
+            store = KubernetesStore(store.api, runs_namespace(store.namespace.removesuffix("-store")))
+        return cls(store)
+
+    def find(self, namespace: str, run: str) -> PodRunRecord | None:
+        return get_as(self._store, _key(namespace, run), PodRunRecord)
+
+    def runs(self) -> list[PodRunRecord]:
+        return list(list_as(self._store, "runs", PodRunRecord).values())
+
+    def change(
+        self, namespace: str, run: str, edit: Callable[[PodRunRecord | None], PodRunRecord | None]
+    ) -> PodRunRecord | None:
+        """Replace a record by what `edit` makes of it, and return that. None stands for no record.
+
+        :param edit: is called again whenever another writer was faster.
+        """
+        key = _key(namespace, run)
+
+        def edited(document: Document | None) -> Document | None:
+            record = edit(parse_as(key, document, PodRunRecord) if document else None)
+            return dict(msgspec.to_builtins(record)) if record else None
+
+        document = self._store.update(key, edited)
+        return parse_as(key, document, PodRunRecord) if document else None
+
+    def change_generation(
+        self, namespace: str, run: str, job: str, edit: Callable[[RunGeneration], RunGeneration]
+    ) -> RunGeneration | None:
+        """Edit the generation that has this job id, and return it; None if the run has gone on without it."""
+
+        def edited(record: PodRunRecord | None) -> PodRunRecord | None:
+            if record is None or record.job != job:
+                return record
+            return replace(record, generation=edit(record.generation))
+
+        record = self.change(namespace, run, edited)
+        return record.generation if record and record.job == job else None
+
+    def note_snapshot(self, namespace: str, run: str, job: str) -> None:
+        """Make the run's next pods wait for a restore."""
+        self.change_generation(namespace, run, job, lambda stored: replace(stored, has_snapshot=True))
+
+    def takes(self) -> list[PodJobTakes]:
+        return list(list_as(self._store, "takes", PodJobTakes).values())
+
+    def publish_takes(self, job: str, takes: PodJobTakes | None) -> None:
+        self._store.update(f"takes/{job}.json", lambda _: msgspec.to_builtins(takes))
+
+
+def _key(namespace: str, run: str) -> str:
+    """A namespace's name has no dot, so no run's name leads to another namespace's record."""
+    return f"runs/{namespace}.{run}.json"

@@ -1,0 +1,134 @@
+"""The record that binds all pods of one run of an unchanged job. Pure. Times are seconds since 1970.
+
+Invariant: each start from the beginning that follows an adoption is a new generation, with a job id of its
+own. So no pod ever gets a snapshot from before such a start.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import Literal
+
+from cw_snapshot.coordinator.records.jobs.ids import shorten_id
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+
+RUN_LABEL = "kubernetes.run"
+"""The label of an unchanged job in pods. Its value is the name of the run."""
+LONGEST_TEXT = 600
+MOST_FAILURES = 2
+"""The first restore may have met the death of an agent, for which the next one waits."""
+HEARTBEAT_SECONDS = 10
+"""How often the agent renews `restoring_at`."""
+
+
+@dataclass(frozen=True, slots=True)
+class PodRun:
+    """The pods that are saved and resumed together, as their owner describes them."""
+
+    namespace: str
+    name: str
+    """Has a digest of the owner's uid, so that a new object of the same name is another run."""
+    title: str
+    """KIND/NAME, as its user knows it."""
+    owner_path: str = ""
+    owner_uid: str = ""
+    size: int = 1
+    selector: str = ""
+    """The label selector of its pods."""
+    template: str = ""
+    """A digest of what the pods execute, which some owners let their users edit."""
+    gpus: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class PodCensus:
+    """What a list of a run's pods has shown. It is recorded so that not every rank lists all pods."""
+
+    at: float
+    created: int = 0
+    """The pods that have neither ended nor been deleted."""
+    ready: int = 0
+    unwrapped: str = ""
+    """One of those that admission has not wrapped."""
+    evicted_at: float = 0
+    """The latest deletion of a pod that still runs."""
+    overdue_node: str = ""
+    """The node of a deleted pod that still counts as running, although its node is silent."""
+    is_migrating: bool = False
+    out_of_memory_at: float = 0
+
+
+@dataclass(frozen=True, slots=True)
+class RunGeneration:
+    """A start from the beginning, and all restores that follow from it."""
+
+    number: int = 0
+    state: Literal["starting", "adopted", "ended"] = "starting"
+    """`ended`: a rank has finished or failed by itself."""
+    since: float = 0
+    """Its start or last restore."""
+    has_snapshot: bool = False
+    eviction: Literal["", "asked", "saving", "unsaved"] = ""
+    """How far the save at a pod's stop signal has come. A restore resets it."""
+    evicted_at: float = 0
+    census: PodCensus | None = None
+    census_claimed_at: float = 0
+    incomplete_at: float = 0
+    """When the run last waited for Kubernetes. That time does not count towards `resume_wait`."""
+    restoring_at: float = 0
+    failures: int = 0
+    """The restores that have failed for a cause that does not pass."""
+    obstacle: str = ""
+    """The agent's last error in an adoption or a restore."""
+    why_anew: str = ""
+    """Why the saved work of the generation before was given up."""
+
+    @property
+    def may_have_snapshot(self) -> bool:
+        """A take may have committed, and died before it could say so."""
+        return self.has_snapshot or self.eviction == "saving"
+
+
+@dataclass(frozen=True, slots=True)
+class PodRunRecord:
+    run: PodRun
+    reason: UnprotectedReason | None = None
+    """Decided at the first pod's start, since ranks that differ in NCCL's variables hang."""
+    resume_wait: float = 0
+    generation: RunGeneration = RunGeneration()
+    abandoned: dict[str, float] = field(default_factory=dict)
+    """By the job id of each earlier generation that has snapshots, since when nothing resumes them."""
+    version: Literal[1] = 1
+
+    @property
+    def short_id(self) -> str:
+        """The job's id without its namespace, which the agent adds."""
+        number = self.generation.number
+        return f"{self.run.name}-{number}" if number else self.run.name
+
+    @property
+    def job(self) -> str:
+        return shorten_id(f"{self.run.namespace}.{self.short_id}")
+
+    def anew(self, now: float, why: str = "") -> PodRunRecord:
+        """Return the record of the next generation."""
+        loses_work = self.generation.may_have_snapshot
+        why_anew = why[:LONGEST_TEXT] if loses_work else ""
+        return replace(
+            self,
+            generation=RunGeneration(self.generation.number + 1, since=now, why_anew=why_anew),
+            abandoned=self.abandoned | ({self.job: now} if loses_work else {}),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class PodJobTakes:
+    """What the runner on rank 0's node knows of a job's takes. Its own state is only on that node."""
+
+    job: str
+    namespace: str
+    pod: str
+    has_snapshot: bool
+    failure: str
+    at: float = 0
+    version: Literal[1] = 1

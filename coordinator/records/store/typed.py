@@ -1,0 +1,37 @@
+"""Reads the documents of a store as dataclasses."""
+
+from __future__ import annotations
+
+from typing import TypeVar
+
+import msgspec
+
+from cw_snapshot.coordinator.host.trusted_paths import warn_once
+from cw_snapshot.coordinator.records.directory import StateDamagedError
+from cw_snapshot.coordinator.records.store.interface import ClusterStore, Document
+
+_T = TypeVar("_T")
+
+
+def parse_as(key: str, document: Document, form: type[_T]) -> _T:
+    """:raises StateDamagedError: the document has another form."""
+    try:
+        return msgspec.convert(document, form)
+    except msgspec.ValidationError as error:
+        raise StateDamagedError(path=key, why=str(error)) from error
+
+
+def get_as(store: ClusterStore, key: str, form: type[_T]) -> _T | None:
+    stored = store.get(key)
+    return parse_as(key, stored.document, form) if stored else None
+
+
+def list_as(store: ClusterStore, folder: str, form: type[_T]) -> dict[str, _T]:
+    """Return a folder's documents by their keys."""
+    records = {}
+    for key, stored in store.list(folder).items():
+        try:
+            records[key] = parse_as(key, stored.document, form)
+        except StateDamagedError as error:  # it must hide no other
+            warn_once(error.message)
+    return records

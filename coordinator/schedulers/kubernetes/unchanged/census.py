@@ -1,0 +1,54 @@
+"""Sums up the pods of one run. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from datetime import datetime
+from typing import Any
+
+from cw_snapshot.coordinator.records.kubernetes.run_record import PodCensus
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import MIGRATING, has_ended, true_conditions
+from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import (
+    is_wrapped,
+    labels_of,
+    training_container,
+)
+
+
+def census_of(pods: Sequence[Any], now: float) -> PodCensus:
+    created = [pod for pod in pods if not has_ended(pod)]
+    leaving = [pod for pod in pods if has_ended(pod) and pod["status"]["phase"] == "Running"]
+    return PodCensus(
+        at=now,
+        created=len(created),
+        ready=sum(pod["status"]["phase"] == "Running" and not _is_on_silent_node(pod) for pod in created),
+        unwrapped=next((pod["metadata"]["name"] for pod in created if not is_wrapped(pod)), ""),
+        evicted_at=max(map(_deleted_at, leaving), default=0),
+        overdue_node=next((pod["spec"]["nodeName"] for pod in leaving if _is_on_silent_node(pod)), ""),
+        is_migrating=any(MIGRATING in labels_of(pod) for pod in created),
+        out_of_memory_at=max((at for pod in pods for at in _kills_for_memory(pod)), default=0),
+    )
+
+
+def _is_on_silent_node(pod: Any) -> bool:
+    """The node controller takes back only `Ready`. A kubelet would take back both."""
+    return true_conditions(pod) & {"Ready", "ContainersReady"} == {"ContainersReady"}
+
+
+def _deleted_at(pod: Any) -> float:
+    """`deletionTimestamp` is the end of the grace period."""
+    metadata = pod["metadata"]
+    return _seconds(metadata["deletionTimestamp"]) - int(metadata.get("deletionGracePeriodSeconds", 0))
+
+
+def _kills_for_memory(pod: Any) -> Iterator[float]:
+    name = pod["spec"]["containers"][training_container(pod)]["name"]
+    for container in pod["status"].get("containerStatuses", ()):
+        for state in ("state", "lastState") if container["name"] == name else ():
+            end = container.get(state, {}).get("terminated", {})
+            if end.get("reason") == "OOMKilled" and end.get("finishedAt"):
+                yield _seconds(end["finishedAt"])
+
+
+def _seconds(text: str) -> float:
+    return datetime.fromisoformat(text).timestamp()

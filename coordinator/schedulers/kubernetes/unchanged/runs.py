@@ -1,0 +1,224 @@
+"""Finds the run that a pod belongs to, and its rank there. Pure, given a way to read the pod's owners.
+
+The owner that counts is the one that is one run. A JobSet makes new Jobs at each restart, so it counts and
+they don't. A CronJob or a workflow makes a new Job for each run, so it never counts.
+
+A user writes labels and owners at will. So every owner is read from the pod's own namespace.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from cw_snapshot.coordinator.host.dropped_errors import log_dropped
+from cw_snapshot.coordinator.records.kubernetes.run_record import PodRun
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import true_conditions
+from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import (
+    JOB,
+    LWS,
+    PYTORCH_JOB,
+    controller_of,
+    gpus_in,
+    is_of_leader_worker_set,
+    kind_of,
+    labels_of,
+)
+
+ReadOwner = Callable[[str], Any]
+"""Returns the object at an API path, or None."""
+MOST_PODS = 4096
+_NAME = re.compile(r"[a-z0-9][a-z0-9.-]{0,252}")
+_SHOWN_OF_NAME = 24
+_INDEX = "batch.kubernetes.io/job-completion-index"
+_JOBSET = "jobset.sigs.k8s.io/"
+_KUBEFLOW = "training.kubeflow.org/"
+_ONLY_LAUNCH = ("RayJob", "MPIJob")
+"""Their Job only starts the work, in other pods."""
+_ENDS = {"Complete", "Completed", "Succeeded", "Failed", "SuccessCriteriaMet", "FailureTarget"}
+
+
+@dataclass(frozen=True, slots=True)
+class RunMember:
+    run: PodRun
+    rank: int = 0
+    reason: UnprotectedReason | None = None
+    """Why no job of this shape can be protected."""
+
+
+def member_of(pod: Any, read: ReadOwner) -> RunMember:
+    """Return a pod's run and rank. A pod without a known owner gets a run that serves only to list it."""
+    reference = controller_of(pod)
+    owners = _OwnerReader(pod["metadata"]["namespace"], read)
+    try:
+        if kind_of(reference) == JOB:
+            member = _of_job(pod, owners)
+        elif kind_of(reference) == PYTORCH_JOB:
+            member = _of_pytorch_job(pod, owners)
+        elif is_of_leader_worker_set(pod):
+            member = _of_leader_worker_set(pod, owners)
+        else:
+            return _of_other(pod, reference, "other-owner" if reference else "no-owner")
+    except _OwnerGoneError:
+        return _of_other(pod, reference, "no-owner")
+    except (LookupError, TypeError, ValueError, ArithmeticError) as error:  # a label is missing, or no number
+        log_dropped(error)
+        return _of_other(pod, reference, "no-ranks")
+    if member.run.size > MOST_PODS:
+        return replace(member, reason=UnprotectedReason("too-many"))
+    if not 0 <= member.rank < member.run.size:
+        return replace(member, reason=member.reason or UnprotectedReason("no-ranks"))
+    return member
+
+
+def is_over(run: PodRun, read: ReadOwner) -> bool:
+    """Return whether a run's owner has finished, has failed or is deleted. A suspended one is not over."""
+    owner = read(run.owner_path)
+    if owner is None or owner["metadata"]["uid"] != run.owner_uid:
+        return True
+    return bool(owner["metadata"].get("deletionTimestamp") or true_conditions(owner) & _ENDS)
+
+
+class _OwnerGoneError(Exception):
+    pass
+
+
+@dataclass(frozen=True, slots=True)
+class _OwnerReader:
+    namespace: str
+    read: ReadOwner
+
+    def get(self, api: str, plural: str, reference: Mapping[str, Any]) -> tuple[Any, PodRun]:
+        """Return an owner, and a run that names it."""
+        name = reference["name"]
+        path = f"/apis/{api}/namespaces/{self.namespace}/{plural}/{name}"
+        # Kubernetes does not check a reference's name, and `../` in it would lead out of the namespace.
+        owner = self.read(path) if _NAME.fullmatch(name) else None
+        if owner is None or reference.get("uid") not in (None, owner["metadata"]["uid"]):
+            raise _OwnerGoneError
+        uid = owner["metadata"]["uid"]
+        run_name = f"{name[:_SHOWN_OF_NAME]}-{_digest(uid)}"
+        return owner, PodRun(self.namespace, run_name, f"{reference['kind']}/{name}", path, uid)
+
+
+def _of_job(pod: Any, owners: _OwnerReader) -> RunMember:
+    job, run = owners.get("batch/v1", "jobs", controller_of(pod))
+    above = controller_of(job)
+    if above.get("kind") in _ONLY_LAUNCH:
+        return _of_other(pod, above, "other-owner")
+    if kind_of(above) == "jobset.x-k8s.io/v1alpha2/JobSet":
+        return _of_job_set(pod, above, owners)
+    spec = job["spec"]
+    selector = f"batch.kubernetes.io/job-name={job['metadata']['name']}"
+    run = _with_pods(run, _pods_of(spec), selector, [spec["template"]])
+    if _has_independent_pods(spec):
+        index = _index_of(pod)
+        return RunMember(replace(_part(run, str(index)), size=1, selector=f"{selector},{_INDEX}={index}"))
+    return RunMember(run, _index_of(pod), _why_no_ranks([spec]))
+
+
+def _of_job_set(pod: Any, reference: Mapping[str, Any], owners: _OwnerReader) -> RunMember:
+    job_set, run = owners.get("jobset.x-k8s.io/v1alpha2", "jobsets", reference)
+    above = controller_of(job_set)
+    if above.get("kind") == "TrainJob":
+        run = replace(run, title=f"TrainJob/{above['name']}")
+    parts = {part["name"]: part for part in job_set["spec"]["replicatedJobs"]}
+    own = labels_of(pod)[f"{_JOBSET}replicatedjob-name"]
+    # What others wait to complete, such as a TrainJob's download, never runs together with them.
+    needs = [need for part in parts.values() for need in part.get("dependsOn", ())]
+    earlier = {need["name"] for need in needs if need["status"] == "Complete"}
+    names = [own] if own in earlier else [name for name in parts if name not in earlier]
+    specs = {name: parts[name]["template"]["spec"] for name in names}
+    sizes = [parts[name].get("replicas", 1) * _pods_of(specs[name]) for name in names]
+    selector = f"{_JOBSET}jobset-name={reference['name']},{_JOBSET}replicatedjob-name in ({','.join(names)})"
+    run = _with_pods(run, sum(sizes), selector, [spec["template"] for spec in specs.values()])
+    earlier_jobs = int(labels_of(pod)[f"{_JOBSET}job-index"])
+    rank = sum(sizes[: names.index(own)]) + earlier_jobs * _pods_of(specs[own]) + _index_of(pod)
+    # JobSet's webhook makes its Jobs indexed by default.
+    reason = _why_no_ranks({"completionMode": "Indexed"} | spec for spec in specs.values())
+    return RunMember(_part(run, own) if own in earlier else run, rank, reason)
+
+
+def _of_pytorch_job(pod: Any, owners: _OwnerReader) -> RunMember:
+    job, run = owners.get("kubeflow.org/v1", "pytorchjobs", controller_of(pod))
+    replicas = {role.lower(): spec for role, spec in sorted(job["spec"]["pytorchReplicaSpecs"].items())}
+    sizes = {role: spec.get("replicas", 1) for role, spec in replicas.items()}
+    selector = f"{_KUBEFLOW}job-name={job['metadata']['name']}"
+    run = _with_pods(run, sum(sizes.values()), selector, [spec["template"] for spec in replicas.values()])
+    labels = labels_of(pod)
+    first = sizes.get("master", 0) if labels[f"{_KUBEFLOW}replica-type"].lower() == "worker" else 0
+    elastic = job["spec"].get("elasticPolicy") or {}
+    bounds = {elastic.get("minReplicas"), elastic.get("maxReplicas")} - {None}
+    reason = UnprotectedReason("elastic") if len(bounds) > 1 else None
+    return RunMember(run, first + int(labels[f"{_KUBEFLOW}replica-index"]), reason)
+
+
+def _of_leader_worker_set(pod: Any, owners: _OwnerReader) -> RunMember:
+    """Each group is a run. Its workers belong to its leader, so only a label names their owner."""
+    labels = labels_of(pod)
+    reference = {"kind": "LeaderWorkerSet", "name": labels[f"{LWS}name"]}
+    owner, run = owners.get("leaderworkerset.x-k8s.io/v1", "leaderworkersets", reference)
+    group = str(int(labels[f"{LWS}group-index"]))
+    spec = owner["spec"]["leaderWorkerTemplate"]
+    templates = [spec[name] for name in ("leaderTemplate", "workerTemplate") if name in spec]
+    selector = f"{LWS}name={reference['name']},{LWS}group-index={group}"
+    run = _with_pods(
+        _part(run, group), int(pod["metadata"]["annotations"][f"{LWS}size"]), selector, templates
+    )
+    # In a rolling update, the owner is ahead of most groups.
+    run = replace(run, template=labels[f"{LWS}template-revision-hash"])
+    return RunMember(run, int(labels[f"{LWS}worker-index"]))
+
+
+def _of_other(pod: Any, reference: Mapping[str, Any], code: str) -> RunMember:
+    owner = reference or {"kind": "Pod", **pod["metadata"]}
+    run = PodRun(pod["metadata"]["namespace"], _digest(owner["uid"]), f"{owner['kind']}/{owner['name']}")
+    return RunMember(run, reason=UnprotectedReason(code, owner["kind"] if code == "other-owner" else ""))
+
+
+def _with_pods(run: PodRun, size: int, selector: str, templates: Iterable[Any]) -> PodRun:
+    containers = [container for template in templates for container in template["spec"]["containers"]]
+    # Only these fields: Kueue changes others each time that it admits a job.
+    programs = [
+        [container.get(key) for key in ("image", "command", "args", "env")] for container in containers
+    ]
+    gpus = any(map(gpus_in, containers))
+    return replace(run, size=int(size), selector=selector, template=_digest([size, programs]), gpus=gpus)
+
+
+def _part(run: PodRun, part: str) -> PodRun:
+    """Return the run of those of an owner's pods that are independent of its others."""
+    shown = run.name.rpartition("-")[0]
+    return replace(run, name=f"{shown}-{_digest([run.owner_uid, part])}", title=f"{run.title}/{part}")
+
+
+def _pods_of(job_spec: Any) -> int:
+    return int(job_spec.get("completions") or job_spec.get("parallelism", 1))
+
+
+def _index_of(pod: Any) -> int:
+    return int((pod["metadata"].get("annotations") or {}).get(_INDEX, 0))
+
+
+def _has_independent_pods(job_spec: Any) -> bool:
+    """Return whether a Job's indexes need not run together, as in a sweep."""
+    if job_spec.get("completionMode") != "Indexed":
+        return False
+    return job_spec.get("parallelism", 1) < _pods_of(job_spec) or "backoffLimitPerIndex" in job_spec
+
+
+def _why_no_ranks(job_specs: Iterable[Any]) -> UnprotectedReason | None:
+    for spec in job_specs:
+        has_ranks = spec.get("completionMode") == "Indexed" and not _has_independent_pods(spec)
+        if _pods_of(spec) > 1 and not has_ranks:
+            return UnprotectedReason("no-ranks")
+    return None
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:10]

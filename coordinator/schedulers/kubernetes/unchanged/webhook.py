@@ -1,0 +1,83 @@
+"""The admission webhook, for clusters that have no MutatingAdmissionPolicy.
+
+It allows every pod. It has no state and no rights, so whoever else calls it learns nothing.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import logging
+import socket
+import ssl
+from datetime import timedelta
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator.protocol.acceptor import Acceptor
+from cw_snapshot.coordinator.protocol.tls import CertificateError
+from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import patch_for
+
+_log = logging.getLogger(__name__)
+LARGEST_REVIEW = 4 << 20
+"""In bytes. The API server takes no pod of more than 3 MiB."""
+_CALL = timedelta(seconds=5)
+
+
+def answer_to(review: Any, save_seconds: int) -> dict[str, Any]:
+    """Answer an admission.k8s.io/v1 AdmissionReview of a new pod."""
+    response = {"uid": review["request"]["uid"], "allowed": True}
+    patch = patch_for(review["request"]["object"], save_seconds)
+    if patch:
+        response |= {"patchType": "JSONPatch", "patch": base64.b64encode(json.dumps(patch).encode()).decode()}
+    return {"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response}
+
+
+class AdmissionHandler(BaseHTTPRequestHandler):
+    """Serves one request."""
+
+    def __init__(self, connection: socket.socket, save_seconds: int) -> None:
+        self._save_seconds = save_seconds
+        super().__init__(connection, connection.getpeername(), None)  # type: ignore[arg-type]
+
+    def do_POST(self) -> None:
+        try:
+            size = int(self.headers.get("Content-Length", ""))
+            if not 0 <= size <= LARGEST_REVIEW:
+                self.send_error(HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
+                return
+            body = json.dumps(answer_to(json.loads(self.rfile.read(size)), self._save_seconds)).encode()
+        except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, RecursionError) as error:
+            # Pods are validated after us. The API server ignores our failure, and names the mistake.
+            _log.info("a pod is left alone, because it can't be read: %s", type(error).__name__)
+            self.send_error(HTTPStatus.BAD_REQUEST)
+            return
+        self.send_response(HTTPStatus.OK)
+        self.send_header("Content-Type", "application/json")
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, *_: object, **__: object) -> None:
+        """The pods themselves show what was done."""
+
+
+def serve_webhook(listener: socket.socket, certificates: Path, save_seconds: int) -> None:
+    """Serve until the listener is shut down.
+
+    :raises CertificateError: the folder has no usable tls.crt and tls.key.
+    """
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    try:
+        context.load_cert_chain(certificates / "tls.crt", certificates / "tls.key")
+    except OSError as error:
+        raise CertificateError(path=certificates / "tls.crt", why=error) from error
+
+    def serve(connection: socket.socket) -> None:
+        # A copy, because TLS takes the descriptor, by which the acceptor ends a slow client.
+        with context.wrap_socket(connection.dup(), server_side=True) as encrypted:
+            AdmissionHandler(encrypted, save_seconds)
+
+    Acceptor(listener, serve, _CALL).run()

@@ -1,0 +1,161 @@
+"""Decides whether a new pod is put behind cw-standby, and how. Pure.
+
+deploy/kubernetes/templates/admission-policy.yaml says the same in CEL, and a test compares the two. Both see
+only the pod, so whatever depends on its owner is left to the driver.
+"""
+
+from __future__ import annotations
+
+import re
+from decimal import Decimal
+from typing import Any
+
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+from cw_snapshot.snapshot.files.container.areas import WRAPPED_POD_MOUNT
+
+PROTECT_LABEL = "cw-snapshot/protect"
+WRAPPED_LABEL = "cw-snapshot/wrapped"
+LWS = "leaderworkerset.sigs.k8s.io/"
+DRIVER = "cw-snapshot"
+"""The name of our CSI driver, and of its volume in a pod."""
+JOB = "batch/v1/Job"
+PYTORCH_JOB = "kubeflow.org/v1/PyTorchJob"
+_NO = ("false", "off", "no", "0", "disabled")
+_GPU = re.compile(r"(nvidia|amd)\.com/(gpu|mig).*")
+_OURS = re.compile("cw-standby|resume-or-run")
+_NATIVE_RUNTIME = re.compile("nvidia.*|amd|runc|crun")
+_TRAINERS = ("pytorch", "node", "trainer", "train", "training")
+_SIDECAR = re.compile("proxy|sidecar|exporter|fluent|vault|logger|tensorboard")
+_PROBES = ("livenessProbe", "readinessProbe", "startupProbe")
+_UNITS = {
+    "m": Decimal("0.001"),
+    **{unit: Decimal(1000**power) for power, unit in enumerate("kMGTPE", 1)},
+    **{f"{unit}i": Decimal(1024**power) for power, unit in enumerate("KMGTPE", 1)},
+}
+
+
+def labels_of(api_object: Any) -> dict[str, str]:
+    return dict(api_object["metadata"].get("labels") or {})
+
+
+def controller_of(api_object: Any) -> dict[str, Any]:
+    """Return the reference to the owner that manages an object; empty if it has none."""
+    references = api_object["metadata"].get("ownerReferences") or ()
+    return next((owner for owner in references if owner.get("controller")), {})
+
+
+def kind_of(reference: dict[str, Any]) -> str:
+    """Return GROUP/VERSION/KIND. The kind alone is not enough: Volcano has a Job too."""
+    return f"{reference.get('apiVersion')}/{reference.get('kind')}"
+
+
+def is_of_leader_worker_set(pod: Any) -> bool:
+    return kind_of(controller_of(pod)) == "apps/v1/StatefulSet" and f"{LWS}name" in labels_of(pod)
+
+
+def is_wrapped(pod: Any) -> bool:
+    return any(volume.get("csi", {}).get("driver") == DRIVER for volume in pod["spec"].get("volumes") or ())
+
+
+def gpus_in(container: Any) -> int:
+    """Return a container's GPUs. A claim of dynamic resource allocation counts as one."""
+    resources = container.get("resources") or {}
+    limits = resources.get("limits") or {}
+    counted = sum(int(_quantity(number)) for name, number in limits.items() if _GPU.fullmatch(name))
+    return counted or len(resources.get("claims") or ())
+
+
+def training_container(pod: Any) -> int:
+    """Return the index of the container that trains. Each sign outweighs all later ones."""
+    containers = pod["spec"]["containers"]
+    default = (pod["metadata"].get("annotations") or {}).get("kubectl.kubernetes.io/default-container")
+
+    def signs(index: int) -> tuple[bool, bool, bool, bool, Decimal]:
+        container = containers[index]
+        name = container["name"]
+        memory = container.get("resources", {}).get("requests", {}).get("memory", "0")
+        has_gpus = gpus_in(container) > 0
+        return has_gpus, name in _TRAINERS, name == default, not _SIDECAR.search(name), _quantity(memory)
+
+    return max(range(len(containers)), key=signs)
+
+
+def why_left_alone(pod: Any) -> UnprotectedReason | None:
+    """Return why admission does not wrap a pod that is not wrapped yet."""
+    spec = pod["spec"]
+    main = spec["containers"][training_container(pod)]
+    if _has_own_wrapper(spec):
+        return UnprotectedReason("own-wrapper")
+    if labels_of(pod).get(PROTECT_LABEL, "").lower() in _NO:
+        return UnprotectedReason("opted-out")
+    owner = controller_of(pod)
+    if not owner:
+        return UnprotectedReason("no-owner")
+    if kind_of(owner) not in (JOB, PYTORCH_JOB) and not is_of_leader_worker_set(pod):
+        return UnprotectedReason("other-owner", owner["kind"])
+    if sum(gpus_in(container) > 0 for container in spec["containers"]) > 1:
+        return UnprotectedReason("several-containers")
+    if main.get("tty") or main.get("stdin"):
+        return UnprotectedReason("terminal")
+    if any(probe in main for probe in _PROBES):
+        return UnprotectedReason("probes")
+    setting = _foreign_sandbox(spec)
+    return UnprotectedReason("sandbox", setting) if setting else None
+
+
+def patch_for(pod: Any, save_seconds: int) -> list[dict[str, Any]]:
+    """Return the JSON patch that wraps a pod; empty if it is left alone.
+
+    :param save_seconds: is added to the pod's grace period, so that the job keeps all of its own.
+    """
+    if why_left_alone(pod):
+        return []
+    spec = pod["spec"]
+    index = training_container(pod)
+    main = spec["containers"][index]
+    grace = spec.get("terminationGracePeriodSeconds", 30)
+    standby = [f"{WRAPPED_POD_MOUNT}/pod/cw-standby", f"--pod={grace}s", f"--grace={save_seconds}s"]
+    command = ["--", *main["command"]] if main.get("command") else ["--entry-point", "--"]
+    volume = {"name": DRIVER, "csi": {"driver": DRIVER, "readOnly": True}}
+    mount = {"name": DRIVER, "mountPath": WRAPPED_POD_MOUNT, "readOnly": True}
+    values = {
+        "/metadata/labels": labels_of(pod) | {WRAPPED_LABEL: "true"},
+        "/spec/terminationGracePeriodSeconds": grace + save_seconds,
+        "/spec/volumes": [*spec.get("volumes", ()), volume],
+        f"/spec/containers/{index}/volumeMounts": [*main.get("volumeMounts", ()), mount],
+        f"/spec/containers/{index}/command": [*standby, *command],
+    }
+    return [{"op": "add", "path": path, "value": value} for path, value in values.items()]
+
+
+def _has_own_wrapper(spec: Any) -> bool:
+    """A script in the image may start cw-standby, so its usual volume counts too."""
+    for volume in spec.get("volumes") or ():
+        if volume["name"] in ("cws", DRIVER):
+            return True
+        if volume.get("persistentVolumeClaim", {}).get("claimName") == "cws":
+            return True
+    commands = (
+        [*container.get("command", ()), *container.get("args", ())] for container in spec["containers"]
+    )
+    return any(_OURS.search(word) for command in commands for word in command)
+
+
+def _foreign_sandbox(spec: Any) -> str:
+    """Return the setting that keeps cw-standby from running, or from reaching the driver and the agent."""
+    systems = (spec.get("os", {}).get("name"), spec.get("nodeSelector", {}).get("kubernetes.io/os"))
+    if "windows" in systems:
+        return "Windows"
+    if spec.get("hostPID"):
+        return "hostPID"
+    if spec.get("hostUsers") is False:
+        return "hostUsers: false"
+    runtime = spec.get("runtimeClassName", "runc")
+    return "" if _NATIVE_RUNTIME.fullmatch(runtime) else f"runtimeClassName: {runtime}"
+
+
+def _quantity(value: object) -> Decimal:
+    """Read a resource quantity that the API server has checked, such as 512Mi or 1e3."""
+    text = str(value)
+    number = text.rstrip("mkKMGTPEi")
+    return Decimal(number) * _UNITS.get(text.removeprefix(number), 1)

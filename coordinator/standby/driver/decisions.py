@@ -1,0 +1,153 @@
+"""Decides from a run's record whether a pod resumes or starts, and whether its stop signal is held. Pure.
+
+Invariant: once a generation is adopted, a pod is told to run its command only together with a new generation,
+which tells all other pods the same. That never happens while a restore is under way.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from enum import StrEnum
+
+from cw_snapshot.coordinator.records.kubernetes.run_record import (
+    HEARTBEAT_SECONDS,
+    MOST_FAILURES,
+    PodCensus,
+    PodRunRecord,
+    RunGeneration,
+)
+
+SAVE_BEGINS_WITHIN = 30
+"""Seconds from a stop signal until rank 0's agent has begun the take. Later, it is taken to be away."""
+SIGNAL_COMES_WITHIN = 60
+"""Seconds from a pod's deletion, through its preStop hook, until the take has begun."""
+CREATED_WITHIN = 30
+"""Seconds in which a controller has made all pods of a small run."""
+_PODS_A_SECOND = 10
+_SILENT_RESTORE = 6 * HEARTBEAT_SECONDS
+
+
+class PodStart(StrEnum):
+    """The answers to `start`; native/standby/pod.h explains them."""
+
+    WAIT = "wait"
+    RUN = "run"
+    PLAIN = "plain"
+    EXEC = "exec"
+    RESUME = "resume"
+    OVER = "over"
+
+
+@dataclass(frozen=True, slots=True)
+class PodStartDecision:
+    """The answer counts only once the record is stored."""
+
+    answer: PodStart
+    record: PodRunRecord
+
+
+def rest_seconds(size: int) -> float:
+    """Return the time between a waiting pod's questions. A run of any size asks at most 50 a second."""
+    return 2 + size / 50
+
+
+def needs_census(record: PodRunRecord, now: float) -> bool:
+    """Return whether the asking pod's driver is to list the run's pods for all."""
+    generation = record.generation
+    matters = generation.state == "adopted" or _must_agree(record)
+    return (
+        matters
+        and not record.reason
+        and abs(now - generation.census_claimed_at) >= rest_seconds(record.run.size)
+    )
+
+
+def with_census(record: PodRunRecord, census: PodCensus) -> PodRunRecord:
+    generation = replace(record.generation, census=census)
+    # A pod may wait for a node for hours. One that is deleted and not gone may still run (P10).
+    if census.ready < record.run.size or census.evicted_at:
+        generation = replace(generation, incomplete_at=census.at)
+    return replace(record, generation=generation)
+
+
+def decide_start(record: PodRunRecord, waited: float, now: float) -> PodStartDecision:
+    """:param waited: the seconds since the pod began to ask."""
+    generation = record.generation
+    if record.reason:
+        return PodStartDecision(PodStart.PLAIN, record)
+    if generation.state == "starting":
+        return PodStartDecision(_first_start(record, waited, now), record)
+    if now - generation.restoring_at < _SILENT_RESTORE:
+        return PodStartDecision(PodStart.RESUME, record)
+    # Resumed, a job that has failed by itself would fail again. It may have checkpoints of its own.
+    if generation.state == "ended":
+        return decide_start(record.anew(now, "a pod has ended by itself"), waited, now)
+    # A list from before this pod existed may lack the deletion of the pod that it replaces.
+    census = generation.census
+    if census is None or census.at < now - waited:
+        return PodStartDecision(PodStart.WAIT, record)
+    why = _why_not_resumed(record, census, waited, now)
+    return (
+        decide_start(record.anew(now, why), waited, now) if why else PodStartDecision(PodStart.RESUME, record)
+    )
+
+
+def _must_agree(record: PodRunRecord) -> bool:
+    """Ranks hang if only some have our NCCL variables, and a webhook that is away leaves pods unwrapped."""
+    return record.run.gpus and record.run.size > 1
+
+
+def _first_start(record: PodRunRecord, waited: float, now: float) -> PodStart:
+    if not _must_agree(record):
+        return PodStart.RUN
+    census = record.generation.census
+    size = record.run.size
+    if census and census.at >= now - waited - rest_seconds(size):
+        if census.unwrapped:
+            return PodStart.PLAIN
+        if census.created >= size:
+            return PodStart.RUN
+    return PodStart.RUN if waited > CREATED_WITHIN + size / _PODS_A_SECOND else PodStart.WAIT
+
+
+def _why_not_resumed(record: PodRunRecord, census: PodCensus, waited: float, now: float) -> str:
+    generation = record.generation
+    if census.is_migrating:  # the job runs, and this pod is the destination
+        return ""
+    if census.unwrapped:
+        return f"pod {census.unwrapped} was not wrapped, and has started without us"
+    # On cgroup v2 that kills cw-standby too, which then can't say that the job has failed by itself.
+    if census.out_of_memory_at > generation.since and not generation.eviction:
+        return "a pod has run out of memory"
+    if not generation.may_have_snapshot:
+        # A Job makes the next pod as soon as the old one is deleted.
+        save_is_due = generation.eviction != "unsaved" and now - census.evicted_at < SIGNAL_COMES_WITHIN
+        return "" if save_is_due else "it has no snapshot"
+    if generation.failures >= MOST_FAILURES:
+        return generation.obstacle or "its restore has failed"
+    could_resume_since = max(now - waited, generation.incomplete_at, generation.since)
+    if census.at - could_resume_since > record.resume_wait:
+        return f"it was not resumed within resume_wait: {generation.obstacle or 'an agent does not answer'}"
+    return ""
+
+
+def at_stop_signal(generation: RunGeneration, now: float) -> RunGeneration:
+    """Note that a pod has got its stop signal, and give up a save that nobody has begun."""
+    if generation.state != "adopted":
+        return generation
+    if not generation.eviction:
+        return replace(generation, eviction="asked", evicted_at=now)
+    if generation.eviction == "asked" and now - generation.evicted_at > SAVE_BEGINS_WITHIN:
+        return replace(generation, eviction="unsaved")
+    return generation
+
+
+def holds_signal(generation: RunGeneration | None) -> bool:
+    return generation is not None and generation.eviction in ("asked", "saving")
+
+
+def at_own_end(generation: RunGeneration) -> RunGeneration:
+    """Note that a rank has exited without a stop signal. In an eviction, it has only lost its peer."""
+    if generation.state != "adopted" or generation.eviction:
+        return generation
+    return replace(generation, state="ended")

@@ -1,0 +1,47 @@
+"""Asks the container runtime what an image would run. Admission can't: that needs the registry's keys."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+
+import grpc
+
+from cw_snapshot.coordinator.standby.driver import kubelet_subset_pb2 as cri
+from cw_snapshot.snapshot.runtimes.bundles import OciBundle
+
+_CRIO_SOCKET = "/run/crio/crio.sock"
+_CALL_SECONDS = 5
+
+
+def entry_point_of(container: OciBundle, *, has_arguments: bool) -> list[str]:
+    """Return the image's ENTRYPOINT, and its CMD unless the pod's `args` replace that.
+
+    :raises OSError: the runtime does not tell.
+    """
+    monitor = container.monitor
+    path = monitor.root / monitor.resolve(monitor.options.get("-address", _CRIO_SOCKET)).lstrip("/")
+    held = os.open(path, os.O_PATH)  # a socket's address holds only 107 bytes
+    try:
+        with grpc.insecure_channel(
+            f"unix:/proc/self/fd/{held}", [("grpc.default_authority", "localhost")]
+        ) as channel:
+            config = json.loads(_image_info(channel, container.id))["imageSpec"]["config"]
+    except (grpc.RpcError, ValueError, LookupError) as error:
+        raise OSError(errno.EIO, f"{container.runtime} does not describe the image: {error!r}") from error
+    finally:
+        os.close(held)
+    return [*(config.get("Entrypoint") or ()), *(() if has_arguments else config.get("Cmd") or ())]
+
+
+def _image_info(channel: grpc.Channel, container: str) -> str:
+    def call(method: str, request: cri.ContainerStatusRequest | cri.ImageStatusRequest) -> bytes:
+        send: grpc.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(f"/runtime.v1.{method}")
+        return send(request.SerializeToString(), _CALL_SECONDS)
+
+    # By its digest: the image's tag may have moved since the container was made.
+    answer = call("RuntimeService/ContainerStatus", cri.ContainerStatusRequest(container_id=container))
+    image = cri.ContainerStatusResponse.FromString(answer).status.image_ref
+    answer = call("ImageService/ImageStatus", cri.ImageStatusRequest(image={"image": image}, verbose=True))
+    return cri.ImageStatusResponse.FromString(answer).info["info"]

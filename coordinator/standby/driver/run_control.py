@@ -1,0 +1,205 @@
+"""Applies the driver's decisions: reads pods and their owners, and writes the records of runs."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.policy.config.parser import PolicyFileError, parse_policy
+from cw_snapshot.coordinator.policy.fleet.reasons import pod_event_text
+from cw_snapshot.coordinator.policy.kubernetes.selection import record_by_policy
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
+from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments, runs_namespace
+from cw_snapshot.coordinator.records.kubernetes.run_record import (
+    PodCensus,
+    PodRun,
+    PodRunRecord,
+    RunGeneration,
+)
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+from cw_snapshot.coordinator.schedulers.kubernetes.events import EventReason, post_event
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import pod_path
+from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.census import census_of
+from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.runs import is_over, member_of
+from cw_snapshot.coordinator.standby.driver import decisions
+from cw_snapshot.coordinator.standby.driver.decisions import PodStart
+
+_log = logging.getLogger(__name__)
+_SYSTEM_INITS = ("init", "systemd")
+"""The programs, such as s6-overlay's, that refuse to run unless they are pid 1."""
+
+
+@dataclass(frozen=True, slots=True)
+class AskingPod:
+    """The container runtime gives the first two fields. The pod claims the others, and may lie."""
+
+    namespace: str
+    name: str
+    command: Sequence[str] = ()
+    run: str = ""
+    """This field and the next two repeat an earlier answer, since the pod's Job may be gone by now."""
+    job: str = ""
+    rank: int = 0
+
+    @property
+    def must_be_first_process(self) -> bool:
+        return bool(self.command) and self.command[0].rpartition("/")[2] in _SYSTEM_INITS
+
+
+@dataclass(frozen=True, slots=True)
+class PodStartOrder:
+    answer: PodStart
+    record: PodRunRecord | None = None
+    rank: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class PodRunControl:
+    """Every method raises a CwError while the API server is away. The pod then asks again.
+
+    :param namespace: the agents'.
+    """
+
+    api: KubernetesApi
+    documents: PodRunDocuments
+    namespace: str
+
+    def start(self, pod: AskingPod, waited: float) -> PodStartOrder:
+        began = runtime.time() - waited
+        if pod.run:
+            record = self.documents.find(pod.namespace, pod.run)
+            if record is None or is_over(record.run, self._read):
+                # Without the chart, its records are gone although the run is not.
+                return PodStartOrder(PodStart.PLAIN if self.is_uninstalled() else PodStart.OVER)
+            return self._decide(pod, record, pod.rank, began)
+        order = self._join(pod)
+        return self._decide(pod, order.record, order.rank, began) if order.record else order
+
+    def holds_signal(self, pod: AskingPod) -> tuple[bool, float]:
+        """Return whether a pod's stop signal is held for a save, and the seconds until it is to ask again."""
+        record = self.documents.find(pod.namespace, pod.run)
+        # Nothing would resume a job that its user deletes.
+        if record is None or is_over(record.run, self._read):
+            return False, 0
+        generation = self.documents.change_generation(
+            pod.namespace, pod.run, pod.job, lambda stored: decisions.at_stop_signal(stored, runtime.time())
+        )
+        return decisions.holds_signal(generation), decisions.rest_seconds(record.run.size)
+
+    def note_end(self, pod: AskingPod) -> None:
+        self.documents.change_generation(pod.namespace, pod.run, pod.job, decisions.at_own_end)
+
+    def note_unasked_start(self, pod: AskingPod) -> None:
+        """Give up the saved work of a run, one of whose pods has started without our answer."""
+        record = self._join(pod).record
+        why = f"pod {pod.name} has got no answer from its node's driver"
+        if record and record.generation.state == "adopted":
+            self.documents.change(
+                pod.namespace, record.run.name, lambda stored: stored and stored.anew(runtime.time(), why)
+            )
+
+    def report(self, pod: AskingPod, reason: UnprotectedReason) -> None:
+        _log.info("pod %s/%s is not protected: %s", pod.namespace, pod.name, reason.code)
+        post_event(
+            self.api,
+            pod.namespace,
+            pod.name,
+            EventReason.UNPROTECTED,
+            pod_event_text(reason),
+            once=reason.code,
+        )
+
+    def is_uninstalled(self) -> bool:
+        """A refusal alone is no proof: an API server that is just starting refuses everybody."""
+        namespace = self._read(f"/api/v1/namespaces/{runs_namespace(self.namespace)}")
+        return namespace is None or bool(namespace["metadata"].get("deletionTimestamp"))
+
+    def _read(self, path: str) -> Any:
+        """Not from the server's cache, to which an owner that was just made would be gone."""
+        return self.api.get(path, dict, cached=False)
+
+    def _join(self, pod: AskingPod) -> PodStartOrder:
+        """Find a new container's run, and make its record. An order without a record is final."""
+        described = self._read(pod_path(pod.namespace, pod.name))
+        # Such a container is about to be stopped. Its command could empty the files of saved work.
+        if described is None or described["metadata"].get("deletionTimestamp"):
+            return PodStartOrder(PodStart.WAIT)
+        read = cache(self._read)
+        member = member_of(described, read)
+        run = member.run
+        if member.reason or is_over(run, read):
+            return PodStartOrder(PodStart.PLAIN)
+
+        def joined(stored: PodRunRecord | None) -> PodRunRecord:
+            if stored and stored.run.template == run.template:
+                return stored
+            new = self._first_record(pod, run, described)
+            if stored is None:
+                return replace(new, generation=RunGeneration(since=runtime.time()))
+            ended = stored.anew(runtime.time(), "its size, image, command or variables were changed")
+            return replace(new, generation=ended.generation, abandoned=ended.abandoned)
+
+        return PodStartOrder(
+            PodStart.WAIT, self.documents.change(run.namespace, run.name, joined), member.rank
+        )
+
+    def _first_record(self, pod: AskingPod, run: PodRun, described: Any) -> PodRunRecord:
+        if pod.must_be_first_process:
+            return PodRunRecord(run, UnprotectedReason("init-system"))
+        config = self._read(f"/api/v1/namespaces/{self.namespace}/configmaps/policy") or {}
+        try:
+            policies = parse_policy(config.get("data", {}).get("policy.yaml", ""), Path("policy.yaml"))
+        except PolicyFileError:
+            return PodRunRecord(run, UnprotectedReason("not-selected", "the policy file is not valid"))
+        return record_by_policy(run, described, policies)
+
+    def _decide(self, pod: AskingPod, record: PodRunRecord, rank: int, began: float) -> PodStartOrder:
+        census = self._census(record)
+        answer = PodStart.WAIT
+        is_anew = False
+
+        def decided(stored: PodRunRecord | None) -> PodRunRecord | None:
+            nonlocal answer, is_anew
+            if stored is None:
+                return None
+            now = runtime.time()
+            counted = decisions.with_census(stored, census) if census else stored
+            decision = decisions.decide_start(counted, now - began, now)
+            answer = decision.answer
+            is_anew = decision.record.job != stored.job
+            return decision.record
+
+        stored = self.documents.change(pod.namespace, record.run.name, decided)
+        if stored is None:
+            return PodStartOrder(PodStart.WAIT)
+        if is_anew and stored.generation.why_anew:
+            text = f"{stored.run.title} starts from the beginning: {stored.generation.why_anew}"
+            _log.warning("namespace %s: %s", pod.namespace, text)
+            post_event(self.api, pod.namespace, pod.name, EventReason.STARTED_ANEW, text)
+        return PodStartOrder(answer, stored, rank)
+
+    def _census(self, record: PodRunRecord) -> PodCensus | None:
+        """List the run's pods, unless another pod's driver has just begun to."""
+        now = runtime.time()
+        run = record.run
+        if not decisions.needs_census(record, now):
+            return None
+
+        def claimed(stored: RunGeneration) -> RunGeneration:
+            is_first = stored.census_claimed_at == record.generation.census_claimed_at
+            return replace(stored, census_claimed_at=now) if is_first else stored
+
+        generation = self.documents.change_generation(run.namespace, run.name, record.job, claimed)
+        if generation is None or generation.census_claimed_at != now:
+            return None
+        return self.api.get(
+            pod_path(run.namespace),
+            lambda pods: census_of(pods["items"], now),
+            cached=False,
+            labelSelector=run.selector,
+        )

@@ -1,0 +1,177 @@
+"""Answers the wrapped pods of this node. native/standby/pod.c asks."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import socket
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.node import local_socket
+from cw_snapshot.coordinator.node.gpu import choice
+from cw_snapshot.coordinator.node.quotas.question_server import QuestionServer
+from cw_snapshot.coordinator.records.directory import make_private_dir
+from cw_snapshot.coordinator.records.jobs.ids import shorten_id
+from cw_snapshot.coordinator.records.jobs.local import check_name
+from cw_snapshot.coordinator.records.jobs.standbys import builds_registry
+from cw_snapshot.coordinator.records.kubernetes.run_record import PodRunRecord
+from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
+from cw_snapshot.coordinator.standby.driver.decisions import PodStart, rest_seconds
+from cw_snapshot.coordinator.standby.driver.entry_point import entry_point_of
+from cw_snapshot.coordinator.standby.driver.run_control import AskingPod, PodRunControl, PodStartOrder
+from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES
+from cw_snapshot.coordinator.standby.service import clock_library_for, install_standby, libraries_for
+from cw_snapshot.errors import CwError, UsageError
+from cw_snapshot.snapshot import wall_clock
+from cw_snapshot.snapshot.files.container.areas import WRAPPED_POD_MOUNT
+from cw_snapshot.snapshot.files.library_builds import BUILDS, CURRENT, LibraryBuilds
+from cw_snapshot.snapshot.files.temporary.locations import environment_of
+from cw_snapshot.snapshot.gpu.environment import with_libraries
+from cw_snapshot.snapshot.kernel import rseq
+from cw_snapshot.snapshot.native import native_dir
+from cw_snapshot.snapshot.runtimes import lookup
+
+_log = logging.getLogger(__name__)
+MOST_OF_CONTAINER = 4
+_HEAD = re.compile(r"1 (command|start|term|ended|no-agent|started) ([0-9]{1,9})")
+_PIECE_BYTES = MAX_MESSAGE_BYTES - len("item ")
+
+
+@dataclass(frozen=True, slots=True)
+class DriverQuestion:
+    kind: str
+    number: int
+    pod: AskingPod
+    has_jax: bool
+
+
+def parse_question(message: bytes, namespace: str, pod: str) -> DriverQuestion:
+    """:raises UsageError, InvalidNameError: it is not valid. The container controls every byte."""
+    first, *rest = message.decode(errors="replace").split("\0")
+    fields = [field.partition("=")[::2] for field in rest]
+    given = dict(fields)
+    head = _HEAD.fullmatch(first)
+    rank = given.get("node-rank", "0")
+    if head is None or not re.fullmatch("[0-9]{1,4}", rank):
+        raise UsageError(what="the driver does not know this question")
+    asking = AskingPod(
+        namespace,
+        pod,
+        command=[value for name, value in fields if name == "command"],
+        run=check_name("run", given["run"]) if "run" in given else "",
+        job=shorten_id(f"{namespace}.{given.get('job-id', '')}"),
+        rank=int(rank),
+    )
+    return DriverQuestion(head[1], int(head[2]), asking, "has-jax" in given)
+
+
+@dataclass(frozen=True, slots=True)
+class PodDriver:
+    settings: Settings
+    control: PodRunControl
+    node: str
+
+    def serve(self, folder: Path) -> None:
+        """Fill the folder that wrapped pods mount, and answer them until this process ends."""
+        listener = local_socket.listen(folder / "pod/driver.sock")
+        install_standby(folder / "pod")
+        # The agent's build stays the current one, since the agent must be able to take the jobs that load it.
+        if not (folder / BUILDS / CURRENT).exists():
+            LibraryBuilds.publish(
+                make_private_dir(builds_registry(self.settings.state_dir)), folder, native_dir()
+            )
+        QuestionServer("a pod", self._serve, local_socket.credentials, MOST_OF_CONTAINER).start(listener)
+
+    def _serve(self, connection: socket.socket) -> None:
+        message = connection.recv(MAX_MESSAGE_BYTES)
+        peer = local_socket.peer_of(connection)
+        container = lookup.bundle_of_pid(peer.pid)
+        peer.confirm()
+        if container is None or not container.pod:
+            _log.warning("pid %d is in no pod of containerd or CRI-O, and runs unprotected", peer.pid)
+            _send(connection, PodStart.PLAIN)
+            return
+        question = parse_question(message, container.namespace, container.pod)
+        if question.kind == "command":
+            _send(connection, "command", entry_point_of(container, has_arguments=bool(question.number)))
+            return
+        try:
+            _send(connection, *self._answer(question, peer.pid))
+        except CwError:
+            if not self.control.is_uninstalled():
+                raise
+            _send(connection, "pass" if question.kind == "term" else _unprotected_start(question.pod))
+
+    def _answer(self, question: DriverQuestion, pid: int) -> tuple[str, list[str]]:
+        pod = question.pod
+        if question.kind == "start":
+            return self._start(question, self.control.start(pod, question.number), pid)
+        if question.kind == "term":
+            holds, rest = self.control.holds_signal(pod)
+            return f"hold {rest}" if holds else "pass", []
+        if question.kind == "ended":
+            self.control.note_end(pod)
+        elif question.kind == "started":
+            self.control.note_unasked_start(pod)
+        else:
+            self.control.report(pod, UnprotectedReason("no-agent", self.node))
+        return "noted", []
+
+    def _start(self, question: DriverQuestion, order: PodStartOrder, pid: int) -> tuple[str, list[str]]:
+        pod = question.pod
+        record = order.record
+        if order.answer is not PodStart.WAIT and not pod.run:
+            _log.info("pod %s/%s: %s %s", pod.namespace, pod.name, order.answer, record.job if record else "")
+        if order.answer is PodStart.PLAIN or pod.must_be_first_process:
+            return _unprotected_start(pod), []
+        if record is None:
+            return order.answer, []
+        items = _options(record, order.rank)
+        if order.answer is PodStart.RUN:
+            environment = environment_of(pid)
+            variables = self._variables(record, order.rank, pid, environment, has_jax=question.has_jax)
+            items += [f"{name}={value}" for name, value in variables.items() - environment.items()]
+        return f"{order.answer} {rest_seconds(record.run.size)}", items
+
+    def _variables(
+        self, record: PodRunRecord, rank: int, pid: int, environment: Mapping[str, str], *, has_jax: bool
+    ) -> dict[str, str]:
+        """Return the job's environment with what takes need. It is the same whichever agents are away."""
+        folder = Path(WRAPPED_POD_MOUNT)
+        variables = {**environment, **rseq.job_variables(environment)}
+        if has_jax and record.run.size > 1:
+            variables.setdefault(wall_clock.VARIABLE, "jaxlib")
+        if variables.get(wall_clock.VARIABLE):
+            variables = wall_clock.with_library(variables, clock_library_for(pid, folder, self.settings))
+        if not record.run.gpus:
+            return variables
+        variables |= choice.job_variables(record.job, rank, variables, {})
+        return with_libraries(variables, libraries_for(pid, folder, self.settings))
+
+
+def _unprotected_start(pod: AskingPod) -> PodStart:
+    """Others stay below cw-standby, which ends them after their own grace period."""
+    return PodStart.EXEC if pod.must_be_first_process else PodStart.PLAIN
+
+
+def _options(record: PodRunRecord, rank: int) -> list[str]:
+    """Return what a manifest would have given cw-standby. The driver ends the wait, and not the agent."""
+    run = record.run
+    options = [
+        f"--run={run.name}",
+        f"--job-id={record.short_id}",
+        f"--nnodes={run.size}",
+        f"--node-rank={rank}",
+    ]
+    return [*options, "--require-proof", "--wait=1d", *["--stay"] * (run.size > 1), *["--gpu"] * run.gpus]
+
+
+def _send(connection: socket.socket, answer: str, items: Sequence[str] = ()) -> None:
+    for item in map(os.fsencode, items):
+        for offset in range(0, len(item) or 1, _PIECE_BYTES):
+            connection.send((b"more " if offset else b"item ") + item[offset : offset + _PIECE_BYTES])
+    connection.send(answer.encode())

@@ -1,0 +1,179 @@
+"""Starts the command of a standby whose job has no snapshot, with what its takes will need."""
+
+from __future__ import annotations
+
+import re
+import signal
+from collections.abc import Sequence
+from dataclasses import replace
+
+from cw_snapshot.coordinator.node.gpu import choice
+from cw_snapshot.coordinator.node.gpu.stored_verdicts import THIS_NODE, holding_here
+from cw_snapshot.coordinator.node.jobs.set_aside import put_back_in_container
+from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
+from cw_snapshot.coordinator.node.same_step.injection import with_hooks, zone_variables
+from cw_snapshot.coordinator.policy.jobs.starts import mirror_policy, same_step_policy
+from cw_snapshot.coordinator.protocol.messages.mirror import with_mirror
+from cw_snapshot.coordinator.protocol.messages.same_step import with_same_step
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.directory import job_lock
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.local import new_record
+from cw_snapshot.coordinator.records.jobs.standbys import Standby, container_log
+from cw_snapshot.coordinator.standby.client import StandbyClient, send
+from cw_snapshot.coordinator.standby.request import MAX_MESSAGE_BYTES
+from cw_snapshot.coordinator.standby.service import clock_library_for, libraries_for
+from cw_snapshot.errors import CwError, UsageError
+from cw_snapshot.snapshot import wall_clock
+from cw_snapshot.snapshot.gpu.environment import with_libraries
+from cw_snapshot.snapshot.kernel import rseq
+from cw_snapshot.snapshot.process.launch import LaunchedTree, host_pid
+
+
+def gpu_choice(caller: StandbyClient, nodes: Sequence[str]) -> dict[str, str]:
+    """Return the labels that `--gpu` adds for a job whose trees start on these nodes."""
+    if not caller.request.gpu:
+        return {}
+    if caller.alone:
+        verdicts = {THIS_NODE: holding_here(caller.settings)}
+    else:
+        from cw_snapshot.coordinator.cluster.gpu_nodes import verdicts_of  # gRPC is slow to import
+        from cw_snapshot.coordinator.standby.peers import cluster_of
+
+        verdicts = verdicts_of(cluster_of(caller), nodes)
+    return choice.choose(caller.request.labels, verdicts, len(nodes), caller.settings)
+
+
+def with_its_mirror(caller: StandbyClient, standbys: Sequence[Standby], job: ClusterJob) -> ClusterJob:
+    """Set up the mirror that a container or else a policy asks for, and return the job with its label.
+
+    :raises CwError: a container asks for it, and the job can't have it. A policy keeps no job from starting.
+    """
+    from cw_snapshot.coordinator.standby import peers
+
+    asked = max(standby.mirror for standby in standbys)
+    labels = standbys[0].target.labels
+    budget = asked or mirror_policy(caller.settings, job.id, labels, caller.container.namespace)
+    if not budget:
+        return job
+    mirrored = replace(job, labels=with_mirror(job.labels, budget))
+    try:
+        if len(set(job.nodes)) < 2:
+            raise UsageError(what=f"--mirror needs another node, and all containers are on {job.nodes[0]}")
+        peers.set_up_mirror(caller, mirrored)
+    except CwError as error:
+        if asked:
+            raise
+        caller.log(f"warning: the job starts without the mirror that its policy asks for: {error.message}")
+        return job
+    caller.log(f"the mirror may use {budget >> 20} MiB on each node")
+    return mirrored
+
+
+def gets_hook(caller: StandbyClient, standbys: Sequence[Standby]) -> bool:
+    """Return whether the job starts with the same-step hook. All trees get it or none, since ranks that have
+    it wait for all others at each step.
+
+    :raises UsageError: one container asks for it, and another can't have it.
+    """
+    asked = any(standby.same_step for standby in standbys)
+    unable = [f"rank {standby.tree} on {standby.node}" for standby in standbys if standby.same_step is None]
+    if unable:
+        if asked:
+            what = "--same-step needs --stay in all containers, and agents of this version"
+            raise UsageError(what=what, evidence=unable[:8])
+        return False
+    if asked:
+        return True
+    labels = standbys[0].target.labels
+    namespace = caller.container.namespace
+    policy = same_step_policy(caller.settings, caller.job, labels, namespace)
+    if policy:
+        caller.log(f"policy {policy} turns on --same-step")
+    return bool(policy)
+
+
+def start_command(
+    caller: StandbyClient,
+    why: str,
+    incarnation: int,
+    gpu: dict[str, str],
+    *,
+    early: bool,
+    hook: bool,
+    mirror: int = 0,
+) -> None:
+    """Have the standby fork the job's command, record the job, and only then let it run.
+
+    :param incarnation: the job's. As in a restore, the trees of several containers all get it, even on a node
+        that has used the number: policies take a tree with another for a different run of the job.
+    :param gpu: the labels that `--gpu` has chosen.
+    """
+    job = caller.job
+    store = caller.store
+    peer = caller.peer
+    target = caller.standby.target
+    trail = audit.action(caller.settings, "run", job=job, owner=target.owner)
+    with trail, job_lock(store.lock_path(job), job):
+        unused, own = store.next_incarnation(job, incarnation)
+        for line in put_back_in_container(job, peer.pid, caller.container, caller.request.command):
+            caller.log(f"note: {line}")
+        variables = _variables(caller, gpu, early=early, hook=hook, mirror=mirror)
+        for name, value in variables.items() - caller.environment.items():
+            send(caller.connection, f"env {name}={value}")
+        send(caller.connection, "fork")
+        forked = re.fullmatch(rb"forked ([0-9]{1,7})", caller.connection.recv(MAX_MESSAGE_BYTES))
+        if not forked:
+            raise UsageError(what="cw-standby did not start the job's command")
+        root = int(forked[1])
+        host_pid(peer.pid, root)  # it must be its own child
+        record = new_record(
+            job,
+            unused if caller.alone else incarnation,
+            LaunchedTree(peer.pid, peer.starttime, root),
+            root=root,
+            command=caller.request.command,
+            folder="",
+            log=container_log(own),
+            status=own / "status.json",
+            labels=with_mirror(with_same_step(target.labels | gpu, on=hook), mirror),
+            ends=target.ends,
+            owner=target.owner,
+            standby=caller.key,
+            start_findings=caller.findings,
+        )
+        store.save(record)
+    caller.warn(caller.findings)
+    for line in choice.describe(job, record.labels):
+        caller.log(line)
+    caller.log(f"{job} starts from the beginning: {why}")
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the standby hangs up now, and our holds must be released
+    send(caller.connection, "go")
+    start_watcher(store, record, caller.settings, caller.environment, gpu=caller.request.gpu)
+
+
+def _variables(
+    caller: StandbyClient, gpu: dict[str, str], *, early: bool, hook: bool, mirror: int = 0
+) -> dict[str, str]:
+    """Return the job's environment, with the variables added that takes need.
+
+    :param early: whether to set NCCL_RUNTIME_CONNECT=0 for a GPU job. True only if the agents of all trees
+        can set it, because ranks that differ in it hang.
+    """
+    variables = caller.environment | rseq.job_variables(caller.environment)
+    labels = with_mirror(with_same_step(caller.request.labels | gpu, on=hook), mirror)
+    variables = with_hooks(variables, labels, caller.request.folder)
+    if mirror:
+        from cw_snapshot.coordinator.standby import peers
+
+        variables |= zone_variables(labels, peers.zone_of_node(caller))
+    if caller.request.hide_gap:
+        variables[wall_clock.VARIABLE] = caller.request.hide_gap
+    if variables.get(wall_clock.VARIABLE):
+        library = clock_library_for(caller.peer.pid, caller.request.folder, caller.settings)
+        variables = wall_clock.with_library(variables, library)
+    if not caller.request.gpu:
+        return variables
+    added = choice.job_variables(caller.job, caller.request.tree, variables, labels)
+    variables |= {name: value for name, value in added.items() if early or name != "NCCL_RUNTIME_CONNECT"}
+    return with_libraries(variables, libraries_for(caller.peer.pid, caller.request.folder, caller.settings))

@@ -1,0 +1,1 @@
+"""The agent's part for pods that admission has wrapped (docs/internals/unchanged-pods.md)."""

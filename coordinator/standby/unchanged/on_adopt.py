@@ -1,0 +1,108 @@
+"""Handles the request `adopt`: a wrapped pod has started its command, which is to become a tree.
+
+The standby repeats the request until it gets `done`, so every step may be repeated.
+"""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.node.gpu import choice
+from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.records.directory import job_lock
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.records.jobs.local import JobRecord, new_record, now_text
+from cw_snapshot.coordinator.records.jobs.standbys import container_log
+from cw_snapshot.coordinator.standby.admission import admit
+from cw_snapshot.coordinator.standby.client import StandbyClient, send
+from cw_snapshot.coordinator.standby.pod_hosts import PodHosts
+from cw_snapshot.coordinator.standby.unchanged.run_notes import change_generation, noting_obstacle
+from cw_snapshot.snapshot.process.launch import LaunchedTree, host_pid
+
+
+def handle_adopt(caller: StandbyClient) -> None:
+    """Record the pod's tree. That of rank 0 also records the job, once all its trees are recorded."""
+    with noting_obstacle(caller):
+        admit(caller)
+        view = caller.own_tree()
+        tree = view.record if view else _record_tree(caller)
+        send(caller.connection, "recorded")
+        nodes = _wait_for_trees(caller) if caller.tree == 0 else None
+        if nodes:
+            _record_job(caller, tree, nodes)
+    send(caller.connection, "done")
+
+
+def _record_tree(caller: StandbyClient) -> JobRecord:
+    job = caller.job
+    peer = caller.peer
+    request = caller.request
+    target = caller.standby.target
+    host_pid(peer.pid, request.number)  # it must be its own child
+    if request.stay:
+        caller.standbys.mark_staying(caller.key, request.trees)
+    trail = audit.action(caller.settings, "run", job=job, owner=target.owner)
+    with trail, job_lock(caller.store.lock_path(job), job):
+        unused, folder = caller.store.next_incarnation(job)
+        record = new_record(
+            job,
+            unused if caller.alone else 0,
+            LaunchedTree(peer.pid, peer.starttime, request.number),
+            root=request.number,
+            command=request.command,
+            folder="",
+            log=container_log(folder),
+            status=folder / "status.json",
+            labels=choice.as_gpu_job(target.labels) if request.gpu else target.labels,
+            owner=target.owner,
+            standby=caller.key,
+            start_findings=caller.findings,
+        )
+        caller.store.save(record)
+    start_watcher(caller.store, record, caller.settings, caller.environment, gpu=request.gpu)
+    return record
+
+
+def _wait_for_trees(caller: StandbyClient) -> list[str] | None:
+    """Return the node of each tree; None if the generation is adopted already, or over."""
+    began = runtime.monotonic()
+    while True:
+        caller.peer.confirm()
+        generation = change_generation(caller, lambda stored: stored)
+        if generation is None or generation.state != "starting":
+            return None
+        if caller.alone:
+            return [caller.node]
+        from cw_snapshot.coordinator.standby.peers import running_trees  # gRPC is slow to import
+
+        trees = running_trees(caller)
+        # A pod that is being replaced may still run beside its successor.
+        if [tree for tree, _ in trees] == list(range(caller.request.trees)):
+            return [node for _, node in trees]
+        runtime.sleep(deadlines.adoption_poll_seconds(runtime.monotonic() - began))
+
+
+def _record_job(caller: StandbyClient, tree: JobRecord, nodes: list[str]) -> None:
+    # First, so that no snapshot exists whose restore would not ask these nodes (P10).
+    hosts = PodHosts.read(caller.settings, caller.job)
+    if hosts:
+        hosts.replace(nodes, caller.place)
+    if not caller.alone:
+        record = ClusterJob(
+            caller.job,
+            0,
+            nodes,
+            tree.command,
+            now_text(),
+            labels=tree.labels,
+            owner=tree.owner,
+            start_findings=caller.findings,
+            kind="containers",
+            should_run=True,
+        )
+        with caller.records.cluster.lock(caller.job):
+            caller.records.cluster.save(record)
+    change_generation(caller, lambda stored: replace(stored, state="adopted", census=None, obstacle=""))

@@ -1,0 +1,89 @@
+{{- if and .Values.protect (not (include "admission-policy-api" .)) }}
+{{- /* An upgrade keeps the certificate. With a new one, pods stay unwrapped until the webhook has restarted. */}}
+{{- $tls := (lookup "v1" "Secret" "cw-snapshot" "webhook").data }}
+{{- if not $tls }}
+  {{- $made := genSelfSignedCert "webhook" nil (list "webhook.cw-snapshot.svc") 36500 }}
+  {{- $tls = dict "tls.crt" (b64enc $made.Cert) "tls.key" (b64enc $made.Key) }}
+{{- end }}
+# Wraps the pods of labelled namespaces, where Kubernetes has no MutatingAdmissionPolicy. It can't block a pod.
+apiVersion: admissionregistration.k8s.io/v1
+kind: MutatingWebhookConfiguration
+metadata: {name: cw-snapshot-protect}
+webhooks:
+  - name: webhook.cw-snapshot.svc
+    failurePolicy: Ignore
+    # While it hangs, this is what each pod's creation costs. A controller makes its first pods one by one.
+    timeoutSeconds: 2
+    sideEffects: None
+    admissionReviewVersions: [v1]
+    namespaceSelector: {matchLabels: {cw-snapshot/protect: "true"}}
+    rules: [{apiGroups: [""], apiVersions: [v1], operations: [CREATE], resources: [pods]}]
+    clientConfig:
+      service: {name: webhook, namespace: cw-snapshot}
+      caBundle: {{ index $tls "tls.crt" }}
+---
+apiVersion: v1
+kind: Secret
+metadata: {name: webhook, namespace: cw-snapshot}
+type: kubernetes.io/tls
+data: {{ toJson $tls }}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: webhook, namespace: cw-snapshot}
+spec:
+  selector: {app.kubernetes.io/name: cw-snapshot-webhook}
+  ports: [{port: 443, targetPort: https}]
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: webhook, namespace: cw-snapshot}
+spec:
+  # A drain makes new pods just when it may evict one of these.
+  replicas: 2
+  selector: {matchLabels: {app.kubernetes.io/name: cw-snapshot-webhook}}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: cw-snapshot-webhook}
+      annotations: {checksum/certificate: {{ index $tls "tls.crt" | sha256sum | quote }}}
+    spec:
+      automountServiceAccountToken: false
+      enableServiceLinks: false
+      imagePullSecrets: {{ .Values.imagePullSecrets | default list | toJson }}
+      priorityClassName: {{ .Values.priorityClassName | default "system-node-critical" | quote }}
+      nodeSelector: {kubernetes.io/os: linux}
+      tolerations: [{key: nvidia.com/gpu, operator: Exists}]
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {matchLabels: {app.kubernetes.io/name: cw-snapshot-webhook}}
+      containers:
+        - name: webhook
+          image: {{ quote .Values.image }}
+          {{- with .Values.imagePullPolicy }}
+          imagePullPolicy: {{ quote . }}
+          {{- end }}
+          # The kubelet's port number, which the firewalls of private clusters leave open for the API server.
+          args: [kubernetes-webhook, --port=10250, --save-seconds={{ include "save-seconds" . }}, /certificate]
+          ports: [{name: https, containerPort: 10250}]
+          readinessProbe: {tcpSocket: {port: https}, periodSeconds: 2}
+          # The API server calls a deleted pod until it has heard of the deletion.
+          lifecycle: {preStop: {sleep: {seconds: 5}}}
+          resources: {requests: {cpu: 50m, memory: 64Mi}}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+            seccompProfile: {type: RuntimeDefault}
+          volumeMounts: [{name: certificate, mountPath: /certificate, readOnly: true}]
+      volumes: [{name: certificate, secret: {secretName: webhook}}]
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: webhook, namespace: cw-snapshot}
+spec:
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector: {matchLabels: {app.kubernetes.io/name: cw-snapshot-webhook}}
+{{- end }}

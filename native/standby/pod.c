@@ -1,0 +1,262 @@
+/* The questions of a wrapped pod to the node's driver, which decides for all pods of a run.
+ *
+ * Invariant: a first start waits for no agent, and no silence of the driver lasts for ever.
+ */
+#define _GNU_SOURCE
+#include "pod.h"
+
+#include "jax.h"
+
+#include <errno.h>
+#include <poll.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/mman.h>
+#include <unistd.h>
+
+/* In seconds. The driver has just mounted our folder, so one that is silent is most likely being replaced. */
+enum { DRIVER_AWAY = 120, ANSWER = 15, HURRIED_ANSWER = 3, AGENT_AWAY = 10, OFFER_AGAIN = 2, LONGEST_REST = 300 };
+
+struct words {
+	char **all; /* ended by NULL */
+	size_t count;
+};
+
+static struct words variables;
+static struct {
+	enum pod_start answer;
+	int is_unasked; /* the command has started without an answer, and the driver does not know yet */
+	double began, heard, next;
+} start;
+static struct {
+	int agent, is_recorded, is_done, has_complained;
+	double began, next, rest;
+} offer = { .agent = -1 };
+static struct {
+	double came, next, agent_seen, delivered;
+} stop;
+
+static void append(struct words *list, const char *word)
+{
+	list->all = realloc(list->all, (list->count + 2) * sizeof(char *));
+	if (!list->all || !(list->all[list->count++] = strdup(word)))
+		exit(EXIT_ABORTED);
+	list->all[list->count] = NULL;
+}
+
+static void clear(struct words *list)
+{
+	while (list->count)
+		free(list->all[--list->count]);
+}
+
+static int is_readable(int fd, int seconds)
+{
+	return poll(&(struct pollfd){ .fd = fd, .events = POLLIN }, 1, seconds * 1000) > 0;
+}
+
+/* Return the driver's answer, or "" if there is none. The `item`s before it replace what `items` holds. */
+static const char *ask(const struct options *o, const char *question, int number, int seconds, struct words *items)
+{
+	int driver = cw_send_request_to(o->driver_socket, o, question, number);
+	const char *answer = "";
+
+	if (driver < 0) /* A security module does not change its mind. */
+		return errno == EACCES ? "plain" : "";
+	if (items)
+		clear(items);
+	for (char *word; !*answer && is_readable(driver, seconds) && (word = cw_receive(driver));) {
+		if (items && !strncmp(word, "item ", 5)) {
+			append(items, word + 5);
+		} else if (items && items->count && !strncmp(word, "more ", 5)) {
+			char **last = &items->all[items->count - 1], *shorter = *last;
+			if (asprintf(last, "%s%s", shorter, word + 5) < 0)
+				exit(EXIT_ABORTED);
+			free(shorter);
+		} else if (strncmp(word, "note ", 5)) {
+			answer = word;
+		}
+	}
+	close(driver);
+	return answer;
+}
+
+int cw_pod_find_command(struct options *o)
+{
+	static struct words command;
+
+	if (o->needs_entry_point) {
+		if (strcmp(ask(o, "command", o->command[0] != NULL, ANSWER, &command), "command")) {
+			if (cw_now() < start.began + DRIVER_AWAY)
+				return 0;
+			cw_log("the node's driver does not tell this image's entry point.\n"
+			       "Fix: check `kubectl logs -n cw-snapshot` of that driver, or give the pod a `command`.");
+			exit(EXIT_ABORTED);
+		}
+		for (char **word = o->command; *word; word++)
+			append(&command, *word);
+		if (!command.count) {
+			cw_log("neither the pod nor its image has a command");
+			exit(127);
+		}
+		o->command = command.all;
+	}
+	if (cw_may_use_jax(o->command[0]))
+		cw_add_field(o, "has-jax", "");
+	/* Only for display, so a long one may be cut. The other half is for the driver's options. */
+	for (char **word = o->command; *word && o->size + strlen(*word) < MESSAGE / 2; word++)
+		cw_add_field(o, "command", *word);
+	o->own_size = o->size;
+	return 1;
+}
+
+void cw_pod_begin_wait(void)
+{
+	start.answer = POD_UNDECIDED;
+	start.began = start.heard = start.next = cw_now();
+}
+
+/* Each item is `--NAME=VALUE`, an option for the agent, or else a variable. */
+static void apply(struct options *o, const struct words *items)
+{
+	o->size = o->own_size;
+	o->stay = 0;
+	clear(&variables);
+	for (size_t i = 0; i < items->count; i++) {
+		char *item = items->all[i];
+		if (strncmp(item, "--", 2)) {
+			append(&variables, item);
+			continue;
+		}
+		const char *name = strsep(&item, "=") + 2;
+		cw_add_field(o, name, item ?: "");
+		o->stay |= !strcmp(name, "stay");
+	}
+}
+
+enum pod_start cw_pod_start(struct options *o)
+{
+	static const char *const names[] = { "wait", "run", "plain", "exec", "resume", "over" };
+	static struct words items;
+	char name[8] = "";
+	double rest = 0;
+
+	if ((start.answer != POD_UNDECIDED && start.answer != POD_RESUME) || cw_now() < start.next)
+		return start.answer;
+	sscanf(ask(o, "start", (int)(cw_now() - start.began), ANSWER, &items), "%7s %lf", name, &rest);
+	start.next = cw_now() + rest;
+	for (enum pod_start answer = POD_UNDECIDED; answer <= POD_OVER; answer++) {
+		if (strcmp(name, names[answer]))
+			continue;
+		start.heard = cw_now();
+		if (answer != POD_UNDECIDED)
+			apply(o, &items);
+		return start.answer = answer;
+	}
+	/* A pod that belongs to a run has saved work, and only the driver can give that up for all ranks. */
+	if (o->size == o->own_size && cw_now() > start.heard + DRIVER_AWAY) {
+		cw_log("the node's driver does not say whether this job has a snapshot. The job starts unprotected");
+		start.answer = POD_PLAIN;
+		start.is_unasked = 1;
+	}
+	return start.answer;
+}
+
+void cw_pod_set_variables(void)
+{
+	for (size_t i = 0; i < variables.count; i++)
+		putenv(variables.all[i]);
+}
+
+static void read_agents_answer(void)
+{
+	char *word = cw_receive_quietly(offer.agent); /* a job's output stays its own */
+
+	if (word) {
+		offer.is_recorded |= !strcmp(word, "recorded");
+		offer.is_done |= !strcmp(word, "done");
+		offer.has_complained = 1; /* an agent that answers says itself what is wrong */
+		return;
+	}
+	close(offer.agent);
+	offer.agent = -1;
+	/* Each offer costs the agent a process. */
+	offer.rest = offer.rest < LONGEST_REST / 2 ? 2 * offer.rest + OFFER_AGAIN : LONGEST_REST;
+	offer.next = cw_now() + offer.rest;
+}
+
+void cw_pod_offer(struct options *o, pid_t child)
+{
+	if (start.is_unasked && cw_now() > start.next) { /* or a later pod would go back to the old snapshot */
+		start.is_unasked = !*ask(o, "started", 0, HURRIED_ANSWER, NULL);
+		start.next = cw_now() + ANSWER;
+	}
+	if (start.answer != POD_RUN || !child)
+		return;
+	offer.began = offer.began ?: cw_now();
+	while (offer.agent >= 0 && is_readable(offer.agent, 0))
+		read_agents_answer();
+	if (offer.is_done || stop.came)
+		return;
+	if (offer.agent < 0 && cw_now() >= offer.next) {
+		offer.agent = cw_send_request(o, "adopt", child);
+		offer.next = cw_now() + OFFER_AGAIN;
+	}
+	double patience = offer.agent < 0 ? AGENT_AWAY : DRIVER_AWAY;
+	if (!offer.has_complained && cw_now() > offer.began + patience) {
+		offer.has_complained = 1;
+		ask(o, "no-agent", 0, 0, NULL);
+	}
+}
+
+int cw_pod_end_offer(void)
+{
+	while (offer.agent >= 0 && is_readable(offer.agent, 0))
+		read_agents_answer();
+	int is_recorded = offer.is_recorded;
+	if (offer.agent >= 0)
+		close(offer.agent);
+	memset(&offer, 0, sizeof(offer));
+	offer.agent = -1;
+	return is_recorded;
+}
+
+int cw_pod_holds_signal(struct options *o, int has_agent)
+{
+	double rest = 1;
+
+	if (!stop.came || has_agent)
+		stop.agent_seen = cw_now();
+	stop.came = stop.came ?: cw_now();
+	if (stop.delivered || start.answer == POD_PLAIN || (start.answer == POD_RUN && !offer.is_recorded))
+		return 0;
+	if (cw_now() > stop.came + o->grace || cw_now() > stop.agent_seen + AGENT_AWAY)
+		return 0;
+	if (cw_now() < stop.next)
+		return 1;
+	const char *answer = ask(o, "term", 0, HURRIED_ANSWER, NULL);
+	sscanf(answer, "hold %lf", &rest);
+	stop.next = cw_now() + rest;
+	/* Without an answer the agent may still save the job, and a save too many does no harm. */
+	return strncmp(answer, "pass", 4) != 0;
+}
+
+void cw_pod_note_delivery(void)
+{
+	if (stop.delivered)
+		return;
+	stop.delivered = cw_now();
+	memfd_create("cw-terminating", MFD_CLOEXEC); /* coordinator/node/jobs/pod_refusals.py looks for it */
+}
+
+int cw_pod_is_overdue(const struct options *o)
+{
+	return stop.delivered && cw_now() > stop.delivered + o->own_grace;
+}
+
+void cw_pod_note_end(struct options *o)
+{
+	if (start.answer != POD_PLAIN)
+		ask(o, "ended", 0, HURRIED_ANSWER, NULL);
+}

@@ -1,0 +1,64 @@
+"""`cw-snapshot kubernetes-driver`: what wrapped pods need on every node, with or without an agent."""
+
+from __future__ import annotations
+
+import signal
+from pathlib import Path
+
+import click
+
+from cw_snapshot.cli.base.command import CommandContext, command, note, settings_options
+from cw_snapshot.cli.base.path_option import GivenPath
+from cw_snapshot.errors import ExitCode
+
+
+@command("kubernetes-driver", ExitCode.REFUSED)
+@click.option("--node", required=True, metavar="NAME", help="This node's name in Kubernetes.")
+@click.option("--namespace", required=True, metavar="NAME", help="The namespace of the agents.")
+@click.option(
+    "--standby-dir", required=True, type=GivenPath(), metavar="DIR", help="The agent's --standby-dir."
+)
+@click.option(
+    "--read-only-dir",
+    required=True,
+    type=GivenPath(),
+    metavar="DIR",
+    help="The same folder, mounted read-only.",
+)
+@click.option(
+    "--kubelet-dir", required=True, type=GivenPath(), metavar="DIR", help="The kubelet's --root-dir."
+)
+@settings_options()
+def kubernetes_driver_command(
+    context: CommandContext,
+    node: str,
+    namespace: str,
+    standby_dir: Path,
+    read_only_dir: Path,
+    kubelet_dir: Path,
+) -> None:
+    """Mount cw-standby into the pods of labelled namespaces, and tell them whether to start or resume.
+
+    The chart runs this CSI driver on every node, until SIGTERM. The log goes to stderr; --json has no effect.
+
+    \b
+    cw-snapshot kubernetes-driver --node n1 --namespace cw-snapshot --standby-dir /opt/cws \\
+        --read-only-dir /opt/cws-read-only --kubelet-dir /var/lib/kubelet
+    """
+    from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
+    from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments, runs_namespace
+    from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
+    from cw_snapshot.coordinator.standby.driver.csi import StandbyVolume, serve_kubelet
+    from cw_snapshot.coordinator.standby.driver.run_control import PodRunControl
+    from cw_snapshot.coordinator.standby.driver.service import PodDriver
+
+    api = KubernetesApi.in_cluster()
+    volume = StandbyVolume(read_only_dir, node)
+    context.store()
+    documents = PodRunDocuments(KubernetesStore(api, runs_namespace(namespace)))
+    PodDriver(context.settings, PodRunControl(api, documents, namespace), node).serve(standby_dir)
+    # Last, so that a pod which has got its volume also gets its answer.
+    server = serve_kubelet(volume, kubelet_dir)
+    signal.signal(signal.SIGTERM, lambda *_: server.stop(None))
+    note(f"serving the wrapped pods of {node}")
+    server.wait_for_termination()

@@ -1,0 +1,109 @@
+"""Wrapped pods on a real containerd, with the real driver and agent. A table is their API server."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
+from tests.lab.conftest import make_lab, undisturbed  # noqa: F401
+from tests.support.containers.pods import Pods
+from tests.support.containers.runtimes import Containerd
+from tests.support.containers.standbys import COUNT, counts, numbers
+from tests.support.engine import eventually
+from tests.support.kubernetes import table_api
+from tests.support.lab.cluster import EXCHANGE
+
+pytestmark = [pytest.mark.root, pytest.mark.lab]
+
+
+class WrappingNode:
+    """Does what the Job's controller and the kubelet do."""
+
+    def __init__(self, engine, lab, runtime):
+        self.runtime = runtime
+        self.pods = Pods(engine, lab, runtime, EXCHANGE)
+        self.agent = self.pods.agents["n1"]
+        self.api = table_api.TableApi()
+        self.api.install()
+        self.file = engine.folder / "objects.json"
+        words = self.agent.process.args
+        self.state_dir = state_dir = Path(words[words.index("--state-dir") + 1])
+        self.documents = PodRunDocuments.of(Settings(state_dir))
+        words = [sys.executable, "-P", table_api.__file__, self.file, self.agent.folder, state_dir]
+        with engine.other_process(words, stdout=subprocess.PIPE).stdout as output:
+            assert output.readline() == b"ready\n"
+
+    def publish(self):
+        self.file.with_suffix(".new").write_text(json.dumps(self.api.objects))
+        self.file.with_suffix(".new").replace(self.file)
+
+    def job(self, size, command, **spec):
+        return self.api.job(
+            size, template={"spec": {"containers": [{"name": "main", "command": command}], **spec}}
+        )
+
+    def start(self, name, job, index=0):
+        pod = self.api.pod(name, job, index)
+        self.publish()
+        notes = {"container-type": "container", "container-name": "main", "image-name": "image"}
+        notes |= {"sandbox-name": name, "sandbox-namespace": "team"}
+        return pod, self.runtime.run(
+            pod["spec"]["containers"][0]["command"],
+            volumes=[f"{self.agent.folder}:/.cw-snapshot:ro"],
+            network=self.pods.network()[0],
+            options=[f"--annotation=io.kubernetes.cri.{key}={value}" for key, value in notes.items()],
+        )
+
+    def wait_for_adoption(self):
+        eventually(
+            "it is adopted", lambda: [run.generation.state for run in self.documents.runs()] == ["adopted"]
+        )
+
+
+@pytest.fixture
+def node(engine, make_lab):  # noqa: F811
+    with Containerd("k8s.io") as runtime:
+        yield WrappingNode(engine, make_lab(nodes=1, nics=1), runtime)
+
+
+@pytest.mark.quick("wrapped-pods")
+def test_pods_start_without_an_agent_and_an_eviction_costs_no_step(node):
+    node.agent.kill()
+    job = node.job(2, COUNT)
+    _, survivor = node.start("first", job, 0)
+    assert counts(survivor), survivor.logs()
+    pod, evicted = node.start("second", job, 1)
+    node.agent.start()
+    node.wait_for_adoption()
+    assert "cw-standby" not in survivor.logs()
+
+    table_api.evict(pod, time.time())
+    _, successor = node.start("third", job, 1)
+    assert evicted.stop() == 143, evicted.logs()
+    assert counts(successor) and counts(survivor), survivor.logs()
+    for counted in (numbers(survivor), numbers(evicted) + numbers(successor)):
+        assert counted == list(range(len(counted)))
+
+
+def test_a_deleted_job_gets_its_signal_and_is_no_longer_taken(node, engine):
+    script = "trap 'echo stopping' TERM; trap 'exit 7' ALRM; while :; do sleep 0.1; done"
+    job = node.job(1, ["sh", "-c", script], terminationGracePeriodSeconds=300)
+    _, box = node.start("first", job)
+    node.wait_for_adoption()
+    node.api.remove(job)
+    node.publish()
+    os.kill(box.pid, signal.SIGTERM)
+    box.await_log("stopping")
+    refused = engine.run("take", node.documents.runs()[0].job, "--state-dir", node.state_dir)
+    assert "has got its stop signal" in refused.err
+    os.kill(box.pid, signal.SIGALRM)
+    assert (box.wait(), box.logs()) == (7, "stopping\n")

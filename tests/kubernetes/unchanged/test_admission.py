@@ -1,0 +1,53 @@
+"""The admission policy and the webhook change every pod in the same way, on a real API server."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.support.kubernetes.cluster import until
+from tests.support.kubernetes.random_pods import random_pod
+
+pytestmark = [pytest.mark.slow, pytest.mark.root]
+
+
+def test_policy_and_webhook_agree(site) -> None:
+    cluster = site.cluster
+    cluster.kubectl("create", "namespace", "admission")
+    cluster.kubectl("label", "namespace", "admission", "cw-snapshot/protect=true")
+    # LeaderWorkerSet's own webhook refuses pods that only have its label.
+    (other_webhook,) = cluster.kubectl("get", "mutatingwebhookconfigurations", "-o", "name").split()
+    elsewhere = {"key": "kubernetes.io/metadata.name", "operator": "NotIn", "values": ["admission"]}
+    patch = {"op": "add", "path": "/webhooks/0/namespaceSelector", "value": {"matchExpressions": [elsewhere]}}
+    cluster.kubectl("patch", other_webhook, "--type=json", "-p", json.dumps([patch]))
+    for name in ("kata", "nvidia"):
+        cluster.apply(
+            {
+                "apiVersion": "node.k8s.io/v1",
+                "kind": "RuntimeClass",
+                "handler": "runc",
+                "metadata": {"name": name},
+            }
+        )
+    pods = {
+        "apiVersion": "v1",
+        "kind": "List",
+        "items": [random_pod(seed) for seed in range(200)],
+    }
+
+    def admitted(namespace):
+        shown = r'jsonpath={.metadata.labels} {.spec}{"\n"}'
+        words = ("create", "-n", namespace, "--dry-run=server", "-f", "-", "-o", shown)
+        return cluster.kubectl(*words, given=json.dumps(pods)).splitlines()
+
+    by_policy = admitted("admission")
+    assert 50 < sum("cw-snapshot/wrapped" in pod for pod in by_policy) < 150
+    assert not any("cw-snapshot/wrapped" in pod for pod in admitted("default"))
+    try:
+        site.install(admission="webhook")
+        until("the policy is gone", lambda: not cluster.kubectl("get", "mutatingadmissionpolicies"))
+        for ours, theirs in zip(admitted("admission"), by_policy, strict=True):
+            assert ours == theirs
+    finally:
+        site.install()

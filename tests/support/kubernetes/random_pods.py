@@ -1,0 +1,71 @@
+"""Valid pods that differ in all that admission looks at."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+_OWNERS = [
+    *[("batch/v1", "Job"), ("kubeflow.org/v1", "PyTorchJob")] * 4,
+    *[("apps/v1", "StatefulSet")] * 2,
+    ("batch.volcano.sh/v1alpha1", "Job"),
+]
+_LABELS = [
+    *[{"leaderworkerset.sigs.k8s.io/name": "a"}] * 3,
+    {"cw-snapshot/protect": "False"},
+    {"cw-snapshot/protect": "true"},
+]
+_OF_POD = [
+    {"hostPID": True},
+    {"hostUsers": False},
+    {"runtimeClassName": "kata"},
+    {"runtimeClassName": "nvidia"},
+    {"os": {"name": "windows"}},
+    {"nodeSelector": {"kubernetes.io/os": "windows"}},
+    {"terminationGracePeriodSeconds": 0},
+    {"volumes": [{"name": "data", "emptyDir": {}}]},
+    {"volumes": [{"name": "cws", "emptyDir": {}}]},
+    {"volumes": [{"name": "ours", "persistentVolumeClaim": {"claimName": "cws", "readOnly": True}}]},
+]
+_OF_CONTAINER = [
+    {"tty": True},
+    {"stdin": True},
+    {"args": ["sh", "-c", "exec /x/cw-standby --job-id a -- b"]},
+    *({f"{kind}Probe": {"tcpSocket": {"port": 1}}} for kind in ("liveness", "readiness", "startup")),
+]
+_RESOURCES = [
+    *({"requests": {"memory": size}} for size in ("1Gi", "1G", "1500M", "2e9", "1.5Ti")),
+    *({"limits": {name: 2}} for name in ("nvidia.com/gpu", "nvidia.com/mig-1g.5gb", "amd.com/gpu", "cpu")),
+    {"limits": {"nvidia.com/gpu": 0}},
+    {"claims": [{"name": "gpus"}]},
+]
+
+
+def random_pod(seed: int) -> dict[str, Any]:
+    draw = Random(seed)  # noqa: S311
+
+    def maybe(chance: float, choices: list[Any]) -> dict[str, Any]:
+        return dict(draw.choice(choices)) if draw.random() < chance else {}
+
+    names = draw.sample(["a", "b", "c", "istio-proxy", "pytorch", "log-sidecar"], draw.randint(1, 3))
+    containers = [
+        {"name": name, "image": "image", "resources": maybe(0.7, _RESOURCES)}
+        | maybe(0.7, [{"command": ["python", "$(X) 'ü'\n"]}, {"args": ["--", "x"]}])
+        | maybe(0.15, _OF_CONTAINER)
+        for name in names
+    ]
+    api, kind = draw.choice(_OWNERS)
+    owner = {"apiVersion": api, "kind": kind, "name": "a", "uid": "1", "controller": draw.random() < 0.95}
+    default = {"kubectl.kubernetes.io/default-container": draw.choice(names)}
+    metadata = {"name": "pod", "labels": maybe(0.4, _LABELS), "annotations": maybe(0.2, [default])}
+    spec = {
+        "containers": containers,
+        "automountServiceAccountToken": False,
+        "resourceClaims": [{"name": "gpus", "resourceClaimName": "gpus"}],
+    }
+    return {
+        "apiVersion": "v1",
+        "kind": "Pod",
+        "metadata": metadata | maybe(0.97, [{"ownerReferences": [owner]}]),
+        "spec": spec | maybe(0.35, _OF_POD),
+    }

@@ -1,0 +1,123 @@
+"""The policy, the reasons and the expiry of unchanged jobs in Kubernetes."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.policy.config.parser import parse_policy, read_policy
+from cw_snapshot.coordinator.policy.config.rules import RunningJob, assign_rules
+from cw_snapshot.coordinator.policy.fleet.expiry import KEPT
+from cw_snapshot.coordinator.policy.fleet.reasons import KUBERNETES_TEXTS
+from cw_snapshot.coordinator.policy.kubernetes import expiry
+from cw_snapshot.coordinator.policy.kubernetes.listing import KubernetesFacts, runs_among
+from cw_snapshot.coordinator.policy.kubernetes.selection import record_by_policy
+from cw_snapshot.coordinator.policy.kubernetes.view import view_of_pods
+from cw_snapshot.coordinator.policy.slurm.publishing import fleet_of
+from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
+from cw_snapshot.coordinator.records.kubernetes.run_record import (
+    RUN_LABEL,
+    PodCensus,
+    PodJobTakes,
+    PodRunRecord,
+    RunGeneration,
+)
+from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.runs import member_of
+from tests.support.kubernetes.table_api import DEFAULT_POLICY, TableApi
+
+PROJECT = Path(__file__).parents[4]
+NOW = 1e9
+SAVED = RunGeneration(state="adopted", has_snapshot=True)
+JOBS = [
+    RunningJob("wrapped", 0, 0, {RUN_LABEL: "a"}, namespace="team"),
+    RunningJob("own", 0, 0, namespace="team"),
+]
+
+
+def test_the_default_policy_is_slurms_and_leaves_other_pods_theirs():
+    (slurm,) = read_policy(PROJECT / "deploy/slurm-policy.yaml").policies
+    rules = assign_rules(read_policy(DEFAULT_POLICY), JOBS)
+    assert (rules["wrapped"].schedule, rules["wrapped"].retention) == (slurm.schedule, slurm.retention)
+    assert rules["own"].policy == "pods"
+
+
+@pytest.mark.parametrize(
+    ("fields", "code"),
+    [
+        ("resume_wait: 1h, after: stop", None),
+        ("unchanged_jobs: observe", "observed"),
+        ("unchanged_jobs: ignore", "not-selected"),
+    ],
+)
+def test_the_driver_and_the_runner_read_a_policy_alike(fields, code):
+    common = "selector: {scheduler: kubernetes}, schedule: {every: 1h}"
+    document = parse_policy(
+        f"version: 1\npolicies: [{{name: a, {common}, {fields}}}, {{name: b, {common}}}]", Path()
+    )
+    api = TableApi()
+    pod = api.pod("a", api.job(1))
+    reason = record_by_policy(member_of(pod, api.get).run, pod, document).reason
+    rules = assign_rules(document, JOBS)
+    assert (reason and reason.code) == code
+    assert list(rules) == (["own"] if code else ["wrapped", "own"])
+    assert code or not rules["wrapped"].stop
+    assert fleet_of(document, "", {}).rules == []
+
+
+@pytest.mark.parametrize(
+    ("code", "generation", "takes", "agents"),
+    [
+        ("", {}, {}, "n0 n1"),
+        ("no-agent", {}, {}, "n0"),
+        ("too-young", {"has_snapshot": False}, {}, "n0 n1"),
+        ("takes-fail", {}, {"failure": "no room"}, "n0 n1"),
+        ("no-runner", {}, {"at": 0}, "n0 n1"),
+        ("not-adopted", {"state": "starting"}, {}, "n0 n1"),
+        ("resuming", {"census": PodCensus(NOW)}, {}, "n0 n1"),
+        ("", {"census": PodCensus(NOW - 1), "since": NOW}, {}, "n0 n1"),
+        ("needs-proof", {"census": PodCensus(NOW, overdue_node="n2")}, {}, "n0 n1"),
+    ],
+)
+def test_each_running_job_is_counted_once(code, generation, takes, agents):
+    api = TableApi()
+    pods = [api.pod(f"rank-{rank}", api.job(2), rank) for rank in range(2)]
+    pods += [api.pod(name, api.add("ray.io/v1", "RayCluster", "ray", {})) for name in ("head", "worker")]
+    pods.append(api.pod("web", api.add("apps/v1", "ReplicaSet", "web", {})))
+    record = PodRunRecord(member_of(pods[0], api.get).run, generation=replace(SAVED, **generation))
+    published = replace(PodJobTakes(record.job, "team", "rank-0", False, "", NOW), **takes)
+    facts = KubernetesFacts(list(runs_among(pods, api.get)), [record], [published], [])
+    view = view_of_pods(facts, set(agents.split()), NOW)
+    assert {job.id: job.code for job in view.jobs} == {"Job/llama": code, "RayCluster/ray": "other-owner"}
+    assert view.headline == f"{0 if code else 1} of 2 running jobs are protected"
+
+
+def test_snapshots_expire_a_week_after_the_run_unless_pinned(tmp_path, monkeypatch):
+    api = TableApi()
+    job = api.job(1, suspend=True)
+    record = PodRunRecord(member_of(api.pod("a", job), api.get).run, generation=SAVED)
+    documents = PodRunDocuments.of(Settings(tmp_path))
+    documents.change("team", record.run.name, lambda _: record)
+    is_pinned = iter([True, False])
+
+    def delete(_repository, job, owner, *_):
+        yield job, owner
+        return next(is_pinned)
+
+    def expired(weeks):
+        return list(expiry.expire_runs(documents, api.get, object, NOW + weeks * KEPT.total_seconds()))
+
+    monkeypatch.setattr(expiry, "delete_unpinned", delete)
+    assert expired(0) == expired(9) == []
+    api.remove(job)
+    assert expired(10) == expired(10.9) == []
+    assert expired(11.1) == expired(12) == [(record.job, "kubernetes:team")]
+    assert documents.runs() == []
+
+
+def test_the_reference_has_every_reason():
+    page = (PROJECT / "docs/reference/unchanged-pods.md").read_text()
+    for code, (reason, fix) in KUBERNETES_TEXTS.items():
+        assert f"| `{code}` | {reason} | {fix} |" in page

@@ -1,0 +1,200 @@
+"""The order of the driver's decisions, on a clock that the tests move."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from random import Random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
+from cw_snapshot.coordinator.standby.driver.run_control import AskingPod, PodRunControl
+from cw_snapshot.coordinator.standby.driver.service import parse_question
+from cw_snapshot.errors import CwError
+from tests.support.kubernetes.table_api import DEFAULT_POLICY, TableApi, evict
+
+WITH_GPUS = {"spec": {"containers": [{"name": "a", "resources": {"limits": {"nvidia.com/gpu": "8"}}}]}}
+
+
+class TwoPodRun:
+    def __init__(self, folder):
+        self.now = 1e9
+        self.api = TableApi()
+        self.api.install()
+        self.documents = PodRunDocuments.of(Settings(folder))
+        self.control = PodRunControl(self.api, self.documents, "ours")
+        self.job = self.api.job(2)
+        self.pods = {}
+        self.asking = {}
+        self.since = {}
+
+    @property
+    def record(self):
+        return self.documents.runs()[0]
+
+    def create(self, name, rank, **how):
+        self.pods[name] = self.api.pod(name, self.job, rank, **how)
+        self.asking[name] = AskingPod("team", name)
+        self.since.pop(name, None)
+
+    def ask(self, name, after=3):
+        self.now += after
+        order = self.control.start(self.asking[name], self.now - self.since.setdefault(name, self.now))
+        if order.record and order.answer != "wait":
+            self.asking[name] = AskingPod(
+                "team", name, (), order.record.run.name, order.record.job, order.rank
+            )
+        if order.answer == "run":
+            del self.since[name]
+        return order.answer
+
+    def holds(self, name):
+        return self.control.holds_signal(self.asking[name])[0]
+
+    def agent_notes(self, **fields):
+        record = self.record
+        self.documents.change_generation(
+            "team", record.run.name, record.job, lambda stored: replace(stored, **fields)
+        )
+
+    def begin(self, **fields):
+        for rank, name in enumerate("ab"):
+            self.create(name, rank)
+            assert self.ask(name) == "run"
+        self.agent_notes(state="adopted", **fields)
+
+    def replace_b(self, **how):
+        self.api.remove(self.pods["b"])
+        self.create("c", 1, **how)
+
+
+@pytest.fixture
+def run(tmp_path, monkeypatch):
+    run = TwoPodRun(tmp_path)
+    monkeypatch.setattr(runtime, "time", lambda: run.now)
+    return run
+
+
+def test_a_successor_that_comes_before_the_first_save_waits_for_it(run):
+    run.begin()
+    evict(run.pods["b"], run.now)
+    run.create("c", 1)
+    assert run.ask("c") == "resume"
+    assert run.holds("b")
+    run.agent_notes(eviction="saving")
+    assert run.ask("c", after=200) == "resume"
+    run.agent_notes(eviction="unsaved")
+    assert not run.holds("b")
+    assert run.ask("c") == "run"
+    assert not run.api.events, "no saved work was given up"
+
+
+def test_a_signal_is_not_held_for_an_absent_agent_or_a_deleted_job(run):
+    run.begin(has_snapshot=True)
+    assert run.holds("b")
+    run.now += 31
+    assert not run.holds("b")
+    run.agent_notes(eviction="")
+    run.api.remove(run.job)
+    assert not run.holds("a")
+    assert run.ask("a") == "over"
+
+
+@pytest.mark.parametrize("delay", ["no node", "silent node", "restore"])
+def test_only_the_wait_for_our_own_parts_is_limited(run, delay):
+    run.begin(has_snapshot=True)
+    old = run.record.job
+    run.create("c", 1)
+    if delay == "silent node":
+        evict(run.pods["b"], run.now)
+    else:
+        run.api.remove(run.pods["b"])
+    run.pods["c"]["status"]["phase"] = "Pending" if delay == "no node" else "Running"
+    for _ in range(30):
+        run.agent_notes(restoring_at=run.now if delay == "restore" else 0)
+        assert run.ask("a", after=50) == "resume"
+    run.replace_b()
+    assert run.ask("c", after=100) == "resume"
+    assert run.ask("a", after=550) == "run"
+    assert run.ask("c") == "run"
+    assert run.asking["a"].job == run.asking["c"].job != old
+    assert list(run.record.abandoned) == [old]
+    assert [event["reason"] for event in run.api.events] == ["StartedAnew"]
+
+
+@pytest.mark.parametrize(("evicted", "answer"), [(False, "run"), (True, "resume")])
+def test_a_failure_is_the_jobs_own_unless_a_peer_was_evicted(run, evicted, answer):
+    run.begin(has_snapshot=True, eviction="unsaved" if evicted else "")
+    run.control.note_end(run.asking["b"])
+    run.replace_b()
+    assert run.ask("c") == answer
+
+
+@pytest.mark.parametrize("why", ["were changed", "out of memory", "not wrapped", "no answer", "its files"])
+def test_saved_work_is_given_up_with_a_reason(run, why):
+    run.begin(has_snapshot=True)
+    if why == "were changed":
+        run.job["spec"]["template"]["spec"]["containers"][0]["args"] = ["--new"]
+    elif why == "out of memory":
+        end = {"terminated": {"reason": "OOMKilled", "finishedAt": "2030-01-01T00:00:00Z"}}
+        run.pods["a"]["status"]["containerStatuses"] = [{"name": "main", "lastState": end}]
+    elif why == "not wrapped":
+        run.create("a", 0, wrapped=False)
+    elif why == "no answer":
+        run.control.note_unasked_start(AskingPod("team", "a"))
+    else:
+        run.agent_notes(failures=2, obstacle=why)
+    run.replace_b()
+    assert run.ask("c") == "run"
+    assert why in run.record.generation.why_anew
+
+
+@pytest.mark.parametrize(("wrapped", "answer"), [(True, "run"), (False, "plain")])
+def test_ranks_on_gpus_get_our_variables_only_if_all_do(run, wrapped, answer):
+    run.api.install((DEFAULT_POLICY.parent / "../gpu/policy.yaml").read_text())
+    run.job = run.api.job(2, template=WITH_GPUS)
+    run.create("a", 0)
+    assert run.ask("a") == "wait"
+    run.api.install()  # a later policy does not count
+    run.create("b", 1, wrapped=wrapped)
+    assert run.ask("a") == run.ask("b") == answer
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_no_order_of_events_lets_a_pod_start_beside_a_restore(run, seed):
+    draw = Random(seed)  # noqa: S311
+    run.begin(has_snapshot=True)
+    adopted = {run.record.job}
+    for _ in range(40):
+        name = draw.choice("ab")
+        before = run.record
+        event = draw.choice(["adopt", "restore", "end", "signal", "new pod", "ask", "ask"])
+        if event == "adopt" and before.generation.state == "starting":
+            run.agent_notes(state="adopted", has_snapshot=draw.random() < 0.8)
+            adopted.add(before.job)
+        elif event == "restore" and before.generation.state == "adopted":
+            run.agent_notes(restoring_at=run.now, eviction="")
+        elif event == "end":
+            run.control.note_end(run.asking[name])
+        elif event == "signal":
+            run.holds(name)
+        elif event == "new pod":
+            run.create(name, "ab".index(name))
+        elif run.ask(name, after=draw.choice([0, 3, 700])) == "run":
+            assert run.asking[name].job not in adopted
+            assert run.now - before.generation.restoring_at >= 60
+
+
+_FIELDS = st.tuples(st.sampled_from(["run=", "job-id=", "node-rank=", ""]), st.text("./a0-\n²", max_size=8))
+
+
+@given(st.sampled_from(["1 start 0", "1 term 7", "2 start 0", ""]), st.lists(_FIELDS), st.binary(max_size=9))
+def test_no_question_names_another_namespace(head, fields, tail):
+    with suppress(CwError):
+        pod = parse_question("\0".join([head, *map("".join, fields), ""]).encode() + tail, "team", "pod").pod
+        assert pod.job.startswith("team.") and "/" not in pod.run
