@@ -31,6 +31,8 @@ def handle_ended(caller: StandbyClient) -> None:
     status, wait_status = Path(view.record.status), caller.request.number
     if view.record.init == caller.peer.pid:  # otherwise its cw-init has done this
         write_exit_status(view.record, wait_status)
+    if caller.request.run:  # an agent that has died may not have said `restored`
+        send(caller.connection, "has-run")
     is_saved = status.with_name(SAVED).exists()
     if caller.request.run and (is_saved or caller.request.leaving):
         _end_for_eviction(caller, view.record, is_saved=is_saved)
@@ -63,7 +65,8 @@ def _end_for_eviction(caller: StandbyClient, record: JobRecord, *, is_saved: boo
         caller.log(f"{caller.job} was saved, and resumes once all its pods are there")
         send(caller.connection, "saved")
     if caller.request.leaving:
-        _wait_until_unused(caller)
+        if not is_saved:
+            _wait_until_unused(caller)
         send(caller.connection, "none")
         caller.connection.shutdown(socket.SHUT_WR)
     # Before this standby may ask again: its next restore writes the hosts under the same name.

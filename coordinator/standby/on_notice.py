@@ -23,7 +23,7 @@ from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.operations.abort import request_abort_of_migrations
 from cw_snapshot.coordinator.recovery.resume.preemption import PreemptionNotice
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
-from cw_snapshot.coordinator.standby.unchanged.run_notes import note_eviction
+from cw_snapshot.coordinator.standby.unchanged.run_notes import saving
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import label, merge_similar
 from cw_snapshot.snapshot.kernel import procfs
@@ -56,12 +56,8 @@ def _save_run(caller: StandbyClient, left: timedelta) -> None:
     """Save the job of wrapped pods. Their owner has not asked for that, so a failing save soon gives way."""
     if not _runs(caller):
         return
-    note_eviction(caller, "saving")
-    try:
+    with saving(caller):
         PreemptionNotice(signal.SIGTERM, left, caller.log).retry_take(lambda: _take(caller), _MOST_FAILURES)
-    except CwError:
-        note_eviction(caller, "unsaved")
-        raise
 
 
 def _wait_for_arrival(caller: StandbyClient, left: timedelta) -> timedelta:

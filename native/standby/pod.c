@@ -87,11 +87,12 @@ int cw_pod_find_command(struct options *o)
 	static struct words command;
 
 	if (o->needs_entry_point) {
-		if (strcmp(ask(o, "command", o->command[0] != NULL, ANSWER, &command), "command")) {
-			if (cw_now() < start.began + DRIVER_AWAY)
+		const char *answer = ask(o, "command", o->command[0] != NULL, ANSWER, &command);
+		if (strcmp(answer, "command")) {
+			if (!*answer && cw_now() < start.began + DRIVER_AWAY)
 				return 0;
 			cw_log("the node's driver does not tell this image's entry point.\n"
-			       "Fix: check `kubectl logs -n cw-snapshot` of that driver, or give the pod a `command`.");
+			       "Fix: give the pod a `command` or the label cw-snapshot/protect=false; see that driver's log.");
 			exit(EXIT_ABORTED);
 		}
 		for (char **word = o->command; *word; word++)

@@ -52,7 +52,7 @@ static int cut_short; /* the notice that has ended that wait */
 static int notes = -1; /* the connection of `begin` after `restored`: the agent may go on to lead a replay */
 static double give_up; /* when, unless an agent answers */
 static int from_runtime; /* whether the last signal came from outside the container */
-static int saved, moved; /* what the agent has said of the last tree's end */
+static int saved, moved, known; /* what the agent has said of the last tree's end */
 static sigset_t inherited_mask;
 static struct {
 	pid_t child; /* until it is reaped */
@@ -433,6 +433,8 @@ static int report_end(int code)
 		for (char *word; agent >= 0 && (word = await(agent, FOR_EVER)); heard = 1) {
 			answered |= sscanf(word, "exit %d", &code) == 1 || !strncmp(word, "refused ", 8);
 			saved |= !strcmp(word, "saved");
+			known |= !strcmp(word, "has-run");
+			in_doubt &= !known;
 			moved |= !strcmp(word, "exit 0");
 			if ((!strcmp(word, "again") && (!leaving || cut_short)) || (!strcmp(word, "none") && in_doubt))
 				code = AGAIN;
@@ -468,7 +470,7 @@ static int serve(void)
 static enum pod_start await_pods_job(void)
 {
 	job.status = NO_STATUS;
-	restored = notice.open = 0;
+	restored = early_notice = notice.open = 0;
 	for (int told = 0;; await(-1, RETRY_MS)) {
 		enum pod_start how = cw_pod_start(&options);
 
@@ -522,13 +524,13 @@ static int serve_pod(void)
 			return failure ?: 128 + SIGTERM;
 		if (how != POD_RESUME)
 			start_in_pod(how);
-		if (cut_short)
-			kill(getpid(), cut_short);
+		if (cut_short || (early_notice && cw_now() < early_notice_came + RESTART_SECONDS))
+			kill(getpid(), cut_short ?: early_notice);
 		supervise();
 		int has_run = how != POD_RESUME || restored;
 		int restore_was_cut_off = !has_run && job.status == NO_STATUS;
 		job.status = job.status == NO_STATUS ? SIGKILL : job.status;
-		saved = 0;
+		saved = known = 0;
 		int stays = restore_was_cut_off || ended_for_restore();
 		if (moved)
 			return 0;
@@ -536,10 +538,12 @@ static int serve_pod(void)
 		if (leaving)
 			return saved || stays ? 128 + SIGTERM : exit_code();
 		if (!stays) {
-			cw_pod_note_end(&options);
+			/* Only the agent can tell a failure from the loss of a peer. In doubt, saved work stays. */
+			if (known || !job.status || !options.stay)
+				cw_pod_note_end(&options);
 			return exit_code();
 		}
-		if (has_run || saved) {
+		if (has_run || known) {
 			failure = saved ? 0 : exit_code();
 			cw_pod_begin_wait();
 		}

@@ -8,9 +8,13 @@ from functools import partial
 
 from cw_snapshot.coordinator.policy.fleet.expiry import KEPT, delete_unpinned
 from cw_snapshot.coordinator.policy.kubernetes.view import PUBLISH_SECONDS
+from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
-from cw_snapshot.coordinator.records.kubernetes.run_record import PodRunRecord
+from cw_snapshot.coordinator.records.kubernetes.run_record import UNWRAPPED, PodRunRecord
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import pod_path
+from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.census import census_of
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.runs import ReadOwner, is_over
+from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import WRAPPED_LABEL
 from cw_snapshot.storage.catalog.repository import Repository
 
 
@@ -34,6 +38,24 @@ def expire_runs(
         tidy = partial(_tidied, expired=expired, is_ended=is_over(run, read), now=now)
         if tidy(record) != record:
             documents.change(run.namespace, run.name, tidy)
+
+
+def abandon_overtaken(documents: PodRunDocuments, api: KubernetesApi, now: float) -> Iterator[str]:
+    """Give up the saved work of runs that go on in unwrapped pods, and yield their job ids.
+
+    Such pods ask no driver. Their wrapped successors would go back to the old snapshot, and rewind the files.
+    """
+    for record in (record for record in documents.runs() if record.generation.may_have_snapshot):
+        run = record.run
+        selector = f"{run.selector},!{WRAPPED_LABEL}"
+        pods = api.get(pod_path(run.namespace), lambda listed: listed["items"], labelSelector=selector)
+        if census_of(pods or (), (), now).unwrapped_at > record.generation.since:
+            documents.change(run.namespace, run.name, partial(_overtaken, job=record.job, now=now))
+            yield record.job
+
+
+def _overtaken(record: PodRunRecord | None, *, job: str, now: float) -> PodRunRecord | None:
+    return record.anew(now, UNWRAPPED) if record and record.job == job else record
 
 
 def _tidied(

@@ -21,12 +21,17 @@ from cw_snapshot.coordinator.policy.fleet.reasons import pod_event_text
 from cw_snapshot.coordinator.policy.fleet.repeating import repeat
 from cw_snapshot.coordinator.policy.fleet.view import FleetView
 from cw_snapshot.coordinator.policy.jobs.state import PolicyJobState, PolicyTask
-from cw_snapshot.coordinator.policy.kubernetes.expiry import expire_runs
+from cw_snapshot.coordinator.policy.kubernetes.expiry import abandon_overtaken, expire_runs
 from cw_snapshot.coordinator.policy.kubernetes.listing import labelled_namespaces, read_kubernetes
 from cw_snapshot.coordinator.policy.kubernetes.view import PUBLISH_SECONDS, judged_runs
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
-from cw_snapshot.coordinator.records.kubernetes.run_record import LONGEST_TEXT, RUN_LABEL, PodJobTakes
+from cw_snapshot.coordinator.records.kubernetes.run_record import (
+    LONGEST_TEXT,
+    RUN_LABEL,
+    UNWRAPPED,
+    PodJobTakes,
+)
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreDeniedError
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 from cw_snapshot.coordinator.schedulers.kubernetes.events import EventReason, post_event
@@ -34,6 +39,7 @@ from cw_snapshot.coordinator.schedulers.kubernetes.pods import POD_LABEL
 
 _NOTE_SECONDS = 2
 _LOOK_SECONDS = 20
+_ABANDON_SECONDS = 60
 _EXPIRY_SECONDS = 900
 _EVENT_SECONDS = 1800
 """Kubernetes deletes an Event after an hour."""
@@ -62,6 +68,7 @@ class KubernetesFleet:
         loops = [
             ("the takes of pods can't be published", self._publish, _NOTE_SECONDS, lambda: True),
             ("the labelled namespaces can't be listed", self._look, _LOOK_SECONDS, self._leads),
+            ("unwrapped pods can't be looked for", self._abandon, _ABANDON_SECONDS, self._leads),
             ("snapshots of ended runs can't expire", self._expire, _EXPIRY_SECONDS, self._leads),
         ]
         await asyncio.gather(
@@ -125,6 +132,11 @@ class KubernetesFleet:
                     once=job.code,
                 )
                 self._posted[key] = now
+
+    def _abandon(self) -> None:
+        if labelled_namespaces(self._api) is not None:
+            for job in abandon_overtaken(self._documents, self._api, runtime.time()):
+                self._log(f"job {job} will not be resumed: {UNWRAPPED}")
 
     def _expire(self) -> None:
         if labelled_namespaces(self._api) is None:

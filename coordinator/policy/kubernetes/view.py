@@ -40,9 +40,11 @@ def judged_runs(facts: KubernetesFacts, agents: Set[str], now: float) -> Iterato
 def _reason(
     listed: ListedRun, record: PodRunRecord | None, takes: PodJobTakes | None, agents: Set[str], now: float
 ) -> UnprotectedReason | None:
-    is_wrapped_by_hand = record is None and takes is not None
+    is_taken_without_run = record is None and takes is not None
+    if is_taken_without_run and not listed.reason:
+        return UnprotectedReason("not-adopted", "the record of its run was deleted")
     decided = listed.reason or (record.reason if record else None)
-    if decided and not is_wrapped_by_hand:
+    if decided and not is_taken_without_run:  # such a pod starts cw-standby itself
         return decided
     without_agent = set(listed.nodes) - agents
     if without_agent:

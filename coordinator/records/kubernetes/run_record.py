@@ -14,6 +14,7 @@ from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 
 RUN_LABEL = "kubernetes.run"
 """The label of an unchanged job in pods. Its value is the name of the run."""
+UNWRAPPED = "a pod was not wrapped, and has started without us"
 LONGEST_TEXT = 600
 MOST_FAILURES = 2
 """The first restore may have met the death of an agent, for which the next one waits."""
@@ -50,6 +51,9 @@ class PodCensus:
     ready: int = 0
     unwrapped: str = ""
     """One of those that admission has not wrapped."""
+    unwrapped_at: float = 0
+    """The latest creation of any pod that was not wrapped."""
+    has_finished_rank: bool = False
     evicted_at: float = 0
     """The latest deletion of a pod that still runs."""
     overdue_node: str = ""
@@ -71,6 +75,7 @@ class RunGeneration:
     eviction: Literal["", "asked", "saving", "unsaved"] = ""
     """How far the save at a pod's stop signal has come. A restore resets it."""
     evicted_at: float = 0
+    """When that eviction began; once it is over, when it ended."""
     census: PodCensus | None = None
     census_claimed_at: float = 0
     incomplete_at: float = 0
@@ -87,6 +92,11 @@ class RunGeneration:
     def may_have_snapshot(self) -> bool:
         """A take may have committed, and died before it could say so."""
         return self.has_snapshot or self.eviction == "saving"
+
+    def after_eviction(self, now: float) -> RunGeneration:
+        if not self.eviction:
+            return self
+        return replace(self, has_snapshot=self.may_have_snapshot, eviction="", evicted_at=now)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
 """Decides from a run's record whether a pod resumes or starts, and whether its stop signal is held. Pure.
 
 Invariant: once a generation is adopted, a pod is told to run its command only together with a new generation,
-which tells all other pods the same. That never happens while a restore is under way.
+which tells all other pods the same. None of these rules does so while a restore is under way.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from enum import StrEnum
 from cw_snapshot.coordinator.records.kubernetes.run_record import (
     HEARTBEAT_SECONDS,
     MOST_FAILURES,
+    UNWRAPPED,
     PodCensus,
     PodRunRecord,
     RunGeneration,
@@ -63,9 +64,14 @@ def needs_census(record: PodRunRecord, now: float) -> bool:
 
 
 def with_census(record: PodRunRecord, census: PodCensus) -> PodRunRecord:
+    before = record.generation.census
     generation = replace(record.generation, census=census)
     # A pod may wait for a node for hours. One that is deleted and not gone may still run (P10).
+    # Its loss also explains the restores that have failed.
     if census.ready < record.run.size or census.evicted_at:
+        generation = replace(generation, incomplete_at=census.at, failures=0)
+    # Waiting pods ask all the time, so the API server was away. No restore can begin without it.
+    if before and census.at - before.at > _SILENT_RESTORE + 2 * rest_seconds(record.run.size):
         generation = replace(generation, incomplete_at=census.at)
     return replace(record, generation=generation)
 
@@ -114,10 +120,12 @@ def _why_not_resumed(record: PodRunRecord, census: PodCensus, waited: float, now
     generation = record.generation
     if census.is_migrating:  # the job runs, and this pod is the destination
         return ""
-    if census.unwrapped:
-        return f"pod {census.unwrapped} was not wrapped, and has started without us"
+    if census.unwrapped or census.unwrapped_at > generation.since:
+        return UNWRAPPED
+    if census.has_finished_rank and record.run.size > 1:  # it gets no pod again
+        return "a pod has finished"
     # On cgroup v2 that kills cw-standby too, which then can't say that the job has failed by itself.
-    if census.out_of_memory_at > generation.since and not generation.eviction:
+    if census.out_of_memory_at > max(generation.since, generation.evicted_at) and not generation.eviction:
         return "a pod has run out of memory"
     if not generation.may_have_snapshot:
         # A Job makes the next pod as soon as the old one is deleted.
@@ -125,7 +133,9 @@ def _why_not_resumed(record: PodRunRecord, census: PodCensus, waited: float, now
         return "" if save_is_due else "it has no snapshot"
     if generation.failures >= MOST_FAILURES:
         return generation.obstacle or "its restore has failed"
-    could_resume_since = max(now - waited, generation.incomplete_at, generation.since)
+    could_resume_since = max(
+        now - waited, generation.incomplete_at, generation.since, generation.restoring_at
+    )
     if census.at - could_resume_since > record.resume_wait:
         return f"it was not resumed within resume_wait: {generation.obstacle or 'an agent does not answer'}"
     return ""
@@ -146,8 +156,10 @@ def holds_signal(generation: RunGeneration | None) -> bool:
     return generation is not None and generation.eviction in ("asked", "saving")
 
 
-def at_own_end(generation: RunGeneration) -> RunGeneration:
+def at_own_end(generation: RunGeneration, *, is_deleted: bool) -> RunGeneration:
     """Note that a rank has exited without a stop signal. In an eviction, it has only lost its peer."""
     if generation.state != "adopted" or generation.eviction:
         return generation
+    if is_deleted:  # its preStop hook has ended it, before any signal
+        return replace(generation, eviction="unsaved")
     return replace(generation, state="ended")

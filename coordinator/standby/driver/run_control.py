@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -92,7 +92,9 @@ class PodRunControl:
         return decisions.holds_signal(generation), decisions.rest_seconds(record.run.size)
 
     def note_end(self, pod: AskingPod) -> None:
-        self.documents.change_generation(pod.namespace, pod.run, pod.job, decisions.at_own_end)
+        is_deleted = _is_deleted(self._read(pod_path(pod.namespace, pod.name)))
+        ended = partial(decisions.at_own_end, is_deleted=is_deleted)
+        self.documents.change_generation(pod.namespace, pod.run, pod.job, ended)
 
     def note_unasked_start(self, pod: AskingPod) -> None:
         """Give up the saved work of a run, one of whose pods has started without our answer."""
@@ -116,8 +118,7 @@ class PodRunControl:
 
     def is_uninstalled(self) -> bool:
         """A refusal alone is no proof: an API server that is just starting refuses everybody."""
-        namespace = self._read(f"/api/v1/namespaces/{runs_namespace(self.namespace)}")
-        return namespace is None or bool(namespace["metadata"].get("deletionTimestamp"))
+        return _is_deleted(self._read(f"/api/v1/namespaces/{runs_namespace(self.namespace)}"))
 
     def _read(self, path: str) -> Any:
         """Not from the server's cache, to which an owner that was just made would be gone."""
@@ -127,7 +128,7 @@ class PodRunControl:
         """Find a new container's run, and make its record. An order without a record is final."""
         described = self._read(pod_path(pod.namespace, pod.name))
         # Such a container is about to be stopped. Its command could empty the files of saved work.
-        if described is None or described["metadata"].get("deletionTimestamp"):
+        if _is_deleted(described):
             return PodStartOrder(PodStart.WAIT)
         read = cache(self._read)
         member = member_of(described, read)
@@ -197,9 +198,20 @@ class PodRunControl:
         generation = self.documents.change_generation(run.namespace, run.name, record.job, claimed)
         if generation is None or generation.census_claimed_at != now:
             return None
-        return self.api.get(
-            pod_path(run.namespace),
-            lambda pods: census_of(pods["items"], now),
-            cached=False,
-            labelSelector=run.selector,
+        return census_of(self._selected(pod_path(run.namespace), run), self._jobs_of(run), now)
+
+    def _jobs_of(self, run: PodRun) -> list[Any]:
+        jobs = f"/apis/batch/v1/namespaces/{run.namespace}/jobs"
+        if run.owner_path.startswith(jobs):
+            return list(filter(None, [self._read(run.owner_path)]))
+        return self._selected(jobs, run)  # a JobSet's Jobs have the labels of their pods
+
+    def _selected(self, path: str, run: PodRun) -> list[Any]:
+        return (
+            self.api.get(path, lambda listed: list(listed["items"]), cached=False, labelSelector=run.selector)
+            or []
         )
+
+
+def _is_deleted(api_object: Any) -> bool:
+    return api_object is None or "deletionTimestamp" in api_object["metadata"]

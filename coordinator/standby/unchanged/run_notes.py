@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
-from typing import Literal
+from functools import partial
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -44,10 +44,29 @@ def change_generation(
     return documents.change_generation(caller.container.namespace, caller.request.run, caller.job, edit)
 
 
-def note_eviction(caller: StandbyClient, progress: Literal["saving", "unsaved"]) -> None:
-    """Tell the other pods whether to go on holding their signals. A save does not need the API server."""
+@contextmanager
+def saving(caller: StandbyClient) -> Iterator[None]:
+    """Have the run's pods hold their signals during the block. A save does not need the API server."""
+
+    def under_way(stored: RunGeneration) -> RunGeneration:
+        return replace(stored, eviction="saving")
+
     with dropping(CwError):
-        change_generation(caller, lambda stored: replace(stored, eviction=progress))
+        change_generation(caller, under_way)
+    try:
+        with _heartbeat(caller, under_way):
+            yield
+    except CwError:
+        with dropping(CwError):
+            change_generation(caller, lambda stored: replace(stored, eviction="unsaved"))
+        raise
+
+
+def note_migration(caller: StandbyClient) -> None:
+    """Note that a rank has moved into this pod, which also ends an eviction of its old pod."""
+    now = runtime.time()
+    with dropping(CwError):
+        change_generation(caller, lambda stored: replace(stored.after_eviction(now), since=now))
 
 
 @contextmanager
@@ -73,22 +92,23 @@ def restoring(caller: StandbyClient) -> Iterator[None]:
     """
 
     def begun(stored: RunGeneration) -> RunGeneration:
+        failures = stored.failures + bool(stored.restoring_at)  # the last one has died with its agent
         # The eviction is over now. Afterwards, we might die first, or wipe out the next one.
-        return replace(
-            stored, restoring_at=runtime.time(), has_snapshot=stored.may_have_snapshot, eviction=""
-        )
+        return replace(stored.after_eviction(began), restoring_at=began, failures=failures)
 
+    began = runtime.time()
     generation = change_generation(caller, begun)
     if generation is None or generation.state != "adopted":
         raise RunNotResumedError(job=caller.job, why="another of its pods has started from the beginning")
     try:
-        with _heartbeat(caller), noting_obstacle(caller):
+        with (
+            _heartbeat(caller, lambda stored: replace(stored, restoring_at=runtime.time())),
+            noting_obstacle(caller),
+        ):
             yield
     except CwError as error:
-        may_pass = error.retry == Retry.LATER or error.exit_code in _MAY_PASS or causing_signal(error)
-        failures = generation.failures + (0 if may_pass else 1)
         with dropping(CwError):
-            change_generation(caller, lambda stored: replace(stored, restoring_at=0, failures=failures))
+            change_generation(caller, partial(after_failure, error=error, began=began, now=runtime.time()))
         raise
     now = runtime.time()
     with dropping(CwError):  # the job runs
@@ -100,16 +120,24 @@ def restoring(caller: StandbyClient) -> Iterator[None]:
         )
 
 
+def after_failure(generation: RunGeneration, *, error: CwError, began: float, now: float) -> RunGeneration:
+    """Count a failed restore either as one of its tries, or towards `resume_wait`."""
+    was_turned_away = error.retry == Retry.LATER and now - began < HEARTBEAT_SECONDS
+    if was_turned_away or error.exit_code in _MAY_PASS or causing_signal(error):
+        return replace(generation, restoring_at=0)
+    return replace(generation, restoring_at=0, failures=generation.failures + 1, incomplete_at=now)
+
+
 @contextmanager
-def _heartbeat(caller: StandbyClient) -> Iterator[None]:
+def _heartbeat(caller: StandbyClient, renewed: Callable[[RunGeneration], RunGeneration]) -> Iterator[None]:
     over = runtime.new_event()
 
     def renew() -> None:
         while not over.wait(HEARTBEAT_SECONDS):
             with dropping(CwError):  # then no driver can write either
-                change_generation(caller, lambda stored: replace(stored, restoring_at=runtime.time()))
+                change_generation(caller, renewed)
 
-    thread = runtime.start_thread(renew, name="restore heartbeat")
+    thread = runtime.start_thread(renew, name="heartbeat")
     try:
         yield
     finally:

@@ -14,6 +14,7 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records.jobs import standbys
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.coordinator.standby.pod_hosts import PodHosts
+from cw_snapshot.coordinator.standby.unchanged.run_notes import note_migration
 from cw_snapshot.errors import CwError
 
 
@@ -49,6 +50,8 @@ class ArrivalWatch:
         if standbys.has_migrated(view.record):
             how = f"goes on here: tree {caller.tree} has moved into this container"
             self._join_hosts()
+            if caller.request.run:
+                note_migration(caller)
         else:
             caller.report_restore(view.record.restored_from)
         send(caller.connection, f"restored {caller.job} {how}")

@@ -18,7 +18,11 @@ def test_policy_and_webhook_agree(site) -> None:
     cluster.kubectl("label", "namespace", "admission", "cw-snapshot/protect=true")
     # LeaderWorkerSet's own webhook refuses pods that only have its label.
     (other_webhook,) = cluster.kubectl("get", "mutatingwebhookconfigurations", "-o", "name").split()
-    elsewhere = {"key": "kubernetes.io/metadata.name", "operator": "NotIn", "values": ["admission"]}
+    elsewhere = {
+        "key": "kubernetes.io/metadata.name",
+        "operator": "NotIn",
+        "values": ["admission", "default"],
+    }
     patch = {"op": "add", "path": "/webhooks/0/namespaceSelector", "value": {"matchExpressions": [elsewhere]}}
     cluster.kubectl("patch", other_webhook, "--type=json", "-p", json.dumps([patch]))
     for name in ("kata", "nvidia"):

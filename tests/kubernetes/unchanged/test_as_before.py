@@ -11,6 +11,7 @@ from contextlib import contextmanager, nullcontext
 import pytest
 import yaml
 
+from cw_snapshot.coordinator.schedulers.kubernetes.pods import has_ended
 from tests.support.kubernetes import images
 from tests.support.kubernetes.cluster import NODES, until
 from tests.support.kubernetes.deployment import DEPLOY, losses, name_of
@@ -200,9 +201,7 @@ def seconds_to_start(team, name, labels):
 @contextmanager
 def hanging(site, container, node=None):
     pods = [pod for pod in site.cluster.pods("cw-snapshot") if name_of(pod).startswith(container)]
-    pods = [
-        pod for pod in pods if node in (None, pod["spec"]["nodeName"]) and pod["status"]["phase"] == "Running"
-    ]
+    pods = [pod for pod in pods if node in (None, pod["spec"]["nodeName"]) and not has_ended(pod)]
     pids = [pid for pod in pods for pid in site.cluster.pids(pod, container)]
     assert pids
     for pid in pids:

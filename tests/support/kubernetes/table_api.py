@@ -50,6 +50,7 @@ class TableApi:
     def add(self, api: str, kind: str, name: str, spec: Any, owner: Any = None, **metadata: Any) -> Any:
         """Put an object into the namespace `team`."""
         metadata = {"name": name, "namespace": "team", "uid": f"uid-{kind}-{name}"} | metadata
+        metadata.setdefault("creationTimestamp", "2030-01-01T00:00:00Z")
         if owner:
             reference = {key: owner[key] for key in ("apiVersion", "kind")} | {"controller": True}
             metadata["ownerReferences"] = [

@@ -14,20 +14,46 @@ from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import (
     training_container,
 )
 
+LONGEST_INIT = 1800
+"""The seconds for which init containers may hold up a restore. One may wait for a rank that waits for it."""
 
-def census_of(pods: Sequence[Any], now: float) -> PodCensus:
+
+def census_of(pods: Sequence[Any], jobs: Sequence[Any], now: float) -> PodCensus:
+    """:param jobs: the run's Jobs. They remember a complete index, whose evicted pod is gone."""
     created = [pod for pod in pods if not has_ended(pod)]
     leaving = [pod for pod in pods if has_ended(pod) and pod["status"]["phase"] == "Running"]
     return PodCensus(
         at=now,
         created=len(created),
-        ready=sum(pod["status"]["phase"] == "Running" and not _is_on_silent_node(pod) for pod in created),
+        ready=sum(_should_be_ready(pod, now) for pod in created),
+        has_finished_rank=any(map(_has_succeeded, jobs or pods)),
+        unwrapped_at=max((_created_at(pod) for pod in pods if not is_wrapped(pod)), default=0),
         unwrapped=next((pod["metadata"]["name"] for pod in created if not is_wrapped(pod)), ""),
         evicted_at=max(map(_deleted_at, leaving), default=0),
         overdue_node=next((pod["spec"]["nodeName"] for pod in leaving if _is_on_silent_node(pod)), ""),
         is_migrating=any(MIGRATING in labels_of(pod) for pod in created),
         out_of_memory_at=max((at for pod in pods for at in _kills_for_memory(pod)), default=0),
     )
+
+
+def _has_succeeded(pod_or_job: Any) -> bool:
+    if "deletionTimestamp" in pod_or_job["metadata"]:  # its owner makes it again
+        return False
+    status = pod_or_job.get("status", {})
+    return bool(status.get("succeeded")) or status.get("phase") == "Succeeded"
+
+
+def _should_be_ready(pod: Any, now: float) -> bool:
+    status = pod["status"]
+    if status["phase"] == "Running":
+        return not _is_on_silent_node(pod)
+    has_begun = any(init.get("containerID") for init in status.get("initContainerStatuses", ()))
+    is_in_init = has_begun and "Initialized" not in true_conditions(pod)
+    return is_in_init and now - _seconds(status["startTime"]) > LONGEST_INIT
+
+
+def _created_at(pod: Any) -> float:
+    return _seconds(pod["metadata"]["creationTimestamp"])
 
 
 def _is_on_silent_node(pod: Any) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import replace
+from datetime import UTC, datetime
 from random import Random
 
 import pytest
@@ -12,6 +13,7 @@ from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.policy.kubernetes.expiry import abandon_overtaken
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.standby.driver.run_control import AskingPod, PodRunControl
 from cw_snapshot.coordinator.standby.driver.service import parse_question
@@ -119,8 +121,9 @@ def test_only_the_wait_for_our_own_parts_is_limited(run, delay):
         run.agent_notes(restoring_at=run.now if delay == "restore" else 0)
         assert run.ask("a", after=50) == "resume"
     run.replace_b()
-    assert run.ask("c", after=100) == "resume"
-    assert run.ask("a", after=550) == "run"
+    assert [run.ask("a", after=50) for _ in range(11)] == ["resume"] * 11
+    assert run.ask("a", after=700) == "resume", "the API server was away"
+    assert [run.ask("a", after=50) for _ in range(13)] == ["resume"] * 12 + ["run"]
     assert run.ask("c") == "run"
     assert run.asking["a"].job == run.asking["c"].job != old
     assert list(run.record.abandoned) == [old]
@@ -135,7 +138,48 @@ def test_a_failure_is_the_jobs_own_unless_a_peer_was_evicted(run, evicted, answe
     assert run.ask("c") == answer
 
 
-@pytest.mark.parametrize("why", ["were changed", "out of memory", "not wrapped", "no answer", "its files"])
+def test_a_job_that_its_pre_stop_hook_ends_keeps_its_snapshot(run):
+    run.begin(has_snapshot=True)
+    evict(run.pods["b"], run.now)
+    run.control.note_end(run.asking["b"])
+    run.replace_b()
+    assert run.ask("c") == "resume"
+
+
+def test_an_init_container_that_waits_for_a_rank_does_not_wait_for_ever(run):
+    run.begin(has_snapshot=True)
+    run.replace_b()
+    since = datetime.fromtimestamp(run.now, UTC).isoformat()
+    run.pods["c"]["status"] = {
+        "phase": "Pending",
+        "startTime": since,
+        "initContainerStatuses": [{"containerID": "1"}],
+    }
+    assert [run.ask("a", after=60) for _ in range(41)] == ["resume"] * 40 + ["run"]
+
+
+def test_restores_that_fail_in_a_rolling_drain_do_not_count(run):
+    run.begin(has_snapshot=True, failures=2)
+    evict(run.pods["b"], run.now)
+    assert run.ask("a") == "resume"
+
+
+@pytest.mark.parametrize("is_gone", [False, True])
+def test_no_snapshot_outlasts_a_start_in_unwrapped_pods(run, is_gone):
+    run.begin(has_snapshot=True)
+    assert not list(abandon_overtaken(run.documents, run.api, run.now))
+    run.create("b", 1, wrapped=False)
+    if is_gone:
+        assert list(abandon_overtaken(run.documents, run.api, run.now))
+        run.api.remove(run.pods["b"])
+    evict(run.pods["b"], run.now)
+    run.create("c", 1)
+    assert run.ask("c") == "run"
+
+
+@pytest.mark.parametrize(
+    "why", ["finished", "were changed", "out of memory", "not wrapped", "no answer", "its files"]
+)
 def test_saved_work_is_given_up_with_a_reason(run, why):
     run.begin(has_snapshot=True)
     if why == "were changed":
@@ -143,6 +187,8 @@ def test_saved_work_is_given_up_with_a_reason(run, why):
     elif why == "out of memory":
         end = {"terminated": {"reason": "OOMKilled", "finishedAt": "2030-01-01T00:00:00Z"}}
         run.pods["a"]["status"]["containerStatuses"] = [{"name": "main", "lastState": end}]
+    elif why == "finished":
+        run.job["status"] = {"succeeded": 1}
     elif why == "not wrapped":
         run.create("a", 0, wrapped=False)
     elif why == "no answer":
