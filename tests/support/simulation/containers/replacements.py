@@ -106,7 +106,7 @@ def replace_containers(proc: Path) -> None:
     client.procfs = SimpleNamespace(**vars(procfs) | {"PROC": proc})
     on_begin.select = SimpleNamespace(poll=HangupPoll, POLLRDHUP=0)
     # No container mounts the agent's folder, so nothing is installed there.
-    service._install = _nothing
+    service.install_standby = _nothing
     service.publish_hook = _nothing
     service.native_dir = Path
     service.LibraryBuilds = SimpleNamespace(publish=_nothing)

@@ -22,7 +22,7 @@ def tree(monkeypatch: pytest.MonkeyPatch) -> Mock:
     tree = Mock()
     tree.commit.return_value = "snapshot"
     monkeypatch.setattr(take, "_commit", tree.commit)
-    monkeypatch.setattr(take, "_build_commit", Mock())
+    monkeypatch.setattr(take, "_build_commit", lambda *_: Mock(summary={}))
     monkeypatch.setattr(TakeReport, "to_json", lambda _: {})
     monkeypatch.setattr(take, "_previous_snapshot", lambda *_: None)
     monkeypatch.setattr(take, "notes_of_take", lambda *_: [])
