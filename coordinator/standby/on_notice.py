@@ -56,6 +56,7 @@ def _save_run(caller: StandbyClient, left: timedelta) -> None:
     """Save the job of wrapped pods. Their owner has not asked for that, so a failing save soon gives way."""
     if not _runs(caller):
         return
+    caller.log(f"saving {caller.job}, because one of its pods is being stopped")
     with saving(caller):
         PreemptionNotice(signal.SIGTERM, left, caller.log).retry_take(lambda: _take(caller), _MOST_FAILURES)
 

@@ -259,5 +259,5 @@ int cw_pod_is_overdue(const struct options *o)
 void cw_pod_note_end(struct options *o)
 {
 	if (start.answer != POD_PLAIN)
-		ask(o, "ended", 0, HURRIED_ANSWER, NULL);
+		ask(o, "ended", 0, ANSWER, NULL);
 }

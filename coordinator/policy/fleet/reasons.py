@@ -114,12 +114,19 @@ KUBERNETES_TEXTS = _ANYWHERE | {
     "terminal": ("it has a terminal or an input", "leave out `tty` and `stdin`"),
     "probes": ("its probes would fail during a take or a restore", "remove the training container's probes"),
     "sandbox": ("its pods have a setting with which they can't be saved", "leave that setting out"),
+    "shared-empty-dir": (
+        "it and a sidecar can write the same emptyDir",
+        "mount that with `readOnly: true` in one of them",
+    ),
     "init-system": ("its command must be pid 1", "give the training itself as the container's `command`"),
-    "tasks-ended": ("some of its pods have ended", "let all pods run to the job's end"),
+    "tasks-ended": (
+        "some of its pods have ended",
+        "if its pods are independent, give its Job `backoffLimitPerIndex`",
+    ),
     "too-many": (f"it has more than {MOST_PODS} pods", "start one pod for each node"),
     "resuming": (
-        "it waits to be resumed",
-        "see that all its pods get a node; their logs say what they wait for",
+        "it is being saved or resumed",
+        "if that lasts, see whether all its pods have a node, and read their logs",
     ),
     "needs-proof": (
         "it waits, because it may still run on a silent node",

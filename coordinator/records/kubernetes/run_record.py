@@ -60,6 +60,8 @@ class PodCensus:
     """The node of a deleted pod that still counts as running, although its node is silent."""
     is_migrating: bool = False
     out_of_memory_at: float = 0
+    failed_at: float = 0
+    """The latest exit with an error of a training container that nobody has evicted."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,7 @@ SIGNAL_COMES_WITHIN = 60
 """Seconds from a pod's deletion, through its preStop hook, until the take has begun."""
 CREATED_WITHIN = 30
 """Seconds in which a controller has made all pods of a small run."""
+_OWN_END = "a pod has finished or failed by itself"
 _PODS_A_SECOND = 10
 _SILENT_RESTORE = 6 * HEARTBEAT_SECONDS
 
@@ -87,7 +88,7 @@ def decide_start(record: PodRunRecord, waited: float, now: float) -> PodStartDec
         return PodStartDecision(PodStart.RESUME, record)
     # Resumed, a job that has failed by itself would fail again. It may have checkpoints of its own.
     if generation.state == "ended":
-        return decide_start(record.anew(now, "a pod has ended by itself"), waited, now)
+        return decide_start(record.anew(now, _OWN_END), waited, now)
     # A list from before this pod existed may lack the deletion of the pod that it replaces.
     census = generation.census
     if census is None or census.at < now - waited:
@@ -124,9 +125,12 @@ def _why_not_resumed(record: PodRunRecord, census: PodCensus, waited: float, now
         return UNWRAPPED
     if census.has_finished_rank and record.run.size > 1:  # it gets no pod again
         return "a pod has finished"
-    # On cgroup v2 that kills cw-standby too, which then can't say that the job has failed by itself.
-    if census.out_of_memory_at > max(generation.since, generation.evicted_at) and not generation.eviction:
+    # cw-standby may not have reached us. On cgroup v2, a lack of memory kills it too.
+    excused_until = now if generation.eviction else max(generation.since, generation.evicted_at)
+    if census.out_of_memory_at > excused_until:
         return "a pod has run out of memory"
+    if census.failed_at > excused_until and record.run.size == 1:  # one of several may only have lost a peer
+        return _OWN_END
     if not generation.may_have_snapshot:
         # A Job makes the next pod as soon as the old one is deleted.
         save_is_due = generation.eviction != "unsaved" and now - census.evicted_at < SIGNAL_COMES_WITHIN

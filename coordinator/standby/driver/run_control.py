@@ -26,6 +26,7 @@ from cw_snapshot.coordinator.schedulers.kubernetes.events import EventReason, po
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import pod_path
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.census import census_of
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.runs import is_over, member_of
+from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.wrapping import empty_dir_of_sidecar
 from cw_snapshot.coordinator.standby.driver import decisions
 from cw_snapshot.coordinator.standby.driver.decisions import PodStart
 
@@ -152,6 +153,9 @@ class PodRunControl:
     def _first_record(self, pod: AskingPod, run: PodRun, described: Any) -> PodRunRecord:
         if pod.must_be_first_process:
             return PodRunRecord(run, UnprotectedReason("init-system"))
+        shared = empty_dir_of_sidecar(described)
+        if shared:
+            return PodRunRecord(run, UnprotectedReason("shared-empty-dir", shared))
         config = self._read(f"/api/v1/namespaces/{self.namespace}/configmaps/policy") or {}
         try:
             policies = parse_policy(config.get("data", {}).get("policy.yaml", ""), Path("policy.yaml"))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
 from typing import Any
 
@@ -32,7 +32,8 @@ def census_of(pods: Sequence[Any], jobs: Sequence[Any], now: float) -> PodCensus
         evicted_at=max(map(_deleted_at, leaving), default=0),
         overdue_node=next((pod["spec"]["nodeName"] for pod in leaving if _is_on_silent_node(pod)), ""),
         is_migrating=any(MIGRATING in labels_of(pod) for pod in created),
-        out_of_memory_at=max((at for pod in pods for at in _kills_for_memory(pod)), default=0),
+        out_of_memory_at=_last_exit(pods, "OOMKilled"),
+        failed_at=_last_exit(filter(_is_undisturbed, pods), "Error"),
     )
 
 
@@ -67,12 +68,20 @@ def _deleted_at(pod: Any) -> float:
     return _seconds(metadata["deletionTimestamp"]) - int(metadata.get("deletionGracePeriodSeconds", 0))
 
 
-def _kills_for_memory(pod: Any) -> Iterator[float]:
+def _is_undisturbed(pod: Any) -> bool:
+    return "deletionTimestamp" not in pod["metadata"] and "DisruptionTarget" not in true_conditions(pod)
+
+
+def _last_exit(pods: Iterable[Any], reason: str) -> float:
+    return max((at for pod in pods for at in _exits(pod, reason)), default=0)
+
+
+def _exits(pod: Any, reason: str) -> Iterator[float]:
     name = pod["spec"]["containers"][training_container(pod)]["name"]
     for container in pod["status"].get("containerStatuses", ()):
         for state in ("state", "lastState") if container["name"] == name else ():
             end = container.get(state, {}).get("terminated", {})
-            if end.get("reason") == "OOMKilled" and end.get("finishedAt"):
+            if end.get("reason") == reason and end.get("finishedAt"):
                 yield _seconds(end["finishedAt"])
 
 

@@ -103,6 +103,25 @@ def why_left_alone(pod: Any) -> UnprotectedReason | None:
     return UnprotectedReason("sandbox", setting) if setting else None
 
 
+def empty_dir_of_sidecar(pod: Any) -> str:
+    """Return an emptyDir on disk that both the training and a sidecar can write, or "".
+
+    A restore would replace files that the new pod's sidecar has open. Left out, the job would lose its own.
+    """
+    spec = pod["spec"]
+    sidecars = list(spec["containers"])
+    main = sidecars.pop(training_container(pod))
+    sidecars += [init for init in spec.get("initContainers", ()) if init.get("restartPolicy") == "Always"]
+
+    def written_by(containers: list[Any]) -> set[str]:
+        mounts = (mount for container in containers for mount in container.get("volumeMounts", ()))
+        return {mount["name"] for mount in mounts if not mount.get("readOnly")}
+
+    empty = (volume for volume in spec.get("volumes", ()) if "emptyDir" in volume)
+    on_disk: set[str] = {volume["name"] for volume in empty if not volume["emptyDir"].get("medium")}
+    return min(on_disk & written_by([main]) & written_by(sidecars), default="")
+
+
 def patch_for(pod: Any, save_seconds: int) -> list[dict[str, Any]]:
     """Return the JSON patch that wraps a pod; empty if it is left alone.
 

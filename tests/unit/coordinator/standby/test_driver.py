@@ -138,6 +138,31 @@ def test_a_failure_is_the_jobs_own_unless_a_peer_was_evicted(run, evicted, answe
     assert run.ask("c") == answer
 
 
+@pytest.mark.parametrize(("reason", "answer"), [("Error", "run"), ("Unknown", "resume")])
+def test_the_kubelet_tells_a_crash_from_a_reboot_if_the_pod_could_not(run, reason, answer):
+    run.job = run.api.job(1)
+    run.create("a", 0)
+    run.ask("a")
+    run.agent_notes(state="adopted", has_snapshot=True)
+    end = {"terminated": {"reason": reason, "finishedAt": "2030-01-01T00:00:00Z"}}
+    run.pods["a"]["status"]["containerStatuses"] = [{"name": "main", "lastState": end}]
+    assert run.ask("a") == answer
+
+
+@pytest.mark.parametrize(("read_only", "answer"), [(False, "plain"), (True, "run")])
+def test_no_restore_replaces_the_files_of_a_sidecar(run, read_only, answer):
+    spec = {
+        "containers": [{"name": "main", "volumeMounts": [{"name": "work"}]}],
+        "initContainers": [
+            {"restartPolicy": "Always", "volumeMounts": [{"name": "work", "readOnly": read_only}]}
+        ],
+        "volumes": [{"name": "work", "emptyDir": {}}],
+    }
+    run.job = run.api.job(1, template={"spec": spec})
+    run.create("a", 0)
+    assert run.ask("a") == answer
+
+
 def test_a_job_that_its_pre_stop_hook_ends_keeps_its_snapshot(run):
     run.begin(has_snapshot=True)
     evict(run.pods["b"], run.now)
