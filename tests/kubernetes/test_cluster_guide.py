@@ -84,6 +84,8 @@ def shows(printed: str, sample: list[str]) -> bool:
         words = ("#" if re.search(r"\d", word) and "…" not in word else word for word in line.split())
         return re.sub(r"#( (#|(ms|s|min|[KMG]iB)\b))*", "#", " ".join(words))
 
+    if not all(count in printed for line in sample for count in re.findall(r"\d+ of \d+ \w+", line)):
+        return False
     patterns = (".*".join(map(re.escape, plain(line).split("…"))) for line in sample)
     lines = [plain(line) for line in printed.splitlines()]
     return all(any(re.fullmatch(pattern, line) for line in lines) for pattern in patterns)
