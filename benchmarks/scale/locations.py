@@ -41,6 +41,9 @@ class CountingBackend(DirectoryBackend):
     requests = transferred = 0
     _counting = threading.Lock()
 
+    def with_cancellation(self, stopped: object) -> CountingBackend:
+        return self  # a copy would count for itself
+
     def _count(self, requests: int, nbytes: int = 0) -> None:
         with self._counting:
             self.requests, self.transferred = self.requests + requests, self.transferred + nbytes

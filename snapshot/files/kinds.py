@@ -35,7 +35,7 @@ _ONE_CHECKPOINT = re.compile(
     re.IGNORECASE,
 )
 _NUMBERED_CHECKPOINT = re.compile(r"/(checkpoints?|ckpts?)/\d+$", re.IGNORECASE)
-_STAGED_OBJECT = re.compile(r"/\.tmp/\d+-[0-9a-f]{16}\.cw-staged$")
+_STAGED_OBJECT = re.compile(r"/\.(tmp/)?\d+-[0-9a-f]{16}\.cw-staged$")
 _STDOUT_SUFFIX = re.compile(r"(\.(txt|out|output|[oe]?\d*))?")
 """Matches the file name suffixes, such as `.out`, for which a file that receives the job's stdout or stderr
 counts as a log, and not as a data file.

@@ -2,8 +2,12 @@
 
 Each object is a file, with the object's name as its path below the repository's directory. Files have mode
 0600, and directories 0700, unless the owner lets others read (see `readers.py`). A file is written under a
-temporary name, fsynced, and renamed into place; then its directory is fsynced. Temporary files live in
-`.tmp`, which is not a valid object name; those that a crash left behind are deleted when they are old.
+hidden name in the same folder, fsynced, and renamed into place; then the folder is fsynced. A rename across
+folders would take a lock that all of Lustre's clients share. A request that meets a passing fault is repeated
+from the repository's path on, since open descriptors may be stale (see `directory_retries.py`).
+
+Nothing is listed just to find what crashed writers left. Instead, a backend that has written removes the old
+temporary files, and the old empty folders of hints, that its listings come across. A prune lists them all.
 
 `put_if_absent`, which must not replace a file, makes a hard link instead of renaming. Without hard links
 (BeeGFS before 7.4, many FUSE file systems), it renames under a lock. Subdirectories are held open by
@@ -17,14 +21,19 @@ import fcntl
 import os
 import secrets
 import stat
-import threading
-from collections.abc import Callable, Iterator
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from copy import copy
+from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
 from cw_snapshot.storage.backends.backend import Backend, StoredObject, check_name, check_prefix
+from cw_snapshot.storage.backends.directory_retries import PATIENCE, TRANSIENT, DirectoryRetries
+from cw_snapshot.storage.backends.layout import HINTS
 from cw_snapshot.storage.backends.readers import Readers, readers_of
 from cw_snapshot.storage.backends.safe_open import descriptor_path, open_in
 from cw_snapshot.storage.errors import (
@@ -40,17 +49,21 @@ from cw_snapshot.storage.errors import (
 from cw_snapshot.storage.pages import Bytes, page_buffer
 
 _Result = TypeVar("_Result")
-_TEMPORARY = ".tmp"
+_TEMPORARY = ".tmp/"
+"""The folder for trial writes. Older releases stage all their objects there."""
+_STAGED = ".cw-staged"
 _FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _REFUSED = {errno.EACCES, errno.EPERM}
 _ABSENT = {errno.ENOENT, errno.ENOTDIR}
 _FOLDER = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 _LOCK = ".lock"
 _UNSUPPORTED = {errno.ENOSYS, errno.EOPNOTSUPP}
-_NO_LINKS = _UNSUPPORTED | {errno.EPERM, errno.EACCES, errno.EXDEV, errno.EMLINK, errno.EINVAL, errno.EIO}
+_NO_LINKS = _UNSUPPORTED | {errno.EPERM, errno.EACCES, errno.EXDEV, errno.EMLINK, errno.EINVAL}
 """The errnos of link(2) that may mean that the file system has no hard links, so that we rename instead. The
-man page documents EPERM, but FUSE servers may return anything. After a real fault, the rename fails too.
+man page documents EPERM, but FUSE servers may return anything.
 """
+_LINK_TRIES = 7
+"""After so many EIOs, within a second or two, a link(2) that has never worked counts as not supported."""
 
 
 class StoreUnsuitableError(StoreError):
@@ -63,67 +76,188 @@ class StoreUnsuitableError(StoreError):
     code = "store-unsuitable"
 
 
+@dataclass(slots=True)
+class _FileSystemState:
+    """What we have learned about the file system. All copies of one `DirectoryBackend` share it."""
+
+    written_at: float | None = None
+    """When we last wrote, by the file system's clock, which may differ from this machine's."""
+    seen_staged: deque[str] = field(default_factory=lambda: deque(maxlen=1024))
+    """Temporary files that listings came across before the first write."""
+    has_links: bool = False
+    failed_links: int = 0
+    """The most EIOs that link(2) has given for one file."""
+
+
+@dataclass(slots=True)
+class _StagedFile:
+    """How far the write of one object has come. A later try goes on with the same file, because only that
+    can tell whether an existing object is ours: a rival's may have the same bytes.
+    """
+
+    name: str
+    tries: int = 0
+    complete: bool = False
+    failed_links: int = 0
+    maybe_renamed: bool = False
+
+
 class DirectoryBackend(Backend):
     """Stores objects as files below a directory. :class:`Backend` states the contract."""
 
     def __init__(
-        self, root: Path, *, create: bool = False, stale_after: timedelta = timedelta(days=1)
+        self,
+        root: Path,
+        *,
+        create: bool = False,
+        stale_after: timedelta = timedelta(days=1),
+        patience: timedelta = PATIENCE,
+        known_to_work: bool = False,
     ) -> None:
         """Open the store at `root`. With `create`, make the directory if it is missing.
 
         Without `create` nothing ever makes the root: if its file system is not mounted, writing
-        fails instead of filling the mount point. Temporary files older than `stale_after` are
-        removed before the first write; it must exceed the time one object takes to write.
+        fails instead of filling the mount point.
+
+        :param stale_after: the age at which a temporary file counts as left behind. It must exceed the time
+            one object takes to write.
+        :param patience: how long a request is repeated after a fault that may pass.
+        :param known_to_work: another process has used the directory, so even the first request gets all of
+            the patience.
         """
         self._root = root
         self._stale_after = stale_after
-        self._sweep_once = threading.Lock()
+        self._state = _FileSystemState()
+        self._retries = DirectoryRetries(patience, answered=known_to_work)
+        self._stopped: Callable[[], bool] = lambda: False
         if create:
-            with self._translating_errors(""):
-                root.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._retry("", lambda: root.mkdir(mode=0o700, parents=True, exist_ok=True))
 
     @property
     def location(self) -> str:
         return str(self._root)
 
+    def with_cancellation(self, stopped: Callable[[], bool]) -> DirectoryBackend:
+        view = copy(self)
+        view._stopped = stopped
+        return view
+
     def put(self, name: str, data: Bytes) -> None:
-        self._store(name, data, Path.replace)
+        self._store(name, data, replace=True)
 
     def put_if_absent(self, name: str, data: Bytes) -> bool:
-        return self._store(name, data, self._link)
+        return self._store(name, data, replace=False)
 
-    def _store(self, name: str, data: Bytes, place: Callable[[Path, Path], _Result]) -> _Result:
-        """Write a temporary file, and let `place` give it the object's name.
+    def _store(self, name: str, data: Bytes, *, replace: bool) -> bool:
+        """Write a temporary file, and give it the object's name. Return whether it got that name.
 
         A job that stores checkpoints may be restored in the middle of this, after its earlier incarnation has
         renamed the file. It then finds the file gone, or a new one without the start, and writes it again.
         """
-        with self._translating_errors(name):
-            with suppress(FileNotFoundError), self._staged_file(name, data) as (temporary, target):
-                return place(temporary, target)
-            with self._staged_file(name, data) as (temporary, target):
-                return place(temporary, target)
+        check_name(name)
+        staged = _StagedFile(_temporary_name())
 
-    def _link(self, temporary: Path, target: Path) -> bool:
+        def store() -> bool:
+            nonlocal staged
+            with suppress(FileNotFoundError):
+                return self._store_once(name, data, staged, replace=replace)
+            staged = _StagedFile(_temporary_name())
+            return self._store_once(name, data, staged, replace=replace)
+
+        try:
+            return self._retry(name, store)
+        except BaseException:
+            with suppress(OSError, StoreError), self._safe_path(name) as target:
+                target.with_name(staged.name).unlink()
+            raise
+
+    def _store_once(self, name: str, data: Bytes, staged: _StagedFile, *, replace: bool) -> bool:
+        with ExitStack() as opened:
+            # Opened once, so that the file goes into the directory whose readers it admits.
+            folder = self._open_root(required=True)
+            opened.callback(os.close, folder)
+            root = descriptor_path(folder)
+            readers = readers_of(root)
+            staged.tries += 1
+            path = self._safe_path(name, root, make=True, sync=staged.tries > 1, readers=readers)
+            target = opened.enter_context(path)
+            temporary = target.with_name(staged.name)
+            if not staged.complete:
+                self._write_file(temporary, data, readers)
+                staged.complete = True
+            if replace:
+                temporary.replace(target)
+                _fsync_directory(target.parent)
+                return True
+            created = self._link(staged, target)
+            _fsync_directory(target.parent)
+            with suppress(OSError):
+                temporary.unlink()
+            return created
+
+    def _write_file(self, path: Path, data: Bytes, readers: Readers | None) -> None:
+        """Write and fsync a new file. After a failed fsync the kernel may have dropped the data, so nothing
+        of an earlier try is kept.
+        """
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+        try:
+            descriptor = os.open(path, flags, 0o600)
+        except FileExistsError:
+            path.unlink()
+            descriptor = os.open(path, flags, 0o600)
+        try:
+            if readers:
+                readers.admit(descriptor)
+            self._note_write(os.fstat(descriptor).st_mtime)
+            _write(descriptor, data)
+            os.fsync(descriptor)
+        finally:
+            os.close(descriptor)
+        # After closing: until then, a restore may put an empty file in its place.
+        if path.stat().st_size != memoryview(data).nbytes:
+            path.unlink()
+            raise FileNotFoundError(errno.ENOENT, "a part of a temporary file was lost")
+
+    def _link(self, staged: _StagedFile, target: Path) -> bool:
+        """Give a staged file the name `target` if that is free. Return whether it has the name now."""
+        temporary = target.with_name(staged.name)
+        if staged.maybe_renamed and not _status(temporary):
+            target.lstat()  # if the server has lost both names, the object is written again
+            return True
         try:
             os.link(temporary, target)
         except FileExistsError:
-            # A network file system may repeat a call that had succeeded: then the link is ours.
-            return temporary.stat().st_nlink == 2
+            # We, or a network file system, may repeat a call that had succeeded: then the link is ours.
+            ours = temporary.stat()
+            existing = _status(target)
+            return ours.st_nlink == 2 or (existing is not None and os.path.samestat(ours, existing))
         except OSError as error:
-            if error.errno not in _NO_LINKS:
+            if not self._lacks_links(error, staged):
                 raise
             with self._locked():
-                if target.exists():
+                if _status(target):
                     return target.samefile(temporary)
+                staged.maybe_renamed = True
                 temporary.replace(target)
+        else:
+            self._state.has_links = True
         return True
 
+    def _lacks_links(self, error: OSError, staged: _StagedFile) -> bool:
+        """Return whether this error of link(2) says that there are no hard links. A passing EIO must not
+        count: rivals whose links work take no lock, so our rename could replace their object.
+        """
+        if error.errno != errno.EIO:
+            return error.errno in _NO_LINKS
+        staged.failed_links += 1
+        self._state.failed_links = max(self._state.failed_links, staged.failed_links)
+        return not self._state.has_links and self._state.failed_links >= _LINK_TRIES
+
     def get_range(self, name: str, offset: int = 0, length: int | None = None) -> Bytes:
-        return self._get(name, offset, length, None)
+        return self._retry(name, lambda: self._get(name, offset, length, None))
 
     def get_range_into(self, name: str, offset: int, buffer: memoryview) -> Bytes:
-        return self._get(name, offset, len(buffer), buffer)
+        return self._retry(name, lambda: self._get(name, offset, len(buffer), buffer))
 
     @property
     def read_size(self) -> int:
@@ -131,7 +265,7 @@ class DirectoryBackend(Backend):
         return 16 << 20
 
     def _get(self, name: str, offset: int, length: int | None, buffer: memoryview | None) -> Bytes:
-        with self._translating_errors(name), self._opened(name) as descriptor:
+        with self._opened(name) as descriptor:
             size = os.fstat(descriptor).st_size
             end = size if length is None else offset + length
             if not 0 <= offset <= end <= size:
@@ -141,101 +275,59 @@ class DirectoryBackend(Backend):
             except OSError as error:
                 if error.errno != errno.EIO:
                     raise
-                # A bad sector, most likely: the rest of the store is fine.
+                # The file has opened, so if this lasts, it is a bad sector and the rest of the store is fine.
                 raise ObjectUnreadableError(name=name, store=self.location, what=error.strerror) from error
 
     def list(self, prefix: str) -> Iterator[StoredObject]:
         check_prefix(prefix)
-        with self._translating_errors(prefix):
-            self._check_root()
-            yield from self._walk(prefix)
+        self._retry(prefix, self._check_root)
+        yield from self._walk(prefix)
 
     def head(self, name: str) -> int | None:
         check_name(name)
-        with self._translating_errors(name):
-            try:
-                with self._safe_path(name) as path:
-                    status = path.stat()
-            except OSError as error:
-                if error.errno in _ABSENT:
-                    return None
-                raise
-            return status.st_size if stat.S_ISREG(status.st_mode) else None
+        status = self._retry(name, lambda: self._if_present(name, Path.stat))
+        return status.st_size if status and stat.S_ISREG(status.st_mode) else None
 
     def delete(self, name: str) -> None:
         check_name(name)
-        with self._translating_errors(name):
-            try:
-                with self._safe_path(name) as path:
-                    path.unlink()
-                    _fsync_directory(path.parent)
-            except OSError as error:
-                if error.errno not in _ABSENT:
-                    raise
+        repeated = False
+
+        def unlink(path: Path) -> None:
+            nonlocal repeated
+            # An earlier try may have removed the name, and not made that durable.
+            missing_ok = repeated
+            repeated = True
+            path.unlink(missing_ok=missing_ok)
+            _fsync_directory(path.parent)
+
+        self._retry(name, lambda: self._if_present(name, unlink))
 
     def clock(self) -> float | None:
         """Return the file system's current time, by touching the repository's directory and reading its
         modification time. On a file server that is the server's clock.
         """
-        with self._translating_errors(""):
-            os.utime(self._root)
-            return self._root.stat().st_mtime
+        self._retry("", lambda: os.utime(self._root))
+        now = self._retry("", self._root.stat).st_mtime
+        self._note_write(now)
+        return now
 
     def check_writable(self) -> None:
-        with self._translating_errors(""), self._temporary_file() as (temporary, descriptor):
-            try:
-                _write(descriptor, bytes(4096))
-            finally:
-                os.close(descriptor)
-            renamed = temporary.replace(temporary.with_suffix(".renamed"))
-            with suppress(OSError):
-                renamed.unlink()
+        self._retry("", self._try_writing)
 
-    @contextmanager
-    def _temporary_file(self, root: Path | None = None) -> Iterator[tuple[Path, int]]:
-        """Create a temporary file, and yield its path and descriptor. The caller closes the descriptor; the
-        file is unlinked on exit.
-        """
+    def _try_writing(self) -> None:
         self._check_root()
-        # A restore knows these files by their names (snapshot/files/kinds.py).
-        name = f"{_TEMPORARY}/{os.getpid()}-{secrets.token_hex(8)}.cw-staged"
-        with self._safe_path(name, root, make=True) as path:
+        with self._safe_path(_TEMPORARY + _temporary_name(), make=True) as path:
             try:
-                yield path, os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-            finally:
-                with suppress(OSError):
-                    path.unlink()
-
-    @contextmanager
-    def _staged_file(self, name: str, data: Bytes) -> Iterator[tuple[Path, Path]]:
-        """Write and fsync `data` to a temporary file. Yield its path and the path of the object `name`, so
-        that the caller can rename or link the one to the other. On exit, remove the temporary name and fsync
-        the object's directory.
-        """
-        check_name(name)
-        self._check_root()
-        with ExitStack() as opened:
-            # Opened once, so that the file goes into the directory whose readers it admits.
-            folder = os.open(self._root, _FOLDER)
-            opened.callback(os.close, folder)
-            root = descriptor_path(folder)
-            readers = readers_of(root)
-            target = opened.enter_context(self._safe_path(name, root, make=True, readers=readers))
-            with self._temporary_file(root) as (temporary, descriptor):
+                descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
                 try:
-                    if readers:
-                        readers.admit(descriptor)
-                    if self._sweep_once.acquire(blocking=False):  # never released: once is enough
-                        self._remove_stale(temporary.parent, os.fstat(descriptor).st_mtime)
-                    _write(descriptor, data)
-                    os.fsync(descriptor)
+                    _write(descriptor, bytes(4096))
                 finally:
                     os.close(descriptor)
-                # After closing: until then, a restore may put an empty file in its place.
-                if temporary.stat().st_size != memoryview(data).nbytes:
-                    raise FileNotFoundError(errno.ENOENT, "a part of a temporary file was lost")
-                yield temporary, target
-            _fsync_directory(target.parent)
+                path.replace(path.with_suffix(".renamed"))
+            finally:
+                for leftover in (path, path.with_suffix(".renamed")):
+                    with suppress(OSError):
+                        leftover.unlink()
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
@@ -246,8 +338,12 @@ class DirectoryBackend(Backend):
         flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
         descriptor = os.open(self._root / _LOCK, flags, 0o600)
         try:
-            with suppress(OSError):  # no locks either: only two `repo init` at once can collide
+            try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX)
+            except OSError as error:
+                # Anything else means no locks either: only two `repo init` at once can collide.
+                if error.errno in TRANSIENT - {errno.EIO}:
+                    raise
             yield
         finally:
             os.close(descriptor)
@@ -255,13 +351,10 @@ class DirectoryBackend(Backend):
     @contextmanager
     def _opened(self, name: str) -> Iterator[int]:
         check_name(name)
-        try:
-            with self._safe_path(name) as path:
-                descriptor = open_in(path.parent, path.name, os.O_RDONLY | os.O_NONBLOCK)
-        except OSError as error:
-            if error.errno in _ABSENT:
-                raise ObjectMissingError(name=name, store=self.location) from error
-            raise
+        flags = os.O_RDONLY | os.O_NONBLOCK
+        descriptor = self._if_present(name, lambda path: open_in(path.parent, path.name, flags))
+        if descriptor is None:
+            raise ObjectMissingError(name=name, store=self.location)
         try:
             if stat.S_ISFIFO(os.fstat(descriptor).st_mode):
                 raise ObjectUnreadableError(name=name, store=self.location, what="it is a FIFO")
@@ -270,45 +363,81 @@ class DirectoryBackend(Backend):
             os.close(descriptor)
 
     def _walk(self, prefix: str) -> Iterator[StoredObject]:
-        try:
-            with self._safe_path(prefix):  # refuses links; what acts on an entry checks again
-                entries = list(os.scandir(self._root / prefix))
-        except OSError as error:
-            if error.errno in _ABSENT:
-                return
-            raise
-        for entry in entries:
-            if entry.name.startswith("."):
+        for entry in self._retry(prefix, lambda: self._entries(prefix)):
+            name = prefix + entry
+            if entry.startswith("."):
+                if entry.endswith(_STAGED):
+                    self._remove_if_stale(name)
                 continue
-            if entry.is_dir(follow_symlinks=False):
-                yield from self._walk(f"{prefix}{entry.name}/")
-                continue
+            path = f"{self._root}/{name}"
             try:
-                status = entry.stat(follow_symlinks=False)
-            except FileNotFoundError:  # deleted since
+                status: os.stat_result | None = os.lstat(path)
+            except OSError:  # the careful way costs several times as much
+                status = self._retry(name, partial(self._if_present, name, Path.lstat))
+            if status is None:  # deleted since
                 continue
             if stat.S_ISREG(status.st_mode):
-                yield StoredObject(prefix + entry.name, status.st_size, status.st_mtime)
+                yield StoredObject(name, status.st_size, status.st_mtime)
+            elif stat.S_ISDIR(status.st_mode):
+                yield from self._walk(f"{name}/")
+                # Only an old one: a folder in use is empty while an older release stages a file for it.
+                if name.startswith(HINTS) and self._is_stale(status):
+                    with suppress(OSError, StoreError):
+                        self._if_present(name, Path.rmdir)
+
+    def _entries(self, prefix: str) -> Sequence[str]:
+        return self._if_present(prefix, lambda folder: [entry.name for entry in os.scandir(folder)]) or ()
+
+    def _if_present(self, name: str, action: Callable[[Path], _Result]) -> _Result | None:
+        """Call `action` with the path of `name`. Return None if the file system says that it is not there."""
+        try:
+            with self._safe_path(name) as path:
+                return action(path)
+        except OSError as error:
+            if error.errno in _ABSENT:
+                return None
+            raise
 
     def _check_root(self) -> None:
-        if not self._root.is_dir():
-            raise StoreUnreachableError(store=self.location, what="the directory does not exist")
+        os.close(self._open_root(required=True))
+
+    def _open_root(self, *, required: bool = False) -> int:
+        """Open the repository's directory. If it was there and is gone, as after an unmount, that says
+        nothing about its objects, so it is a failure even where it is not `required`.
+        """
+        try:
+            descriptor = os.open(self._root, _FOLDER)
+        except OSError as error:
+            expected = required or self._retries.answered
+            if expected and error.errno in _ABSENT:
+                what = "the directory does not exist"
+                raise StoreUnreachableError(store=self.location, what=what) from error
+            raise
+        self._retries.answered = True
+        return descriptor
 
     @contextmanager
     def _safe_path(
-        self, name: str, root: Path | None = None, *, make: bool = False, readers: Readers | None = None
+        self,
+        name: str,
+        root: Path | None = None,
+        *,
+        make: bool = False,
+        sync: bool = False,
+        readers: Readers | None = None,
     ) -> Iterator[Path]:
         """Yield a path to the object `name` that leads through an open descriptor of its directory
         (/proc/self/fd/N/…), so that nobody can replace a directory on the way with a symbolic link meanwhile.
 
         :param root: the path through a descriptor of the repository's directory, if that is open already.
         :param make: create and fsync missing directories below the repository's own.
+        :param sync: fsync existing ones too, since a try that failed may have made them.
         :param readers: who shall be able to read these directories. Existing ones are checked too: their
             maker may have been killed before it admitted anybody.
         """
         *folders, last = name.split("/")
         with ExitStack() as opened:
-            descriptor = os.open(root or self._root, _FOLDER)
+            descriptor = os.open(root, _FOLDER) if root else self._open_root()
             opened.callback(os.close, descriptor)
             for folder in folders:
                 parent = descriptor_path(descriptor)
@@ -316,21 +445,43 @@ class DirectoryBackend(Backend):
                     with suppress(FileExistsError):  # another thread or process was faster
                         (parent / folder).mkdir(mode=0o700)
                     _fsync_directory(parent)
+                elif sync:
+                    _fsync_directory(parent)
                 descriptor = open_in(parent, folder, _FOLDER)
                 opened.callback(os.close, descriptor)
                 if readers:
                     readers.admit(descriptor)
             yield descriptor_path(descriptor) / last
 
-    def _remove_stale(self, folder: Path, now: float) -> None:
-        """Remove the old temporary files that crashed writers left in `folder`. `now` is the current time by
-        the file system's clock, which may differ from this machine's.
-        """
-        limit = now - self._stale_after.total_seconds()
-        with suppress(OSError):  # cleanup must not fail a write
-            for entry in os.scandir(folder):
-                if entry.stat(follow_symlinks=False).st_mtime < limit:
-                    Path(entry.path).unlink(missing_ok=True)
+    def _note_write(self, now: float) -> None:
+        """Note the file system's time. The first time, do the cleanup that had to wait for it."""
+        first = self._state.written_at is None
+        self._state.written_at = now
+        if first:
+            for name in self._state.seen_staged.copy():
+                self._remove_if_stale(name)
+            with suppress(OSError, StoreError):
+                for entry in self._entries(_TEMPORARY):
+                    self._remove_if_stale(_TEMPORARY + entry)
+
+    def _is_stale(self, status: os.stat_result) -> bool:
+        now = self._state.written_at
+        return now is not None and status.st_mtime < now - self._stale_after.total_seconds()
+
+    def _remove_if_stale(self, name: str) -> None:
+        if self._state.written_at is None:
+            self._state.seen_staged.append(name)
+            return
+        with suppress(OSError, StoreError), self._safe_path(name) as path:  # cleanup must fail no request
+            if self._is_stale(path.lstat()):
+                path.unlink()
+
+    def _retry(self, name: str, request: Callable[[], _Result]) -> _Result:
+        def translated() -> _Result:
+            with self._translating_errors(name):
+                return request()
+
+        return self._retries.run(translated, self._stopped)
 
     @contextmanager
     def _translating_errors(self, name: str) -> Iterator[None]:
@@ -353,6 +504,19 @@ class DirectoryBackend(Backend):
                 what=error.strerror or type(error).__name__,
                 evidence=[f"{path}: errno {error.errno} ({errno.errorcode.get(error.errno or 0, '?')})"],
             ) from error
+
+
+def _temporary_name() -> str:
+    """No release lists a hidden name. A restore knows these files by it (snapshot/files/kinds.py)."""
+    return f".{os.getpid()}-{secrets.token_hex(8)}{_STAGED}"
+
+
+def _status(path: Path) -> os.stat_result | None:
+    """Return None only if there is no such file. `Path.exists` also hides errors, depending on the Python."""
+    try:
+        return path.lstat()
+    except FileNotFoundError:
+        return None
 
 
 def _read(descriptor: int, offset: int, data: memoryview) -> Bytes:

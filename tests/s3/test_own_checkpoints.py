@@ -35,7 +35,7 @@ def start(engine: Engine, url: str, *holds: str) -> Repository:
 
 def take(engine: Engine) -> str:
     done = engine.ok("take", "job", "--json", "--carry-size", "0")
-    assert [line for line in warnings_in(done.err) if "/.tmp/" in line] == []
+    assert [line for line in warnings_in(done.err) if ".cw-staged" in line] == []
     return done.json["snapshot"]
 
 

@@ -74,7 +74,7 @@ def test_a_killed_writer_leaves_only_whole_snapshots(tmp_path: Path) -> None:
         assert len(listed - expected - told) <= 1, "one may have been committed and not been told"
         expected = listed
         halves += len(repository.list_packs()) > len(repository.load_index().packs)
-        halves += any((where / ".tmp").iterdir())
+        halves += any(where.rglob("*.cw-staged"))
     for ref in repository.list_snapshots():
         result = verify_snapshot(repository, ref, threads=2)
         assert result.ok, result.problems

@@ -30,7 +30,7 @@ def root(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def backend(root: Path) -> DirectoryBackend:
-    return DirectoryBackend(root, create=True)
+    return DirectoryBackend(root, create=True, patience=timedelta(seconds=0.05))
 
 
 class TestDirectoryBackend(BackendConformance):
@@ -90,6 +90,7 @@ def test_nothing_temporary_is_left(backend: DirectoryBackend, root: Path) -> Non
 
 def test_leftovers_are_not_listed_and_swept_when_old(root: Path) -> None:
     DirectoryBackend(root, create=True).put("a", b"x")
+    (root / ".tmp").mkdir()
     old, young = root / ".tmp" / "1-old", root / ".tmp" / "2-young"
     for path in (old, young):
         path.write_bytes(b"half")
@@ -120,7 +121,7 @@ def test_data_is_synced_before_it_gets_its_name(
     backend.put("d/x", b"1")
     backend.put_if_absent("d/y", b"2")
     folder = root.name
-    assert steps == ["fsync .tmp", "rename", f"fsync {folder}", "fsync .tmp", "link", f"fsync {folder}"]
+    assert steps == ["fsync d", "rename", f"fsync {folder}", "fsync d", "link", f"fsync {folder}"]
 
 
 def test_a_missing_root_is_not_made_by_writing(root: Path) -> None:

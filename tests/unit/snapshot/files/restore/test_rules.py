@@ -154,6 +154,7 @@ def test_a_folder_that_is_gone_is_not_made_up_around_one_file() -> None:
             FileKind.DATABASE,
             "/a/t /a/t-wal /pg/base/5/16384_fsm /pg/pg_wal/00000001000A /a/000003.log /a/MANIFEST-02",
         ),
+        (FileKind.STAGED_OBJECT, f"/r/.tmp/7-{'a' * 16}.cw-staged /r/packs/ab/.7-{'a' * 16}.cw-staged"),
         (FileKind.LOG, "/runs/base/42/0.log"),
         (
             FileKind.IN_TEMPORARY_FOLDER,
