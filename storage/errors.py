@@ -464,6 +464,27 @@ class SnapshotPinnedError(CwError):
     exit_code = ExitCode.REFUSED
 
 
+class PinTooLateError(CwError):
+    """Another command has begun to delete {name}, so its pin may have come too late.
+
+    Fix: pin it again in a moment. If that command was killed, the pin holds; `cw-snapshot repo prune --alone`
+    removes what it has left.
+    """
+
+    code = "pin-too-late"
+    exit_code = ExitCode.REFUSED
+
+
+class RepositoryUpgradingError(CwError):
+    """Nothing was pruned, because `repo upgrade` has begun to make this repository large.
+
+    Fix: run `cw-snapshot repo upgrade`, which finishes that, and prune again.
+    """
+
+    code = "repository-upgrading"
+    exit_code = ExitCode.REFUSED
+
+
 class SeveralOwnersError(CwError):
     """The job id {job} has been used by several owners: {owners}.
 
@@ -558,7 +579,7 @@ class PruneRefusedError(IntegrityError):
 
     Fix: if an index is damaged or lacks chunks, run `cw-snapshot repo repair-index`. If a pack or another
     object is missing or damaged, `cw-snapshot repo verify --mark` names the damaged snapshots: delete them
-    with `cw-snapshot rm`. Then prune again.
+    with `cw-snapshot rm`. Then prune again. If a read has only failed, just prune again.
     """
 
     code = "prune-refused"
@@ -571,7 +592,7 @@ class FolderNotPrunedError(IntegrityError):
 
     Fix: if an index is damaged or lacks chunks, run `cw-snapshot repo repair-index`. If a pack or another
     object is missing or damaged, `cw-snapshot repo verify --mark` names the damaged snapshots: delete them
-    with `cw-snapshot rm`. Then prune again.
+    with `cw-snapshot rm`. Then prune again. If a read has only failed, just prune again.
     """
 
     code = "folder-not-pruned"

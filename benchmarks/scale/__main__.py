@@ -23,6 +23,7 @@ PARTS: tuple[str, ...] = (
     "take_pages",
     "maintenance",
     "large_repository",
+    "busiest_folder",
     "watching",
     "gpu_pause",
     "cluster_store",

@@ -15,6 +15,7 @@ from benchmarks.scale.costs import Cost, growth, measured
 from benchmarks.scale.locations import BUFFERS, CHUNKS_PER_PACK, CountingBackend
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.chunk_ids import Ids
 from cw_snapshot.storage.format.commit import SnapshotRef, node_manifests
 from cw_snapshot.storage.format.index import ChunkIndex, IndexedPack
 from cw_snapshot.storage.format.manifest import EXTENT, ManifestRef
@@ -59,8 +60,12 @@ def invent_tree(
     seed: int,
     chunks: int = CHUNKS_PER_PACK,
     history: TreeHistory | None = None,
+    of_peers: Ids | None = None,
 ) -> ManifestRef:
-    """Store a tree of `packs` packs with `chunks` chunks each, in a repository that is a directory."""
+    """Store a tree of `packs` packs with `chunks` chunks each, in a repository that is a directory.
+
+    :param of_peers: more chunks, which other trees have stored.
+    """
     rng = np.random.default_rng(seed)
     broker: ChunkBroker = LocalBroker(ChunkIndex(()))
     if history:
@@ -68,6 +73,7 @@ def invent_tree(
     with TreeWriter(repository, broker, threads=1, memory=BUFFERS) as writer:
         made = [_invent_pack(writer, repository, chunks, rng) for _ in range(packs)]
         ids = np.concatenate([pack.entries["id"] for pack in made])
+        ids = ids if of_peers is None else np.concatenate([ids, of_peers])
         extents = np.zeros(len(ids), EXTENT)
         extents["start"], extents["pages"] = PAGE_SIZE * np.arange(len(ids)), 1
         for pack in made:

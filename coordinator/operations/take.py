@@ -42,6 +42,7 @@ from cw_snapshot.storage.documents import canonical
 from cw_snapshot.storage.format.commit import (
     MAX_COMMIT_SIZE,
     Commit,
+    groups_of,
     new_snapshot_id,
     node_manifests,
 )
@@ -162,7 +163,7 @@ def _take(
     groups = _groups(request.job, executor, last)
     on_nodes = bool(groups) or not executor.in_cluster  # or an agent is too old to find known chunks
     index = ChunkIndex(()) if on_nodes else repository.load_index()
-    previous = [_previous_tree(last, tree) for tree in range(len(executor.nodes))] if on_nodes else []
+    previous = _previous_trees(last, len(executor.nodes), groups) if on_nodes else []
     caches = executor.replication(repository, last, report.notes)
     cache_entry = caches.entry if caches and not caches.why_not and not request.stop else ""
     driver = _phase_driver(request, executor, repository, index, cache_entry, groups, previous)
@@ -257,10 +258,22 @@ def _previous_snapshot(request: TakeRequest, executor: Executor, repository: Rep
     return last
 
 
-def _previous_tree(last: Commit | None, tree: int) -> PreviousTree:
+def _previous_trees(last: Commit | None, trees: int, groups: Sequence[Sequence[int]]) -> list[PreviousTree]:
+    numbers = {tree: number for number, group in enumerate(groups) for tree in group}
+    return [_previous_tree(last, tree, numbers.get(tree)) for tree in range(trees)]
+
+
+def _previous_tree(last: Commit | None, tree: int, group_number: int | None) -> PreviousTree:
     if (ref := tree_of(last, tree)) is None:
         return {}
-    return {"manifest": ref.digest, "size": ref.size, "locations": ref.locations, "peers": list(ref.peers)}
+    return {
+        "manifest": ref.digest,
+        "size": ref.size,
+        "locations": ref.locations,
+        "peers": list(ref.peers),
+        "folders": None if ref.folders is None else sorted(ref.folders),
+        "group_number": group_number,
+    }
 
 
 def refuse_large_commit(records: Sequence[JobRecordJson | None]) -> None:
@@ -274,7 +287,9 @@ def _groups(job: str, executor: Executor, last: Commit | None) -> list[list[int]
     """Return the groups of trees that share their claims; none if the coordinator answers all claims."""
     if not executor.claims_in_groups(job):
         return []
-    return choose_groups(len(executor.nodes), summary_of(last).get("samples", []) if last else [])
+    if last is None:
+        return choose_groups(len(executor.nodes))
+    return choose_groups(len(executor.nodes), summary_of(last).get("samples", []), groups_of(last.nodes))
 
 
 def _fill_report(request: TakeRequest, executor: Executor, done: OperationResult, report: TakeReport) -> None:

@@ -23,6 +23,7 @@ from cw_snapshot.coordinator.policy.config.model import RetentionConfig
 from cw_snapshot.coordinator.policy.config.rules import retention_policy
 from cw_snapshot.coordinator.records import audit, leader
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.storage.catalog.pins import delete_unless_pinned
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.catalog.retention import RetentionDecision, RetentionPolicy
 from cw_snapshot.storage.catalog.retention import apply_retention as judge
@@ -45,9 +46,10 @@ def apply_retention(
     gone = [
         decision.ref for decision in retention_decisions(repository, job, policy, owner) if not decision.stays
     ]
-    for ref in gone:
+    for ref in list(gone):
         with dropping(SnapshotNotFoundError):  # already deleted
-            repository.delete_snapshot(ref)
+            if not delete_unless_pinned(repository, ref):
+                gone.remove(ref)
     return gone
 
 

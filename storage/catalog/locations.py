@@ -99,7 +99,10 @@ class ChunkSearch:
                     read += 1
                     folders.update(layout.folder_of_pack(pack.digest) for pack in packs)
                     self._add(self._useful(packs))
-        if 0 < read == len(digests) and self._repository.folders is None:
+        config = self._repository.config
+        # Before an upgrade, a prune may have moved a chunk into any folder.
+        stays_in_folders = config.large and not (config.upgraded and ref.folders is None)
+        if 0 < read == len(digests) and stays_in_folders and self._repository.folders is None:
             self.repository = self._repository.in_folders(folders)
 
     def in_index(self) -> None:

@@ -17,6 +17,7 @@ from cw_snapshot.storage.errors import (
     IndexDamagedError,
     IntegrityError,
     ObjectMissingError,
+    ObjectUnreadableError,
     PackDamagedError,
     UnsupportedFormatError,
 )
@@ -55,9 +56,9 @@ class PackCatalog:
 
     def in_folders(self: _Catalog, folders: Collection[str] | None) -> _Catalog:
         """Return a view of a large repository that lists only the packs and index objects of some folders.
-        Without `folders`, or if the repository is not large, return the repository itself.
+        Without `folders`, return the repository itself. It may have become large since it was opened.
         """
-        if folders is None or not self.config.large:
+        if folders is None:
             return self
         view = copy.copy(self)
         view.folders = frozenset(folders)
@@ -96,7 +97,7 @@ class PackCatalog:
         """Store the index object that keeps older releases from pruning a large repository. Their prune may
         keep a chunk's only copy in a folder that its tree does not name, where ours would delete the copy.
         """
-        data = encode_fence(self.cipher)
+        data = encode_fence(self.cipher, upgraded=self.config.upgraded)
         self.backend.put(layout.index_name(layout.content_digest(data)), data)
 
     def index_keys(self, digests: Collection[str], folders: Collection[str] | None) -> list[str]:
@@ -172,7 +173,9 @@ class PackCatalog:
             marked = {*marked, *unindexed}
         lost = {digest for digest, pack in packs.items() if sizes.get(digest) != pack.size}
         complete = self.folders is None and sizes.keys() <= packs.keys()
-        return ChunkIndex(packs.values(), lost, marked, loaded, complete=complete)
+        index = ChunkIndex(packs.values(), lost, marked, loaded, complete=complete)
+        index.unread = next((error for error in damage if isinstance(error, ObjectUnreadableError)), None)
+        return index
 
     def read_indexes(
         self, on_damage: OnDamage, select: Callable[[list[IndexedPack]], list[IndexedPack]] = list

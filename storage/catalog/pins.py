@@ -1,13 +1,33 @@
 """Pinned snapshots, which neither retention rules nor `rm` delete.
 
 A pin is an empty object `pins/<job>/<snapshot id>`.
+
+Invariant: once `pin` has returned, no `delete_unless_pinned` deletes the snapshot, whoever is killed or
+stopped. A deleter stores its intent, and then looks for the pin. `pin` stores the pin, and then looks for
+intents. So at least one sees the other. Both look by a listing: an NFS client remembers that a name was
+absent, but asks the server when a folder is opened.
 """
 
 from __future__ import annotations
 
+import secrets
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.errors import (
+    ObjectMissingError,
+    PinTooLateError,
+    SnapshotNotFoundError,
+    StoreFullError,
+    StoreNotPermittedError,
+)
 from cw_snapshot.storage.format.commit import SnapshotRef, is_snapshot_id
+
+_LOOKS = 20
+_LOOK_SECONDS = 0.1
 
 
 def list_pins(repository: Repository) -> set[SnapshotRef]:
@@ -27,8 +47,82 @@ def is_pinned(repository: Repository, ref: SnapshotRef) -> bool:
 
 
 def pin(repository: Repository, ref: SnapshotRef) -> None:
-    """Protect a snapshot from deletion by retention rules and `rm`; no error if it is already protected."""
+    """Protect a snapshot from deletion by retention rules and `rm`; no error if it is already protected.
+
+    :raises SnapshotNotFoundError: it has just been deleted.
+    :raises PinTooLateError: a deletion has begun, and has neither finished nor given way. The pin stays.
+    """
+    token = f"{ref.job}/{ref.snapshot}"
     repository.backend.put(pin_name(ref), b"")
+    for _ in range(_LOOKS):
+        has_intent = any(
+            intent.name.startswith(_intents_of(ref)) for intent in repository.backend.list(layout.DELETING)
+        )
+        # Second, since a deleter removes its intent after the commit.
+        if not _is_readable(repository, ref):
+            with suppress(StoreNotPermittedError):
+                unpin(repository, ref)
+            raise SnapshotNotFoundError(token=token, evidence=["it was deleted before it could be pinned"])
+        if not has_intent:
+            return
+        time.sleep(_LOOK_SECONDS)
+    raise PinTooLateError(name=token)
+
+
+def delete_unless_pinned(repository: Repository, ref: SnapshotRef) -> bool:
+    """Delete a snapshot, as `Repository.delete_snapshot` does. Return False if it is pinned."""
+    with holding_off_pins(repository, ref) as may_delete:
+        if may_delete:
+            repository.delete_snapshot(ref)
+        return may_delete
+
+
+@contextmanager
+def holding_off_pins(repository: Repository, ref: SnapshotRef) -> Iterator[bool]:
+    """Yield whether a snapshot has no pin. If so, no `pin` of it succeeds before the block has ended."""
+    backend = repository.backend
+    if is_pinned(repository, ref):
+        yield False
+        return
+    intent = _intents_of(ref) + secrets.token_hex(8)
+    # A full store has no room for a pin either. Append-only keys could never remove their intent, and will
+    # be refused the commit too.
+    with suppress(StoreFullError, StoreNotPermittedError):
+        backend.delete(intent)
+        backend.put(intent, b"")
+    try:
+        yield ref not in list_pins(repository)
+    finally:
+        with suppress(StoreNotPermittedError):
+            backend.delete(intent)
+
+
+def stray_pins(repository: Repository, *, alone: bool) -> list[str]:
+    """Return the names of the pins and intents of snapshots that don't exist.
+
+    :param alone: no deleter runs, so all intents are stray.
+    """
+    backend = repository.backend
+    strays = [pin_name(ref) for ref in list_pins(repository) if backend.head(ref.name) is None]
+    for intent in backend.list(layout.DELETING):
+        job, *rest = intent.name.removeprefix(layout.DELETING).rsplit(".", 2)
+        is_intent = len(rest) == 2 and is_snapshot_id(rest[0])
+        if is_intent and (alone or backend.head(layout.commit_name(job, rest[0])) is None):
+            strays.append(intent.name)
+    return strays
+
+
+def _intents_of(ref: SnapshotRef) -> str:
+    return f"{layout.DELETING}{ref.job}.{ref.snapshot}."
+
+
+def _is_readable(repository: Repository, ref: SnapshotRef) -> bool:
+    """An NFS client answers `stat` from its cache, but asks the server when a file is opened."""
+    try:
+        repository.backend.get_range(ref.name)
+    except ObjectMissingError:
+        return False
+    return True
 
 
 def unpin(repository: Repository, ref: SnapshotRef) -> None:

@@ -16,6 +16,8 @@ from cw_snapshot.errors import InternalError
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import REQUEST_THREADS, Backend, StoredObject
 from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.catalog.folder_notes import note_name
+from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
 from cw_snapshot.storage.catalog.order import in_order, placeholder_commit
 from cw_snapshot.storage.catalog.owners import LATEST, owner_of_commit, parse_latest
 from cw_snapshot.storage.catalog.pack_catalog import PackCatalog
@@ -34,6 +36,7 @@ from cw_snapshot.storage.errors import (
     SeveralOwnersError,
     SnapshotAmbiguousError,
     SnapshotNotFoundError,
+    StoreError,
     StoreNotPermittedError,
 )
 from cw_snapshot.storage.format.chunker import ChunkerParams
@@ -45,6 +48,7 @@ from cw_snapshot.storage.format.commit import (
     check_identity,
     decode_commit,
     encode_commit,
+    folders_of,
     is_snapshot_id,
     new_snapshot_id,
 )
@@ -211,13 +215,27 @@ class Repository(PackCatalog):
         :param probe: False not to test again whether the store honours conditional writes, which takes three
             requests. For a commit whose id is new and random.
         """
-        return self._create(commit.ref.name, encode_commit(commit, self.cipher), probe)
+        if not self._create(commit.ref.name, encode_commit(commit, self.cipher), probe):
+            return False
+        # A training waits for its commits. The next prune writes their notes, and any that fails here.
+        if self.config.large and kind_of(commit) is EntryKind.SNAPSHOT:
+            impatient = Repository(self.backend.with_cancellation(lambda: True), self.config)
+            with suppress(StoreError, IntegrityError, SnapshotNotFoundError, KeyError):
+                impatient.note_folders(commit.ref, impatient.list_commits(commit.job)[commit.ref])
+        return True
+
+    def note_folders(self, ref: SnapshotRef, listed: StoredObject) -> None:
+        """Write the note of a commit that was just listed (`folder_notes.py`), if its trees name folders."""
+        folders = folders_of(self.read_commit(ref).nodes)
+        if folders is not None:
+            self.backend.put(note_name(self.config.key, listed, folders), b"")
 
     def list_snapshots(self, job: str | None = None) -> list[SnapshotRef]:
         """List all snapshots, or those of one job, sorted by job and id."""
-        return sorted(self._list_commits(job))
+        return sorted(self.list_commits(job))
 
-    def _list_commits(self, job: str | None) -> dict[SnapshotRef, StoredObject]:
+    def list_commits(self, job: str | None = None) -> dict[SnapshotRef, StoredObject]:
+        """As `list_snapshots`, with the size and time of each commit object."""
         prefix = layout.SNAPSHOTS
         if job is not None:
             check_identity("job id", job)

@@ -14,7 +14,7 @@ from cw_snapshot.storage.catalog.owners import owner_of_commit
 from cw_snapshot.storage.catalog.pins import list_pins
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.catalog.retention import RetentionCandidate
-from cw_snapshot.storage.errors import IntegrityError, UnsupportedFormatError
+from cw_snapshot.storage.errors import IntegrityError, ObjectUnreadableError, UnsupportedFormatError
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 
 
@@ -27,10 +27,11 @@ def snapshots_of(repository: Repository, job: str, owner: str = "") -> list[Rete
     :param owner: return only this owner's snapshots; if empty, those of every owner who has used the job id.
     :raises UnsupportedFormatError: a snapshot is in the format of a newer release. It may be the job's
         newest, so the others can't be judged without it.
+    :raises ObjectUnreadableError: the read of a commit has failed, with the same consequence.
     """
 
     def damaged(error: IntegrityError) -> None:
-        if isinstance(error, UnsupportedFormatError):
+        if isinstance(error, UnsupportedFormatError | ObjectUnreadableError):
             raise error
 
     found = load_candidates(repository, repository.list_snapshots(job), damaged)

@@ -31,6 +31,7 @@ from cw_snapshot.storage.errors import (
     ForeignObjectError,
     IntegrityError,
     ObjectMissingError,
+    ObjectUnreadableError,
     StoreError,
     StoreFullError,
     StoreNotPermittedError,
@@ -52,6 +53,9 @@ nearly full. The entry then stays below 4 KiB.
 """
 MANIFEST_FOLDER = "manifests"
 """The folder of a large repository's trash in which manifests are marked."""
+
+HURRY_FOLDER = "hurried"
+"""Its entries are empty. Each says that a folder was pruned without the usual grace period."""
 
 SHORTEST_GRACE = timedelta(hours=1)
 """The shortest time that a prune may wait between marking an object for deletion and deleting it, unless
@@ -222,9 +226,16 @@ class MarkedPacks:
         return any(digest in entry.retired for entry in self._entries_about(digest))
 
     def has_manifest(self, digest: str) -> bool:
-        """Return whether a readable entry marks this manifest for deletion."""
+        """Return whether an entry marks this manifest for deletion, or one whose read has failed may."""
         entries = [*self._entries_in(""), *self._entries_in(MANIFEST_FOLDER)]
-        return any(digest in entry.manifests for entry in entries)
+        return any(
+            digest in entry.manifests or isinstance(entry.damage, ObjectUnreadableError) for entry in entries
+        )
+
+    def was_hurried(self) -> bool:
+        """Return whether a prune has lately deleted packs before their time, and has left their manifests."""
+        times = [entry.modified for entry in self._listed.get(HURRY_FOLDER, ())]
+        return bool(times) and store_clock(self._backend) - max(times) < SHORTEST_GRACE.total_seconds()
 
     def _entries_about(self, pack: str) -> list[TrashEntry]:
         return [*self._entries_in(""), *self._entries_in(layout.folder_of_pack(pack))]
@@ -301,6 +312,12 @@ def _write_entry(
     name = layout.in_folder(layout.TRASH, folder) + secrets.token_hex(16)
     backend.put(name, cipher.encrypt(encode_with_checksum(head | lists | other_lists), name))
     return name
+
+
+def note_hurry(backend: Backend, cipher: RepositoryCipher) -> None:
+    """Have the takes that commit within the hour look for each of their chunks."""
+    with suppress(StoreFullError):  # then none can commit
+        _write_entry(backend, cipher, SHORTEST_GRACE, HURRY_FOLDER, [])
 
 
 def mark_for_immediate_deletion(

@@ -94,6 +94,14 @@ def node_manifests(
     )
 
 
+def groups_of(trees: Sequence[NodeManifest]) -> list[list[int]]:
+    """Return the groups that `node_manifests` was given, in the order of their first trees."""
+    groups: dict[object, list[int]] = {}
+    for number, tree in enumerate(trees):
+        groups.setdefault(tree.peers or number, []).append(number)
+    return list(groups.values())
+
+
 def folders_of(trees: Iterable[NodeManifest | ManifestRef]) -> frozenset[str] | None:
     """Return the folders that any of these trees relies on, or None if a tree may rely on any folder."""
     folders: set[str] = set()

@@ -42,7 +42,7 @@ Unlock = Callable[[str], bytes]
 
 @dataclass(frozen=True)
 class RepositoryConfig:
-    """The content of the config object. It does not change after `repo init`."""
+    """The content of the config object. Only `repo upgrade` changes it."""
 
     repository_id: str
     """The repository's random id, 32 hexadecimal digits. Every manifest, index and commit contains it."""
@@ -57,6 +57,10 @@ class RepositoryConfig:
     """The master key of an encrypted repository, else None. It is never stored in the config object."""
     large: bool = False
     """Whether each tree keeps its packs in a few folders, so that each folder can be pruned by itself."""
+    upgraded: bool = False
+    """Whether it has become large later. That is stored in place of `large`, so the release a357bd17 takes it
+    for ordinary, and meets the fence. Its prune of a folder would not, and could lose a tree without folders.
+    """
 
 
 def new_config(
@@ -94,7 +98,7 @@ def encode_config(config: RepositoryConfig) -> bytes:
     if config.chunker.large_average is not None:
         inside["chunker"]["large_average"] = config.chunker.large_average
     if config.large:
-        inside["large"] = True
+        inside["upgraded" if config.upgraded else "large"] = True
     if config.master is None:
         return encode_with_checksum({**outside, "version": VERSION, **inside})
     encrypted = bytes(RepositoryCipher(config.repository_id, config.master).encrypt(canonical(inside), _KIND))
@@ -144,6 +148,7 @@ def _parse_config(
     chunker, hashing = fields.fields("chunker"), fields.fields("hash")
     _require_supported(name, f"chunker {chunker.text('algorithm')[:40]}", f"chunker {CHUNKER}")
     _require_supported(name, f"hash {hashing.text('algorithm')[:40]}", f"hash {HASH}")
+    upgraded = fields.has("upgraded") and fields.flag("upgraded")
     return RepositoryConfig(
         repository_id=repository_id,
         chunker=ChunkerParams(
@@ -155,7 +160,8 @@ def _parse_config(
         key=hashing.hex("key", KEY_SIZE),
         conditional_writes=fields.fields("capabilities").flag("conditional_writes"),
         master=master,
-        large=fields.has("large") and fields.flag("large"),
+        large=upgraded or (fields.has("large") and fields.flag("large")),
+        upgraded=upgraded,
     )
 
 

@@ -26,7 +26,12 @@ import numpy as np
 from numpy.typing import NDArray
 
 from cw_snapshot.storage.encryption.cipher import SALT_SIZE, RepositoryCipher
-from cw_snapshot.storage.errors import ForeignObjectError, IndexDamagedError, UnsupportedFormatError
+from cw_snapshot.storage.errors import (
+    ForeignObjectError,
+    IndexDamagedError,
+    IntegrityError,
+    UnsupportedFormatError,
+)
 from cw_snapshot.storage.format.chunk_ids import Ids
 from cw_snapshot.storage.format.packs import (
     ENTRY,
@@ -45,6 +50,8 @@ FENCE_VERSION = 256
 """The version of a large repository's *fence*: an index object without packs. Older releases don't know this
 version, so they refuse to prune the repository, and to delete the object in a repair.
 """
+UPGRADE_FENCE_VERSION = 257
+"""The same after `repo upgrade`. The release a357bd17 knows the first, but not this."""
 MAX_INDEX_SIZE = 4 << 30
 """Largest index object that a reader accepts, in bytes: 75 million chunks."""
 
@@ -107,11 +114,10 @@ def encode_index(packs: Sequence[IndexedPack], cipher: RepositoryCipher, *, uniq
     return cipher.encrypt(data, _KIND)
 
 
-def encode_fence(cipher: RepositoryCipher) -> Bytes:
+def encode_fence(cipher: RepositoryCipher, *, upgraded: bool) -> Bytes:
     """Return the bytes of the index object that keeps older releases from pruning a large repository."""
-    return cipher.encrypt(
-        _HEADER.pack(_MAGIC, FENCE_VERSION, 0, 0, bytes.fromhex(cipher.repository_id)), _KIND
-    )
+    version = UPGRADE_FENCE_VERSION if upgraded else FENCE_VERSION
+    return cipher.encrypt(_HEADER.pack(_MAGIC, version, 0, 0, bytes.fromhex(cipher.repository_id)), _KIND)
 
 
 def decode_index(data: Bytes, name: str, cipher: RepositoryCipher) -> list[IndexedPack]:
@@ -131,7 +137,8 @@ def decode_index(data: Bytes, name: str, cipher: RepositoryCipher) -> list[Index
     if magic != _MAGIC:
         raise IndexDamagedError(name=name, what="it does not begin like an index")
     supported, record = _version_and_record(cipher)
-    if version != supported and (version, pack_count) != (FENCE_VERSION, 0):
+    is_fence = version in (FENCE_VERSION, UPGRADE_FENCE_VERSION) and pack_count == 0
+    if version != supported and not is_fence:
         raise UnsupportedFormatError(name=name, found=f"version {version}", supported=f"version {supported}")
     if owner.hex() != cipher.repository_id:
         raise ForeignObjectError(name=name, found=owner.hex(), expected=cipher.repository_id)
@@ -217,6 +224,8 @@ class ChunkIndex:
         self.interim_packs = frozenset(pack.digest for pack in ordered if pack.interim)
         self.loaded = loaded
         self.complete = complete
+        self.unread: IntegrityError | None = None
+        """A read that has failed while the index was loaded, so that it may lack chunks that exist."""
         self.wider: Callable[[], ChunkIndex] | None = None
         """For an index of only one tree's packs, its reader sets this to a function that returns the whole
         repository's index, in which a damaged chunk may have another copy.

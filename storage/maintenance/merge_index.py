@@ -52,6 +52,9 @@ def merge_indexes(repository: Repository, gone: Collection[str]) -> MergeResult:
     for key in sizes:
         with suppress(ObjectMissingError):  # another prune was faster
             content[key] = [pack.digest for pack in repository.read_index(key)]
+    # An upgrade since this prune's scan. Its fence must stay, and folders keep their own objects.
+    if not repository.config.large and any("/" in key or not packs for key, packs in content.items()):
+        return MergeResult()
     times = Counter(pack for packs in content.values() for pack in packs)
     rewritten = [
         key

@@ -69,7 +69,7 @@ def prune(
     if repository.config.large:
         result = prune_large(repository, options, sizes, log, prune_elsewhere)
     elif options.folders is not None:
-        raise UsageError(what="--folder needs a repository that was created with `repo init --large`")
+        raise UsageError(what="--folder needs a large repository; `repo upgrade` makes this one large")
     else:
         result = PruneRun(repository, options, sizes, log).run()
     will_have_room = result.deleted or result.marked or result.waiting_bytes

@@ -21,7 +21,7 @@ def falling_behind(seconds_for_an_hour: float, *, large: bool, on_agents: bool =
     if seconds_for_an_hour <= HOUR_SECONDS:
         return ""
     if not large:
-        fix = "create a repository with `cw-snapshot repo init --large`, and take into it"
+        fix = "make the repository large, with `cw-snapshot repo upgrade`"
     elif not on_agents:
         fix = "prune with --on-agents"
     else:

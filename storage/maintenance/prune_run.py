@@ -201,13 +201,14 @@ class PruneRun:
         """Delete the snapshots that the rules expire. Return those that could not be deleted."""
         going = [decision.ref for decision in self._result.decisions if not decision.stays]
         for ref in going:
-            if pins.is_pinned(self._repository, ref):  # a moment ago
-                continue
-            with self._repository.deleting(ref) as record:
-                if self._delete(ref.name):
-                    self._result.removed.append(ref)
-                else:
-                    record["outcome"] = "retained"
+            with pins.holding_off_pins(self._repository, ref) as may_delete:
+                if not may_delete:  # it was pinned a moment ago
+                    continue
+                with self._repository.deleting(ref) as record:
+                    if self._delete(ref.name):
+                        self._result.removed.append(ref)
+                    else:
+                        record["outcome"] = "retained"
         return sorted(set(going) - set(self._result.removed))
 
     def _delete_due(self, scan: RepositoryScan, plan: PrunePlan) -> set[str]:
@@ -357,8 +358,8 @@ class PruneRun:
             for found in self._older_than_grace(scan, prefix)
             if found.name not in scan.shortcuts
         ]
-        noted = [(ref, pins.pin_name(ref)) for ref in pins.list_pins(self._repository)]
-        noted += [(ref, layout.mark_name(ref.job, ref.snapshot)) for ref in bad_snapshots(self._repository)]
+        strays += pins.stray_pins(self._repository, alone=self._options.alone)
+        noted = [(ref, layout.mark_name(ref.job, ref.snapshot)) for ref in bad_snapshots(self._repository)]
         self._delete_if_permitted(
             strays + [name for ref, name in noted if self._backend.head(ref.name) is None]
         )

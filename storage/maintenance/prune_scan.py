@@ -18,9 +18,12 @@ from cw_snapshot.storage.catalog.trash import TrashEntry
 from cw_snapshot.storage.errors import (
     EntriesChangingError,
     IntegrityError,
+    ObjectUnreadableError,
     PruneRefusedError,
+    RepositoryUpgradingError,
 )
 from cw_snapshot.storage.format.commit import SnapshotRef
+from cw_snapshot.storage.format.index import IndexedPack
 from cw_snapshot.storage.maintenance.chunk_marks import ChunkMarks
 from cw_snapshot.storage.maintenance.prune_options import PruneOptions
 from cw_snapshot.storage.maintenance.usage import StoredPacks, TreeUsage, scan_usage
@@ -129,6 +132,10 @@ def scan_repository(
     began = trash.boot_clock()
     now = clock()
     entries = read_own_trash(repository)
+    # Such an entry may be whole. Deleted as damaged, it would take back marks that another prune acts on.
+    unread = [entry.damage.message for entry in entries if isinstance(entry.damage, ObjectUnreadableError)]
+    if unread:
+        raise PruneRefusedError(count=len(unread), evidence=unread)
     refs = repository.list_snapshots()
     decisions = _retention_decisions(
         repository, [ref for ref in refs if options.job in (None, ref.job)], options.policy
@@ -140,7 +147,7 @@ def scan_repository(
             scan.sizes[digest], scan.modified[digest] = found.size, found.modified
     log(f"reading what data {len(refs)} snapshots need")
     problems = scan.keep(repository, [ref for ref in refs if ref not in going], options.threads)
-    for packs in repository.iter_indexes(problems.append):
+    for packs in repository.iter_indexes(problems.append, list if repository.config.large else _unless_fence):
         for pack in packs:
             interim = pack.interim and scan.indexed.get(pack.digest, (0, True))[1]
             scan.indexed[pack.digest] = int(pack.entries["stored"].sum(dtype=np.uint64)), interim
@@ -149,11 +156,22 @@ def scan_repository(
     return scan
 
 
+def _unless_fence(packs: list[IndexedPack]) -> list[IndexedPack]:
+    """Only a fence has no packs. An ordinary prune may move a chunk out of its tree's folders."""
+    if not packs:
+        raise RepositoryUpgradingError()
+    return packs
+
+
 def read_own_trash(repository: Repository, known: Collection[str] = ()) -> list[TrashEntry]:
     """Read the trash entries that concern the repository's `folders`. A view without any folder has no packs,
     and is concerned with manifests.
     """
-    folders = None if repository.folders is None else repository.folders or [trash.MANIFEST_FOLDER]
+    folders = (
+        None
+        if repository.folders is None
+        else repository.folders or [trash.MANIFEST_FOLDER, trash.HURRY_FOLDER]
+    )
     return trash.read_trash(repository.backend, repository.cipher, known, folders=folders)
 
 

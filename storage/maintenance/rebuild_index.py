@@ -12,7 +12,12 @@ from dataclasses import dataclass
 
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.storage.errors import IndexDamagedError, IntegrityError, UnsupportedFormatError
+from cw_snapshot.storage.errors import (
+    IndexDamagedError,
+    IntegrityError,
+    ObjectUnreadableError,
+    UnsupportedFormatError,
+)
 
 
 @dataclass(frozen=True)
@@ -44,7 +49,7 @@ def rebuild_index(repository: Repository) -> RebuildResult:
     for key in repository.list_indexes():
         try:
             indexed.update((pack.digest, pack.size) for pack in repository.read_index(key))
-        except UnsupportedFormatError:
+        except (UnsupportedFormatError, ObjectUnreadableError):  # it may be whole
             raise
         except IntegrityError:
             damaged.append(key)

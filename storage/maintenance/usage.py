@@ -32,6 +32,7 @@ from cw_snapshot.storage.errors import (
     ChunkMissingError,
     IntegrityError,
     ObjectMissingError,
+    ObjectUnreadableError,
     SnapshotNotFoundError,
 )
 from cw_snapshot.storage.format.chunk_ids import id_hex
@@ -295,10 +296,13 @@ class _IndexSearch:
         self._entry = np.zeros(len(self._wanted), np.int32)
         self._health = np.full(len(self._wanted), len(PackHealth), np.uint8)
         self._nowhere: bool | None = None
-        self._pass = IndexPass(packs.repository, on_damage)
+        self._unread: list[IntegrityError] = []
+        self._pass = IndexPass(packs.repository, self._unread.append)
         for batch in self._pass:
             if batch:
                 self._consider(batch)
+        for error in self._unread:
+            on_damage(error)
 
     def _consider(self, packs: Sequence[IndexedPack]) -> None:
         rows = self._wanted.find(np.concatenate([pack.entries["id"] for pack in packs]))
@@ -319,6 +323,11 @@ class _IndexSearch:
         may_be_elsewhere = self._stored.repository.folders not in (None, tree.node.folders)
         for holder, at in _by_value(self._holder[rows]):
             if may_be_elsewhere and (holder < 0 or self._found[holder][1] is PackHealth.LOST):
+                tree.problems += self._unread  # "not in this folder" needs a whole search
+                continue
+            failed = [error for error in self._unread if isinstance(error, ObjectUnreadableError)]
+            if failed and (holder < 0 or self._found[holder][1] is PackHealth.LOST):
+                tree.problems += failed  # the chunks may be there
                 continue
             if holder < 0:
                 if self._nowhere is None:

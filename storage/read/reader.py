@@ -346,6 +346,8 @@ class TreeReader:
         numbers = wanted_chunks(streams)
         rows = index.find(ids[numbers])
         missing = numbers[rows < 0]
+        if len(missing) and index.unread:  # the snapshot may be whole, and must not be marked as bad
+            raise index.unread
         if len(missing):
             raise ChunkMissingError(name=self._name, count=len(missing), chunk=id_hex(ids[missing[0]]))
         table = chunk_table(ids, numbers, rows, index)

@@ -87,17 +87,20 @@ class SnapshotCopier:
         shared = self._shared_trees(commit, before)
         groups = [group for group in _groups_of(commit) if group[0] not in shared]
         made = {tree: copy for tree, (copy, _) in shared.items()}
-        for group in groups:
+        is_take = kind_of(commit) is EntryKind.SNAPSHOT
+        for number, group in enumerate(groups):
             claimed = LocalBroker(ChunkIndex(()))
             for tree in group:
-                history = TreeHistory(commit.job, tree, tree_of(before, tree), group)
+                history = TreeHistory(
+                    commit.job, tree, tree_of(before, tree), group, number if is_take else None
+                )
                 broker = KnownChunks(self._target, history, claimed)
                 reader = TreeReader(self._source, commit.nodes[tree].ref)
                 with self._open_writer(broker) as writer, self._open_sequential(reader) as ahead:
                     for stream, pages in ahead.sources():
                         writer.add_stream(stream.name, pages, _LANE, stream.size)
                     made[tree] = writer.finish(reader.metadata)
-                if kind_of(commit) is not EntryKind.SNAPSHOT:  # a training may free such packs at once
+                if not is_take:  # a training may free such packs at once
                     checks.packs_exist &= writer.packs_unmarked()
                 checks.packs_exist &= writer.packs_exist()
                 stats = stats.plus(writer.stats)

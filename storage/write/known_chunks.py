@@ -47,13 +47,16 @@ class TreeHistory:
     """The tree in the job's previous snapshot, if there is one."""
     group: Sequence[int] = ()
     """The numbers of the trees that store chunks for each other in this take."""
+    group_number: int | None = None
+    """The group's place among the take's groups, if the coordinator has told it."""
 
     @property
     def folder(self) -> str:
         """The folder for the tree's new packs in a large repository. The trees of a group have the same
         folder, because they rely on each other's packs.
         """
-        first = min(self.group, default=self.tree)
+        # As if the groups were of consecutive trees. The first trees of replicas crowd into few folders.
+        first = min(self.group, default=self.tree) if self.group_number is None else 8 * self.group_number
         # Modulo a prime, so that groups of eight consecutive trees get different folders.
         number = blake3(self.job.encode()).digest()[0] + first % 257
         return layout.FOLDERS[number % len(layout.FOLDERS)]
@@ -128,7 +131,11 @@ class KnownChunks:
                 hinted.update((pack.digest, pack) for pack in repository.read_pack_list(name))
         more = [pack for digest, pack in hinted.items() if digest not in packs and digest not in marked]
         found = [*packs.values(), *existing_packs(repository.backend, more)]
-        return [pack for pack in found if not marked.is_retired(pack.digest)]
+        return [pack for pack in found if self._is_in_own_folder(pack) and not marked.is_retired(pack.digest)]
+
+    def _is_in_own_folder(self, pack: IndexedPack) -> bool:
+        """What lies in a former folder is stored again, once. Else each prune there would read the tree."""
+        return not self._repository.config.large or layout.folder_of_pack(pack.digest) == self.folder
 
     def _list_hints(self, history: TreeHistory) -> list[str]:
         prefixes = (layout.hints_prefix(history.job, tree) for tree in {history.tree, *history.group})

@@ -133,8 +133,10 @@ def _seems_intact(
     if not relied_on.packs_exist:
         return False
     # A prune that has deleted packs since a node looked has also marked or deleted the node's manifest.
+    # That of a single folder touches no manifest, and leaves a note instead.
     digests = {node.digest for node in nodes}
-    if any(map(trash.MarkedPacks(repository.backend, repository.cipher).has_manifest, digests)):
+    marked = trash.MarkedPacks(repository.backend, repository.cipher)
+    if any(map(marked.has_manifest, digests)) or marked.was_hurried():
         return False
     return None not in object_sizes(repository.backend, [layout.manifest_name(digest) for digest in digests])
 

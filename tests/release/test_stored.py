@@ -12,6 +12,8 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.maintenance.verify_repository import verify_repository
 from tests.release import Release, releases_with, scenario, store
 from tests.release.config_maps import NAMESPACE, ConfigMapTable, config_maps_of
 from tests.release.installation import TODAY, Command, program_output
@@ -19,12 +21,16 @@ from tests.support.engine import Engine
 from tests.support.etcd import EmptyEtcd
 from tests.support.release.documents import leaves
 from tests.support.release.todays_surface import facts
+from tests.support.storage.job_takes import upgraded_and_pruned
 
 
 def test_checkpoints_weights_and_their_api(tmp_path: Path) -> None:
     """One program reads those of all releases, since its imports take most of the time."""
     releases = releases_with("tensors")
     copies = [shutil.copytree(release.folder / "tensors", tmp_path / release.commit) for release in releases]
+    copies += [shutil.copytree(copy, copy.with_suffix(".upgraded")) for copy in copies]
+    for copy in copies[len(releases) :]:
+        upgraded_and_pruned(Repository.open(copy / "repository"))
     today = facts("torch", json.loads(program_output(TODAY, "training", "read", *copies)))
     lost = {fact for release in releases for fact in facts("torch", release.golden("torch")) - today}
     # That default of 56b7c01c stored wrong weights if the program changed them after the call.
@@ -34,9 +40,25 @@ def test_checkpoints_weights_and_their_api(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", releases_with("trainers"), ids=str)
-def test_trainers_resume_from_their_checkpoints(release: Release, tmp_path: Path) -> None:
+@pytest.mark.parametrize("upgraded", [False, True])
+def test_trainers_resume_from_their_checkpoints(release: Release, upgraded: bool, tmp_path: Path) -> None:
     copy = shutil.copytree(release.folder / "trainers", tmp_path / "trainers")
+    if upgraded:
+        upgraded_and_pruned(Repository.open(copy / "repository"))
     program_output(TODAY, "trainers", "read", cwd=copy)
+
+
+@pytest.mark.parametrize(
+    "golden",
+    [
+        *(release.folder / "repository" for release in releases_with("repository")),
+        *(Path(__file__).parents[1] / "root/golden" / name for name in ("first", "places", "container")),
+    ],
+)
+def test_snapshots_are_whole_after_an_upgrade(golden: Path, tmp_path: Path) -> None:
+    large = upgraded_and_pruned(Repository.open(shutil.copytree(golden, tmp_path / "copy")))
+    assert large.list_snapshots() == Repository.open(golden).list_snapshots() != []
+    assert verify_repository(large, threads=1, share=1).problems == ()
 
 
 @pytest.mark.root

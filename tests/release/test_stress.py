@@ -21,6 +21,7 @@ import pytest
 from cw_snapshot.storage.backends.directory import DirectoryBackend
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.chunker import ChunkerParams
+from cw_snapshot.storage.maintenance.large.upgrade import upgrade
 from cw_snapshot.storage.maintenance.prune import PruneOptions, prune
 from cw_snapshot.storage.maintenance.verify_repository import verify_repository
 from tests.release.installation import TODAY, Installation
@@ -28,6 +29,10 @@ from tests.release.installation import TODAY, Installation
 STRESS = Path(__file__).with_name("stress")
 ROLES = "take save save publish prune prune pin_or_remove read"
 LARGE_ROLES = "take_groups take_groups save publish prune prune prune_folder pin_or_remove read"
+
+
+FAULTY_ROLES = "take_groups take_replicas save publish prune prune prune_folder pin remove read upgrade"
+ROUND_SECONDS = 120
 
 
 def judge(file: Path) -> tuple[Counter[str], list[str]]:
@@ -40,7 +45,8 @@ def judge(file: Path) -> tuple[Counter[str], list[str]]:
     withdrawn = re.findall(r"(\S+) was committed, but has been deleted again", text.replace("\\n", " "))
     counts, faults = Counter[str](), []
     for event in map(json.loads, text.splitlines()):
-        if event.keys() & {"faults", "prune: prune-refused"}:
+        is_locked_out = "version 257" in str(event.get("details"))  # an older release, after an upgrade
+        if "faults" in event or ("prune: prune-refused" in event and not is_locked_out):
             faults += event["details"]
         counts.update({name: count for name, count in event.items() if name != "details"})
     return counts, [one for one in faults if not any(f"/{name} can't be read" in one for name in withdrawn)]
@@ -55,19 +61,25 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
         seed: int, seconds: int, *casts: tuple[Path, str, str], large: bool = False
     ) -> Counter[str]:
         """:param casts: each is a Python, a module of roles, and the roles that it plays."""
-        backend = DirectoryBackend(tmp_path / "repository", create=True)
-        repository = Repository.init(backend, chunker=ChunkerParams(8 << 10, 32 << 10, seed), large=large)
+        folder = tmp_path / str(seed)
+        folder.mkdir()
+        backend = DirectoryBackend(folder / "repository", create=True)
+        Repository.init(backend, chunker=ChunkerParams(8 << 10, 32 << 10, seed), large=large)
         with ExitStack() as running:
             drivers = []
             for number, (python, module, roles) in enumerate(casts):
-                words = [python, STRESS / "actors.py", module, tmp_path, f"{seed}.{number}", str(seconds)]
+                words = [python, STRESS / "actors.py", module, folder, f"{seed}.{number}", str(seconds)]
                 drivers.append(
                     running.enter_context(subprocess.Popen([*words, *roles.split()], cwd=tmp_path))
                 )
         assert [driver.returncode for driver in drivers] == [0] * len(casts)
-        counts, details = judge(tmp_path / "events")
+        counts, details = judge(folder / "events")
         print(dict(counts))
         assert not details, details[0]
+        repository = Repository.open(backend)
+        if any("upgrade" in roles for *_, roles in casts):
+            counts["upgraded in time"] += not upgrade(repository)
+            repository = Repository.open(backend)
         for _ in range(2):
             for ref in repository.list_snapshots():
                 check(repository, ref)
@@ -104,10 +116,8 @@ def test_nor_in_a_large_repository(run) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(2 * 3600)
 def test_nor_in_a_large_repository_for_long(run) -> None:
-    """CW_TEST_SECONDS=3600 runs it for an hour."""
-    counts = run(4, int(os.environ.get("CW_TEST_SECONDS", "180")), (TODAY, "roles", LARGE_ROLES), large=True)
+    counts = run(4, 180, (TODAY, "roles", LARGE_ROLES), large=True)
     assert min(counts[what] for what in (*LARGE_ROLES.split(), "kills", "deleted packs", "repacks")) > 5
 
 
@@ -116,3 +126,37 @@ def test_nor_in_a_large_repository_to_which_an_older_release_writes(run, lasting
     with_checkpoints = Installation(lasting / "third", third).python
     counts = run(5, 150, (TODAY, "roles", LARGE_ROLES), (with_checkpoints, "roles", "take save"), large=True)
     assert min(counts[what] for what in ("take", "take_groups", "save", "prune", "deleted packs")) > 5
+
+
+def test_nor_with_failed_requests_pins_and_an_upgrade(run) -> None:
+    counts = run(0, 15, (TODAY, "roles_with_faults", FAULTY_ROLES))
+    assert counts["failed requests"] and counts["pin"]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3 * 3600)
+def test_nor_with_faults_and_upgrades_for_long(run) -> None:
+    """Each round has a new repository to upgrade. CW_TEST_SECONDS=3600 runs it for an hour."""
+    rounds = max(1, int(os.environ.get("CW_TEST_SECONDS", "360")) // ROUND_SECONDS)
+    counts = Counter[str]()
+    for seed in range(10, 10 + rounds):
+        counts += run(seed, ROUND_SECONDS, (TODAY, "roles_with_faults", FAULTY_ROLES))
+    print("in all:", dict(counts))
+    wanted = (*FAULTY_ROLES.split(), "kills", "deleted packs", "repacks", "failed requests")
+    assert min(counts[what] for what in wanted) > rounds
+    assert counts["upgraded in time"] > rounds / 2
+
+
+@pytest.mark.slow
+def test_nor_in_an_upgrade_beside_older_releases(
+    run, lasting: Path, second: Path, third: Path, fourth: Path
+) -> None:
+    counts = run(
+        6,
+        150,
+        (TODAY, "roles_with_faults", "take_groups save prune read upgrade"),
+        (Installation(lasting / "fourth", fourth).python, "roles", "take_groups save prune"),
+        (Installation(lasting / "third", third).python, "roles", "take prune"),
+        (Installation(lasting / "second", second).python, "roles_of_97428dd", "take prune"),
+    )
+    assert counts["upgraded in time"] and counts["prune: prune-refused"] and counts["deleted packs"]

@@ -23,7 +23,7 @@ from cw_snapshot.coordinator.cluster.caches.snapshots import in_order_with_cache
 from cw_snapshot.coordinator.config.open_repository import configured_keys, repository_name, repository_url
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.cache.node_cache import DURABLE, PARTNER, SUPERSEDED
-from cw_snapshot.coordinator.dataplane.cache.pins import config_and_keys
+from cw_snapshot.coordinator.dataplane.cache.pins import config_and_keys, is_same_repository
 from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations, NearestFirstBackend
 from cw_snapshot.coordinator.dataplane.cache.repository import CachedRepository
 from cw_snapshot.coordinator.host import runtime
@@ -179,7 +179,7 @@ class _SnapshotSearch:
             self._patience = max(patience, _NEWER_SNAPSHOT_TIMEOUT)
         self._listing = self._from_store(listing, here, newer=all(SUPERSEDED in p.flags for p in here))
         self._small = self._listing.small if self._listing else here[-1].pin.small
-        self._pinned = [p for p in pinned if p.pin.small[layout.CONFIG] == self._small[layout.CONFIG]]
+        self._pinned = [p for p in pinned if is_same_repository(p.pin.small, self._small)]
         offline = NearestFirstBackend(self._url, CacheLocations(job, {}, {}, self._small, whole=True))
         self.opened = Repository.open(offline, configured_keys(settings))
 

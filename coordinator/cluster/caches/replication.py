@@ -21,7 +21,7 @@ from cw_snapshot.coordinator.cluster.caches.inventory import (
 from cw_snapshot.coordinator.cluster.caches.snapshots import mark_caches_in_use
 from cw_snapshot.coordinator.config.open_repository import repository_name, repository_url
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.dataplane.cache.pins import CachePin, config_and_keys
+from cw_snapshot.coordinator.dataplane.cache.pins import CachePin, config_and_keys, is_same_repository
 from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations
 from cw_snapshot.coordinator.dataplane.cache.shares import HeldShare, Share, commit_keepers, partners
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError
@@ -33,7 +33,6 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
 from cw_snapshot.coordinator.records.operations.recording import Operation
 from cw_snapshot.errors import CwError
 from cw_snapshot.legacy.index_replication import IndexReplication
-from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit, encode_commit
 from cw_snapshot.storage.format.index import ChunkIndex
@@ -75,7 +74,7 @@ class Replication:
             one
             for one in inventory.pinned.values()
             if one.pin.repository == repository_name(settings)
-            or one.pin.small[layout.CONFIG] == self._small[layout.CONFIG]
+            or is_same_repository(one.pin.small, self._small)
         ]
         self._older = [*inventory.unpinned, *(one.entry for one in older)]
         cached_commits = [one.pin.snapshot for one in older]

@@ -12,6 +12,7 @@ from typing import Any
 
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import Backend
+from cw_snapshot.storage.documents import parse_object
 from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef, decode_commit
 
@@ -102,3 +103,13 @@ def choose_replica_nodes(
 
     at = nodes.index(max(nodes, key=merit))
     return [nodes[at], max([*nodes[at + 1 :], *nodes[:at]], key=merit)]
+
+
+def is_same_repository(first: Mapping[str, str], second: Mapping[str, str]) -> bool:
+    """Compare two results of :func:`config_and_keys`. `repo upgrade` changes a config, but not its id."""
+    if first[layout.CONFIG] == second[layout.CONFIG]:
+        return True
+    try:
+        return len({parse_object(b64decode(small[layout.CONFIG]))["id"] for small in (first, second)}) == 1
+    except (ValueError, KeyError, TypeError):  # a damaged config
+        return False

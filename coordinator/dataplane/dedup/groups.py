@@ -15,6 +15,8 @@ GROUP_SIZE = 8
 _SAMPLE_SIZE, _PREFIX = 16, 4
 _LEAST_OVERLAP = _SAMPLE_SIZE // 4
 """Two trees count as replicas if their samples have this much in common."""
+_WORTH_REGROUPING = 0.9
+"""New groups must store less than this share of what the old ones would."""
 
 
 class ChunkSample:
@@ -31,10 +33,14 @@ class ChunkSample:
         return b"".join(self._smallest).hex()
 
 
-def choose_groups(trees: int, samples: Sequence[str] = ()) -> list[list[int]]:
+def choose_groups(
+    trees: int, samples: Sequence[str] = (), before: Sequence[list[int]] = ()
+) -> list[list[int]]:
     """Return the numbers of each group's trees. Replicas come together, and the rest is grouped in order.
 
     :param samples: each tree's `ChunkSample` of the last take, if that had as many trees.
+    :param before: that take's groups. They stay unless others are clearly better: samples differ by chance,
+        and in a large repository a tree with a new group stores all its data again.
     """
     groups: list[list[int]] = []
     for replicas in _replica_sets(samples if len(samples) == trees else [""] * trees):
@@ -44,7 +50,21 @@ def choose_groups(trees: int, samples: Sequence[str] = ()) -> list[list[int]]:
                 groups[-1] += part
             else:
                 groups.append(part)
-    return [sorted(group) for group in groups]
+    # So many more groups come only from a take whose trees had none.
+    may_stay = len(samples) == trees == sum(map(len, before)) and len(before) < 2 * len(groups)
+    if may_stay and _stored(groups, samples) >= _WORTH_REGROUPING * _stored(before, samples):
+        return list(before)
+    return sorted(map(sorted, groups))
+
+
+def _values(sample: str) -> set[str]:
+    step = 2 * _PREFIX
+    return {sample[at : at + step] for at in range(0, len(sample), step)}
+
+
+def _stored(groups: Sequence[Sequence[int]], samples: Sequence[str]) -> int:
+    """Return how many of the sampled chunks these groups would store."""
+    return sum(len({value for tree in group for value in _values(samples[tree])}) for group in groups)
 
 
 def _replica_sets(samples: Sequence[str]) -> list[list[int]]:
@@ -53,8 +73,7 @@ def _replica_sets(samples: Sequence[str]) -> list[list[int]]:
     Comparing all pairs would be quadratic. Sorting by the values that other trees have too makes replicas
     neighbours. Values that most trees have, such as those of libraries, tell no shards apart.
     """
-    step = 2 * _PREFIX
-    values = [{sample[at : at + step] for at in range(0, len(sample), step)} for sample in samples]
+    values = list(map(_values, samples))
     holders = Counter(value for own in values for value in own)
     shared = [sorted(value for value in own if 1 < holders[value] <= len(values) / 2) for own in values]
     sets: list[list[int]] = []

@@ -308,10 +308,18 @@ class TakeParticipant(Participant):
         previous = None
         if told:
             previous = ManifestRef(
-                told["manifest"], told["size"], locations=told["locations"], peers=tuple(told["peers"])
+                told["manifest"],
+                told["size"],
+                locations=told["locations"],
+                peers=tuple(told["peers"]),
+                folders=frozenset(told.get("folders") or ()) or None,
             )
         history = TreeHistory(
-            request.job, request.tree, previous, request.group.trees if request.group else ()
+            request.job,
+            request.tree,
+            previous,
+            request.group.trees if request.group else (),
+            told.get("group_number"),
         )
         return KnownChunks(repository, history, self._context.broker)
 

@@ -7,6 +7,7 @@ from datetime import timedelta
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.slurm.job_record import CLOCK_SKEW
+from cw_snapshot.storage.catalog.pins import delete_unless_pinned
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.catalog.retention_candidates import snapshots_of
 from cw_snapshot.storage.errors import SnapshotNotFoundError
@@ -23,9 +24,9 @@ def delete_unpinned(
         # Somebody may have used the id for another job, or restored this one by hand.
         if not began - CLOCK_SKEW < snapshot.created.timestamp() < ended + CLOCK_SKEW:
             continue
-        has_pinned |= snapshot.pinned
-        if not snapshot.pinned:
-            with dropping(SnapshotNotFoundError):
-                repository.delete_snapshot(snapshot.ref)
+        with dropping(SnapshotNotFoundError):
+            if delete_unless_pinned(repository, snapshot.ref):
                 yield snapshot.ref.snapshot
+            else:
+                has_pinned = True
     return has_pinned

@@ -117,6 +117,10 @@ class PreviousTree(TypedDict, total=False):
     size: int
     locations: str | None
     peers: list[str]
+    folders: list[str] | None
+    """Older coordinators send neither this field nor the next."""
+    group_number: int | None
+    """See `TreeHistory`. Without a previous tree, the groups are of consecutive trees anyway."""
 
 
 class PacksChecked(TypedDict):

@@ -88,6 +88,7 @@ def doctor_command(context: CommandContext, fix: bool) -> int:
     cw-snapshot doctor
     cw-snapshot doctor --fix
     """
+    from cw_snapshot.coordinator.diagnostics.repository_size import outgrown_findings
     from cw_snapshot.coordinator.diagnostics.settings_checks import (
         check_cluster,
         check_job_leases,
@@ -102,6 +103,7 @@ def doctor_command(context: CommandContext, fix: bool) -> int:
         findings = [agent if finding.code == "root" else finding for finding in findings]
     else:
         findings += [check_repository(context.settings), *check_cluster(context.settings)]
+        findings += outgrown_findings(context.settings)
         findings += check_job_leases(context.settings, fix=fix)
     if os.geteuid() == 0:
         for leftover in find_leftovers():

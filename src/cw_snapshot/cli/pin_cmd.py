@@ -9,7 +9,14 @@ from cw_snapshot.coordinator.records import audit
 from cw_snapshot.errors import ExitCode
 
 
-@command("pin", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
+@command(
+    "pin",
+    ExitCode.REFUSED,
+    ExitCode.NOT_FOUND,
+    ExitCode.INTEGRITY,
+    ExitCode.UNREACHABLE,
+    meanings={ExitCode.REFUSED: "another command is deleting it"},
+)
 @settings_options("repository")
 @click.argument("snapshots", nargs=-1, required=True, metavar="SNAP...")
 def pin_command(context: CommandContext, snapshots: tuple[str, ...]) -> None:

@@ -15,6 +15,7 @@ REPO_COMMANDS = {
     "copy": "copy snapshots into another repository",
     "diff": "show what changed between two snapshots",
     "export": "write a snapshot as plain criu images",
+    "upgrade": "make the repository large, in place",
     "repair-index": "rebuild the repository's index of chunks",
 }
 

@@ -282,7 +282,7 @@ def _agents(
     if not (required or possible):
         return None
     if not repository.config.large:
-        raise UsageError(what="--on-agents needs a repository that was created with `repo init --large`")
+        raise UsageError(what="--on-agents needs a large repository; `repo upgrade` makes this one large")
     from cw_snapshot.coordinator.cluster.prune_on_agents import FolderPruneDispatcher
     from cw_snapshot.coordinator.config.open_repository import repository_url
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import TYPE_CHECKING
 
 import click
@@ -48,7 +48,7 @@ def rm_command(
         remove_jobs(context, jobs)
         return
     from cw_snapshot.coordinator.cluster.caches.snapshots import CachedSnapshots
-    from cw_snapshot.storage.catalog.pins import list_pins, unpin
+    from cw_snapshot.storage.catalog.pins import holding_off_pins, list_pins, unpin
 
     repository = context.repository()
     names: list[str] = []
@@ -59,7 +59,10 @@ def rm_command(
         raise SnapshotPinnedError(count=len(kept), evidence=kept)
     for ref in refs:
         try:
-            drafts.delete(repository, ref)
+            with nullcontext(True) if force else holding_off_pins(repository, ref) as may_delete:
+                if not may_delete:
+                    raise SnapshotPinnedError(count=1, evidence=[f"{ref.job}/{ref.snapshot}"])
+                drafts.delete(repository, ref)
             if ref in pinned:
                 unpin(repository, ref)
         except CwError as error:

@@ -62,8 +62,8 @@ class SeriesRetention:
                     continue
                 if commit := self._read_own(id_):
                     with suppress(SnapshotNotFoundError):
-                        self._repository.delete_snapshot(commit.ref)
-                        deleted.append(commit)
+                        if pins.delete_unless_pinned(self._repository, commit.ref):
+                            deleted.append(commit)
         if not deleted:
             return
         try:

@@ -12,6 +12,7 @@ from contextlib import suppress
 
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import REQUEST_THREADS
+from cw_snapshot.storage.catalog import folder_notes
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.catalog.trash import TrashEntry
 from cw_snapshot.storage.errors import IntegrityError, SnapshotNotFoundError, StoreFullError
@@ -67,6 +68,7 @@ class CatalogPrune(PruneRun):
     def _delete_orphans(self, scan: RepositoryScan) -> None:
         """Also delete older releases' index objects whose packs are all gone, and replace a lost fence."""
         super()._delete_orphans(scan)
+        self._update_notes()
         has_fence = False
         for key in [key for key in self._whole.list_indexes() if "/" not in key]:
             with suppress(IntegrityError):  # `repo verify` reports it, and no folder's prune needs it
@@ -77,6 +79,20 @@ class CatalogPrune(PruneRun):
         if not has_fence:
             with suppress(StoreFullError):
                 self._whole.put_fence()
+
+    def _update_notes(self) -> None:
+        """Write the missing notes of folders, and delete those that no longer count."""
+        names = {note.name for note in self._backend.list(layout.FOLDER_NOTES)}
+        commits = self._whole.list_commits()  # second, since a note is written after its commit
+        valid = folder_notes.valid_notes(self._whole.config.key, names, commits)
+        self._delete_if_permitted(names - valid.keys())
+
+        def write(ref: SnapshotRef) -> None:
+            with suppress(SnapshotNotFoundError, IntegrityError, StoreFullError):  # each folder reads it then
+                self._whole.note_folders(ref, commits[ref])
+
+        with ThreadPoolExecutor(REQUEST_THREADS) as pool:
+            list(pool.map(write, commits.keys() - {ref for ref, _ in valid.values()}))
 
     def _any_exists(self, packs: Iterable[str]) -> bool:
         return any(self._backend.head(layout.pack_name(digest)) is not None for digest in packs)

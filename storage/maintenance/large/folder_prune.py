@@ -9,16 +9,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Set
-from contextlib import suppress
 from dataclasses import replace
 
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import StoredObject
-from cw_snapshot.storage.catalog import trash
+from cw_snapshot.storage.catalog import folder_notes, trash
 from cw_snapshot.storage.catalog.pack_catalog import INDEX_BATCH, OnDamage
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.catalog.trash import TrashEntry
-from cw_snapshot.storage.errors import IntegrityError, ObjectMissingError
+from cw_snapshot.storage.errors import IntegrityError, ObjectMissingError, ObjectUnreadableError
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 from cw_snapshot.storage.format.index import IndexedPack
 from cw_snapshot.storage.maintenance.index_pass import detached
@@ -73,19 +72,26 @@ class FooterReadingView(Repository):
         unread = {digest: sizes[digest] for digest in sizes.keys() - self._footers.keys()}
         read, errors = self.read_footers(unread)
         if not all(isinstance(error, ObjectMissingError) for error in errors):
-            read += self._in_older_indexes(unread.keys() - {pack.digest for pack in read})
+            read += self._in_older_indexes(unread.keys() - {pack.digest for pack in read}, on_damage)
+        for error in errors:
+            if isinstance(error, ObjectUnreadableError):  # the pack may hold anything
+                on_damage(error)
         self._footers.update((pack.digest, replace(pack, interim=True)) for pack in read)
         yield select([self._footers[digest] for digest in sizes if digest in self._footers])
 
-    def _in_older_indexes(self, digests: Set[str]) -> list[IndexedPack]:
+    def _in_older_indexes(self, digests: Set[str], on_damage: OnDamage) -> list[IndexedPack]:
         """Look for these packs in older releases' index objects, which are in no folder. Through those a
         restore can use a pack whose footer is damaged.
         """
         found: list[IndexedPack] = []
         for key in Repository(self.backend, self.config).list_indexes():
             if "/" not in key:
-                with suppress(IntegrityError):  # no restore can read it either
+                try:
                     found += (detached(pack) for pack in self.read_index(key) if pack.digest in digests)
+                except ObjectUnreadableError as error:
+                    on_damage(error)
+                except IntegrityError:  # no restore can read it either
+                    continue
         return found
 
 
@@ -99,9 +105,12 @@ class FolderView(FooterReadingView):
         self._listed: dict[SnapshotRef, StoredObject] = {}
 
     def list_snapshots(self, job: str | None = None) -> list[SnapshotRef]:
-        listed = self._list_commits(job)
+        """Leave out the commits whose notes say that they have no data here (P12)."""
+        listed = self.list_commits(job)
         self._listed.update(listed)
-        return sorted(listed)
+        names = (note.name for note in self.backend.list(layout.in_folder(layout.FOLDER_NOTES, job or "")))
+        notes = folder_notes.valid_notes(self.config.key, names, listed)
+        return sorted(listed.keys() - folder_notes.without_data_in(self.folder, notes.values()))
 
     def read_commit(self, ref: SnapshotRef) -> Commit:
         version = (self._listed[ref].size, self._listed[ref].modified)

@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
+from itertools import islice
 
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import REQUEST_THREADS
+from cw_snapshot.storage.catalog import trash
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.catalog.retention import RetentionPolicy
 from cw_snapshot.storage.errors import FolderNotPrunedError, PruneRefusedError
@@ -17,6 +19,8 @@ from cw_snapshot.storage.maintenance.large.spread_trees import check_spread_tree
 from cw_snapshot.storage.maintenance.prune_options import PruneOptions, PruneResult
 from cw_snapshot.storage.write.stream_writer import WriterSizes
 
+_PAGE = 1000
+"""The objects that a store lists for one request."""
 FolderPruner = Callable[[PruneOptions], PruneResult]
 """Prunes the `folders` of these options, as `prune_folders` does."""
 
@@ -35,7 +39,12 @@ def prune_large(
     """
     pruner = prune_elsewhere or (lambda chosen: prune_folders(repository, chosen, sizes, log))
     if options.folders is not None:
-        return pruner(options)
+        if options.dry_run or not options.alone:
+            return pruner(options)
+        trash.note_hurry(repository.backend, repository.cipher)
+        result = pruner(options)
+        trash.note_hurry(repository.backend, repository.cipher)  # for takes that have begun meanwhile
+        return result
     in_use = _folders_in_use(repository)
     for_folders = replace(options, policy=RetentionPolicy(), job=None, folders=in_use)
     if options.dry_run or not options.policy.empty:
@@ -101,11 +110,14 @@ def _check_trees_that_begin_in(view: FolderView, options: PruneOptions) -> None:
 
 def _folders_in_use(repository: Repository) -> tuple[str, ...]:
     """Return the folders that have packs, index objects or trash entries."""
-
-    def has_objects(folder: str) -> bool:
-        prefixes = (layout.in_folder(kind, folder) for kind in (layout.PACKS, layout.INDEXES, layout.TRASH))
-        return any(any(True for _ in repository.backend.list(prefix)) for prefix in prefixes)
-
-    with ThreadPoolExecutor(REQUEST_THREADS) as pool:
-        used = list(pool.map(has_objects, layout.FOLDERS))
-    return tuple(folder for folder, is_used in zip(layout.FOLDERS, used, strict=True) if is_used)
+    used: set[str] = set()
+    for kind in (layout.PACKS, layout.INDEXES, layout.TRASH):
+        # One page shows all of a small repository. A large one is asked folder by folder.
+        page = list(islice(repository.backend.list(kind), _PAGE))
+        used.update(layout.folder_in(stored.name) for stored in page)
+        if len(page) == _PAGE:
+            prefixes = [layout.in_folder(kind, folder) for folder in layout.FOLDERS if folder not in used]
+            with ThreadPoolExecutor(REQUEST_THREADS) as pool:
+                firsts = pool.map(lambda prefix: next(repository.backend.list(prefix), None), prefixes)
+                used.update(layout.folder_in(stored.name) for stored in firsts if stored)
+    return tuple(folder for folder in layout.FOLDERS if folder in used)

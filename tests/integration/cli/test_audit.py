@@ -127,6 +127,7 @@ RECORDED = {
     "repo prune": "prune",
     "repo copy": "copy",
     "repo export": "export",
+    "repo upgrade": "upgrade",
     "repo repair-index": "repair-index",
     "checkpoint export": "checkpoint-export",
     "checkpoint import": "checkpoint-import",

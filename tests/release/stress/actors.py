@@ -24,6 +24,8 @@ _PAUSES = {"publish": 0.2, "read": 0.2, "save": 0.5}
 
 class Actor:
     hour = HOUR
+    seconds = 0
+    """How long the test runs."""
 
     def __init__(self, roles, folder, seed):
         self.roles, self.folder, self.dice = roles, folder, random.Random(seed)  # noqa: S311
@@ -54,6 +56,7 @@ def note(folder, counts):
 
 def main(module, folder, seed, seconds, *names):
     roles, folder, dice = importlib.import_module(module), Path(folder), random.Random(seed)  # noqa: S311
+    Actor.seconds = float(seconds)
 
     def start(role):
         own_seed = dice.random()

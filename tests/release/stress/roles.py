@@ -54,21 +54,28 @@ def take(actor):
 
 def take_groups(actor):
     """Three trees, of which two are equal. Their groups change, and with those their folders."""
+    take_in_groups(actor, actor.dice.choice(["wide", "wider"]), actor.dice.choice(GROUPINGS))
+
+
+def take_in_groups(actor, job, groups, numbered=False):
     repository, step, checks = actor.repository, actor.step(), NodeChecks(packs_exist=True)
-    job, groups = actor.dice.choice(["wide", "wider"]), actor.dice.choice(GROUPINGS)
     before, refs = previous_commit(repository, job), {}
-    for group in groups:
+    for place, group in enumerate(groups):
         claimed = LocalBroker(ChunkIndex(()))
         for number in group:
             broker = KnownChunks(
-                repository, TreeHistory(job, number, tree_of(before, number), group), claimed
+                repository,
+                TreeHistory(job, number, tree_of(before, number), group, *[place] * numbered),
+                claimed,
             )
             with writer.TreeWriter(repository, broker, threads=1, memory=128 << 20) as tree:
                 tree.add_stream("memory", BytesSource(content(number % 2, step)), "memory", SIZE)
                 refs[number] = tree.finish({})
             checks.packs_exist &= tree.packs_exist()
     actor.stall_at_times()
-    nodes = node_manifests(["n0", "n1", "n2"], [refs[number] for number in range(3)], groups)
+    nodes = node_manifests(
+        [f"n{tree}" for tree in sorted(refs)], [refs[tree] for tree in sorted(refs)], groups
+    )
     fields = {"job": job, "incarnation": 0, "summary": {"label": str(step)}}
     commit_safely(repository, relied_on=checks, nodes=nodes, **fields)
 

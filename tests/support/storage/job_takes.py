@@ -4,17 +4,28 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from datetime import timedelta
 from typing import Any
 
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit, node_manifests
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.format.manifest import ManifestRef
+from cw_snapshot.storage.maintenance.large.upgrade import upgrade
 from cw_snapshot.storage.write.broker import LocalBroker
 from cw_snapshot.storage.write.known_chunks import KnownChunks, TreeHistory, previous_commit, tree_of
 from cw_snapshot.storage.write.safe_commit import NodeChecks, commit_safely
 from cw_snapshot.storage.write.writer import TreeWriter
-from tests.support.storage.doubles import FaultyBackend, Pieces, PieceSource, over, pages_of, pour, writer
+from tests.support.storage.doubles import (
+    FaultyBackend,
+    Pieces,
+    PieceSource,
+    over,
+    pages_of,
+    pour,
+    run_prune,
+    writer,
+)
 
 
 @dataclass
@@ -74,6 +85,13 @@ def store_job(
 def as_older_release(repository: Repository) -> Repository:
     """The same repository for a writer that does not know that it is large."""
     return Repository(repository.backend, replace(repository.config, large=False))
+
+
+def upgraded_and_pruned(repository: Repository, keys: Sequence[Any] = ()) -> Repository:
+    upgrade(repository)
+    large = Repository.open(repository.backend, keys)
+    assert not run_prune(large, alone=True, grace=timedelta()).problems
+    return large
 
 
 def holds(repository: Repository, commit: Commit, *trees: bytes) -> bool:

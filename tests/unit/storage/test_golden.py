@@ -16,7 +16,7 @@ from cw_snapshot.storage.maintenance.rebuild_index import rebuild_index
 from cw_snapshot.storage.maintenance.verify import verify_snapshot
 from cw_snapshot.storage.read.reader import load_metadata
 from tests.support.storage.doubles import MemoryBackend, PageRecorder, pour, random_pages, run_prune, sound
-from tests.support.storage.job_takes import reads_index, store_job, watched
+from tests.support.storage.job_takes import reads_index, store_job, upgraded_and_pruned, watched
 
 GOLDEN = Path(__file__).with_name("golden")
 PASSPHRASE = Passphrase(b"correct horse battery staple", "golden/README.md")
@@ -45,9 +45,11 @@ WITH_LOCATIONS = [("locations", []), ("locations-encrypted", [KEY_FILE]), ("larg
 ALL = [("plain", []), ("encrypted", [KEY_FILE]), ("planes", []), ("order", []), *WITH_LOCATIONS]
 
 
-@pytest.mark.parametrize(("name", "keys"), [*ALL, ("encrypted", [PASSPHRASE])])
-def test_every_page_is_there(name: str, keys: list[Secret]) -> None:
+@pytest.mark.parametrize(("name", "keys"), [*ALL, ("encrypted", [PASSPHRASE]), ("upgraded", [])])
+@pytest.mark.parametrize("upgraded", [False, True])
+def test_every_page_is_there(name: str, keys: list[Secret], upgraded: bool) -> None:
     repository = Repository.open(golden(name), keys)
+    repository = upgraded_and_pruned(repository, keys) if upgraded else repository
     expected = json.loads((GOLDEN / f"{name}.json").read_text())
     refs = repository.list_snapshots("train")
     assert [ref.snapshot for ref in refs] == list(expected)

@@ -17,10 +17,11 @@ from cw_snapshot.storage.catalog.retention import RetentionPolicy
 from cw_snapshot.storage.errors import PrunedMeanwhileError, PruneRefusedError
 from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.maintenance import prune_pace
+from cw_snapshot.storage.maintenance.large import prune_by_folder
 from cw_snapshot.storage.maintenance.large.spread_trees import check_spread_trees
 from cw_snapshot.storage.maintenance.prune import PruneOptions, PruneResult, prune
 from cw_snapshot.storage.maintenance.rebuild_index import rebuild_index
-from cw_snapshot.storage.write.known_chunks import TreeHistory
+from cw_snapshot.storage.write.known_chunks import KnownChunks, TreeHistory
 from cw_snapshot.storage.write.stream_writer import large_pack_target
 from tests.support.storage.doubles import (
     DAY,
@@ -45,6 +46,12 @@ def large(backend, clock) -> Repository:
     return Repository.init(backend, chunker=SMALL_CHUNKS, large=True)
 
 
+@pytest.fixture
+def spreading(monkeypatch) -> None:
+    """Takes reuse the packs of former folders, as those of the release a357bd17 do."""
+    monkeypatch.setattr(KnownChunks, "_is_in_own_folder", lambda *_: True)
+
+
 def folders_below(backend, prefix: str) -> set[str]:
     return {layout.folder_in(name) for name in backend.names(prefix)}
 
@@ -67,6 +74,25 @@ def test_each_group_has_a_folder_and_the_commit_names_it(large, backend) -> None
 def test_the_groups_of_2048_nodes_spread_over_the_folders() -> None:
     groups = [range(first, first + 8) for first in range(0, 2048, 8)]
     assert len({TreeHistory("job", group[3], group=group).folder for group in groups}) >= 255
+
+
+def test_the_groups_of_replicas_spread_as_well() -> None:
+    assert len({TreeHistory("job", 0, group_number=number).folder for number in range(256)}) >= 255
+
+
+def test_a_regrouped_tree_leaves_its_former_folder_at_the_cost_of_one_take(large) -> None:
+    store_job(large, A, B).commit()
+    for new_bytes in (len(B), 0):
+        stored = store_job(large, A, B, groups=APART)
+        assert stored.new_bytes == new_bytes
+        assert [node.folders for node in stored.commit().nodes] == [{FIRST}, {SECOND}]
+
+
+def test_more_objects_than_a_page_hide_no_folder(large, backend, monkeypatch) -> None:
+    monkeypatch.setattr(prune_by_folder, "_PAGE", 1)
+    large.delete_snapshot(store_job(large, A, B, C, groups=[[0], [1], [2]]).commit().ref)
+    run_prune(large, alone=True, grace=timedelta())
+    assert not backend.names("packs/")
 
 
 def test_a_tree_whose_broker_knows_other_packs_names_no_folders(large) -> None:
@@ -101,6 +127,7 @@ def test_a_folders_prune_touches_no_other_folder(large, backend, clock) -> None:
     assert holds(large, kept, C, C)
 
 
+@pytest.mark.usefixtures("spreading")
 def test_a_regrouped_tree_keeps_what_it_reuses_from_its_former_folder(large, clock) -> None:
     first = store_job(large, A, B).commit()
     second = store_job(large, C, B + C, groups=APART).commit()
@@ -134,6 +161,7 @@ def test_a_late_commit_does_not_count_on_another_folder(large, clock) -> None:
         late.commit()
 
 
+@pytest.mark.usefixtures("spreading")
 def test_a_pack_without_index_and_locations_is_kept(large, backend, clock) -> None:
     first = store_job(large, A, B).commit()
     second = store_job(large, C, B + C, groups=APART).commit()
@@ -191,6 +219,7 @@ def whole_and_spread(large: Repository, clock, *, older_release: bool = False) -
 
 @pytest.mark.parametrize("older_release", [False, True])
 @pytest.mark.parametrize("lost", ["reused", "new"])
+@pytest.mark.usefixtures("spreading")
 def test_a_damaged_tree_of_several_folders_stops_the_rules(
     large, backend, clock, lost: str, older_release: bool
 ) -> None:
@@ -220,6 +249,7 @@ def test_a_damaged_tree_of_several_folders_stops_the_rules(
 
 
 @pytest.mark.parametrize("older_release", [False, True])
+@pytest.mark.usefixtures("spreading")
 def test_a_tree_of_several_folders_is_whole_without_its_shortcuts(
     large, backend, clock, older_release: bool
 ) -> None:
@@ -232,6 +262,7 @@ def test_a_tree_of_several_folders_is_whole_without_its_shortcuts(
 
 
 @pytest.mark.parametrize("moment", ["locations/", "packs/", "index/"])
+@pytest.mark.usefixtures("spreading")
 def test_a_repack_during_the_check_is_no_damage(large, backend, clock, moment: str) -> None:
     _, spread = whole_and_spread(large, clock)
     if moment == "index/":
@@ -249,6 +280,7 @@ def test_a_repack_during_the_check_is_no_damage(large, backend, clock, moment: s
     assert set(backend.names("packs/")) - before, "chunks have moved"
 
 
+@pytest.mark.usefixtures("spreading")
 def test_the_check_before_the_rules_touches_only_the_trees_folders(large, clock) -> None:
     whole, _ = whole_and_spread(large, clock)
     job = next(job for job in map(str, range(9)) if TreeHistory(job).folder not in (FIRST, SECOND))
@@ -284,7 +316,7 @@ def test_a_lost_or_damaged_fence_is_replaced(large, backend) -> None:
 
 
 def test_an_ordinary_repository_has_no_folders_to_choose(repository) -> None:
-    with pytest.raises(UsageError, match="repo init --large"):
+    with pytest.raises(UsageError, match="repo upgrade"):
         run_prune(repository, folders=(FIRST,))
 
 
@@ -306,7 +338,7 @@ def test_a_prune_that_falls_behind_says_what_to_do(
     lines = []
     result = prune(over(repository, FaultyBackend(backend, before=wait)), PruneOptions(), log=lines.append)
     assert result.deleted
-    assert any("repo init --large" in line for line in lines) == is_behind
+    assert any("repo upgrade" in line for line in lines) == is_behind
     assert ("--on-agents" in prune_pace.falling_behind(result.seconds_for_an_hour, large=True)) == is_behind
 
 

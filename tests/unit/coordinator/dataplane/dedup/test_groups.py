@@ -40,3 +40,11 @@ def test_replicas_that_are_far_apart_meet(replicas: int, common: int) -> None:
     assert max(map(len, groups)) <= GROUP_SIZE
     copies = sum(len({shard_of_tree[tree] for tree in group}) for group in groups)
     assert copies == 12 * -(-replicas // GROUP_SIZE)
+
+
+def test_groups_stay_unless_others_are_clearly_better() -> None:
+    samples = ["".join(f"{tree % 2}{value:07}" for value in range(16)) for tree in range(32)]
+    as_good = [list(range(first, 32, 4)) for first in range(4)]
+    assert choose_groups(32, samples, as_good) == as_good != choose_groups(32, samples)
+    assert choose_groups(32, samples, choose_groups(32)) == choose_groups(32, samples)
+    assert choose_groups(16, samples, as_good) == choose_groups(16)

@@ -1,0 +1,44 @@
+"""Whether a site has outgrown its ordinary repository."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+
+from cw_snapshot.coordinator.config.open_repository import open_repository
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
+from cw_snapshot.storage.catalog.repository import Repository
+
+MOST_NODES = 30
+"""Beyond this many nodes of 640 GB, one process can't delete as fast as they store."""
+_DAY = 86400
+_JOBS_READ = 256
+"""So that the check's cost does not grow with the repository. The newest jobs suffice."""
+
+
+def outgrown_findings(settings: Settings) -> list[Finding]:
+    with suppress(CwError, OSError):  # the check `repository` reports that
+        return list(filter(None, [check_outgrown(open_repository(settings))]))
+    return []
+
+
+def check_outgrown(repository: Repository) -> Finding | None:
+    """Warn if more nodes have stored snapshots within a day than an ordinary repository serves."""
+    if repository.config.large:
+        return None
+    newest = {ref.job: ref for ref in repository.list_snapshots()}.values()
+    commits, _ = repository.read_commits(sorted(newest, key=lambda ref: ref.snapshot)[-_JOBS_READ:])
+    recent = [commit for commit in commits if time.time() - commit.created.timestamp() < _DAY]
+    nodes = {tree.node for commit in recent if kind_of(commit) is EntryKind.SNAPSHOT for tree in commit.nodes}
+    if len(nodes) <= MOST_NODES:
+        return None
+    return Finding(
+        "repository-outgrown",
+        Severity.WARNING,
+        f"an ordinary repository serves about {MOST_NODES} nodes; beyond that, its prunes fall behind",
+        f"{len(nodes)} nodes have stored snapshots within a day",
+        "run `cw-snapshot repo upgrade`, which makes it large in place",
+    )

@@ -1,0 +1,30 @@
+"""`cw-snapshot repo upgrade`: make a repository large, in place."""
+
+from __future__ import annotations
+
+import click
+
+from cw_snapshot.cli.base.command import CommandContext, command, settings_options
+from cw_snapshot.coordinator.records import audit
+from cw_snapshot.errors import ExitCode
+
+
+@command("upgrade", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
+@settings_options("repository")
+def upgrade_command(context: CommandContext) -> None:
+    """Make the repository large, as `repo init --large` would have. This copies no data, and can't be undone.
+
+    Upgrade cw-snapshot on all machines first: older releases can no longer prune the repository, and some
+    can't use it. Each job's next take stores all its data once more. Safe to interrupt, to repeat, and to run
+    during takes and prunes.
+
+    \b
+    cw-snapshot repo upgrade
+    """
+    from cw_snapshot.storage.maintenance.large.upgrade import upgrade
+
+    repository = context.repository()
+    with audit.on_repository(context.settings, "upgrade", repository):
+        upgraded = upgrade(repository)
+    text = f"{repository.backend.location} is {'now' if upgraded else 'already'} a large repository"
+    context.emit("repo-upgrade", {"upgraded": upgraded}, lambda: click.echo(text))
