@@ -344,13 +344,14 @@ def _build_commit(
 
 def _manifest_of(stored: Mapping[str, Any]) -> ManifestRef:
     """Return the tree that a node has reported as `StoredPages`."""
+    folders = stored.get("upgraded_folders", stored.get("folders"))
     return ManifestRef(
         stored["manifest"],
         stored["size"],
         stored["index"],
         stored.get("locations"),
         stored.get("metadata"),
-        folders=frozenset(stored["folders"]) if "folders" in stored else None,
+        folders=None if folders is None else frozenset(folders),
     )
 
 

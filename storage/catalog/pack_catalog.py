@@ -167,7 +167,8 @@ class PackCatalog:
         marked = marked_among(trash, packs.keys())
         if damage:
             unindexed = {digest: size for digest, size in sizes.items() if digest not in packs}
-            found, _ = self.read_footers(unindexed)
+            found, of_footers = self.read_footers(unindexed)
+            damage += of_footers
             packs.update((pack.digest, pack) for pack in found)
             # No index object that others can read names them, and perhaps none ever will.
             marked = {*marked, *unindexed}

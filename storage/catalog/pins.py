@@ -85,8 +85,8 @@ def holding_off_pins(repository: Repository, ref: SnapshotRef) -> Iterator[bool]
         yield False
         return
     intent = _intents_of(ref) + secrets.token_hex(8)
-    # A full store has no room for a pin either. Append-only keys could never remove their intent, and will
-    # be refused the commit too.
+    # To delete is the only way out of a full store, so there a pin of this very moment may lose. Append-only
+    # keys could never remove their intent, and will be refused the commit too.
     with suppress(StoreFullError, StoreNotPermittedError):
         backend.delete(intent)
         backend.put(intent, b"")
@@ -97,13 +97,15 @@ def holding_off_pins(repository: Repository, ref: SnapshotRef) -> Iterator[bool]
             backend.delete(intent)
 
 
-def stray_pins(repository: Repository, *, alone: bool) -> list[str]:
+def stray_pins(repository: Repository, before: float, *, alone: bool) -> list[str]:
     """Return the names of the pins and intents of snapshots that don't exist.
 
+    :param before: a time by the store's clock. A younger pin may be of a copy that is about to commit.
     :param alone: no deleter runs, so all intents are stray.
     """
     backend = repository.backend
-    strays = [pin_name(ref) for ref in list_pins(repository) if backend.head(ref.name) is None]
+    old = (stored.name for stored in backend.list(layout.PINS) if alone or stored.modified <= before)
+    strays = [name for name in old if backend.head(layout.SNAPSHOTS + name.removeprefix(layout.PINS)) is None]
     for intent in backend.list(layout.DELETING):
         job, *rest = intent.name.removeprefix(layout.DELETING).rsplit(".", 2)
         is_intent = len(rest) == 2 and is_snapshot_id(rest[0])

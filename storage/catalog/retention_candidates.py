@@ -27,14 +27,24 @@ def snapshots_of(repository: Repository, job: str, owner: str = "") -> list[Rete
     :param owner: return only this owner's snapshots; if empty, those of every owner who has used the job id.
     :raises UnsupportedFormatError: a snapshot is in the format of a newer release. It may be the job's
         newest, so the others can't be judged without it.
-    :raises ObjectUnreadableError: the read of a commit has failed, with the same consequence.
+    :raises ObjectUnreadableError: the read of a commit has failed that may be the newest good one.
     """
+    unread = []
 
     def damaged(error: IntegrityError) -> None:
-        if isinstance(error, UnsupportedFormatError | ObjectUnreadableError):
+        if isinstance(error, UnsupportedFormatError):
             raise error
+        if isinstance(error, ObjectUnreadableError):
+            unread.append(error)
 
     found = load_candidates(repository, repository.list_snapshots(job), damaged)
+    if unread:
+        good, _ = repository.read_commits(candidate.ref for candidate in found if candidate.good)
+        older = {SnapshotRef(job, snapshot) for commit in good for snapshot in commit.before}
+        harmless = {ref.name for ref in (*older, *bad_snapshots(repository, job))}
+        for error in unread:
+            if error.fields["name"] not in harmless:
+                raise error
     return [one for one in found if owner in ("", one.owner) and one.kind is EntryKind.SNAPSHOT]
 
 

@@ -226,11 +226,15 @@ class MarkedPacks:
         return any(digest in entry.retired for entry in self._entries_about(digest))
 
     def has_manifest(self, digest: str) -> bool:
-        """Return whether an entry marks this manifest for deletion, or one whose read has failed may."""
+        """Return whether a readable entry marks this manifest for deletion."""
         entries = [*self._entries_in(""), *self._entries_in(MANIFEST_FOLDER)]
-        return any(
-            digest in entry.manifests or isinstance(entry.damage, ObjectUnreadableError) for entry in entries
-        )
+        return any(digest in entry.manifests for entry in entries)
+
+    def require_marks_of_manifests(self) -> None:
+        """:raises ObjectUnreadableError: the read of an entry has failed, which may mark any manifest."""
+        for entry in (*self._entries_in(""), *self._entries_in(MANIFEST_FOLDER)):
+            if isinstance(entry.damage, ObjectUnreadableError):
+                raise entry.damage
 
     def was_hurried(self) -> bool:
         """Return whether a prune has lately deleted packs before their time, and has left their manifests."""

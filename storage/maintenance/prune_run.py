@@ -358,7 +358,8 @@ class PruneRun:
             for found in self._older_than_grace(scan, prefix)
             if found.name not in scan.shortcuts
         ]
-        strays += pins.stray_pins(self._repository, alone=self._options.alone)
+        settled = scan.now - trash.SHORTEST_GRACE.total_seconds()
+        strays += pins.stray_pins(self._repository, settled, alone=self._options.alone)
         noted = [(ref, layout.mark_name(ref.job, ref.snapshot)) for ref in bad_snapshots(self._repository)]
         self._delete_if_permitted(
             strays + [name for ref, name in noted if self._backend.head(ref.name) is None]

@@ -134,8 +134,10 @@ def scan_repository(
     entries = read_own_trash(repository)
     # Such an entry may be whole. Deleted as damaged, it would take back marks that another prune acts on.
     unread = [entry.damage.message for entry in entries if isinstance(entry.damage, ObjectUnreadableError)]
-    if unread:
-        raise PruneRefusedError(count=len(unread), evidence=unread)
+    if unread and not options.alone:
+        raise PruneRefusedError(
+            count=len(unread), evidence=[*unread, "if that lasts, a prune with --alone replaces them"]
+        )
     refs = repository.list_snapshots()
     decisions = _retention_decisions(
         repository, [ref for ref in refs if options.job in (None, ref.job)], options.policy
@@ -147,7 +149,13 @@ def scan_repository(
             scan.sizes[digest], scan.modified[digest] = found.size, found.modified
     log(f"reading what data {len(refs)} snapshots need")
     problems = scan.keep(repository, [ref for ref in refs if ref not in going], options.threads)
-    for packs in repository.iter_indexes(problems.append, list if repository.config.large else _unless_fence):
+
+    def note(error: IntegrityError) -> None:
+        # A footer matters only to a tree that lacks chunks, whose search has reported it.
+        if not str(error.fields.get("name")).startswith(layout.PACKS):
+            problems.append(error)
+
+    for packs in repository.iter_indexes(note, list if repository.config.large else _unless_fence):
         for pack in packs:
             interim = pack.interim and scan.indexed.get(pack.digest, (0, True))[1]
             scan.indexed[pack.digest] = int(pack.entries["stored"].sum(dtype=np.uint64)), interim

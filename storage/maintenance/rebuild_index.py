@@ -46,11 +46,14 @@ def rebuild_index(repository: Repository) -> RebuildResult:
     """
     indexed: dict[str, int] = {}
     damaged = []
+    unread = []
     for key in repository.list_indexes():
         try:
             indexed.update((pack.digest, pack.size) for pack in repository.read_index(key))
-        except (UnsupportedFormatError, ObjectUnreadableError):  # it may be whole
+        except UnsupportedFormatError:
             raise
+        except ObjectUnreadableError:
+            unread.append(key)
         except IntegrityError:
             damaged.append(key)
 
@@ -58,6 +61,8 @@ def rebuild_index(repository: Repository) -> RebuildResult:
     unindexed = {digest: size for digest, size in packs if indexed.get(digest) != size}
     found, problems = repository.read_footers(unindexed)
     written = repository.put_index(found)
+    if not problems:  # such an object may be whole, so it goes only if every pack is indexed without it
+        damaged += unread
     index = layout.digest_of(written[0]) if written else None
     # The same packs give the same object: a damaged one may just have been replaced by an intact one.
     removed = tuple(key for key in damaged if key not in written)

@@ -353,7 +353,9 @@ class TreeReader:
         table = chunk_table(ids, numbers, rows, index)
         for pack in sorted(set(table.pack.tolist())):
             if index.is_lost(pack):
-                raise self._repository.lost_pack_error(index.packs[pack], index.pack_sizes[pack])
+                raise index.unread or self._repository.lost_pack_error(
+                    index.packs[pack], index.pack_sizes[pack]
+                )
         raw = np.zeros(len(ids), dtype=np.uint32)
         raw[table.number] = table.raw
         wrong = find_wrong_length(streams, numbers, raw)

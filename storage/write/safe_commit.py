@@ -133,7 +133,7 @@ def _seems_intact(
     if not relied_on.packs_exist:
         return False
     # A prune that has deleted packs since a node looked has also marked or deleted the node's manifest.
-    # That of a single folder touches no manifest, and leaves a note instead.
+    # That of a folder touches no manifest, and leaves a note instead.
     digests = {node.digest for node in nodes}
     marked = trash.MarkedPacks(repository.backend, repository.cipher)
     if any(map(marked.has_manifest, digests)) or marked.was_hurried():
@@ -170,6 +170,7 @@ def _recheck(repository: Repository, nodes: Sequence[NodeManifest]) -> float:
     ending = trash.MarkedPacks(
         repository.backend, repository.cipher, lambda entry: bool(entry.damage) or entry.deletable_at < soon
     )
+    ending.require_marks_of_manifests()
     for node in nodes:
         if ending.has_manifest(node.digest):
             raise PrunedMeanwhileError(

@@ -64,6 +64,21 @@ def test_agents_prune_and_the_kept_snapshot_goes_on(
     roll_back(cluster, "n1", "n2")
 
 
+@pytest.mark.quick("large-repository")
+def test_an_upgrade_beside_a_running_job_with_caches(engine: Engine, make_lab: MakeLab) -> None:
+    cluster = cached_cluster(engine, make_lab, nodes=2)
+    cluster.train("n1,n2", run=ONE_EACH, world=2)
+    cluster.take()
+    engine.ok("repo", "upgrade")
+    kept = cluster.take()["snapshot"]
+    (commit,) = engine.repository.glob(f"snapshots/*/{kept}")
+    assert '"folders"' in commit.read_text(), "only the prunes of those folders have to read it"
+    prune_days_later(engine, "--keep-last", "1")
+    assert prune_days_later(engine).json["freed_packs"]
+    engine.verify_all()
+    roll_back(cluster, "n1", "n2")
+
+
 @pytest.mark.slow
 def test_large_packs_a_key_and_agents_that_are_away(
     engine: Engine, make_lab: MakeLab, tmp_path, monkeypatch: pytest.MonkeyPatch

@@ -107,6 +107,7 @@ class TakeParticipant(Participant):
         """The root process's start time. Together with its pid, it shows whether the job has ended."""
         self._node: TreeTake | None = None
         self._writer: TreeWriter | None = None
+        self._repository_is_upgraded = False
         self._upload: TreeUpload | None = None
         self._budget: ShadowBudget | None = None
         self._pause_end = 0.0
@@ -249,6 +250,7 @@ class TakeParticipant(Participant):
         recover_dead_operations(self._root)
         context = self._context
         repository = context.repository()
+        self._repository_is_upgraded = repository.config.upgraded
         # First: its threads have settled by the time of the pause.
         self._writer = tree_writer(
             repository,
@@ -411,7 +413,9 @@ class TakeParticipant(Participant):
             "extra_memory_bytes": report.extra_memory_bytes,
             "seconds": round(runtime.monotonic() - begun, 3),
         }
-        if manifest.folders is not None:
+        if manifest.folders is not None and self._repository_is_upgraded:
+            result["upgraded_folders"] = sorted(manifest.folders)
+        elif manifest.folders is not None:
             result["folders"] = sorted(manifest.folders)
         if group:
             result["sample"] = group.sample.hex()

@@ -152,6 +152,10 @@ class StoredPages(PacksChecked):
     """
     folders: NotRequired[list[str]]
     """See `ManifestRef.folders`."""
+    upgraded_folders: NotRequired[list[str]]
+    """In place of `folders` after `repo upgrade`. An older coordinator takes such a repository for an
+    ordinary one, and may rely on a pack in any folder. So it must not learn of folders to commit.
+    """
     sample: NotRequired[str]
     """A `ChunkSample` of the chunks that the tree has claimed in its group."""
     locations: NotRequired[str | None]

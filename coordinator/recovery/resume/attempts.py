@@ -24,7 +24,12 @@ from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
 from cw_snapshot.storage.catalog.owners import ROOT
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.catalog.retention_candidates import snapshots_of
-from cw_snapshot.storage.errors import IntegrityError, ObjectMissingError, SnapshotNotFoundError
+from cw_snapshot.storage.errors import (
+    IntegrityError,
+    ObjectMissingError,
+    ObjectUnreadableError,
+    SnapshotNotFoundError,
+)
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 from cw_snapshot.storage.read.reader import TreeReader
 from cw_snapshot.storage.write.known_chunks import previous_commit
@@ -211,6 +216,8 @@ def _is_complete(repository: Repository, ref: SnapshotRef) -> bool:
     try:
         for node in repository.read_commit(ref).nodes:
             TreeReader(repository, node.ref).check()
+    except ObjectUnreadableError:  # that proves no loss
+        raise
     except IntegrityError:
         return False
     return True

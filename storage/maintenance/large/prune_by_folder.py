@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -39,12 +40,7 @@ def prune_large(
     """
     pruner = prune_elsewhere or (lambda chosen: prune_folders(repository, chosen, sizes, log))
     if options.folders is not None:
-        if options.dry_run or not options.alone:
-            return pruner(options)
-        trash.note_hurry(repository.backend, repository.cipher)
-        result = pruner(options)
-        trash.note_hurry(repository.backend, repository.cipher)  # for takes that have begun meanwhile
-        return result
+        return pruner(options)
     in_use = _folders_in_use(repository)
     for_folders = replace(options, policy=RetentionPolicy(), job=None, folders=in_use)
     if options.dry_run or not options.policy.empty:
@@ -68,7 +64,12 @@ def prune_folders(
     folders = options.folders or ()
     total = PruneResult()
     commits: CommitCache = {}
+    is_hurried = bool(folders) and options.alone and not options.dry_run
+    noted_at = -math.inf
     for number, folder in enumerate(folders, 1):
+        if is_hurried and trash.boot_clock() - noted_at > trash.trusted_seconds() / 2:
+            noted_at = trash.boot_clock()
+            trash.note_hurry(repository.backend, repository.cipher)
         if not options.dry_run:
             log(f"pruning folder {folder} ({number} of {len(folders)})")
         try:
@@ -79,6 +80,8 @@ def prune_folders(
             total.add(result)
         except PruneRefusedError as error:
             total.problems.append(FolderNotPrunedError(folder=folder, evidence=error.evidence))
+    if is_hurried:  # for the takes that have begun meanwhile
+        trash.note_hurry(repository.backend, repository.cipher)
     return total
 
 

@@ -2,7 +2,7 @@
 
     fence    an index object that every ordinary prune refuses, of any release
     spare    the new config's copy
-    config   from now on, writers keep to folders, and prunes go folder by folder
+    config   who opens the repository now keeps to folders, and prunes folder by folder
 
 Each step is one write, so the upgrade may be killed and repeated. No pack moves: a tree that names no folders
 counts in all of them. That also holds for a take that has opened the repository before.

@@ -14,6 +14,8 @@ from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.catalog.retention_candidates import snapshots_of
 from cw_snapshot.storage.errors import ObjectUnreadableError, PrunedMeanwhileError, PruneRefusedError
+from cw_snapshot.storage.maintenance.large.prune_by_folder import prune_folders
+from cw_snapshot.storage.maintenance.prune import PruneOptions, prune
 from cw_snapshot.storage.maintenance.rebuild_index import rebuild_index
 from cw_snapshot.storage.write.known_chunks import TreeHistory
 from tests.support.storage.doubles import (
@@ -74,9 +76,25 @@ def test_an_unreadable_object_is_not_deleted_as_damaged(repository, backend, clo
     before = backend.names("")
     with pytest.raises(PruneRefusedError):
         run_prune(failing(repository, lambda name: name.startswith(layout.TRASH)))
-    with pytest.raises(ObjectUnreadableError):
-        rebuild_index(failing(repository, lambda name: name.startswith(layout.INDEXES)))
+    assert rebuild_index(failing(repository, lambda _: True)).problems
     assert backend.names("") == before
+
+
+@pytest.mark.parametrize("prefix", [layout.TRASH, layout.INDEXES, layout.PACKS])
+def test_a_lasting_failure_of_unneeded_objects_has_a_way_out(large, backend, clock, prefix) -> None:
+    large.delete_snapshot(store_job(large, A).commit().ref)
+    clock.sleep(DAY + 1)
+    run_prune(large)
+    for name in backend.names(f"index/{FOLDER}/") if prefix == layout.PACKS else ():
+        backend.delete(name)
+    broken = {name for name in backend.names(prefix) if layout.folder_in(name)}
+    disk = failing(large, broken.__contains__)
+    commit = store_job(disk, B).commit()
+    rebuild_index(disk)
+    if prefix == layout.INDEXES:  # the same packs give the same object, which was written anew
+        broken.clear()
+    assert not run_prune(disk, **AT_ONCE).problems
+    assert holds(disk, commit, B) and not broken & set(backend.names(""))
 
 
 def test_an_unreadable_snapshot_is_neither_absent_nor_damaged(repository) -> None:
@@ -85,6 +103,23 @@ def test_an_unreadable_snapshot_is_neither_absent_nor_damaged(repository) -> Non
         snapshots_of(failing(repository, lambda _: True), "job")
     with pytest.raises(ObjectUnreadableError):
         holds(failing(repository, lambda name: not name.startswith(layout.MANIFESTS)), commit, A)
+    newer = store_job(repository, B).commit()
+    assert [
+        snapshot.ref for snapshot in snapshots_of(failing(repository, commit.ref.name.__eq__), "job")
+    ] == [newer.ref]
+
+
+def test_no_take_commits_that_ends_between_the_catalog_and_the_folders(large) -> None:
+    store_job(large, B).commit()
+    takes = []
+
+    def take_first(options):
+        takes.append(store_job(large, A))
+        return prune_folders(large, options, None, print)
+
+    prune(large, PruneOptions(**AT_ONCE), prune_elsewhere=take_first)
+    with pytest.raises(PrunedMeanwhileError):
+        takes[0].commit()
 
 
 def test_no_take_commits_over_a_folders_hurried_prune(large, backend, clock) -> None:
