@@ -112,6 +112,9 @@ def _matching(kept: Sequence[str], wanted: str, record_of: _RecordReader) -> Seq
         return kept[-1:]
     if wanted.startswith(LATEST):
         return _latest(kept, record_of, *parse_latest(wanted))
+    job, slash, snapshot = wanted.partition("/")
+    if slash:  # a snapshot as commands print it; its take has the same id
+        return [name for name in kept if name == snapshot and record_of(name).get("job") == job]
     found = [name for name in kept if wanted and name.startswith(wanted)]
     return [wanted] if wanted in found else found
 

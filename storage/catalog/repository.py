@@ -317,14 +317,15 @@ class Repository(PackCatalog):
 
     def find(self, token: str, *, by_job: bool = True) -> SnapshotRef:
         """Return the snapshot that `token` names: an id, a name, an id prefix, `[latest:]JOB[@OWNER]`, or
-        `NAME:LABEL` for a checkpoint or a version of weights.
+        `NAME:LABEL` for a checkpoint or a version of weights. `JOB/ID`, as commands print it, `JOB:ID` and
+        `JOB:latest` are accepted too.
 
         A whole id or name wins over a prefix of another id, and all three win over a job's name. A job stands
         for its latest snapshot: the newest that is not marked as bad; if all are, the newest. A label
         stands for the newest entry that has it.
 
         :param by_job: False for a caller that deletes, and so must not guess. A job is then accepted only
-            with `latest:`, and a label only if it is unique.
+            with `latest`, and a label only if it is unique.
         :raises SnapshotNotFoundError: it names none.
         :raises SnapshotAmbiguousError: it names several; they are in the evidence.
         :raises SeveralOwnersError: as :meth:`history_for`.
@@ -333,6 +334,8 @@ class Repository(PackCatalog):
             return self._latest(token)
         if ":" in token:  # no id, name or job has a colon
             return self._labelled(token, newest=by_job)
+        if "/" in token:
+            return self._in_job(token, *token.split("/", 1))
         refs = self.list_snapshots()
         damaged: list[IntegrityError] = []
         found = [ref for ref in refs if ref.snapshot == token]
@@ -345,10 +348,7 @@ class Repository(PackCatalog):
             return self._latest(LATEST + token)
         if not found:
             raise SnapshotNotFoundError(token=token, evidence=[error.message for error in damaged])
-        if len(found) > 1:
-            candidates = [f"{ref.job}/{ref.snapshot}" for ref in found]
-            raise SnapshotAmbiguousError(token=token, count=len(found), evidence=candidates)
-        return found[0]
+        return _only(token, found)
 
     def check_name_free(self, name: str) -> None:
         """Raise :class:`NameTakenError` unless a new snapshot can have this name."""
@@ -369,25 +369,41 @@ class Repository(PackCatalog):
             self.backend.delete(ref.name)
         self.backend.delete(layout.mark_name(ref.job, ref.snapshot))
 
-    def _latest(self, token: str) -> SnapshotRef:
+    def _latest(self, token: str, *, unless_unclear: bool = False) -> SnapshotRef:
+        """:param unless_unclear: refuse if a bad snapshot is newer, and so may be the one that is meant."""
         refs = self.history_for(token)
         if not refs:
             raise SnapshotNotFoundError(token=token)
         bad = {found.name for found in self.backend.list(f"{layout.BAD}{refs[0].job}/")}
-        return ([ref for ref in refs if layout.mark_name(ref.job, ref.snapshot) not in bad] or refs)[-1]
+        latest = ([ref for ref in refs if layout.mark_name(ref.job, ref.snapshot) not in bad] or refs)[-1]
+        return _only(token, sorted({latest, refs[-1]})) if unless_unclear else latest
+
+    def _refs_under(self, job: str) -> list[SnapshotRef]:
+        try:
+            return self.list_snapshots(job)
+        except BadIdentityError:
+            return []
+
+    def _in_job(self, token: str, job: str, id_prefix: str) -> SnapshotRef:
+        """Return the job's snapshot whose id begins so. No commit is read, so a damaged one can be named."""
+        refs = [ref for ref in self._refs_under(job) if id_prefix and ref.snapshot.startswith(id_prefix)]
+        if not refs:
+            raise SnapshotNotFoundError(token=token)
+        return _only(token, refs)
 
     def _labelled(self, token: str, *, newest: bool) -> SnapshotRef:
         """Return the entry that `NAME:LABEL` names. Such entries' ids ascend, whatever the clocks say."""
         name, _, label = token.partition(":")
-        try:
-            refs = self.list_snapshots(name)
-        except BadIdentityError:
-            refs = []
+        refs = self._refs_under(name)
+        if SnapshotRef(name, label) in refs:
+            return SnapshotRef(name, label)
         read = dict(zip(refs, self._read_each(refs), strict=True))
         found = [
             r for r, one in read.items() if isinstance(one, Commit) and one.summary.get("label") == label
         ]
         damaged = {ref: one for ref, one in read.items() if isinstance(one, IntegrityError)}
+        if not found and label == "latest":
+            return self._latest(LATEST + name, unless_unclear=not newest)
         if not found:
             raise SnapshotNotFoundError(token=token, evidence=[error.message for error in damaged.values()])
         # A damaged commit may have the label too. Once it is marked as bad, nobody means it.
@@ -395,10 +411,7 @@ class Repository(PackCatalog):
             could_be_meant = ref > found[-1] or not newest
             if could_be_meant and self.backend.head(layout.mark_name(ref.job, ref.snapshot)) is None:
                 raise error
-        if len(found) > 1 and not newest:
-            candidates = [f"{ref.job}/{ref.snapshot}" for ref in found]
-            raise SnapshotAmbiguousError(token=token, count=len(found), evidence=candidates)
-        return found[-1]
+        return found[-1] if newest else _only(token, found)
 
     def _create(self, name: str, data: Bytes, probe: bool) -> bool:
         # The store may have changed since the repository was created.
@@ -409,6 +422,13 @@ class Repository(PackCatalog):
             return False
         self.backend.put(name, data)
         return True
+
+
+def _only(token: str, refs: list[SnapshotRef]) -> SnapshotRef:
+    if len(refs) > 1:
+        candidates = [f"{ref.job}/{ref.snapshot}" for ref in refs]
+        raise SnapshotAmbiguousError(token=token, count=len(refs), evidence=candidates)
+    return refs[0]
 
 
 def _ordered(commits: Iterable[Commit]) -> list[SnapshotRef]:

@@ -115,7 +115,13 @@ class CachedSnapshots:
         except SnapshotNotFoundError:
             cached_commits = self.recoverable(repository, ())
             found = [
-                d.ref for d in cached_commits if token and (d.name == token or d.snapshot.startswith(token))
+                d.ref
+                for d in cached_commits
+                if token
+                and (
+                    token in (d.name, f"{d.job}/{d.snapshot}", f"{d.job}:{d.snapshot}")
+                    or d.snapshot.startswith(token)
+                )
             ]
             if not found:
                 raise

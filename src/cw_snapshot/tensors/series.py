@@ -126,9 +126,10 @@ class Series:
         :raises WrongKindError: the name holds only something else.
         :raises IntegrityError: a damaged commit that nobody has marked may be the one that is meant.
         """
-        if is_snapshot_id(which):
+        printed_id = which.removeprefix(f"{self.name}/")
+        if is_snapshot_id(printed_id):
             try:
-                return self.read(which)
+                return self.read(printed_id)
             except SnapshotNotFoundError:
                 raise NoEntryError(name=self.name, what=f"no {which!r}") from None
         ids = self.ids()
