@@ -457,6 +457,7 @@ def start(
     if len(set(nodes)) != len(nodes):
         raise UsageError(what="a node is named twice in --nodes")
     environment = with_net_key(without_store_keys(environment, request.pass_env))
+    _require_utf8(request, environment, interface)
     if interface is None and "NCCL_SOCKET_IFNAME" not in environment:
         environment = {"CWSNAP_NET_IFNAME": _ALL_NICS, **environment}
     if request.nproc_per_node is not None and is_torchrun(request.command):
@@ -518,6 +519,23 @@ def start(
                 record, wanted, clients, jobs, with_witnesses_of(record, cluster).only(living), request.lease
             )
             return _with_lease(jobs, record, request.lease) if request.lease else record
+
+
+def _require_utf8(request: StartRequest, environment: Mapping[str, str], interface: str | None) -> None:
+    """Refuse what the agents' protocol can't carry. A variable's value may be a secret, and is not shown."""
+    folder = str(request.folder.absolute())
+    options = (request.user or "", interface or "", *request.labels, *request.labels.values())
+    texts = [
+        *((word, f"the argument {word[:80]!a}", "pass it in a script") for word in request.command),
+        *((name + value, f"the variable {name!a}", "unset it") for name, value in environment.items()),
+        *((value, f"the value {value[:80]!a}", "type it again") for value in options),
+        (folder, f"the working directory {folder!a}", "start the job from another"),
+    ]
+    for text, what, fix in texts:
+        try:
+            text.encode()
+        except UnicodeEncodeError:
+            raise UsageError(what=f"{what} is not UTF-8, which --nodes needs: {fix}") from None
 
 
 def _start_trees(

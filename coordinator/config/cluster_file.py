@@ -8,6 +8,7 @@ A mistake that leaves the rest of the file usable is only a warning here, so tha
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from difflib import get_close_matches
@@ -30,6 +31,7 @@ _TLS_KEYS = ("authority", "certificate", "key")
 _KEYS = ("schema", *_TLS_KEYS, "nodes", "spares", "node_states", "witnesses", "zones", "switches", "store")
 _ADDRESS = re.compile(r"(\[[0-9A-Fa-f:.%]+\]|[^\s:/]+):(\d{1,5})")
 _NODE_NAME = re.compile(r"[^\s/,\0]+")
+_RANGE = re.compile(r"\[\s*\d+\s*[-,][-,\d\s]*\]")
 _PREFIX = re.compile(r"(/[A-Za-z0-9_.-]+)+")
 _NAMESPACE = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _SERVER_KEYS = ("server", "authority", "token_file")
@@ -159,6 +161,8 @@ class ClusterFileParser:
     warnings: list[str] = field(default_factory=list)
     tls_files: dict[str, Path] = field(default_factory=dict)
     """The valid paths of TLS files, by the key that names each."""
+    _listed: Counter[str] = field(default_factory=Counter)
+    """How many names the entries of each key have stood for so far."""
 
     def parse(self, data: bytes | None = None) -> ClusterFile:
         """Parse `data`, or else the file. The result must not be acted on if there are `errors`.
@@ -271,7 +275,11 @@ class ClusterFileParser:
         first_at: dict[str, str] = {}
         for node, address in value.items():
             place = f"nodes.{_word(node)}"
-            if not _NODE_NAME.fullmatch(node):
+            if _RANGE.search(node):
+                self.warnings.append(
+                    f"{place}: a range is read as one node here; list each node, as `cluster write` does"
+                )
+            elif not _NODE_NAME.fullmatch(node):
                 self.warnings.append(f"{place}: a name can't be empty, or have a space, slash or comma")
             if self._is_address(place, address, self.warnings):
                 first = first_at.setdefault(address.lower(), node)
@@ -295,11 +303,18 @@ class ClusterFileParser:
             return ()
         known: dict[str, None] = {}
         for entry in value:
+            if self._listed[key] > node_lists.MAX_HOSTS:
+                break
             try:
                 names = names_in(entry, nodes)
             except ValueError as error:
                 mistakes.append(f"{key}: {_shown(entry)} is not a list of nodes: {error}")
                 continue
+            self._listed[key] += len(names)
+            if self._listed[key] > node_lists.MAX_HOSTS:
+                # First, since a message shows only the first mistakes.
+                mistakes.insert(0, f"{key}: {node_lists.TOO_MANY}; it is ignored from {_shown(entry)} on")
+                break
             for name in names:
                 if not isinstance(name, str) or name not in nodes:
                     hint = self._suggestion(name, nodes)

@@ -11,7 +11,9 @@ from math import prod
 
 MAX_HOSTS = 16384
 """The most names that a list may stand for. A mistyped range must not issue a million certificates."""
-_TOO_MANY = f"it has more than {MAX_HOSTS} names, the limit on hosts in a list"
+TOO_MANY = f"it has more than {MAX_HOSTS} names, the limit on hosts in a list"
+_LONGEST_NAME = 255
+"""As in DNS. A range multiplies a name's memory."""
 _RANGE = re.compile(r"\s*([0-9]{1,9})\s*(?:-\s*([0-9]{1,9})\s*)?")
 
 
@@ -24,7 +26,7 @@ def parse(text: str) -> list[str]:
     for element in split(text):
         names += expand(element)
         if len(names) > MAX_HOSTS:
-            raise ValueError(_TOO_MANY)
+            raise ValueError(TOO_MANY)
     return names
 
 
@@ -48,7 +50,10 @@ def expand(pattern: str) -> list[str]:
     parts = re.split(r"\[([^\]]*)\]", pattern)
     ranges = [_ranges(part) for part in parts[1::2]]
     if prod(sum(len(numbers) for numbers, _ in one) for one in ranges) > MAX_HOSTS:
-        raise ValueError(_TOO_MANY)
+        raise ValueError(TOO_MANY)
+    longest = sum(map(len, parts[::2])) + sum(max(width for _, width in own) for own in ranges)
+    if ranges and longest > _LONGEST_NAME:
+        raise ValueError(f"its names have more than {_LONGEST_NAME} characters")
     choices = [[part] for part in parts]
     choices[1::2] = [[f"{n:0{width}}" for numbers, width in one for n in numbers] for one in ranges]
     return ["".join(chosen) for chosen in product(*choices)]

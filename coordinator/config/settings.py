@@ -36,16 +36,16 @@ _MAX_COUNT = 1_000_000
 
 _NUMBER = r"(\d[\d_]*(?:\.\d*)?(?:[eE][+-]\d+)?)"
 """Matches a decimal number, also in YAML's forms 1_800 and 1.8e+3."""
-_DURATION = re.compile(_NUMBER + r"\s*(ms|s|m|h|d|)")
+_DURATION = re.compile(_NUMBER + r"\s*(ms|[smhdw]|(?:sec|second|min|minute|hr|hour|day|week)s?|)")
 LEAST_PAUSE_LIMIT = timedelta(seconds=5)
 GPU_PAUSE_LIMIT = timedelta(minutes=10)
 """The default pause limit of a migration with GPUs, which copies all their memory in the pause. It is torch's
 default timeout for a call that waits meanwhile: a longer pause would end the job.
 """
-_UNIT_SECONDS = {"ms": 0.001, "": 1, "s": 1, "m": 60, "h": 3600, "d": 86400}
+_UNIT_SECONDS = {"ms": 0.001, "": 1, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 _LONGEST = timedelta(days=365)
 _LARGEST = 1 << 60
-_SIZE = re.compile(_NUMBER + r"\s*([KMGT]?)(?:i?B)?", re.IGNORECASE)
+_SIZE = re.compile(_NUMBER + r"\s*([KMGT]?)(?:i?B|(?<=[KMGT])i)?", re.IGNORECASE)
 _SIZE_STEPS = ("", "K", "M", "G", "T")
 
 
@@ -60,16 +60,17 @@ class SettingsError(CwError):
 
 
 def parse_duration(text: Any, longest: timedelta = _LONGEST) -> timedelta:
-    """Parse a duration: `500ms`, `5s`, `2m`, `1h`, `1d` or a plain number of seconds.
+    """Parse a duration: `500ms`, `5s`, `2m`, `1h`, `1d`, `1w`, `7days` or a plain number of seconds.
 
     :raises ValueError: for anything else, and for more than `longest`.
     """
     match = _DURATION.fullmatch(str(text).strip())
     if not match:
         raise ValueError(
-            f"{text!r} is not a duration such as 500ms, 5s or 2m{_suggest_duration(str(text).strip())}"
+            f"{text!r} is not a duration such as 500ms, 5s, 2m or 7d{_suggest_duration(str(text).strip())}"
         )
-    seconds = float(match.group(1)) * _UNIT_SECONDS[match.group(2)]
+    unit = match[2] if match[2] in _UNIT_SECONDS else match[2][0]
+    seconds = float(match[1]) * _UNIT_SECONDS[unit]
     if seconds > longest.total_seconds():
         raise ValueError(f"{text!r} is longer than {longest.days} days")
     return timedelta(seconds=seconds)
@@ -110,7 +111,7 @@ def parse_age(text: Any) -> timedelta:
 
 
 def parse_size(text: Any) -> int:
-    """Parse a size: `512M`, `2GiB` or a plain number of bytes. Units are powers of 1024.
+    """Parse a size: `512M`, `2GiB`, `2Gi` or a plain number of bytes. Units are powers of 1024.
 
     :raises ValueError: for anything else.
     """

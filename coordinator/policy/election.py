@@ -92,6 +92,8 @@ class Election:
     def set_policy(self, document: PolicyDocument, repository: object) -> None:
         """Note what this runner applies, to compare it with the leader's. Comments and layout don't count."""
         text = f"{repository}\n{document.model_dump_json(exclude_defaults=True, warnings=False)}"
+        for policy in document.policies:  # the dump leaves nulls out
+            text += "".join(f"\n{policy.name}.{key}" for key in policy.turned_off(document.defaults))
         self._policy = sha256(text.encode(errors="replace")).hexdigest()
         self._heals = any(rules.heals_jobs for rules in rules_of(document).values())
 

@@ -349,6 +349,15 @@ class PolicyOptions(_Section):
     spares: _Nodes | None = None
     """The only nodes that recoveries and migrations may use as targets. By default, the scheduler chooses."""
 
+    def turned_off(self, defaults: PolicyOptions) -> list[str]:
+        """Return the keys of `defaults` that this policy replaces with null."""
+        nulls = (key for key in self.model_fields_set if getattr(self, key) is None)
+        return sorted(key for key in nulls if getattr(defaults, key, None) is not None)
+
+    def inherited(self, defaults: PolicyOptions) -> PolicyOptions:
+        """Return the defaults that are left for this policy."""
+        return defaults.model_copy(update=dict.fromkeys(self.turned_off(defaults)))
+
 
 class JobPolicy(PolicyOptions):
     """One policy: which jobs it selects and how they are protected. A job gets the first policy that selects

@@ -98,7 +98,9 @@ def _needs_more(policy: JobPolicy, defaults: PolicyOptions) -> Iterator[tuple[Ke
     # Only a policy that does nothing but migrate can do without snapshots.
     needs_takes = (recovers or not moves) and policy.unchanged_jobs not in ("observe", "ignore")
     if schedule is None and not triggers and needs_takes:
-        yield (), "has neither a schedule nor triggers, and the defaults have none"
+        replaced = "schedule" in policy.model_fields_set
+        why = "an empty `schedule` replaces the default" if replaced else "the defaults have none"
+        yield (), f"has neither a schedule nor triggers, and {why}"
     recover = policy.recover or defaults.recover
     watches_gpus = moves and "gpu" in moves.on
     if recovers and recover and recover.failed_gpus and not watches_gpus:
@@ -144,10 +146,11 @@ def _contradictions(document: PolicyDocument) -> Iterator[tuple[KeyPath, str]]:
         if policy.name in names:
             yield ("policies", index, "name"), f"there is another policy {policy.name}"
         names.add(policy.name)
+        defaults = policy.inherited(document.defaults)
         for key, error in (
-            *_needs_more(policy, document.defaults),
-            *_does_nothing(policy, document.defaults),
-            *_unfit_for_unchanged_jobs(policy, document.defaults),
+            *_needs_more(policy, defaults),
+            *_does_nothing(policy, defaults),
+            *_unfit_for_unchanged_jobs(policy, defaults),
         ):
             yield ("policies", index, *key), error
         if policy.selector.scheduler == "kubernetes" and policy.on_node_loss == "recover":

@@ -165,7 +165,8 @@ def _first(default: T, *given: T | None) -> T:
     return next((value for value in given if value is not None), default)
 
 
-def _rules(name: str, own: PolicyOptions, shared: PolicyOptions) -> JobRules:
+def _rules(name: str, own: PolicyOptions, defaults: PolicyOptions) -> JobRules:
+    shared = own.inherited(defaults)
     triggers = _first([], own.triggers, shared.triggers)
     grace = _first(_GRACE, own.grace, shared.grace)
     schedule = own.schedule or shared.schedule

@@ -73,6 +73,8 @@ def savings_command(
     )
     now = time.time()
     since = now - _seconds("--last", last, now)
+    if last is not None and not last.strip()[-1].isalpha():
+        raise UsageError(what=f"--last {last} has no unit: write {last}d for days, or {last}h for hours")
     context.store()
     recoveries = [one for one in read_recoveries(open_store(context.settings)) if one.at >= since]
     of_job = defaultdict(list)

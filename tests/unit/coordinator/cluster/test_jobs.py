@@ -34,6 +34,7 @@ from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore
 from cw_snapshot.coordinator.records.store.directory import DirectoryStore
 from cw_snapshot.coordinator.records.store.etcd.store import EtcdStore
+from cw_snapshot.errors import UsageError
 from tests.support.coordinator.jobs import IDLE, Agent, cluster
 
 RUNS = wire.NodeFacts(running_trees=[1])
@@ -170,3 +171,11 @@ def test_nodes_are_not_asked_each_time(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [runs() for _ in range(100)] == [True] * 100
     monkeypatch.setattr(cluster_jobs, "_POLL_INTERVAL", timedelta())
     assert not runs()
+
+
+@pytest.mark.parametrize("place", ["argument", "variable", "directory"])
+def test_text_that_is_not_utf8_is_refused_before_any_node_is_asked(place: str) -> None:
+    texts = dict.fromkeys(["argument", "variable", "directory"], "café") | {place: "caf\udce9"}
+    request = StartRequest("job", ("echo", texts["argument"]), folder=Path(texts["directory"]), labels={})
+    with pytest.raises(UsageError, match=f"{place} .* is not UTF-8"):
+        start(cast(Any, None), cast(Any, None), request, ["a"], {"NOTE": texts["variable"]})

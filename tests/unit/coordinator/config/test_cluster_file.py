@@ -148,3 +148,19 @@ def test_any_content_is_refused_or_consistent(keys: dict[str, Any], at: int, noi
             assert all(":" in address for address in file.nodes.values())
             assert (file.store is not None) == ("store" in json.loads(content))
             assert all(warning.isprintable() for warning in file.warnings)
+
+
+@pytest.mark.parametrize("key", ["spares", "zones"])
+def test_the_limit_on_names_counts_for_a_whole_list(key: str) -> None:
+    ranges = [f"rack{rack}-[1-9000]" for rack in range(20)]
+    warnings = parsed(**{key: ranges if key == "spares" else dict.fromkeys(ranges, "a")}).warnings
+    assert "more than 16384 names" in warnings[0] and len(warnings) == 9001
+
+
+def test_a_range_does_not_multiply_a_long_name() -> None:
+    (warning,) = parsed(spares=["x" * 300 + "[1-99]"]).warnings
+    assert "255 characters" in warning
+
+
+def test_a_range_as_the_name_of_a_node() -> None:
+    assert "is read as one node" in parsed(nodes={"gpu[01-08]": "gpu:7431"}).warnings[0]

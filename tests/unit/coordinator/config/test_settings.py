@@ -122,3 +122,11 @@ def test_trusted_owners() -> None:
 def test_a_worker_size_without_its_unit() -> None:
     with pytest.raises(SettingsError, match="give a unit"):
         load_settings({"CW_SNAPSHOT_PAGE_WORKER_SIZE": "2"}, {})
+
+
+def test_units_as_people_type_them() -> None:
+    assert set(map(parse_duration, ["2w", "14days", "2 weeks", "336 hours", "20160min"])) == {timedelta(14)}
+    assert parse_size("512Mi") == 512 << 20
+    for parse, text in [(parse_size, "5i"), (parse_duration, "1month"), (parse_duration, "1M")]:
+        with pytest.raises(ValueError, match="such as"):
+            parse(text)

@@ -70,7 +70,7 @@ def test_numbers_and_truths(words: dict[str, str], clean: dict[str, str]) -> Non
 def test_times_of_several_parts_are_refused_with_the_right_spelling(every: str, fix: str) -> None:
     with pytest.raises(PolicyFileError) as told:
         policy(every=every)
-    where, what = "policy.yaml:5: policies[0].schedule.every", "is not a duration such as 500ms, 5s or 2m"
+    where, what = "policy.yaml:5: policies[0].schedule.every", "is not a duration such as 500ms, 5s, 2m or 7d"
     assert told.value.evidence == [f"{where}: {every!r} {what}; {fix}"]
 
 

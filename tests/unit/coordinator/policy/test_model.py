@@ -179,3 +179,13 @@ def test_the_schema_of_the_docs_is_that_of_the_code() -> None:
     """After a change: `python -m cw_snapshot.coordinator.policy.schema > docs/policy.schema.json`."""
     written = Path(__file__).parents[4] / "docs/policy.schema.json"
     assert json.loads(written.read_text()) == PolicyDocument.model_json_schema()
+
+
+def test_null_replaces_a_default() -> None:
+    text = GOOD.replace("timeout: 5m", "mirror: 2Gi").replace("{keep_daily: 7}", "null\n    mirror: null")
+    rules = rules_of(parse_policy(text, HERE))
+    assert rules["llama"].mirror == 2 << 30 and rules["llama"].retention
+    assert (rules["rest"].mirror, rules["rest"].retention) == (0, None)
+    with pytest.raises(PolicyFileError) as caught:
+        parse_policy(text + "    schedule:\n", HERE)
+    assert "replaces the default" in caught.value.evidence[0]
