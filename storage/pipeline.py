@@ -329,6 +329,12 @@ def run_with_prefetch(
     """
     if not items:
         return
+    if (
+        len(items) == 1 and worker_init is None
+    ):  # nothing can overlap, and threads cost more than a small read
+        with monitor.reporting():
+            worker()(fetch(items[0]))
+        return
     stage = _FetchStage(monitor, items, fetch, window or RequestWindow(fetchers), threads, name, worker_init)
 
     def working() -> Callable[[U], None]:

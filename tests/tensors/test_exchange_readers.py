@@ -13,6 +13,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
@@ -23,7 +24,8 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.tensors.exchange import importing, inputs
+from cw_snapshot.tensors import host_memory
+from cw_snapshot.tensors.exchange import dcp_folder, importing, inputs, stored
 from cw_snapshot.tensors.exchange.archives import ArchiveWriter, read_archive
 from cw_snapshot.tensors.exchange.boxes import check_cover
 from cw_snapshot.tensors.exchange.errors import NotConvertibleError
@@ -32,7 +34,7 @@ from cw_snapshot.tensors.exchange.importing import import_checkpoint
 from cw_snapshot.tensors.exchange.inputs import FileShard, FileTensor, InputFile
 from cw_snapshot.tensors.layout import Piece
 from cw_snapshot.tensors.series import Series
-from tests.tensors.arrays import cut
+from tests.tensors.arrays import CountingBackend, cut
 
 WEIGHT = np.arange(24, dtype=np.float32).reshape(4, 6)
 CONFIG = {"tuple": [{"tuple": ["config.json", {"bytes": "e30="}]}]}
@@ -72,7 +74,7 @@ def archive(path: Path, pickled: bytes, **storages: bytes) -> Path:
             "data.pkl": pickled,
             **{f"data/{key}": one for key, one in storages.items()},
         }.items():
-            writer.add(name, len(data), [data])
+            writer.add(name, data)
         writer.finish()
     return path
 
@@ -274,3 +276,73 @@ def test_any_slice_of_any_strides(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
         assert tensor[part.start : part.stop].tobytes() == wanted[part.start : part.stop]
 
     check()
+
+
+def save_grid(repository: Repository, rows: int, columns: int) -> dict[str, bytes]:
+    """Save six tensors from a grid of ranks, and return their bytes."""
+    tensors = dict(
+        zip("abcdef", np.random.default_rng(0).integers(0, 256, (6, 64, 96), np.uint8), strict=True)
+    )
+    series = Series(repository, "run", EntryKind.CHECKPOINT)
+    sizes = (64 // rows, 96 // columns)
+    ranks = []
+    for rank, (row, column) in enumerate(np.ndindex(rows, columns)):
+        offsets = (row * sizes[0], column * sizes[1])
+        pieces = [Piece(name, "uint8", (64, 96), offsets, sizes) for name in tensors]
+        data = {piece: piece.whole.view(tensors[piece.name], piece).flatten() for piece in pieces}
+        ranks.append(series.write(rank, data, {"objects": {}, "paths": {}}))
+    series.commit(ranks, None)
+    return {name: tensor.tobytes() for name, tensor in tensors.items()}
+
+
+@pytest.mark.parametrize("grid", [(8, 1), (1, 8), (2, 4)])
+def test_an_export_reads_each_rank_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, grid: Any) -> None:
+    monkeypatch.setattr(stored, "WINDOW", 20_000)
+    backend = CountingBackend(tmp_path / "repository")
+    repository = Repository.init(backend)
+    tensors = save_grid(repository, *grid)
+    for form in ("torch", "dcp"):
+        backend.requests.clear()
+        export_checkpoint(repository, "run", tmp_path / form, to=form)
+        assert backend.requests.count(("get_range_into", "packs")) == 8
+        assert read_all(tmp_path / form) == tensors
+
+
+def test_shards_that_are_alike_are_parsed_once_and_all_checked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    repository = new_repository(tmp_path)
+    tensors = save_grid(repository, 8, 1)
+    export_checkpoint(repository, "run", tmp_path / "dcp", to="dcp")
+    parse = Mock(wraps=dcp_folder.read_torch_file)
+    monkeypatch.setattr(dcp_folder, "read_torch_file", parse)
+    assert read_all(tmp_path / "dcp") == tensors and parse.call_count == len(tensors)
+    file = tmp_path / "dcp/__0_0.distcp"
+    file.write_bytes(file.read_bytes().replace(tensors["c"][-20:], bytes(20)))
+    assert "checksum" in refused("import-damaged", tmp_path / "dcp")
+
+
+def test_memory_is_checked_before_parsing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(host_memory, "_free_bytes", lambda _: [(20 << 20, "the test")])
+    text = json.dumps({"__metadata__": [{}] * 300_000}).encode()
+    (tmp_path / "header").write_bytes(struct.pack("<Q", len(text)) + text)
+    (tmp_path / "index").mkdir()
+    (tmp_path / "index/model.safetensors.index.json").write_bytes(text)
+    archive(tmp_path / "string", pickle.dumps({"a": "x" * (5 << 20)}))
+    archive(tmp_path / "records", pickle.dumps({"a": 1}), **{str(key): b"" for key in range(20_000)})
+    for name in ("header", "index", "string", "records"):
+        assert f"parsing {tmp_path / name}" in refused("host-memory", tmp_path / name)
+
+
+def test_a_download_that_is_not_complete(exports: Path, tmp_path: Path) -> None:
+    folder = shutil.copytree(exports / "pretrained", tmp_path / "model")
+    (folder / "README.md").symlink_to("../blobs/gone")
+    assert import_checkpoint(new_repository(tmp_path), "run", folder).unread == ("README.md",)
+    weights = folder / "model.safetensors"
+    weights.write_text(f"version https://git-lfs.github.com/spec/v1\noid sha256:{'0' * 64}\nsize 9\n")
+    assert all("git lfs pull" in refused("import-refused", path) for path in (folder, weights))
+    weights.write_bytes(struct.pack("<Q", 2) + b"{}")
+    assert all("no tensor" in refused("import-refused", path) for path in (folder, weights))
+    weights.unlink()
+    (folder / "model.safetensors.index.json").write_text('{"weight_map": {}}')
+    assert "no tensor" in refused("import-refused", folder)

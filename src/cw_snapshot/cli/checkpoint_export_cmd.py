@@ -37,6 +37,10 @@ _MEANINGS = {
     "--python", metavar="PROGRAM", help="For pretrained: check the names with this Python's transformers."
 )
 @click.option("--no-check", is_flag=True, help="For pretrained: don't check the tensors' names.")
+@click.option(
+    "--follow-links", is_flag=True, help="Follow links out of --files, as Hugging Face's cache has them."
+)
+@click.option("--readers", metavar="GROUP", help="Let this group, or `all`, read PATH (only you).")
 @click.argument("checkpoint")
 @click.argument("path", type=GivenPath())
 def export_command(
@@ -47,13 +51,15 @@ def export_command(
     files: Path | None,
     python: str | None,
     no_check: bool,
+    follow_links: bool,
+    readers: str | None,
     checkpoint: str,
     path: Path,
 ) -> None:
-    """Write CHECKPOINT to PATH. CHECKPOINT is NAME for the latest, NAME:LABEL, or an id.
+    """Write CHECKPOINT to PATH. CHECKPOINT is NAME for the latest, NAME:LABEL, NAME/ID, or an id.
 
-    PATH must not exist, and appears only when it is whole. The command needs no torch, and its memory does
-    not grow with the tensors.
+    PATH must not exist, and appears only when it is whole. The command needs no torch, and its memory grows
+    with the number of shards, not with their size.
 
     \b
     cw-snapshot checkpoint export llama.checkpoints:step-500 step-500.pt --to torch
@@ -81,6 +87,8 @@ def export_command(
             check=not no_check,
             python=python,
             skip_unsupported=skip_unsupported,
+            follow_links=follow_links,
+            readers=readers,
             progress=display.bytes_done,
         )
     for entry in done.left_out:

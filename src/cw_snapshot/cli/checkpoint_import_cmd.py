@@ -41,7 +41,7 @@ def import_command(
 
     PATH is a DCP folder, a file of torch.save, a safetensors file, or a folder that from_pretrained reads.
     The tensors of the last two get the key `model`. No code of the files' author is run. The command needs no
-    torch, and its memory does not grow with the tensors.
+    torch, and its memory grows with the number of shards, not with their size.
 
     \b
     cw-snapshot checkpoint import outputs/step-500 llama.checkpoints

@@ -19,9 +19,15 @@ from cw_snapshot.tensors.streams import RankReader, Span, parsing
 class Entry:
     """The manifests that the ranks stored for one checkpoint, keyframe or patch."""
 
-    def __init__(self, repository: Repository, commit: Commit, nodes: Sequence[NodeManifest]) -> None:
+    def __init__(
+        self,
+        repository: Repository,
+        commit: Commit,
+        nodes: Sequence[NodeManifest],
+        threads: int = REQUEST_THREADS,
+    ) -> None:
         self.name = f"{commit.job}/{commit.snapshot}"
-        with ThreadPoolExecutor(REQUEST_THREADS) as pool:
+        with ThreadPoolExecutor(threads) as pool:
             self.ranks = list(pool.map(lambda node: RankReader(repository, node.ref, self.name), nodes))
         self.metadata = [rank.metadata for rank in self.ranks]
         """The JSON that each rank gave with its pieces."""

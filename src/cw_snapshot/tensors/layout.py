@@ -154,7 +154,8 @@ def whole_tensors(pieces: Iterable[Piece]) -> dict[str, Piece]:
     tensors: dict[str, Piece] = {}
     found: dict[str, int] = {}
     for piece in pieces:
-        if tensors.setdefault(piece.name, piece.whole) != piece.whole:
+        known = tensors.get(piece.name) or tensors.setdefault(piece.name, piece.whole)
+        if (known.dtype, known.shape) != (piece.dtype, piece.shape):
             raise ValueError(f"the ranks disagree about the dtype or shape of {piece.name[:200]!r}")
         found[piece.name] = found.get(piece.name, 0) + piece.nbytes
     for name, tensor in tensors.items():

@@ -12,7 +12,7 @@ import numpy as np
 import pytest
 
 from cw_snapshot.storage.catalog.kinds import EntryKind
-from cw_snapshot.tensors.exchange import exporting, pretrained
+from cw_snapshot.tensors.exchange import destination, pretrained
 from cw_snapshot.tensors.series import Series
 from tests.support.cli.fixtures import Run
 from tests.support.users import trail
@@ -68,7 +68,7 @@ def test_an_export_is_whole_or_absent_and_replaces_nothing(
     out = folder / "out"
     words = ("checkpoint", "export", "run", str(out), "--to", form)
     with monkeypatch.context() as patch:  # another program takes the name meanwhile
-        patch.setattr(exporting, "_sync", lambda _: out.write_text("theirs"))
+        patch.setattr(destination, "_sync", lambda *_: out.write_text("theirs"))
         assert "exists" in run(*words).err
     assert run(*words).code == 3 and out.read_text() == "theirs"
     out.unlink()
@@ -149,3 +149,58 @@ work("user")
     environment["CW_SNAPSHOT_SOCKET"] = lasting / "no-agent"
     subprocess.run([sys.executable, "-c", script], cwd=lasting, env=environment, check=True)
     assert (lasting / "user/out/.metadata").stat().st_uid == 65534
+
+
+def test_printed_names_are_accepted(run: Run, ids: list[str], repository: Path) -> None:
+    (printed,) = run("pin", ids[1], "--json").json["pinned"]
+    for token, wanted in {printed: ids[1], f"run:{ids[0]}": ids[0], "run:latest": ids[2]}.items():
+        assert run("pin", token, "--json").json["pinned"] == [f"run/{wanted}"]
+        assert run("unpin", token).code == 0
+    assert Series(repository, "run", None).find(printed).snapshot == ids[1]
+    assert [run("rm", token).code for token in ("run/", f"other/{ids[0]}", "../x", "run/2")] == [6, 6, 6, 2]
+    (repository / "bad/run").mkdir(parents=True)
+    (repository / "bad/run" / ids[2]).touch()
+    assert run("rm", "run:latest").code == 2
+    assert run("rm", printed, "--json").json["deleted"] == [printed]
+
+
+@pytest.mark.usefixtures("ids")
+def test_an_export_keeps_private_files_private(run: Run, tmp_path: Path) -> None:
+    files = tmp_path / "files"
+    files.mkdir()
+    (tmp_path / "secret").write_text("{}")
+    (files / "config.json").symlink_to("../secret")
+    model = ("pretrained", "--no-check", "--files", str(files))
+    refused = run("checkpoint", "export", "run", str(tmp_path / "out"), "--to", *model)
+    assert refused.code == 3 and "--follow-links" in refused.err
+    for form in (["torch"], ["dcp"], [*model, "--follow-links"]):
+        for mode, readers in {
+            0o700: [],
+            0o750: [f"--readers={os.getgid()}"],
+            0o755: ["--readers=all"],
+        }.items():
+            out = tmp_path / f"{form[0]}{mode}"
+            assert run("checkpoint", "export", "run", str(out), "--to", *form, *readers).code == 0
+            for path in (out, *out.glob("*")):
+                assert path.stat().st_mode & 0o777 == (mode if path.is_dir() else mode & 0o666)
+
+
+@pytest.mark.usefixtures("ids")
+def test_what_killed_exports_have_left(run: Run, repository: Path, tmp_path: Path) -> None:
+    folder = tmp_path / "exports"
+    folder.mkdir()
+    script = """
+import sys
+from cw_snapshot.tensors.exchange.exporting import export_checkpoint
+export_checkpoint(sys.argv[1], "run", "out", to="dcp", progress=lambda *_: input("waits\\n"))
+"""
+    words = ("checkpoint", "export", "run", str(folder / "out"), "--to", "torch")
+    command = [sys.executable, "-c", script, repository]
+    with subprocess.Popen(command, cwd=folder, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as other:
+        assert other.stdout.readline()
+        (hidden,) = folder.iterdir()
+        assert run(*words).code == 0 and list(hidden.rglob("*.distcp")), "it still runs"
+        other.kill()
+    of_an_older_release = (folder / "out").rename(folder / ".out.unfinished-0123abcd")
+    assert of_an_older_release.name in run(*words).err
+    assert set(folder.iterdir()) == {of_an_older_release, folder / "out"}

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import struct
 import zipfile
 import zlib
-from collections.abc import Iterable
-from typing import BinaryIO
+from itertools import accumulate
+from typing import BinaryIO, NamedTuple
 
 from cw_snapshot.tensors.exchange.errors import ImportRefusedError
 from cw_snapshot.tensors.exchange.inputs import Extent
+from cw_snapshot.tensors.layout import Piece
 
 MAGIC = b"PK\3\4"
 PICKLE = "data.pkl"
@@ -23,10 +25,24 @@ _WIDE = 0xFFFFFFFF
 _ESCAPE = 0xFFFFFFFF
 _VERSION = 45
 _FLAGS = 1 << 3
-"""The checksum follows the data, so the writer never seeks."""
+"""The checksum follows the data, as in torch's own files."""
 _DATE = 1 << 5 | 1
 _ALIGNMENT = 64
 _CHECKED_AT_ONCE = 4 << 20
+_DESCRIPTOR = b"PK\7\x08"
+_CENTRAL_CHECKSUM_AT = 16
+_DIRECTORY_GROWTH = 24
+"""The bytes of memory that a byte of an archive's directory can become."""
+
+
+class Gap(NamedTuple):
+    """The place in an exported file that is left for a piece's bytes."""
+
+    piece: Piece
+    file: str
+    at: int
+    checksums_at: tuple[int, ...] = ()
+    """Where in the file the CRC-32 of those bytes belongs."""
 
 
 class ArchiveWriter:
@@ -36,8 +52,11 @@ class ArchiveWriter:
         self._file = file
         self._start = file.tell()
         self._directory: list[bytes] = []
+        self._gaps: list[tuple[int, Piece, int]] = []
 
-    def add(self, name: str, size: int, blocks: Iterable[bytes | memoryview]) -> None:
+    def add(self, name: str, data: bytes | Piece) -> None:
+        """Add a record. For a piece, leave a gap."""
+        size = data.nbytes if isinstance(data, Piece) else len(data)
         path = f"archive/{name}".encode()
         at = self._file.tell() - self._start
         wide = max(size, at) >= _WIDE
@@ -48,16 +67,20 @@ class ArchiveWriter:
         common = (_VERSION, _FLAGS, zipfile.ZIP_STORED, 0, _DATE)
         self._file.write(_LOCAL.pack(MAGIC, *common, 0, short, short, len(path), len(extra)) + path + extra)
         checksum = 0
-        for block in blocks:
-            checksum = zlib.crc32(block, checksum)
-            self._file.write(block)
-        self._file.write(struct.pack("<4sI2Q" if wide else "<4s3I", b"PK\7\x08", checksum, size, size))
+        if isinstance(data, Piece):
+            self._gaps.append((len(self._directory), data, self._file.tell()))
+            self._file.seek(size, os.SEEK_CUR)
+        else:
+            checksum = zlib.crc32(data)
+            self._file.write(data)
+        self._file.write(struct.pack("<4sI2Q" if wide else "<4s3I", _DESCRIPTOR, checksum, size, size))
         extra = struct.pack("<2H3Q", 1, 24, size, size, at) if wide else b""
         sizes = (checksum, short or size, short or size, len(path), len(extra))
         head = _CENTRAL.pack(b"PK\1\2", _VERSION, *common, *sizes, 0, 0, 0, 0, short or at)
         self._directory.append(head + path + extra)
 
-    def finish(self) -> None:
+    def finish(self) -> list[Gap]:
+        """Write the directory, and return the gaps that are still to be filled."""
         at = self._file.tell() - self._start
         size = self._file.write(b"".join(self._directory))
         count = len(self._directory)
@@ -66,6 +89,17 @@ class ArchiveWriter:
         self._file.write(_LOCATOR.pack(b"PK\6\7", 0, at + size, 1))
         few = min(count, 0xFFFF)
         self._file.write(_END.pack(b"PK\5\6", 0, 0, few, few, min(size, _ESCAPE), min(at, _ESCAPE), 0))
+        listed = list(accumulate(map(len, self._directory), initial=self._start + at + _CENTRAL_CHECKSUM_AT))
+        return [
+            Gap(piece, self._file.name, start, (start + piece.nbytes + len(_DESCRIPTOR), listed[number]))
+            for number, piece, start in self._gaps
+        ]
+
+
+def is_sound_record(archive: bytearray, at: int, size: int) -> bool:
+    """Return whether these bytes of an archive are followed by their checksum."""
+    checksum = zlib.crc32(memoryview(archive)[at : at + size])
+    return archive.startswith(_DESCRIPTOR + checksum.to_bytes(4, "little"), at + size)
 
 
 def read_archive(archive: Extent) -> dict[str, Extent]:
@@ -74,7 +108,7 @@ def read_archive(archive: Extent) -> dict[str, Extent]:
     :raises ValueError: the archive is damaged.
     """
     try:
-        with zipfile.ZipFile(archive.stream()) as opened:
+        with zipfile.ZipFile(archive.stream(_DIRECTORY_GROWTH)) as opened:
             listed = opened.infolist()
     except (zipfile.BadZipFile, NotImplementedError, OSError) as error:
         if isinstance(error, OSError) and error.errno:

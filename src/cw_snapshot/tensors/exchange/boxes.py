@@ -51,10 +51,25 @@ def cut(piece: Piece, limit: int) -> Iterator[Piece]:
         yield from boxes_between(piece, start, min(start + step, piece.nbytes))
 
 
+class BoxIndex:
+    """Finds those of a tensor's many pieces that a box touches."""
+
+    def __init__(self, pieces: Sequence[Piece]) -> None:
+        self._starts = np.array([piece.offsets for piece in pieces], np.int64)
+        self._ends = self._starts + np.array([piece.sizes for piece in pieces], np.int64)
+
+    def touching(self, box: Piece) -> list[int]:
+        """Return the pieces' numbers, in rising order."""
+        start = np.array(box.offsets, np.int64)
+        inside = (self._starts < start + np.array(box.sizes, np.int64)) & (self._ends > start)
+        return [int(number) for number in np.flatnonzero(inside.all(axis=1))]
+
+
 def check_cover(whole: Piece, pieces: Sequence[Piece]) -> None:
     """Raise ValueError unless the pieces, none of which is empty, have each element of the tensor once."""
     name = whole.name[:200]
-    if any(whole.overlap(piece) != piece for piece in pieces):
+    limits = (zip(piece.offsets, piece.sizes, whole.shape, strict=True) for piece in pieces)
+    if any(offset + size > limit for axes in limits for offset, size, limit in axes):
         raise ValueError(f"a shard of {name!r} reaches beyond its tensor")
     if (found := sum(piece.nbytes for piece in pieces)) != whole.nbytes:
         raise ValueError(f"the shards of {name!r} have {found} bytes, not {whole.nbytes}")

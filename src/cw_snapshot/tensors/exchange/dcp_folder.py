@@ -7,12 +7,14 @@ lies, and those bytes are what `torch.save` writes.
 from __future__ import annotations
 
 import pickle
+import threading
 from collections.abc import Callable, Iterator
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from itertools import count
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from cw_snapshot.tensors.exchange.archives import PICKLE, is_sound_record
 from cw_snapshot.tensors.exchange.boxes import check_cover, cut
 from cw_snapshot.tensors.exchange.errors import ImportRefusedError, reading_file
 from cw_snapshot.tensors.exchange.from_pickle import KNOWN_NAMES
@@ -29,13 +31,16 @@ from cw_snapshot.tensors.exchange.pickle_parser import DICT, PickledCall, Pickle
 from cw_snapshot.tensors.exchange.stored import StoredState
 from cw_snapshot.tensors.exchange.to_pickle import PickleBuilder, PickleOpcodes
 from cw_snapshot.tensors.exchange.torch_file import is_torch_file, read_torch_file, write_torch_file
-from cw_snapshot.tensors.layout import DTYPES, Piece, Shape
+from cw_snapshot.tensors.layout import DTYPES, ByteArray, Piece, Shape
 
 METADATA = ".metadata"
 LARGEST_SHARD = 256 << 20
 """`dcp.load` reads each shard whole, even if a rank needs only a part of that shard."""
 _FILE_SIZE = 4 << 30
 """From this size on, the next shard begins another file."""
+_SMALL_SHARD = 4 << 20
+"""Up to this size, parsing a shard's archive costs more than reading its bytes."""
+_LONGEST_HEAD = 4096
 _CLASSES = "torch.distributed.checkpoint.metadata."
 _STORAGE_INFO = "torch.distributed.checkpoint.filesystem._StorageInfo"
 _METADATA_NAMES = {
@@ -55,7 +60,7 @@ def write_dcp_folder(folder: Path, stored: StoredState, create: Callable[[Path],
     """Write the entries of `stored.flat`. The ranks' pieces stay shards, so that no rank must read all."""
     entries = stored.flat.entries
     shards = {name: _shards(stored, one) for name, one in entries.items() if isinstance(one, Piece)}
-    blocks = stored.reading(shard for pieces in shards.values() for shard in pieces)
+    gaps = []
     about = PickleBuilder()
     places = []
     files = (f"__0_{number}.distcp" for number in count())
@@ -66,7 +71,7 @@ def write_dcp_folder(folder: Path, stored: StoredState, create: Callable[[Path],
             while item and (at := file.tell()) < _FILE_SIZE:
                 name, value = item
                 builder = PickleBuilder()
-                write_torch_file(file, builder, builder.document(value), blocks)
+                gaps += write_torch_file(file, builder, builder.document(value))
                 offset = {"torch.Size": value.offsets} if isinstance(value, Piece) else None
                 index = _object(about, _CLASSES + "MetadataIndex", fqn=name, offset=offset, index=None)
                 size = file.tell() - at
@@ -85,6 +90,7 @@ def write_dcp_folder(folder: Path, stored: StoredState, create: Callable[[Path],
     )
     with create(folder / METADATA) as file:
         file.write(about.document(metadata))
+    stored.fill(gaps)
 
 
 def _shards(stored: StoredState, whole: Piece) -> list[Piece]:
@@ -204,18 +210,65 @@ def _read_tensor(name: str, about: dict[str, Any], places: dict[tuple[str, Shape
     if (dtype := named.name.removeprefix("torch.")) not in DTYPES:
         return UnsupportedObject(f"a tensor of {named.name}")
     whole = replace(unnamed_tensor(dtype, _size(about["size"])), name=name)
-    shards = []
+    shards: list[_LazyShard] = []
+    opener = _ShardOpener()
     for chunk in map(_fields, about["chunks"]):
         box = Piece(name, dtype, whole.shape, _size(chunk["offsets"]), _size(chunk["sizes"]))
         if not len(box.offsets) == len(box.sizes) == len(whole.shape):
             raise ValueError(f"a shard of {name[:200]!r} has other dimensions than its tensor")
         if not box.nbytes:
             continue
-        found = _read_item(places.pop((name, box.offsets)))
-        if isinstance(found, UnsupportedObject):
-            return found
-        if not isinstance(found, FileTensor) or (found.whole.dtype, found.whole.shape) != (dtype, box.sizes):
-            raise ValueError(f"a shard of {name[:200]!r} is not the tensor that the metadata describes")
-        shards.append(FileShard(box, found.shards[0].data, found.shards[0].strides))
+        data = places.pop((name, box.offsets))
+        first = None if shards else opener.open(box, data)  # only a shard tells the tensor's class
+        if isinstance(first, UnsupportedObject):
+            return first
+        shards.append(_LazyShard(box, data, opener, first))
     check_cover(whole, [shard.box for shard in shards])
     return FileTensor(whole, shards)
+
+
+class _ShardOpener:
+    """Checks the shards of one tensor. Their archives mostly differ only in the tensor's bytes, so an archive
+    that begins like one that was parsed is not parsed again.
+    """
+
+    def __init__(self) -> None:
+        self._parsed: dict[tuple[Shape, int], tuple[bytearray, FileShard]] = {}
+
+    def open(self, box: Piece, data: Extent) -> FileShard | UnsupportedObject:
+        kind = (box.sizes, data.size)
+        if kind in self._parsed:
+            head, alike = self._parsed[kind]
+            archive = data.read()
+            if archive.startswith(head) and is_sound_record(archive, len(head), alike.data.size):
+                return FileShard(box, data.part(len(head), alike.data.size), alike.strides)
+        tensor = _read_item(data)
+        if isinstance(tensor, UnsupportedObject):
+            return tensor
+        shard = tensor.shards[0] if isinstance(tensor, FileTensor) else None
+        if not isinstance(shard, FileShard) or (shard.box.dtype, shard.box.shape) != (box.dtype, box.sizes):
+            raise ValueError(f"a shard of {box.name[:200]!r} is not the tensor that the metadata describes")
+        head_size = shard.data.at - data.at
+        if data.size <= _SMALL_SHARD and head_size <= _LONGEST_HEAD:
+            head = data.part(0, head_size).read()
+            if PICKLE.encode() in head:
+                self._parsed[kind] = (head, shard)
+        return replace(shard, box=box)
+
+
+@dataclass(slots=True)
+class _LazyShard:
+    """A shard that is checked when its bytes are first wanted, so that they come from the disk only once."""
+
+    box: Piece
+    data: Extent
+    opener: _ShardOpener
+    opened: FileShard | UnsupportedObject | None
+    lock: threading.Lock = field(default_factory=threading.Lock)
+
+    def gather(self, part: Piece, target: ByteArray) -> None:
+        with self.lock, reading_file(self.data.file.path):
+            self.opened = self.opened or self.opener.open(self.box, self.data)
+            if isinstance(self.opened, UnsupportedObject):
+                raise ValueError(f"only some shards of {self.box.name[:200]!r} are plain tensors")
+        self.opened.gather(part, target)

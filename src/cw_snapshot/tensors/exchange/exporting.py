@@ -2,23 +2,24 @@
 
 from __future__ import annotations
 
-import errno
 import os
-import secrets
-import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
+from itertools import accumulate
 from pathlib import Path
 from typing import Any, BinaryIO
 
 from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.catalog.kinds import EntryKind, tensor_summary
 from cw_snapshot.tensors.engine_names import ADAPTER_CONFIG, MODEL_CONFIG, EngineNames, is_adapter
+from cw_snapshot.tensors.entries import Entry
 from cw_snapshot.tensors.errors import TensorsDamagedError
 from cw_snapshot.tensors.exchange import pretrained
+from cw_snapshot.tensors.exchange.archives import Gap
 from cw_snapshot.tensors.exchange.dcp_folder import write_dcp_folder
+from cw_snapshot.tensors.exchange.destination import appearing, refuse_existing
 from cw_snapshot.tensors.exchange.errors import (
     MALFORMED,
     ExportRefusedError,
@@ -26,10 +27,11 @@ from cw_snapshot.tensors.exchange.errors import (
     refuse_unsupported,
 )
 from cw_snapshot.tensors.exchange.nesting import converted, described, dotted, fields_of, nested, tag_of
-from cw_snapshot.tensors.exchange.stored import StoredState
+from cw_snapshot.tensors.exchange.stored import RANKS_AT_ONCE, StoredState
 from cw_snapshot.tensors.exchange.to_pickle import PickleBuilder
 from cw_snapshot.tensors.exchange.torch_file import write_torch_file
 from cw_snapshot.tensors.folder import ADAPTER, MODEL, SafetensorsLayout
+from cw_snapshot.tensors.folder_access import FolderReaders
 from cw_snapshot.tensors.layout import Piece
 from cw_snapshot.tensors.series import LATEST, RepositoryLike, Series
 
@@ -72,6 +74,8 @@ def export_checkpoint(
     check: bool = True,
     python: _FilePath | None = None,
     skip_unsupported: bool = False,
+    follow_links: bool = False,
+    readers: str | int | None = None,
     key_file: _FilePath | None = None,
     passphrase: str | None = None,
     progress: Callable[[int, int], None] | None = None,
@@ -89,14 +93,19 @@ def export_checkpoint(
     :param check: for "pretrained", refuse if transformers would not find all of the model's weights.
     :param python: for that check, a Python that has transformers. The default is this Python.
     :param skip_unsupported: leave out the entries that can't be written, instead of refusing.
+    :param follow_links: follow symbolic links that lead out of the folder `files`.
+    :param readers: a group, or "all", that may read the export. By default only its owner may.
     :param progress: is called with the bytes of tensors that were fetched, and the bytes of all.
     """
     if to not in FORMS:
         raise UsageError(what=f"`to` is {to!r}: give one of {', '.join(FORMS)}")
     if to != "pretrained" and (prefix, files, python, check) != (None, None, None, True):
         raise UsageError(what="--prefix, --files, --python and --no-check are only for --to pretrained")
+    if follow_links and files is None:
+        raise UsageError(what="--follow-links is for the folder of --files; give that too")
     target = Path(path).expanduser().absolute()
-    _refuse_existing(target)
+    admitted = FolderReaders.named(readers)
+    refuse_existing(target)
     series = Series(repository, name, EntryKind.CHECKPOINT, key_file=key_file, passphrase=passphrase)
     commit = series.find(LATEST if checkpoint_id is None else str(checkpoint_id))
     left_out: list[str] = []
@@ -109,18 +118,21 @@ def export_checkpoint(
             progress(fetched, total)
 
     with series.reading(commit), _reporting(target):
-        entry = series.open(commit)
+        given = (
+            {} if files is None else pretrained.files_in(Path(files).expanduser(), follow_links=follow_links)
+        )
+        entry = Entry(series.repository, commit, commit.nodes, RANKS_AT_ONCE)
         try:
             stored = StoredState(entry, count)
             if to == "pretrained":
-                plan = _plan_pretrained(stored, prefix, files, python, check)
+                plan = _plan_pretrained(stored, prefix, given, python, check)
             else:
                 plan = (_plan_dcp if to == "dcp" else _plan_torch)(stored, left_out)
         except MALFORMED as error:
             raise TensorsDamagedError(entry=entry.name, what=str(error)[:300]) from error
         refuse_unsupported([] if skip_unsupported else left_out, "exported")
         total = sum(tensor.nbytes for tensor in plan.tensors)
-        with _appearing(target, total) as unfinished:
+        with appearing(target, total, admitted) as unfinished:
             plan.write(unfinished)
     label = tensor_summary(commit).get("label")
     classes = tuple(sorted(plan.classes))
@@ -148,7 +160,8 @@ def _plan_torch(stored: StoredState, left_out: list[str]) -> _ExportPlan:
 
     def write(path: Path) -> None:
         with _create(path) as file:
-            write_torch_file(file, builder, pickled, stored.reading(tensors))
+            gaps = write_torch_file(file, builder, pickled)
+        stored.fill(gaps)
 
     return _ExportPlan(tensors, write, frozenset(builder.classes))
 
@@ -164,18 +177,18 @@ def _plan_dcp(stored: StoredState, left_out: list[str]) -> _ExportPlan:
             del entries[name]
 
     def write(path: Path) -> None:
-        path.mkdir()
+        path.mkdir(0o700)
         write_dcp_folder(path, stored, _create)
 
     return _ExportPlan([one for one in entries.values() if isinstance(one, Piece)], write, frozenset(classes))
 
 
 def _plan_pretrained(
-    stored: StoredState, prefix: str | None, folder: _FilePath | None, python: _FilePath | None, check: bool
+    stored: StoredState, prefix: str | None, given: dict[str, bytes], python: _FilePath | None, check: bool
 ) -> _ExportPlan:
     state = nested(stored.flat)
     own = pretrained.stored_files(state)
-    files = own | (pretrained.files_in(Path(folder).expanduser()) if folder is not None else {})
+    files = own | given
     tensors = pretrained.as_loaded(pretrained.model_tensors(state, prefix), files)
     config = ADAPTER_CONFIG if is_adapter(files) else MODEL_CONFIG
     key = pretrained.MODEL_KEY
@@ -193,26 +206,20 @@ def _plan_pretrained(
     ordered = [tensors[tensor.name] for tensor in layout.tensors]
 
     def write(path: Path) -> None:
-        path.mkdir()
+        path.mkdir(0o700)
         for name, data in files.items():
             with _create(path / name) as file:
                 file.write(data)
-        blocks = stored.reading(ordered)
         with _create(path / (ADAPTER if is_adapter(files) else MODEL)) as file:
             file.write(header)
-            for tensor in ordered:
-                file.writelines(blocks(tensor))
+        starts = accumulate((tensor.nbytes for tensor in ordered), initial=len(header))
+        stored.fill([Gap(tensor, file.name, at) for tensor, at in zip(ordered, starts, strict=False)])
 
     return _ExportPlan(ordered, write)
 
 
 def _create(path: Path) -> BinaryIO:
-    return path.open("xb")
-
-
-def _refuse_existing(target: Path) -> None:
-    if os.path.lexists(target):
-        raise ExportRefusedError(what=f"{target} exists", fix="give a path that does not exist yet")
+    return open(path, "xb", opener=partial(os.open, mode=0o600))
 
 
 @contextmanager
@@ -220,54 +227,8 @@ def _reporting(target: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
+        named = error.filename and not str(error.filename).startswith("/proc/self/fd/")
         raise ExportRefusedError(
-            what=f"{error.filename or target}: {error.strerror or error}",
+            what=f"{error.filename if named else target}: {error.strerror or error}",
             fix="check the paths, their permissions and the free space",
         ) from error
-
-
-@contextmanager
-def _appearing(target: Path, nbytes: int) -> Iterator[Path]:
-    """Yield a path beside `target` to create. When the block has ended, make that durable and rename it."""
-    if (free := shutil.disk_usage(target.parent).free) < nbytes:
-        raise ExportRefusedError(
-            what=f"it needs {-(-nbytes >> 20)} MiB, and {target.parent} has {free >> 20} MiB free",
-            fix="free some space, or give a path on another file system",
-        )
-    unfinished = target.with_name(f".{target.name[:50]}.unfinished-{secrets.token_hex(4)}")
-    try:
-        yield unfinished
-        for path in [*(unfinished.iterdir() if unfinished.is_dir() else ()), unfinished]:
-            _sync(path)
-        _rename(unfinished, target)
-        _sync(target.parent)
-    finally:
-        if unfinished.is_dir():
-            shutil.rmtree(unfinished, ignore_errors=True)
-        else:
-            unfinished.unlink(missing_ok=True)
-
-
-def _rename(unfinished: Path, target: Path) -> None:
-    """Never replace data: `link` fails if the name is taken, and a folder replaces only an empty folder."""
-    _refuse_existing(target)
-    if not unfinished.is_dir():
-        try:
-            os.link(unfinished, target)
-        except OSError as error:
-            if error.errno not in (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS):  # no hard links there
-                raise
-        else:
-            return
-    unfinished.rename(target)
-
-
-def _sync(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    except OSError as error:
-        if error.errno != errno.EINVAL:  # some file systems can't sync a folder
-            raise
-    finally:
-        os.close(descriptor)

@@ -129,11 +129,14 @@ def import_checkpoint(
 def _read(source: Path, follow_links: bool, left_out: list[str]) -> _FoundState:
     if not source.is_dir():
         file = InputFile(source)
+        file.refuse_lfs_pointer()
         if is_torch_file(file.whole):
             return _FoundState("torch", _flat(read_torch_file(file.whole), left_out), file.size)
         if not pretrained.is_safetensors(file):
             raise _unknown_form(source, "neither `torch.save` nor safetensors has written it")
-        state = {"dict": [[pretrained.MODEL_KEY, pretrained.read_safetensors(file)]]}
+        model = pretrained.read_safetensors(file)
+        pretrained.refuse_empty(model, source)
+        state = {"dict": [[pretrained.MODEL_KEY, model]]}
         return _FoundState("pretrained", _flat(state, left_out), file.size)
     folder = InputFolder(source, follow_links=follow_links)
     if METADATA in folder.names:

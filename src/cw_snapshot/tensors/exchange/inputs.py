@@ -8,18 +8,27 @@ import os
 import stat
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import numpy as np
 
-from cw_snapshot.tensors.exchange.boxes import boxes_between, dense_strides, position
+from cw_snapshot.storage.backends.safe_open import descriptor_path
+from cw_snapshot.tensors.exchange.boxes import BoxIndex, boxes_between, dense_strides, position
 from cw_snapshot.tensors.exchange.errors import ImportDamagedError, ImportRefusedError
+from cw_snapshot.tensors.folder import is_small_file
+from cw_snapshot.tensors.host_memory import require_memory
 from cw_snapshot.tensors.layout import DTYPES, MAX_DIMENSIONS, MAX_TENSOR_SIZE, ByteArray, Piece, Shape
 
 _LONGEST_READ = 4 << 20
 _CHEAP_READ = 64 << 10
 """Reading this many bytes in vain costs about as much as another call."""
+_UNCHECKED_BYTES = 1 << 20
+_TEXT_GROWTH = 6
+"""A text is held as bytes, and then with up to four bytes a character."""
+_LFS_POINTER = b"version https://git-lfs.github.com/spec/"
+_LARGEST_LFS_POINTER = 1024
 
 
 class InputFile:
@@ -30,23 +39,36 @@ class InputFile:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._real = os.path.realpath(path)
-        found = path.stat()
+        # From one descriptor, so that a link that changes meanwhile can't give us another file's path.
+        descriptor = os.open(path, os.O_PATH)
+        try:
+            self.real_path = descriptor_path(descriptor).readlink()
+            found = os.fstat(descriptor)
+        finally:
+            os.close(descriptor)
         if not stat.S_ISREG(found.st_mode):
             raise ImportRefusedError(path=path, what="it is no regular file", fix="give a file or a folder")
         self.size = found.st_size
         self._identity = _identity(found)
 
     def read_into(self, at: int, target: memoryview) -> None:
-        descriptor = os.open(self._real, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+        descriptor = os.open(self.real_path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
         try:
             while target and (count := os.preadv(descriptor, [target], at)):
                 at += count
                 target = target[count:]
             if target or _identity(os.fstat(descriptor)) != self._identity:
-                raise ImportDamagedError(file=self.path, what="it has changed during the import")
+                raise ImportDamagedError(file=self.path, what="it has changed during the read")
         finally:
             os.close(descriptor)
+
+    def refuse_lfs_pointer(self) -> None:
+        if self.size < _LARGEST_LFS_POINTER and self.whole.read().startswith(_LFS_POINTER):
+            raise ImportRefusedError(
+                path=self.path,
+                what="it is a Git LFS pointer, whose content has not been downloaded",
+                fix="install Git LFS, and run `git lfs pull` in that clone",
+            )
 
     @property
     def whole(self) -> Extent:
@@ -82,18 +104,21 @@ class InputFolder:
                 what=f"it names the file {name[:200]!r}, which is outside the folder",
                 fix="don't trust this folder: neither DCP nor transformers writes such a name",
             )
-        if not self._follow_links and not Path(os.path.realpath(self.path / name)).is_relative_to(self._real):
+        if not (self.path / name).exists():
+            raise ImportDamagedError(file=self.path, what=f"its file {name[:200]!r} is missing")
+        file = InputFile(self.path / name)
+        if not self._follow_links and not file.real_path.is_relative_to(self._real):
             raise ImportRefusedError(
                 path=self.path,
                 what=f"{name[:200]!r} is a symbolic link that leads out of the folder",
                 fix="if you trust the links, as in Hugging Face's cache, add --follow-links",
             )
-        if not (self.path / name).exists():
-            raise ImportDamagedError(file=self.path, what=f"its file {name[:200]!r} is missing")
-        return InputFile(self.path / name)
+        if name.endswith(".distcp") or not is_small_file(name):  # a model loads without its pictures
+            file.refuse_lfs_pointer()
+        return file
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class Extent:
     """`size` bytes of a file, from `at` on."""
 
@@ -112,12 +137,15 @@ class Extent:
         self.file.read_into(self.at, memoryview(data))
         return data
 
-    def stream(self) -> io.BufferedReader:
-        return io.BufferedReader(_ExtentStream(self))
+    def stream(self, growth: int = _TEXT_GROWTH) -> io.BufferedReader:
+        """Return a stream for a parser, which reads only while `growth` times the bytes fit into memory."""
+        return io.BufferedReader(_ExtentStream(self, growth))
 
 
 class _ExtentStream(io.RawIOBase):
-    def __init__(self, extent: Extent) -> None:
+    def __init__(self, extent: Extent, growth: int) -> None:
+        self._growth = growth
+        self._unchecked = 0
         self._extent = extent
         self._at = 0
 
@@ -136,6 +164,10 @@ class _ExtentStream(io.RawIOBase):
 
     def readinto(self, buffer: Any) -> int:
         target = memoryview(buffer)[: self._extent.size - self._at]
+        self._unchecked += len(target)
+        if self._unchecked > _UNCHECKED_BYTES:
+            require_memory(self._unchecked * self._growth, f"parsing {self._extent.file.path}")
+            self._unchecked = 0
         self._extent.file.read_into(self._extent.at + self._at, target)
         self._at += len(target)
         return len(target)
@@ -158,7 +190,7 @@ def unnamed_tensor(dtype: str, shape: object) -> Piece:
     return whole
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class FileShard:
     """A box of a tensor, whose first element is the first of `data`. `strides` are in elements."""
 
@@ -202,12 +234,25 @@ def _with(shape: Shape, axis: int, number: int) -> Shape:
     return (*shape[:axis], number, *shape[axis + 1 :])
 
 
+class ShardSource(Protocol):
+    """A `FileShard`, or what opens one when its bytes are wanted."""
+
+    @property
+    def box(self) -> Piece: ...
+
+    def gather(self, part: Piece, target: ByteArray) -> None: ...
+
+
 @dataclass(frozen=True, eq=False)
 class FileTensor:
     """A tensor in files. A slice of it reads those of its bytes, in C order. Threads may share it."""
 
     whole: Piece
-    shards: Sequence[FileShard]
+    shards: Sequence[ShardSource]
+
+    @cached_property
+    def _index(self) -> BoxIndex:
+        return BoxIndex([shard.box for shard in self.shards])
 
     def __len__(self) -> int:
         return self.whole.nbytes
@@ -218,7 +263,8 @@ class FileTensor:
         data = np.empty(max(end + -end % self.whole.width - first, 0), np.uint8)
         filled = 0
         for box in boxes_between(self.whole, first, first + len(data)):
-            for shard in self.shards:
+            for number in self._index.touching(box) if len(self.shards) > 1 else [0]:
+                shard = self.shards[number]
                 if common := shard.box.overlap(box):
                     shard.gather(common, box.view(data[filled : filled + box.nbytes], common))
             filled += box.nbytes

@@ -24,18 +24,32 @@ from cw_snapshot.tensors.engine_names import (
     unmerged_adapter_name,
 )
 from cw_snapshot.tensors.exchange.boxes import dense_strides
-from cw_snapshot.tensors.exchange.errors import ExportRefusedError, ImportRefusedError, reading_file
-from cw_snapshot.tensors.exchange.inputs import FileShard, FileTensor, InputFile, InputFolder, unnamed_tensor
+from cw_snapshot.tensors.exchange.errors import (
+    ExportRefusedError,
+    ImportDamagedError,
+    ImportRefusedError,
+    reading_file,
+)
+from cw_snapshot.tensors.exchange.inputs import (
+    Extent,
+    FileShard,
+    FileTensor,
+    InputFile,
+    InputFolder,
+    unnamed_tensor,
+)
 from cw_snapshot.tensors.exchange.nesting import (
     KeyPath,
     UnsupportedObject,
     dotted,
     fields_of,
+    leaves,
     rebuilt,
     tag_of,
 )
 from cw_snapshot.tensors.exchange.torch_file import is_torch_file, read_torch_file
 from cw_snapshot.tensors.folder import ADAPTER, MODEL, is_small_file
+from cw_snapshot.tensors.host_memory import require_memory
 from cw_snapshot.tensors.layout import DTYPES, Piece, unwrapped_names
 
 FILES = "pretrained_files"
@@ -44,6 +58,10 @@ MODEL_KEY = "model"
 MAX_STORED_FILES = 40 << 20
 """The most bytes of small files in a checkpoint. As base64 they must fit into a manifest."""
 _MAX_JSON = 100 << 20
+_BYTES_PER_JSON_VALUE = 200
+"""The memory of a parsed value, with its share of what an import makes of it."""
+_TEXT_COPIES = 8
+"""The bytes of memory for a byte of text that is decoded and parsed, or encoded into a manifest."""
 _MODEL_FILES = (MODEL, f"{MODEL}.index.json", "pytorch_model.bin", "pytorch_model.bin.index.json")
 _ADAPTER_FILES = (ADAPTER, "adapter_model.bin")
 _DTYPES = {dtype.safetensors: name for name, dtype in DTYPES.items()}
@@ -68,13 +86,16 @@ def read_pretrained(folder: InputFolder, weights: str) -> Any:
         model = _read_shards(folder, folder.file(weights))
     else:
         model = _read_weights(folder.file(weights))
+    refuse_empty(model, folder.path / weights)
     small = {name: folder.file(name) for name in _small_files(folder)}
-    if sum(file.size for file in small.values()) > MAX_STORED_FILES:
+    nbytes = sum(file.size for file in small.values())
+    if nbytes > MAX_STORED_FILES:
         raise ImportRefusedError(
             path=folder.path,
             what=f"its files beside the weights have more than {MAX_STORED_FILES >> 20} MiB",
             fix=f"move {max(small, key=lambda name: small[name].size)} out of the folder",
         )
+    require_memory(_TEXT_COPIES * nbytes, f"the files beside the weights in {folder.path}")
     files = [
         {"tuple": [name, {"bytes": base64.b64encode(file.whole.read()).decode()}]}
         for name, file in small.items()
@@ -82,8 +103,25 @@ def read_pretrained(folder: InputFolder, weights: str) -> Any:
     return {"dict": [[MODEL_KEY, model], [FILES, {"tuple": files}]]}
 
 
+def refuse_empty(model: Any, path: Path) -> None:
+    """Refuse weights without tensors: as the newest checkpoint, they would hide a real one."""
+    if not any(isinstance(leaf, FileTensor | UnsupportedObject) for leaf in leaves(model)):
+        raise ImportRefusedError(path=path, what="it names no tensor", fix="save or download the model again")
+
+
 def _small_files(folder: InputFolder) -> list[str]:
-    return [name for name in folder.names if is_small_file(name) and not (folder.path / name).is_dir()]
+    paths = (folder.path / name for name in folder.names if is_small_file(name))
+    return [path.name for path in paths if path.exists() and not path.is_dir()]
+
+
+def _parse_json(data: Extent) -> dict[str, Any]:
+    """Parse a JSON object if the result fits into memory, where three bytes can become a hundred."""
+    purpose = f"parsing {data.file.path}"
+    require_memory(2 * data.size, purpose)
+    text = bytes(data.read())
+    values = sum(map(text.count, b"[{,:"))
+    require_memory(_TEXT_COPIES * data.size + _BYTES_PER_JSON_VALUE * values, purpose)
+    return parse_object(text)
 
 
 def _read_weights(file: InputFile) -> Any:
@@ -94,7 +132,7 @@ def _read_shards(folder: InputFolder, index: InputFile) -> Any:
     with reading_file(index.path):
         if index.size > _MAX_JSON:
             raise ValueError("it is too large for an index")
-        homes = JsonFields(parse_object(bytes(index.whole.read()))).mapping("weight_map")
+        homes = JsonFields(_parse_json(index.whole)).mapping("weight_map")
         shards = {name: _read_weights(folder.file(name)) for name in sorted(set(homes.values()))}
         if refused := [one for one in shards.values() if isinstance(one, UnsupportedObject)]:
             return refused[0]
@@ -115,7 +153,7 @@ def read_safetensors(file: InputFile) -> Any:
         (size,) = struct.unpack("<Q", file.whole.part(0, 8).read())
         if size > _MAX_JSON:
             raise ValueError("it begins neither as safetensors nor as `torch.save` begins a file")
-        table = dict(parse_object(bytes(file.whole.part(8, size).read())))
+        table = _parse_json(file.whole.part(8, size))
         table.pop("__metadata__", None)
         data = file.whole.part(8 + size, file.size - 8 - size)
         pairs: list[list[Any]] = []
@@ -152,15 +190,23 @@ def stored_files(state: Any) -> dict[str, bytes]:
     return files
 
 
-def files_in(folder: Path) -> dict[str, bytes]:
-    """Return the small files of a folder that the user has named."""
-    paths = [path for path in folder.iterdir() if is_small_file(path.name) and path.is_file()]
-    if sum(path.stat().st_size for path in paths) > _MAX_JSON:
-        raise ExportRefusedError(
-            what=f"the files of {folder} beside weights have more than {_MAX_JSON >> 20} MiB",
-            fix="give --files a folder with only config.json, the tokenizer and the like",
-        )
-    return {path.name: path.read_bytes() for path in paths}
+def files_in(path: Path, *, follow_links: bool) -> dict[str, bytes]:
+    """Return the small files of a folder that the user has named, by an import's rule for links."""
+    folder = InputFolder(path, follow_links=follow_links)
+    try:
+        files = {name: folder.file(name) for name in _small_files(folder) if (path / name).is_file()}
+        nbytes = sum(file.size for file in files.values())
+        if nbytes > _MAX_JSON:
+            raise ExportRefusedError(
+                what=f"the files of {path} beside weights have more than {_MAX_JSON >> 20} MiB",
+                fix="give --files a folder with only config.json, the tokenizer and the like",
+            )
+        require_memory(2 * nbytes, f"the files of {path}")
+        return {name: bytes(file.whole.read()) for name, file in files.items()}
+    except (ImportRefusedError, ImportDamagedError) as error:
+        what = f"in {path}, {error.fields['what']}"
+        fix = error.fix.rstrip(".") if isinstance(error, ImportRefusedError) else "export it again"
+        raise ExportRefusedError(what=what, fix=fix) from error
 
 
 def model_tensors(state: Any, prefix: str | None) -> dict[str, Piece]:

@@ -1,23 +1,55 @@
-"""A checkpoint in a repository as the source of an export."""
+"""A checkpoint in a repository as the source of an export.
+
+An export first writes its files with a gap for each tensor. Then each rank's stream is read once, from front
+to back, and its bytes go to their positions. In the files' order, each tensor would cost a request a rank.
+"""
 
 from __future__ import annotations
 
+import os
+import zlib
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from itertools import accumulate, groupby
+from typing import NamedTuple
 
 import numpy as np
 
 from cw_snapshot.storage.documents import JsonFields
 from cw_snapshot.tensors.entries import Entry
-from cw_snapshot.tensors.exchange.boxes import check_cover, cut, dense_strides, position
+from cw_snapshot.tensors.exchange.archives import Gap
+from cw_snapshot.tensors.exchange.boxes import BoxIndex, check_cover, cut, dense_strides, position
 from cw_snapshot.tensors.exchange.nesting import FlatState, parse_path, tag_of
-from cw_snapshot.tensors.exchange.torch_file import Blocks
-from cw_snapshot.tensors.layout import ByteArray, Piece
-from cw_snapshot.tensors.streams import RankReader, Span
+from cw_snapshot.tensors.layout import Piece
+from cw_snapshot.tensors.streams import RankReader
 
 WINDOW = 64 << 20
-"""The bytes of tensors that are fetched at once. Shards of columns pass through as many bytes again."""
-_RANKS_AT_ONCE = 4
+"""The bytes of tensors that are fetched at once."""
+RANKS_AT_ONCE = 32
+"""The most ranks that are read at once, if each has little."""
+_FEWEST_THREADS = 4
+_CHECKED_AT_ONCE = 1 << 20
+
+
+class _RangeCopy(NamedTuple):
+    """Bytes that are adjacent both in a rank's stream and in a file."""
+
+    source: int
+    size: int
+    file: str
+    at: int
+
+
+class _Interleaving(NamedTuple):
+    """A box whose parts, such as shards of columns, first lie one behind the other in its place in the file.
+    To write them where they belong would take a system call for each row of each part.
+    """
+
+    box: Piece
+    parts: Sequence[Piece]
+    at: int
 
 
 class StoredState:
@@ -52,54 +84,154 @@ class StoredState:
         """Return the pieces of a tensor that the ranks have stored, without empty pieces."""
         return list(self._places[name])
 
-    def reading(self, pieces: Iterable[Piece]) -> Blocks:
-        """Return a function that gives the bytes of these pieces. Call it for each piece, in this order.
+    def fill(self, gaps: Sequence[Gap]) -> None:
+        """Write the tensors' bytes and their checksums into files that are complete otherwise, and closed."""
+        copies: dict[RankReader, list[_RangeCopy]] = defaultdict(list)
+        interleavings = [self._plan(gap, copies) for gap in gaps]
+        batches = [(rank, batch) for rank, own in copies.items() for batch in _batches(own)]
+        largest = max((sum(copy.size for copy in batch) for _, batch in batches), default=1)
+        unreported = 0
+        with _threads(min(WINDOW // largest, RANKS_AT_ONCE)) as pool:
+            for nbytes in pool.map(lambda task: _copy(*task), batches):
+                unreported += nbytes
+                if unreported >= WINDOW:
+                    self._progress(unreported)
+                    unreported = 0
+        self._progress(unreported)
+        tasks = list(zip(gaps, interleavings, strict=True))
+        with _threads(_FEWEST_THREADS) as pool:
+            list(pool.map(_finish, _groups(tasks)))
 
-        Many small tensors are fetched together, and a large tensor in parts.
-        """
-        blocks = self._blocks(pieces)
+    def _plan(self, gap: Gap, copies: dict[RankReader, list[_RangeCopy]]) -> list[_Interleaving]:
+        """Add the copies that fill a gap, and return what must be put in order after them."""
+        places = self._places[gap.piece.name]
+        shards = [gap.piece] if gap.piece in places else sorted(places, key=lambda shard: shard.offsets)
+        at = gap.at
+        if _are_rows(shards, gap.piece):
+            for shard in shards:
+                rank, source = places[shard]
+                copies[rank].append(_RangeCopy(source, shard.nbytes, gap.file, at))
+                at += shard.nbytes
+            return []
+        index = BoxIndex(shards)
+        interleavings = []
+        for box in cut(gap.piece, max(WINDOW // (2 * _FEWEST_THREADS), gap.piece.width)):
+            parts = []
+            for shard in (shards[number] for number in index.touching(box)):
+                part = shard.overlap(box)
+                assert part
+                rank, source = places[shard]
+                source += position(shard, part, dense_strides(shard.sizes))
+                copies[rank].append(_RangeCopy(source, part.nbytes, gap.file, at))
+                at += part.nbytes
+                parts.append(part)
+            if len(parts) > 1:
+                interleavings.append(_Interleaving(box, parts, at - box.nbytes))
+        return interleavings
 
-        def blocks_of(piece: Piece) -> Iterator[memoryview]:
-            left = piece.nbytes
-            while left:
-                box, data = next(blocks)
-                assert box.name == piece.name
-                left -= len(data)
-                yield data.data
 
-        return blocks_of
+def _are_rows(shards: Sequence[Piece], piece: Piece) -> bool:
+    """Return whether the shards' bytes, one behind the other, are those of the piece."""
+    whole_rows = all(shard.sizes[1:] == piece.sizes[1:] for shard in shards)
+    return whole_rows and sum(shard.nbytes for shard in shards) == piece.nbytes
 
-    def _blocks(self, pieces: Iterable[Piece]) -> Iterator[tuple[Piece, ByteArray]]:
-        window = np.empty(WINDOW, np.uint8)
-        batch: list[tuple[Piece, ByteArray]] = []
-        filled = 0
-        for box in (box for piece in pieces for box in cut(piece, WINDOW)):
-            if filled + box.nbytes > WINDOW:
-                yield from self._fetched(batch)
+
+@contextmanager
+def _threads(count: int) -> Iterator[ThreadPoolExecutor]:
+    """Yield a pool that begins no further task after an error or an interrupt."""
+    pool = ThreadPoolExecutor(count)
+    try:
+        yield pool
+    finally:
+        pool.shutdown(cancel_futures=True)
+
+
+def _batches(copies: Iterable[_RangeCopy]) -> Iterator[list[_RangeCopy]]:
+    """Divide a rank's copies into what one thread holds at once, in the order of the stream."""
+    limit = WINDOW // _FEWEST_THREADS
+    batch: list[_RangeCopy] = []
+    room = limit
+    for copy in sorted(copies):
+        done = 0
+        while done < copy.size:
+            size = min(copy.size - done, room)
+            batch.append(_RangeCopy(copy.source + done, size, copy.file, copy.at + done))
+            done += size
+            room -= size
+            if not room:
+                yield batch
                 batch = []
-                filled = 0
-            batch.append((box, window[filled : filled + box.nbytes]))
-            filled += box.nbytes
-        yield from self._fetched(batch)
+                room = limit
+    if batch:
+        yield batch
 
-    def _fetched(self, batch: Sequence[tuple[Piece, ByteArray]]) -> Sequence[tuple[Piece, ByteArray]]:
-        """Fill the arrays. Unlike `Entry.read`, this needs no whole rows, which may have any size."""
-        spans: dict[RankReader, list[Span]] = {}
-        scattered = []
-        for box, data in batch:
-            places = self._places[box.name]
-            for stored in [box] if box in places else places:
-                if common := stored.overlap(box):
-                    rank, at = places[stored]
-                    view = box.view(data, common)
-                    part = view.reshape(-1) if view.flags.c_contiguous else np.empty(view.size, np.uint8)
-                    if not view.flags.c_contiguous:
-                        scattered.append((view, part))
-                    start = at + position(stored, common, dense_strides(stored.sizes))
-                    spans.setdefault(rank, []).append((start, part))
-        with ThreadPoolExecutor(_RANKS_AT_ONCE) as pool:
-            list(pool.map(RankReader.read, spans, spans.values()))
-        for view, part in scattered:
-            view[...] = part.reshape(view.shape)
-        self._progress(sum(len(data) for _, data in batch))
-        return batch
+
+def _copy(rank: RankReader, batch: Sequence[_RangeCopy]) -> int:
+    """Fetch and write a batch, and return its number of bytes."""
+    ends = list(accumulate(copy.size for copy in batch))
+    buffer = np.empty(ends[-1], np.uint8)
+    arrays = [(copy, buffer[end - copy.size : end]) for copy, end in zip(batch, ends, strict=True)]
+    rank.read([(copy.source, data) for copy, data in arrays], threads=1)
+    for name, own in groupby(arrays, lambda pair: pair[0].file):
+        with _opened(name) as file:
+            for copy, data in own:
+                _write(file, copy.at, data.data)
+    return len(buffer)
+
+
+_Unfinished = tuple[Gap, Sequence[_Interleaving]]
+
+
+def _groups(tasks: Iterable[_Unfinished]) -> Iterator[list[_Unfinished]]:
+    """Join the gaps that begin in one window of one file, since a DCP folder has a gap for each shard."""
+    return (list(group) for _, group in groupby(tasks, lambda task: (task[0].file, task[0].at // WINDOW)))
+
+
+def _finish(tasks: Sequence[_Unfinished]) -> None:
+    with _opened(tasks[0][0].file) as file:
+        for gap, interleavings in tasks:
+            for interleaving in interleavings:
+                _interleave(file, interleaving)
+            if gap.checksums_at:
+                checksum = 0
+                end = gap.at + gap.piece.nbytes
+                for at in range(gap.at, end, _CHECKED_AT_ONCE):
+                    checksum = zlib.crc32(_read(file, at, min(_CHECKED_AT_ONCE, end - at)), checksum)
+                for at in gap.checksums_at:
+                    _write(file, at, memoryview(checksum.to_bytes(4, "little")))
+
+
+def _interleave(file: int, interleaving: _Interleaving) -> None:
+    box, parts, at = interleaving
+    rest = np.frombuffer(_read(file, at, box.nbytes), np.uint8)
+    ordered = np.empty(box.nbytes, np.uint8)
+    for part in parts:
+        view = box.view(ordered, part)
+        view[...] = rest[: view.size].reshape(view.shape)
+        rest = rest[view.size :]
+    _write(file, at, ordered.data)
+
+
+@contextmanager
+def _opened(name: str) -> Iterator[int]:
+    descriptor = os.open(name, os.O_RDWR | os.O_NOFOLLOW)
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)
+
+
+def _read(file: int, at: int, size: int) -> bytes:
+    data = b""
+    while len(data) < size:
+        more = os.pread(file, size - len(data), at + len(data))
+        if not more:
+            raise OSError("the file has shrunk while it was written")
+        data += more
+    return data
+
+
+def _write(file: int, at: int, data: memoryview) -> None:
+    done = 0
+    while done < len(data):
+        done += os.pwrite(file, data[done:], at + done)

@@ -3,36 +3,33 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Iterable
 from typing import Any, BinaryIO
 
-from cw_snapshot.tensors.exchange.archives import MAGIC, PICKLE, ArchiveWriter, read_archive
+from cw_snapshot.tensors.exchange.archives import MAGIC, PICKLE, ArchiveWriter, Gap, read_archive
 from cw_snapshot.tensors.exchange.errors import ImportRefusedError, reading_file
 from cw_snapshot.tensors.exchange.from_pickle import KNOWN_NAMES, STORAGE_DTYPES, PickleConverter, storage_of
 from cw_snapshot.tensors.exchange.inputs import Extent
 from cw_snapshot.tensors.exchange.nesting import UnsupportedObject
 from cw_snapshot.tensors.exchange.pickle_parser import PickleParser
 from cw_snapshot.tensors.exchange.to_pickle import PickleBuilder
-from cw_snapshot.tensors.layout import DTYPES, Piece
+from cw_snapshot.tensors.layout import DTYPES
 
-Blocks = Callable[[Piece], Iterable[memoryview]]
-"""Returns a piece's bytes in order. A block is valid until the next is asked for."""
 _OLD_MAGIC = b"\x8a\x0a" + (0x1950A86A20F9469CFC6C).to_bytes(10, "little")
 """The number that the first pickle of the format before torch 1.6 holds. Many published models have that."""
 _HEAD = 32
 
 
-def write_torch_file(file: BinaryIO, builder: PickleBuilder, pickled: bytes, blocks: Blocks) -> None:
-    """Write a pickle, and the storages that its builder has noted, from the file's current position on."""
+def write_torch_file(file: BinaryIO, builder: PickleBuilder, pickled: bytes) -> list[Gap]:
+    """Write a pickle, and the storages that its builder has noted, from the file's current position on.
+
+    Return the gaps that are left for tensors.
+    """
     archive = ArchiveWriter(file)
     for name, data in ((PICKLE, pickled), ("byteorder", b"little"), ("version", b"3\n")):
-        archive.add(name, len(data), [data])
+        archive.add(name, data)
     for key, storage in enumerate(builder.storages):
-        if isinstance(storage, Piece):
-            archive.add(f"data/{key}", storage.nbytes, blocks(storage))
-        else:
-            archive.add(f"data/{key}", len(storage), [storage])
-    archive.finish()
+        archive.add(f"data/{key}", storage)
+    return archive.finish()
 
 
 def is_torch_file(data: Extent) -> bool:

@@ -1,0 +1,152 @@
+"""Where an export is written: in a hidden, private folder beside its target, until it is whole."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import logging
+import os
+import re
+import secrets
+import shutil
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+from cw_snapshot.storage.backends.safe_open import descriptor_path
+from cw_snapshot.tensors.exchange.errors import ExportRefusedError
+from cw_snapshot.tensors.folder_access import FolderReaders
+
+_UNFINISHED = re.compile(r"\.(.+)\.unfinished-[0-9a-f]{8}", re.DOTALL)
+_NAME_CHARACTERS = 50
+_LOCK = "lock"
+"""A running export holds an flock on this file of its hidden folder."""
+_EXPORT = "export"
+_log = logging.getLogger(__name__)
+
+
+def refuse_existing(target: Path) -> None:
+    if os.path.lexists(target):
+        raise ExportRefusedError(what=f"{target} exists", fix="give a path that does not exist yet")
+
+
+@contextmanager
+def appearing(target: Path, nbytes: int, readers: FolderReaders) -> Iterator[Path]:
+    """Yield a path to create. When the block has ended, make that durable and rename it to `target`."""
+    _clear_leftovers(target)
+    free = shutil.disk_usage(target.parent).free
+    if free < nbytes:
+        raise ExportRefusedError(
+            what=f"it needs {-(-nbytes >> 20)} MiB, and {target.parent} has {free >> 20} MiB free",
+            fix="free some space, or give a path on another file system",
+        )
+    hidden = target.with_name(f".{target.name[:_NAME_CHARACTERS]}.unfinished-{secrets.token_hex(4)}")
+    hidden.mkdir(0o700)
+    with ExitStack() as opened:
+        opened.callback(_remove_if_empty, hidden)
+        folder, lock = opened.enter_context(_held(hidden, os.O_CREAT | os.O_EXCL))
+        # Not compared with our uid, which a file server may map to another.
+        if folder.stat().st_uid != os.fstat(lock).st_uid:
+            raise ExportRefusedError(
+                what=f"another user has replaced {hidden}", fix="export into a folder that only you can write"
+            )
+        opened.callback(_empty, folder)
+        with suppress(OSError):  # without locks, a later export only names what this one leaves
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        _admit(lock, readers)  # so that a wrong group is refused before the work
+        unfinished = folder / _EXPORT
+        yield unfinished
+        for path in [*(unfinished.iterdir() if unfinished.is_dir() else ()), unfinished]:
+            _sync(path, readers)
+        _rename(unfinished, target)
+        _sync(target.parent)
+
+
+@contextmanager
+def _held(hidden: Path, flags: int = 0) -> Iterator[tuple[Path, int]]:
+    """Yield a path to a hidden folder that nobody can redirect, and a descriptor of its lock file."""
+    with ExitStack() as opened:
+        descriptor = os.open(hidden, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW)
+        opened.callback(os.close, descriptor)
+        folder = descriptor_path(descriptor)
+        lock = os.open(folder / _LOCK, flags | os.O_RDWR | os.O_NOFOLLOW | os.O_NONBLOCK, 0o600)
+        opened.callback(os.close, lock)
+        yield folder, lock
+
+
+def _clear_leftovers(target: Path) -> None:
+    """Remove what our killed exports to `target` have left. Only name other leftovers: on some file systems
+    the lock of an export on another machine can't be seen, and older releases hold none.
+    """
+    for hidden in target.parent.glob(".*.unfinished-*"):
+        match = _UNFINISHED.fullmatch(hidden.name)
+        if not match:
+            continue
+        same_target = match[1] == target.name[:_NAME_CHARACTERS]
+        with suppress(OSError), _held(hidden) as (folder, lock):
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                continue
+            if same_target and folder.stat().st_uid == os.geteuid():
+                _empty(folder)
+        if same_target:
+            _remove_if_empty(hidden)
+        if os.path.lexists(hidden):
+            _log.warning("%a is an unfinished export. Delete it, unless that export still runs.", str(hidden))
+
+
+def _empty(folder: Path) -> None:
+    discarded = folder / "discarded"
+    # Renamed first, so that an export that still runs fails, and does not publish a part.
+    with suppress(OSError):
+        (folder / _EXPORT).rename(discarded)
+    shutil.rmtree(discarded, ignore_errors=True)
+    with suppress(OSError):
+        discarded.unlink(missing_ok=True)
+        (folder / _LOCK).unlink()
+
+
+def _remove_if_empty(hidden: Path) -> None:
+    with suppress(OSError):
+        hidden.rmdir()
+
+
+def _rename(unfinished: Path, target: Path) -> None:
+    """Never replace data: `link` fails if the name is taken, and a folder replaces only an empty folder."""
+    refuse_existing(target)
+    if not unfinished.is_dir():
+        try:
+            os.link(unfinished, target)
+        except OSError as error:
+            if error.errno not in (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EXDEV):  # no such links
+                raise
+        else:
+            return
+    unfinished.rename(target)
+
+
+def _admit(descriptor: int, readers: FolderReaders) -> None:
+    if readers.private:  # as it was created; some file systems refuse chmod
+        return
+    try:
+        readers.admit(descriptor)
+    except PermissionError as error:
+        raise ExportRefusedError(
+            what=f"its readers can't be admitted ({error.strerror})",
+            fix="give --readers a group that you are in",
+        ) from error
+
+
+def _sync(path: Path, readers: FolderReaders | None = None) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        if readers:
+            _admit(descriptor, readers)
+        try:
+            os.fsync(descriptor)
+        except OSError as error:
+            if error.errno != errno.EINVAL:  # some file systems can't sync a folder
+                raise
+    finally:
+        os.close(descriptor)
