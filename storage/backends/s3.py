@@ -2,7 +2,7 @@
 
 Each object is stored with a single PUT, never a multipart upload, so nothing half-written can be seen or left
 behind. `put_if_absent` is a PUT with `If-None-Match: *`. Some servers ignore that header; `repo init` tests
-for this, and records the result in the repository's config.
+for this, and records the result in the repository's config. Google's server gets a header of its own.
 
 Every request is retried with randomized backoff while the store is unreachable or overloaded, for as many
 seconds as the option `patience=` in the S3 address says. So is fetching credentials from a role's service.
@@ -14,16 +14,13 @@ from __future__ import annotations
 
 import secrets
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass, field
-from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
-import tenacity
 
 from cw_snapshot.storage.backends.backend import (
     WHOLE_PACK,
@@ -33,6 +30,8 @@ from cw_snapshot.storage.backends.backend import (
     check_prefix,
     is_name,
 )
+from cw_snapshot.storage.backends.clouds import google_s3
+from cw_snapshot.storage.backends.http_retries import retry_request
 from cw_snapshot.storage.backends.layout import PROBES
 from cw_snapshot.storage.backends.s3_address import S3Address, parse_s3
 from cw_snapshot.storage.backends.s3_clients import S3Clients
@@ -59,19 +58,10 @@ from cw_snapshot.storage.errors import (
     StoreUnreachableError,
 )
 from cw_snapshot.storage.pages import Bytes
-from cw_snapshot.storage.request_pool import note_retry
 
 if TYPE_CHECKING:
     from types_boto3_s3 import S3Client
 
-_FIRST_CONTACT_TIMEOUT = timedelta(seconds=10)
-"""How long to retry a store that has never answered."""
-_SHORTEST_WAIT, _LONGEST_WAIT = 0.2, 5.0
-"""The bounds of the wait between two tries of a request, in seconds. So a store that comes back is noticed
-within the longest wait.
-"""
-_CANCEL_POLL = timedelta(seconds=0.1)
-"""How often the wait between retries checks whether the operation was cancelled."""
 _AUTO_CHECKSUMS = ("crc32", "off", "md5")
 """The upload checksums that are tried, in order, if the S3 address has `checksum=auto`. Older servers know
 only MD5, which is slow, and demand it with object lock.
@@ -97,6 +87,8 @@ class _ServerState:
     """The kind of checksum that is sent with each upload to this S3 server, such as `crc32` or `md5`."""
     answers: bool = False
     """Whether the server has responded at least once, to this process or to the one that started it."""
+    is_google: bool = False
+    """Whether an answer has shown that this is Google Cloud Storage."""
     writable: bool = False
     """Whether a write has succeeded."""
     versioned: bool | None = None
@@ -155,7 +147,7 @@ class S3Backend(Backend):
             nonlocal tries
             tries += 1
             try:
-                self._put(name, data, IfNoneMatch="*")
+                self._create(name, data)
             except StoreError as error:
                 code = code_of(error.__cause__)
                 if code in UNSUPPORTED:  # unsupported header: the repository detects that
@@ -223,7 +215,12 @@ class S3Backend(Backend):
 
     def delete(self, name: str) -> None:
         key = self._key(name)
-        answer = self._retry(lambda: self._request("delete", name, self.client.delete_object, Key=key))
+        try:
+            answer = self._retry(lambda: self._request("delete", name, self.client.delete_object, Key=key))
+        except StoreError as error:
+            if code_of(error.__cause__) in ABSENT:  # Google's answer, where AWS reports success
+                return
+            raise
         self._server.versioned = self._server.versioned or bool(answer.get("DeleteMarker"))
 
     def keeps_deleted(self) -> bool:
@@ -283,6 +280,19 @@ class S3Backend(Backend):
             what = "the S3 server does not return the bytes that were stored"
             raise StoreError(store=self.location, what=what, evidence=[name])
 
+    def _create(self, name: str, data: Bytes) -> None:
+        """Send one PUT on the condition that the object does not exist, in the server's dialect."""
+        if self._server.is_google:
+            with self._server.lock:
+                creator = self._clients.google_creator
+            try:
+                self._request("put", name, creator.put_object, Key=self._key(name), Body=UploadBody(data))
+                return
+            except StoreError as error:
+                if code_of(error.__cause__) not in google_s3.NOT_UNDERSTOOD:
+                    raise
+        self._put(name, data, IfNoneMatch="*")
+
     def _put(self, name: str, data: Bytes, **conditions: str) -> None:
         assert self._server.uploader, "the checksum is negotiated before the first write"
         more = checksum_arguments(self._server.checksum, data) | encryption_arguments(self.address)
@@ -333,7 +343,20 @@ class S3Backend(Backend):
         return StoreUnreachableError(store=self.location, what="the answer broke off", evidence=[name])
 
     def _request(self, verb: str, name: str, call: Callable[..., Any], **what: Any) -> Any:
-        """Send one request, without retries."""
+        """Send one request. It is repeated only if it was refused, and the keys' file has new keys."""
+        renewals = self._clients.renewals
+        try:
+            return self._send(verb, name, call, **what)
+        except StoreError as error:
+            # The answer to a HEAD has no body, so ExpiredToken is a bare 400 there.
+            refused = isinstance(error, StoreNotPermittedError) or code_of(error.__cause__) == "400"
+            if not refused or self._clients.read_keys_again() == renewals:
+                raise
+        if "Body" in what:
+            what["Body"].seek(0)
+        return self._send(verb, name, call, **what)
+
+    def _send(self, verb: str, name: str, call: Callable[..., Any], **what: Any) -> Any:
         try:
             with self._translating_errors(f"{verb} {name}"):
                 answer = call(Bucket=self.address.bucket, **what)
@@ -343,6 +366,8 @@ class S3Backend(Backend):
                 error.evidence.append(_VIRTUAL_BY_PROFILE)
             raise
         self._server.answers = True
+        if google_s3.is_from_google(answer):
+            self._server.is_google = True
         return answer
 
     @contextmanager
@@ -365,40 +390,13 @@ class S3Backend(Backend):
         """Call `once`, which sends one request, until the store answers or the time for retries (`patience=`
         in the S3 address) runs out.
         """
-        begun, tries = time.monotonic(), 0
-
-        def tried() -> T:
-            nonlocal tries
-            tries += 1
-            return once()
-
-        def enough(_: object) -> bool:
-            limit = (
-                self.address.patience
-                if self._server.answers
-                else min(_FIRST_CONTACT_TIMEOUT, self.address.patience)
-            )
-            return self._stopped() or time.monotonic() - begun >= limit.total_seconds()
-
-        again = tenacity.Retrying(
-            retry=tenacity.retry_if_exception(is_transient),
-            wait=tenacity.wait_random_exponential(_SHORTEST_WAIT, _LONGEST_WAIT),
-            stop=enough,
-            sleep=self._sleep,
-            reraise=True,
+        return retry_request(
+            once,
+            self.address.patience,
+            is_transient=is_transient,
+            has_answered=lambda: self._server.answers,
+            stopped=self._stopped,
         )
-        try:
-            return again(tried)
-        except StoreError as error:
-            if is_transient(error):
-                error.evidence.append(f"tried {tries} times in {time.monotonic() - begun:.0f} s")
-            raise
-
-    def _sleep(self, seconds: float) -> None:
-        note_retry()
-        end = time.monotonic() + seconds
-        while not self._stopped() and (left := end - time.monotonic()) > 0:
-            time.sleep(min(left, _CANCEL_POLL.total_seconds()))
 
     def _key(self, name: str) -> str:
         check_name(name)

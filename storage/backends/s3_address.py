@@ -23,7 +23,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
-from urllib.parse import parse_qsl, urlsplit
+from urllib.parse import SplitResult, parse_qsl, urlsplit
 
 from cw_snapshot._system.given_path import given_path
 from cw_snapshot.storage.backends.backend import is_name
@@ -78,10 +78,13 @@ def parse_s3(url: str) -> S3Address:
     try:
         return _parse(url)
     except ValueError as error:
-        shown = url.partition("?")[0].partition("#")[0]
-        if "@" in shown:
-            shown = f"s3://...@{shown.rpartition('@')[2]}"
-        raise UnsupportedUrlError(url=shown, what=str(error)) from error
+        raise UnsupportedUrlError(url=without_secrets(url), what=str(error)) from error
+
+
+def without_secrets(url: str) -> str:
+    """Return an invalid address without the parts in which somebody may have put keys."""
+    shown = url.partition("?")[0].partition("#")[0]
+    return f"{url.partition(':')[0]}://...@{shown.rpartition('@')[2]}" if "@" in shown else shown
 
 
 def _parse(url: str) -> S3Address:
@@ -90,34 +93,40 @@ def _parse(url: str) -> S3Address:
         raise ValueError("keys don't belong in an address; give them through AWS_ACCESS_KEY_ID or a profile")
     if not _BUCKET.fullmatch(parts.netloc):
         raise ValueError("its bucket name is invalid")
-    prefix = parts.path.strip("/")
-    if prefix and not is_name(prefix):
-        raise ValueError("its prefix needs parts of letters, digits, dot, hyphen and underscore")
-    if parts.fragment:
-        raise ValueError("it has a #")
-    given = _options(parts.query)
+    prefix = parse_prefix(parts)
+    given = parse_options(parts.query, _OPTIONS)
     _choice(given, "client", CLIENTS)
     return S3Address(
         bucket=parts.netloc,
-        prefix=prefix and f"{prefix}/",
-        endpoint=_endpoint(given["endpoint"]) if "endpoint" in given else None,
+        prefix=prefix,
+        endpoint=parse_endpoint(given["endpoint"]) if "endpoint" in given else None,
         region=given.get("region"),
         path_style=_choice(given, "path_style", ("true", "false")) == "true"
         if "path_style" in given
         else None,
         ca=given_path(given["ca"]) if "ca" in given else None,
         checksum=_choice(given, "checksum", CHECKSUMS),
-        patience=_seconds(given["patience"]) if "patience" in given else PATIENCE,
+        patience=parse_patience(given["patience"]) if "patience" in given else PATIENCE,
         sse=_choice(given, "sse", _ENCRYPTIONS) if "sse" in given else None,
         sse_kms_key_id=_kms_key(given),
     )
 
 
-def _options(query: str) -> dict[str, str]:
+def parse_prefix(parts: SplitResult) -> str:
+    """Return an address's key prefix: empty, or ending with `/`."""
+    prefix = parts.path.strip("/")
+    if prefix and not is_name(prefix):
+        raise ValueError("its prefix needs parts of letters, digits, dot, hyphen and underscore")
+    if parts.fragment:
+        raise ValueError("it has a #")
+    return prefix and f"{prefix}/"
+
+
+def parse_options(query: str, known: Sequence[str]) -> dict[str, str]:
     given: dict[str, str] = {}
     for name, value in parse_qsl(query, keep_blank_values=True):
-        if name not in _OPTIONS:
-            raise ValueError(f"there is no option {name[:20]!r}, only {', '.join(_OPTIONS)}")
+        if name not in known:
+            raise ValueError(f"there is no option {name[:20]!r}, only {', '.join(known)}")
         if name in given or not value:
             raise ValueError(f"{name} is given twice, or without a value")
         given[name] = value
@@ -132,7 +141,7 @@ def _choice(given: dict[str, str], name: str, choices: Sequence[str]) -> str:
     return value
 
 
-def _endpoint(value: str) -> str:
+def parse_endpoint(value: str) -> str:
     parts = urlsplit(value)
     if parts.scheme not in ("http", "https") or not parts.hostname or "@" in parts.netloc:
         raise ValueError("endpoint must be http://HOST:PORT or https://HOST:PORT, without keys")
@@ -150,7 +159,7 @@ def _kms_key(given: dict[str, str]) -> str | None:
     return key
 
 
-def _seconds(value: str) -> timedelta:
+def parse_patience(value: str) -> timedelta:
     if not value.isascii() or not value.isdigit() or len(value) > 6:
         raise ValueError(f"patience must be a whole number of seconds, not {value[:20]!r}")
     return timedelta(seconds=int(value))

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import os
 import sys
+import threading
 from contextlib import suppress
 from datetime import timedelta
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, BinaryIO
 from urllib.parse import urlsplit
 
@@ -18,8 +20,9 @@ from botocore.awsrequest import (
     AWSHTTPSConnectionPool,
 )
 from botocore.config import Config
-from botocore.exceptions import CredentialRetrievalError
+from botocore.exceptions import BotoCoreError, CredentialRetrievalError
 
+from cw_snapshot.storage.backends.clouds import google_s3
 from cw_snapshot.storage.backends.s3_address import S3Address
 from cw_snapshot.storage.backends.s3_direct import DirectClient
 from cw_snapshot.storage.backends.tls_socket import BulkTlsSocket
@@ -35,6 +38,8 @@ _CONNECTIONS = 1024
 They are opened only when all others are busy, and one that the pool drops costs a handshake next time.
 """
 _REGION = "us-east-1"
+_KEY_FILES = ("shared-credentials-file", "config-file")
+"""The sources of keys that botocore reads only once. It renews those of roles and programs by itself."""
 _AWS = (".amazonaws.com", ".amazonaws.com.cn")
 
 
@@ -52,6 +57,11 @@ class S3Clients:
         core.set_config_variable("region", address.region or core.get_config_variable("region") or _REGION)
         self._session = boto3.session.Session(botocore_session=core)
         _find_credentials(core)
+        self._keys: Any = core.get_credentials()
+        self._key_sources = core.get_component("credential_provider")
+        self._renewing = threading.Lock()
+        self.renewals = 0
+        """How often the keys' file had new keys."""
         path_style = address.path_style
         if path_style is None:
             path_style = _path_style_of_profile(core)
@@ -73,6 +83,32 @@ class S3Clients:
         signed = self._endpoint.scheme != "https" or checksum == "off"
         # urllib3 sends a body under the connect timeout (HTTPConnectionPool._make_request).
         return DirectClient(self._client(IDLE_TIMEOUT, payload_signing_enabled=signed))
+
+    @cached_property
+    def google_creator(self) -> S3Client:
+        """The client whose uploads to Google Cloud Storage replace no object."""
+        client = self._client(IDLE_TIMEOUT, payload_signing_enabled=True)
+        client.meta.events.register("before-send.s3.PutObject", partial(google_s3.only_if_absent, self._keys))
+        return client
+
+    def read_keys_again(self) -> int:
+        """Give all clients the keys that their file has now, and return `renewals`. Thread-safe.
+
+        A request that is signed meanwhile may mix old and new keys. It is refused, sees that `renewals` has
+        grown since it began, and is repeated.
+        """
+        keys = self._keys
+        if keys is None or keys.method not in _KEY_FILES:
+            return self.renewals
+        # If the file is unusable, the caller reports the store's refusal.
+        with self._renewing, suppress(BotoCoreError):
+            fresh = self._key_sources.get_provider(keys.method).load()
+            if fresh and fresh.get_frozen_credentials() != keys.get_frozen_credentials():
+                keys.access_key = fresh.access_key
+                keys.secret_key = fresh.secret_key
+                keys.token = fresh.token
+                self.renewals += 1
+        return self.renewals
 
     def _client(self, connect: timedelta, **options: bool) -> S3Client:
         address = self._address

@@ -37,7 +37,22 @@ _UNSIGNED = "UNSIGNED-PAYLOAD"
 _AUTHORIZATION = re.compile(r"AWS4-HMAC-SHA256 Credential=.*/([^/]+)/s3/aws4_request, SignedHeaders=([^,]+),")
 
 
-def authorization(keys: Any, region: str, method: str, path: str, headers: Mapping[str, str]) -> str:
+@dataclass(frozen=True, slots=True)
+class SignatureWords:
+    """The words in which Google's version 4 of signatures differs from AWS's."""
+
+    version: str
+    service: str
+    date_header: str
+    payload_header: str
+
+
+_AWS4 = SignatureWords("AWS4", "s3", _DATE, _PAYLOAD)
+
+
+def authorization(
+    keys: Any, region: str, method: str, path: str, headers: Mapping[str, str], words: SignatureWords = _AWS4
+) -> str:
     """Return the `Authorization` header that signs a request without a query, by AWS's Signature Version 4.
 
     :param keys: botocore's frozen credentials.
@@ -45,13 +60,15 @@ def authorization(keys: Any, region: str, method: str, path: str, headers: Mappi
     """
     names = sorted(headers)
     lines = [method, path, "", *(f"{name}:{headers[name]}" for name in names), "", ";".join(names)]
-    request = hashlib.sha256("\n".join([*lines, headers[_PAYLOAD]]).encode()).hexdigest()
-    scope = (headers[_DATE][:8], region, "s3", "aws4_request")
-    signature = f"AWS4{keys.secret_key}".encode()
-    for text in (*scope, "\n".join(("AWS4-HMAC-SHA256", headers[_DATE], "/".join(scope), request))):
+    request = hashlib.sha256("\n".join([*lines, headers[words.payload_header]]).encode()).hexdigest()
+    date = headers[words.date_header]
+    scope = (date[:8], region, words.service, f"{words.version.lower()}_request")
+    algorithm = f"{words.version}-HMAC-SHA256"
+    signature = f"{words.version}{keys.secret_key}".encode()
+    for text in (*scope, "\n".join((algorithm, date, "/".join(scope), request))):
         signature = hmac.digest(signature, text.encode(), "sha256")
     credential = "/".join((keys.access_key, *scope))
-    return f"AWS4-HMAC-SHA256 Credential={credential}, SignedHeaders={lines[-1]}, Signature={signature.hex()}"
+    return f"{algorithm} Credential={credential}, SignedHeaders={lines[-1]}, Signature={signature.hex()}"
 
 
 @dataclass(frozen=True, slots=True)

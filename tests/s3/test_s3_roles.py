@@ -16,7 +16,7 @@ from botocore.utils import ContainerMetadataFetcher
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.page_workers.parallel_writer import ParallelWriter
 from cw_snapshot.errors import ExitCode
-from cw_snapshot.storage.backends import s3
+from cw_snapshot.storage.backends import http_retries
 from cw_snapshot.storage.backends.s3 import open_s3
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
@@ -88,8 +88,8 @@ def test_a_failed_fetch_is_retried(
     if of_container:
         monkeypatch.setenv("AWS_CONTAINER_CREDENTIALS_FULL_URI", f"{role.url}/keys")
         monkeypatch.setattr(ContainerMetadataFetcher, "SLEEP_TIME", 0)
-    monkeypatch.setattr(s3, "_LONGEST_WAIT", 0.05)
-    monkeypatch.setattr(s3, "_FIRST_CONTACT_TIMEOUT", timedelta(minutes=1))
+    monkeypatch.setattr(http_retries, "_LONGEST_WAIT", 0.05)
+    monkeypatch.setattr(http_retries, "_FIRST_CONTACT_TIMEOUT", timedelta(minutes=1))
     role.refusals = 4
     open_s3(moto.url(place)).check_writable()
     assert role.refusals == 0
@@ -98,7 +98,7 @@ def test_a_failed_fetch_is_retried(
 def test_only_an_address_that_is_known_to_work_gets_all_its_patience(
     moto: Server, role: RoleService, place: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(s3, "_FIRST_CONTACT_TIMEOUT", timedelta(0))
+    monkeypatch.setattr(http_retries, "_FIRST_CONTACT_TIMEOUT", timedelta(0))
     role.refusals = 3
     with pytest.raises(StoreKeysError, match="metadata service") as error:
         open_backend(moto.url(place))
