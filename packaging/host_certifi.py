@@ -1,4 +1,4 @@
-"""The bundle's `certifi`, which botocore asks for authorities: trust those that this machine trusts."""
+"""The bundle's `certifi`, which the clients ask for authorities: trust those that this machine trusts."""
 
 import os
 from pathlib import Path

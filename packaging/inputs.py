@@ -127,7 +127,8 @@ def install_wheels(arch: str, site: Path) -> None:
 
 def relock() -> None:
     """Pin the newest versions of everything but the tools."""
-    options = ["--extra=crc64", "--generate-hashes", "--no-header", "--no-annotate", *_wheels_for("x86_64")]
+    extras = ["--extra=azure", "--extra=crc64", "--extra=gcs"]
+    options = [*extras, "--generate-hashes", "--no-header", "--no-annotate", *_wheels_for("x86_64")]
     wheels = run("uv", "pip", "compile", *options, SOURCE / "pyproject.toml", "-", input="tzdata")
     write(LOCKS / "python.txt", wheels.replace(" \\\n   ", ""))
     for arch in DEBIAN_ARCH:

@@ -82,6 +82,9 @@ def _python(arch: str, root: Path) -> None:
         shutil.rmtree(folder, ignore_errors=True)
     for file in [*site.glob("*.dist-info/RECORD"), *site.glob(".lock")]:
         file.unlink()
+    # requests brings the real certifi, which would hide ours and distrust a site's own authorities.
+    for folder in list(site.glob("certifi*")):
+        shutil.rmtree(folder)
     write(site / "certifi.py", (HERE / "host_certifi.py").read_bytes())
     # The interpreter's DT_RPATH names lib/. It applies to all that it loads, ahead of LD_LIBRARY_PATH.
     for library in linking.closure(linking.binaries(root), sorted(conda.glob("*/lib"))):

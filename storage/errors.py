@@ -403,7 +403,8 @@ class SameRepositoryError(CwError):
 class UnsupportedUrlError(CwError):
     """The repository address {url} is not supported: {what}.
 
-    Fix: give a path to a directory, or `s3://BUCKET/PREFIX?endpoint=URL`, see docs/guides/repositories.md.
+    Fix: give a path to a directory, `s3://BUCKET/PREFIX?endpoint=URL`, `gs://BUCKET/PREFIX` or
+    `az://CONTAINER/PREFIX?account=NAME`, see docs/reference/stores.md.
     """
 
     code = "unsupported-url"

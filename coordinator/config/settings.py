@@ -216,7 +216,7 @@ class Settings:
     state_dir: Path = Path("/var/lib/cw-snapshot")
     """The folder for the records of jobs and operations, and for logs; mode 0700."""
     repository: str | None = None
-    """Where snapshots are stored: a path, or an s3:// URL."""
+    """Where snapshots are stored: a path, or an s3://, gs:// or az:// URL."""
     passphrase_file: Path | None = None
     """File with a passphrase of an encrypted repository."""
     key_file: Path | None = None

@@ -53,6 +53,7 @@ _RULES: tuple[tuple[str, re.Pattern[str]], ...] = (
             r"(?<![\w-])(?P<secret>(?:gh[pousr]_|github_pat_|glpat-|hf_|sk-|xox[a-z]-|AIza)[\w-]{16,})"
         ),
     ),
+    ("token", re.compile(r"(?<![\w-])(?P<secret>ya29\.[\w.-]{16,}|GOOG[A-Z0-9]{20,})")),
     ("token", re.compile(r"(?<![\w-])(?P<secret>eyJ[\w-]{8,}\.[\w-]{8,}\.[\w-]*)")),
     ("token", _rule(r"\b(?:Bearer|Basic)\s{1,8}(?P<secret>[\w.~+/=-]{6,})")),
     # The scheme and what follows it.

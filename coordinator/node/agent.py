@@ -22,7 +22,6 @@ import grpc
 
 from cw_snapshot._certificates import COORDINATOR
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.dataplane.page_workers.process import backend_modules
 from cw_snapshot.coordinator.host import caller_context, runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.host.logs.operation_id import set_thread_operation
@@ -71,6 +70,7 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.network import netns
 from cw_snapshot.snapshot.network.translation import old_addresses, remembered
 from cw_snapshot.snapshot.process.attributes.inherited import InheritedSettings
+from cw_snapshot.storage.backends.urls import backend_modules
 
 _log = logging.getLogger(__name__)
 _WORKER = ("-I", "-m", "cw_snapshot.coordinator.node.worker")

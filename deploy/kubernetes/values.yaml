@@ -50,7 +50,7 @@ runtimeClassName: null
 imagePullSecrets: []
 imagePullPolicy: ""
 serviceAccount:
-  # Such as a cloud role for the repository. A change replaces the agents' pods.
+  # Such as a cloud role or workload identity for the repository (docs/reference/stores.md). A change replaces the agents' pods.
   annotations: {}
 podAnnotations: {}
 podLabels: {}
@@ -67,6 +67,6 @@ updateStrategy: {}
 # Replaces their requests. Set no limits: a throttled or killed take keeps its job paused.
 resources: {}
 extraEnv: []
-# Such as the shared folder of a repository that is not in S3.
+# Such as the shared folder of a repository that is not in a bucket.
 extraVolumes: []
 extraVolumeMounts: []

@@ -1,5 +1,5 @@
-"""Backends: where a repository's objects are kept, in a directory or an S3 bucket.
+"""Backends: where a repository's objects are kept, in a directory, in S3, or in another cloud's store.
 
-Start with `backend.py`, the interface that both implement. `urls.py` chooses a backend for an address, and
+Start with `backend.py`, the interface that all implement. `urls.py` chooses a backend for an address, and
 `layout.py` names the objects.
 """

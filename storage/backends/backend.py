@@ -80,7 +80,7 @@ class StoredObject:
 
 
 class Backend(ABC):
-    """A store of named objects: a directory or an S3 bucket. Every write is atomic and durable, and every
+    """A store of named objects: a directory or a bucket. Every write is atomic and durable, and every
     method is thread-safe. The module's docstring has the whole contract.
     """
 

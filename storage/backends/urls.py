@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+from importlib import import_module
 from pathlib import Path
 
 from cw_snapshot._system.given_path import given_path
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import Backend
+from cw_snapshot.storage.backends.clouds.address import parse_cloud
 from cw_snapshot.storage.backends.directory import DirectoryBackend
 from cw_snapshot.storage.errors import UnsupportedUrlError
 
@@ -18,6 +20,14 @@ files, `lost+found`, and what an interrupted `repo init` leaves. Any other file 
 """
 _SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://", re.ASCII)
 _OLDEST_BOTO3 = (1, 36)
+_MODULES = {
+    "s3": "cw_snapshot.storage.backends.s3",
+    "gs": "cw_snapshot.storage.backends.clouds.google_client",
+    "az": "cw_snapshot.storage.backends.clouds.azure_client",
+}
+_EXTRAS = {"gs": "gcs", "az": "azure"}
+STORE_VARIABLES = ("AWS_", "AZURE_", "GOOGLE_")
+"""How the environment variables begin in which the stores' libraries find credentials."""
 
 
 class S3PackagesMissingError(CwError):
@@ -28,6 +38,40 @@ class S3PackagesMissingError(CwError):
 
     code = "s3-packages-missing"
     exit_code = ExitCode.USAGE
+
+
+class CloudPackagesMissingError(CwError):
+    """A repository at {scheme}:// needs packages that this Python lacks: {what}.
+
+    Fix: install cw-snapshot or cw-snapshot-torch with its extra `{extra}`, on every node. The bundle has
+    these packages.
+    """
+
+    code = "cloud-packages-missing"
+    exit_code = ExitCode.USAGE
+
+
+def scheme_of(url: str | None) -> str:
+    """Return an address's scheme in lower case, or "" for a path."""
+    scheme = _SCHEME.match(url or "")
+    return scheme[1].lower() if scheme else ""
+
+
+def backend_modules(url: str | None) -> tuple[str, ...]:
+    """Return the slow modules that opening this repository imports, for a worker to import ahead."""
+    scheme = scheme_of(url)
+    return (_MODULES[scheme],) if scheme in _MODULES else ()
+
+
+def _open_cloud(url: str, known_to_work: bool) -> Backend:
+    address = parse_cloud(url)
+    try:
+        client = import_module(_MODULES[address.scheme])
+        from cw_snapshot.storage.backends.clouds.backend import CloudBackend
+    except ImportError as error:
+        extra = _EXTRAS[address.scheme]
+        raise CloudPackagesMissingError(scheme=address.scheme, extra=extra, what=str(error)) from error
+    return CloudBackend(address, client.connect, known_to_work=known_to_work)
 
 
 def _require_s3_packages() -> None:
@@ -53,9 +97,10 @@ def _has_other_files(folder: Path) -> bool:
 
 
 def open_backend(url: str | Path, *, create: bool = False, known_to_work: bool = False) -> Backend:
-    """Return the backend for `url`, a path or `s3://…`. With `create`, make the directory if it is missing.
+    """Return the backend for `url`, a path, `s3://…`, `gs://…` or `az://…`. With `create`, make the
+    directory if it is missing.
 
-    :param known_to_work: the process that started this one has opened the store. So a failure to reach S3,
+    :param known_to_work: the process that started this one has opened the store. So a failure to reach it,
         or to fetch credentials, is taken for an outage and not for a mistake, and is retried for longer.
     :raises UnsupportedUrlError: for any other kind of address.
     """
@@ -76,4 +121,6 @@ def open_backend(url: str | Path, *, create: bool = False, known_to_work: bool =
         from cw_snapshot.storage.backends.s3 import open_s3  # boto3 takes long to import
 
         return open_s3(text, known_to_work=known_to_work)
+    if scheme[1].lower() in _EXTRAS:
+        return _open_cloud(text, known_to_work)
     raise UnsupportedUrlError(url=text.partition("?")[0], what=f"{scheme[1]}:// is not known")

@@ -133,3 +133,11 @@ def test_with_connections_that_stay_open_and_a_followers_folder(
     engine.environment |= {**KEYS, "FOLLOW_INTO": str(engine.folder / "served")}
     repository = start(engine, seaweedfs.url(place), "3:idle")
     restore_each(engine, repository, [(3, take_at(engine, 3))])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", ["google", "azurite"])
+def test_with_a_client_of_another_cloud(engine: Engine, url: str, cloud_keys: dict[str, str]) -> None:
+    engine.environment |= cloud_keys
+    repository = start(engine, url, "3:idle")
+    restore_each(engine, repository, [(3, take_at(engine, 3))])

@@ -1,4 +1,4 @@
-"""What is promised of backends, by S3 servers."""
+"""What is promised of backends, by every server and dialect."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import pytest
 
 from cw_snapshot.storage.backends.backend import Backend
 from cw_snapshot.storage.backends.s3 import open_s3
+from cw_snapshot.storage.backends.urls import open_backend
 from tests.support.s3.servers import Server
 from tests.support.storage.backend_conformance import BackendConformance
 
@@ -39,3 +40,34 @@ class TestRclone(BackendConformance):
     @pytest.fixture
     def backend(self, rclone: Server, place: str) -> Backend:
         return open_s3(rclone.url(place))
+
+
+@pytest.mark.parametrize(
+    "store",
+    [
+        "google",
+        "google_s3",
+        "azure",
+        *(pytest.param(name, marks=pytest.mark.slow) for name in ("minio", "azurite")),
+    ],
+)
+class TestClouds(BackendConformance):
+    RACES = 3
+
+    @pytest.fixture
+    def backend(self, url: str) -> Backend:
+        return open_backend(url)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("store", ["google_emulator"])
+class TestGoogleEmulator(BackendConformance):
+    """It ignores conditions. The stand-in `google` does not."""
+
+    test_put_if_absent_creates_once = None
+    test_put_if_absent_sees_put = None
+    test_put_if_absent_has_one_winner = None
+
+    @pytest.fixture
+    def backend(self, url: str) -> Backend:
+        return open_backend(url)

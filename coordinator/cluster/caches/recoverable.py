@@ -30,7 +30,7 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import REQUEST_THREADS, Backend
-from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.backends.urls import backend_modules, open_backend
 from cw_snapshot.storage.catalog.order import placeholder_commit
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import (
@@ -153,8 +153,9 @@ class _SnapshotSearch:
         members: Collection[str],
     ) -> None:
         self._url, self._job, self._patience = repository_url(settings), job, patience
-        if self._url.startswith("s3://"):
-            import_module("cw_snapshot.storage.backends.s3")  # slow, but not the store's fault
+        for module in backend_modules(self._url):
+            with dropping(ImportError):  # the listing reports it
+                import_module(module)  # slow, but not the store's fault
         self._begun, listing = (
             runtime.monotonic(),
             runtime.in_background(partial(_list_store, self._url, job)),

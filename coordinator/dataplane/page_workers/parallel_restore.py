@@ -19,13 +19,12 @@ from cw_snapshot.coordinator.dataplane.page_workers.process import (
     MOST_THREADS,
     PROCESS_BYTES,
     PageWorker,
-    backend_modules,
     needs_worker,
 )
 from cw_snapshot.coordinator.dataplane.page_workers.restore_task import RestoreTask
 from cw_snapshot.coordinator.dataplane.request_limits import request_limits
 from cw_snapshot.storage.backends.backend import Backend
-from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.backends.urls import backend_modules, open_backend
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import StoppedError
 from cw_snapshot.storage.format.manifest import ManifestRef

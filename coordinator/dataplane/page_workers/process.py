@@ -29,6 +29,7 @@ from cw_snapshot.coordinator.dataplane.page_workers.messages import (
 )
 from cw_snapshot.coordinator.host.logs.setup import log_variables
 from cw_snapshot.errors import CwError, ExitCode
+from cw_snapshot.storage.backends.urls import STORE_VARIABLES
 
 T = TypeVar("T")
 
@@ -64,11 +65,6 @@ def needs_worker(nbytes: int, settings: Settings) -> bool:
     return 0 < settings.page_worker_size <= nbytes
 
 
-def backend_modules(url: str | None) -> tuple[str, ...]:
-    """Return the slow modules that opening this repository imports, for a worker to import ahead."""
-    return ("cw_snapshot.storage.backends.s3",) if (url or "").lower().startswith("s3://") else ()
-
-
 class PageWorker:
     """One worker process. Use it as a context manager. The kernel kills the worker when the thread that
     created it ends. It has no keys or credentials until :meth:`run`.
@@ -83,7 +79,9 @@ class PageWorker:
         from multiprocessing.connection import Connection  # most takes have no worker
 
         self._stream = stream
-        environment = {k: v for k, v in os.environ.items() if not k.startswith(("AWS_", "CW_SNAPSHOT_PASS"))}
+        environment = {
+            k: v for k, v in os.environ.items() if not k.startswith((*STORE_VARIABLES, "CW_SNAPSHOT_PASS"))
+        }
         ours, theirs = socket.socketpair()
         with ours, theirs:
             self._process = subprocess.Popen(
@@ -110,7 +108,7 @@ class PageWorker:
         :param descriptors: those of the task that were opened after the worker's start.
         :raises PageWorkerDiedError: the worker has ended without a result.
         """
-        variables = {k: v for k, v in os.environ.items() if k.startswith("AWS_")}
+        variables = {k: v for k, v in os.environ.items() if k.startswith(STORE_VARIABLES)}
         self._send(Assignment(task, variables, tuple(descriptors)))
         with suppress(ConnectionError), socket.socket(fileno=os.dup(self._connection.fileno())) as link:
             for fd in descriptors:

@@ -6,11 +6,16 @@ from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.storage.backends.urls import scheme_of
 
 NET_KEY = "CWSNAP_NET_KEY"
-_OF_THE_STORE = ("AWS_*", "BOTO_CONFIG")
-"""Matches the environment variables in which boto3 finds S3 credentials (botocore/credentials.py). It is a
-pattern, because new boto3 releases add names.
+_OF_CLOUDS = {
+    "gs": ("GOOGLE_APPLICATION_CREDENTIALS",),
+    "az": ("AZURE_STORAGE_*", "AZURE_CLIENT_*", "AZURE_FEDERATED_TOKEN_FILE", "AZURE_PASSWORD"),
+}
+_OF_THE_STORE = ("AWS_*", "BOTO_CONFIG", *_OF_CLOUDS["gs"], *_OF_CLOUDS["az"])
+"""Matches the environment variables in which the stores' libraries find credentials. There are patterns,
+because new releases of those add names.
 """
 _HARMLESS = (
     "AWS_REGION",
@@ -20,6 +25,13 @@ _HARMLESS = (
     "AWS_BATCH_*",
     "AWS_OFI_*",
 )
+
+
+def of_other_clouds(repository: str | None) -> list[str]:
+    """Return the patterns of Google's and Azure's variables, except for the cloud that `repository` is in.
+    They can't open it, and jobs that read their data from those clouds rely on inheriting them.
+    """
+    return [name for scheme, names in _OF_CLOUDS.items() if scheme != scheme_of(repository) for name in names]
 
 
 def withheld(names: Iterable[str], passed: Sequence[str]) -> list[str]:

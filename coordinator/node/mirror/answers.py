@@ -34,10 +34,11 @@ from cw_snapshot.coordinator.records.jobs.local import JobState, check_name, tre
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.files.contents import on_tmpfs
 from cw_snapshot.snapshot.network.translation import old_addresses
+from cw_snapshot.storage.backends.urls import STORE_VARIABLES
 
 _PROCESS = ("-I", "-m", "cw_snapshot.coordinator.node.mirror.process")
 _SHARED_MEMORY = Path("/dev/shm")
-_SECRET_VARIABLES = ("CW_SNAPSHOT_", "AWS_")
+_SECRET_VARIABLES = ("CW_SNAPSHOT_", *STORE_VARIABLES)
 _RAN = "ran"
 _TEND_EVERY = timedelta(seconds=2)
 _LIVE_FOR = timedelta(minutes=15)

@@ -76,6 +76,8 @@ def print_parts(parts: Mapping[str, list[Finding]], titles: Mapping[str, str]) -
 def doctor_command(context: CommandContext, fix: bool) -> int:
     """Check this machine, the configured repository and cluster, and find leftovers of dead operations.
 
+    It tests the repository's store with a small object, which it deletes again.
+
     For each node of the cluster, doctor checks the name, certificate, version and clock, and the ports to
     other nodes. It also checks that all nodes reach the same repository, and that enough witnesses renew
     each job's lease.
@@ -94,6 +96,7 @@ def doctor_command(context: CommandContext, fix: bool) -> int:
         check_job_leases,
         check_repository,
     )
+    from cw_snapshot.coordinator.diagnostics.store_contract import check_store_contract
     from cw_snapshot.coordinator.node.gpu import doctor as gpu_doctor
     from cw_snapshot.snapshot.preflight.machine.machine_checks import all_checks
 
@@ -104,6 +107,7 @@ def doctor_command(context: CommandContext, fix: bool) -> int:
     else:
         findings += [check_repository(context.settings), *check_cluster(context.settings)]
         findings += outgrown_findings(context.settings)
+        findings += check_store_contract(context.settings)
         findings += check_job_leases(context.settings, fix=fix)
     if os.geteuid() == 0:
         for leftover in find_leftovers():

@@ -292,11 +292,12 @@ def _agents(
 def _note_problems(result: PruneResult, *, versioned: bool) -> None:
     if versioned:
         note(
-            "warning: the bucket keeps deleted objects as old versions (versioning or object lock). Their "
-            "space is freed when a lifecycle rule expires noncurrent versions, and their retention is over"
+            "warning: the bucket keeps deleted objects as old versions (versioning, object lock or soft "
+            "delete). Their space is freed when a lifecycle rule expires noncurrent versions, and their "
+            "retention is over"
         )
     if result.retained:
-        note(f"{result.retained} objects are retained: the file system or S3 server refuses to delete them")
+        note(f"{result.retained} objects are retained: the file system or server refuses to delete them")
     if result.full:
         note(f"{result.full.message} Not everything could be marked for deletion or copied: prune again")
     if result.interrupted:

@@ -35,7 +35,7 @@ def init_repository(
     passphrase: str | None = None,
     alone: bool = False,
 ) -> None:
-    """Create a repository at a path or an `s3://` address, unless a repository is there already.
+    """Create a repository at a path or a bucket's address, unless a repository is there already.
 
     Any number of ranks may call this at the same time, with or without a process group. If a file system may
     be missing, call this once by hand instead: a script would create an empty repository below the mount

@@ -1,10 +1,12 @@
-"""S3 servers on loopback, each a process of its own that ends with the test run."""
+"""Object stores on loopback, each a process of its own that ends with the test run."""
 
 from __future__ import annotations
 
+import fcntl
 import http.client
 import os
 import random
+import shutil
 import signal
 import socket
 import subprocess
@@ -145,6 +147,73 @@ def rclone(folder: Path) -> Server:
     command = [
         str(_BIN / "rclone"), "serve", "s3", str(folder / "data"), "--addr", f"{LOOPBACK}:{port}",
         "--auth-key", ",".join(KEYS.values()), "--vfs-cache-mode", "off", "--config", "/dev/null",
+    ]  # fmt: skip
+    return Server(command, LOOPBACK, port, "/", folder / "log", has_bucket=True)
+
+
+def _installed(name: str, command: list[str]) -> Path:
+    """Run an installer that takes `--prefix`, once for all workers and clones, and return its folder."""
+    folder = Path.home() / ".cache/cw-snapshot" / name
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    with (folder.parent / f"{name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not (folder / "complete").exists():
+            shutil.rmtree(folder, ignore_errors=True)
+            subprocess.run([*command, "--prefix", folder], check=True)
+            (folder / "complete").touch()
+    return folder
+
+
+def _from_conda(package: str) -> Path:
+    command = [
+        "micromamba",
+        "create",
+        "--yes",
+        "--quiet",
+        "--override-channels",
+        "-c",
+        "conda-forge",
+        package,
+    ]
+    return _installed(package.replace("=", "-"), command) / "bin"
+
+
+def minio(folder: Path) -> Server:
+    """A real one, from conda-forge. It neither looks for updates nor reports home."""
+    (port,) = free_ports(1)
+    command = [
+        str(_from_conda("minio-server=2025.01.20") / "minio"), "server", str(folder / "data"),
+        "--address", f"{LOOPBACK}:{port}", "--certs-dir", str(folder / "certificates"),
+    ]  # fmt: skip
+    environment = {
+        "MINIO_ROOT_USER": KEYS["AWS_ACCESS_KEY_ID"],
+        "MINIO_ROOT_PASSWORD": KEYS["AWS_SECRET_ACCESS_KEY"],
+        "MINIO_UPDATE": "off",
+        "MINIO_BROWSER": "off",
+        "MINIO_CALLHOME_ENABLE": "off",
+    }
+    return Server(command, LOOPBACK, port, "/minio/health/cluster", folder / "log", environment)
+
+
+def azurite(folder: Path, account: str, key: str) -> Server:
+    """Microsoft's emulator of Azure Blob Storage, from npm, without telemetry. It has no container yet."""
+    (port,) = free_ports(1)
+    with_node = ["env", f"PATH={_from_conda('nodejs=22')}:{os.environ['PATH']}"]
+    install = [*with_node, "npm", "install", "--no-audit", "--no-fund", "--ignore-scripts", "azurite@3.37.0"]
+    command = [
+        *with_node, str(_installed("azurite-3.37.0", install) / "node_modules/.bin/azurite-blob"),
+        "--blobHost", LOOPBACK, "--blobPort", str(port), "--inMemoryPersistence", "--disableTelemetry",
+    ]  # fmt: skip
+    environment = {"AZURITE_ACCOUNTS": f"{account}:{key}"}
+    return Server(command, LOOPBACK, port, "/", folder / "log", environment, has_bucket=True)
+
+
+def google_emulator(folder: Path) -> Server:
+    """An emulator of Google's JSON API. It ignores conditions and tokens, and lists in a single page."""
+    (port,) = free_ports(1)
+    command = [
+        str(_BIN / "gcp-storage-emulator"), "--data-dir", str(folder), "start", "--host", LOOPBACK,
+        "--port", str(port), "--default-bucket", BUCKET, "--no-store-on-disk",
     ]  # fmt: skip
     return Server(command, LOOPBACK, port, "/", folder / "log", has_bucket=True)
 

@@ -283,7 +283,10 @@ def settings_options(*names: str) -> Decorator:
     option = partial(click.option, cls=SettingOption)
     known: dict[str, Decorator] = {
         "repository": option(
-            "--repo", "repository", metavar="URL", help="The repository: a path or s3://BUCKET/PREFIX."
+            "--repo",
+            "repository",
+            metavar="URL",
+            help="The repository: a path, or an s3://, gs:// or az:// URL.",
         ),
         "cluster": option(
             "--cluster",

@@ -15,7 +15,7 @@ from cw_snapshot.cli.base.command import CommandContext, absolute, note
 from cw_snapshot.cli.base.nodes_option import NodeNames
 from cw_snapshot.coordinator.config.settings import parse_duration, parse_variables
 from cw_snapshot.coordinator.host import caller_context, slurm_allocation
-from cw_snapshot.coordinator.node.jobs.secret_variables import withheld
+from cw_snapshot.coordinator.node.jobs.secret_variables import of_other_clouds, withheld
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, caller_environment
 from cw_snapshot.coordinator.node.jobs.stdin import input_of
 from cw_snapshot.coordinator.protocol.messages.mirror import parse_mirror_option, with_mirror
@@ -171,7 +171,7 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
             folder=absolute(folder),
             gpu=gpu,
             stdin=input_of(),
-            pass_env=passed,
+            pass_env=(*passed, *of_other_clouds(context.settings.repository)),
             hide_gap="" if hide_gap is None else parse_names(hide_gap),
             lease=None if lease is None else _parse_lease(lease, on_nodes=others["nodes"] is not None),
             strict=context.settings.strict_start,
@@ -228,7 +228,7 @@ def print_start_notes(request: StartRequest, *, on_nodes: bool) -> None:
         note(
             f"note: job {request.job} does not get {', '.join(dropped)}, which may hold the "
             "repository's credentials. If the job needs these variables, give --pass-env NAME or "
-            "--pass-env 'AWS_*'"
+            f"--pass-env '{dropped[0].partition('_')[0]}_*'"
         )
     if odd := slurm_allocation.malformed_variables(caller_environment()):
         note(
