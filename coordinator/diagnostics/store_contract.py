@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 from collections.abc import Iterator
 
@@ -27,11 +28,14 @@ def check_store_contract(settings: Settings) -> list[Finding]:
             return []
     except (CwError, OSError):  # `check_repository` reports it
         return []
-    return contract_findings(backend)
+    return contract_findings(backend, must_write=os.geteuid() == 0)
 
 
-def contract_findings(backend: Backend) -> list[Finding]:
-    """Write, read, list and delete an object below `probes/`. A prune removes it if we can't."""
+def contract_findings(backend: Backend, *, must_write: bool = True) -> list[Finding]:
+    """Write, read, list and delete an object below `probes/`. A prune removes it if we can't.
+
+    :param must_write: False for a user who takes no snapshots, and for whom reading is enough.
+    """
     name = f"{layout.PROBES}{secrets.token_hex(8)}"
     findings: list[Finding] = []
     tested = "writes, conditions, ranges and listings"
@@ -44,6 +48,10 @@ def contract_findings(backend: Backend) -> list[Finding]:
             tested += "; these credentials may not delete"
     except CwError as error:
         only_reads = isinstance(error, (StoreNotPermittedError, StoreReadOnlyError))
+        if only_reads and not must_write:
+            return [
+                Finding(_CODE, Severity.OK, "you may not write to the repository; root can test its store")
+            ]
         severity = Severity.WARNING if only_reads else Severity.REFUSAL
         what = f"the test of the repository's store did not finish. {error.message}"
         findings.append(Finding(_CODE, severity, what, "; ".join(error.evidence), error.fix))
