@@ -115,7 +115,7 @@ def open_backend(url: str | Path, *, create: bool = False, known_to_work: bool =
             raise UnsupportedUrlError(url=text, what=str(error)) from error
         if create and _has_other_files(folder):
             raise UnsupportedUrlError(url=text, what="the folder holds other files")
-        return DirectoryBackend(folder, create=create)
+        return DirectoryBackend(folder, create=create, known_to_work=known_to_work)
     if scheme[1].lower() == "s3":
         _require_s3_packages()
         from cw_snapshot.storage.backends.s3 import open_s3  # boto3 takes long to import

@@ -13,7 +13,7 @@ miss both the old and the new object.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -52,8 +52,7 @@ def merge_indexes(repository: Repository, gone: Collection[str]) -> MergeResult:
     for key in sizes:
         with suppress(ObjectMissingError):  # another prune was faster
             content[key] = [pack.digest for pack in repository.read_index(key)]
-    # An upgrade since this prune's scan. Its fence must stay, and folders keep their own objects.
-    if not repository.config.large and any("/" in key or not packs for key, packs in content.items()):
+    if _was_upgraded_meanwhile(repository, content):  # its fence must stay, and folders keep their objects
         return MergeResult()
     times = Counter(pack for packs in content.values() for pack in packs)
     rewritten = [
@@ -69,6 +68,13 @@ def merge_indexes(repository: Repository, gone: Collection[str]) -> MergeResult:
             repository.backend.delete(layout.index_name(key))
             removed += 1
     return MergeResult(written, removed)
+
+
+def _was_upgraded_meanwhile(repository: Repository, packs_by_index: Mapping[str, Collection[str]]) -> bool:
+    """Return whether a repository that we opened as an ordinary one has a folder's index, or a fence."""
+    if repository.config.large:
+        return False
+    return any("/" in key or not packs for key, packs in packs_by_index.items())
 
 
 def _write(repository: Repository, keys: list[str], gone: Collection[str]) -> int:
