@@ -200,6 +200,7 @@ def pause(max_pause: timedelta, *, stop: bool) -> timedelta:
 def take_phases(max_pause: timedelta, *, gpu: bool = False) -> dict[Phase, timedelta]:
     """Return how long the coordinator waits for all nodes to finish each phase of a take.
 
+    The pause has one budget, which any phase may use up: among thousands of nodes, some vote is always late.
     A node aborts by itself when its tree has been paused for `max_pause`, so waiting longer would gain
     nothing.
     """
@@ -211,10 +212,10 @@ def take_phases(max_pause: timedelta, *, gpu: bool = False) -> dict[Phase, timed
         Phase.LOCK: GPU,
         Phase.HOLD: GPU,
         Phase.OPEN: 2 * OPEN if gpu else PLAN,  # without GPUs there is no phase PLAN, and this does its work
-        Phase.STOP: STOP_TRY * (2 * STOP_TRIES) + NETWORK,
+        Phase.STOP: max(max_pause, STOP_TRY * (2 * STOP_TRIES)) + NETWORK,
         Phase.SKELETON: max_pause + NETWORK,
         Phase.SHADOW: max_pause + NETWORK,
-        Phase.GO: GO + NETWORK + (GPU if gpu else timedelta()),
+        Phase.GO: max(max_pause, GO) + NETWORK + (GPU if gpu else timedelta()),
         Phase.RELEASE: GPU,
         Phase.PAGES: PAGES,
         Phase.UPLOAD: PAGES,

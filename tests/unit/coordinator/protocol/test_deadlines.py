@@ -35,3 +35,9 @@ def test_the_first_phase_of_a_take_has_time_to_ask_for_the_packs_of_a_large_grou
     asking = 8 * 19_000 * timedelta(milliseconds=20) / 32  # the hints of 8 nodes of 640 GB, 32 at a time
     for phases, gpu in ((TAKE, False), (GPU_TAKE, True)):
         assert deadlines.take_phases(timedelta(seconds=5), gpu=gpu)[phases[0]] > 2 * asking
+
+
+def test_any_vote_of_the_pause_may_use_up_its_budget() -> None:
+    for gpu in (False, True):
+        limits = deadlines.take_phases(50 * SECOND, gpu=gpu)
+        assert min(limits.values()) > 50 * SECOND
