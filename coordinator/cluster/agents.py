@@ -150,6 +150,12 @@ class Cluster:
         """Return the host of :meth:`address`, without the brackets of an IPv6 address."""
         return self.address(node).rpartition(":")[0].strip("[]")
 
+    def with_own_connections(self) -> Cluster:
+        """Return the cluster whose `connect` shares nothing (see `kept_connections.py`), so that leaving it
+        ends the caller's streams.
+        """
+        return self
+
     @contextmanager
     def connect(
         self, nodes: Sequence[str], options: Sequence[tuple[str, int]] = ()
@@ -166,10 +172,16 @@ class Cluster:
             )
             for node, at in addresses.items()
         }
+        is_garbage = False
         try:
             yield clients
+        except GeneratorExit:
+            # The collector may run on the event loop, which can't wait for itself. It frees the channels too.
+            is_garbage = True
+            raise
         finally:
-            close_all(clients.values())
+            if not is_garbage:
+                close_all(clients.values())
 
 
 class AgentClient:
@@ -190,6 +202,7 @@ class AgentClient:
     ) -> None:
         self.node = node
         self._known_error = known_error
+        self._was_unreachable = False
         self.address = address
         self.metadata = ((service.WHO, json.dumps(origin() | identify_requester())),)
         # The certificate must be this node's, not just any from the same authority.
@@ -203,6 +216,11 @@ class AgentClient:
     @property
     def channel(self) -> grpc.aio.Channel:
         return self._channels[-1]
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether a call has got no answer, or gRPC waits before it dials again."""
+        return self._was_unreachable or self.channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
 
     async def close(self) -> None:
         for channel in self._channels:
@@ -337,6 +355,7 @@ class AgentClient:
             )
         except grpc.RpcError as error:
             failure = self.error_of(error)
+            self._was_unreachable |= isinstance(failure, NodeUnreachableError)
             _log.debug("call %s to %s has failed: %s", call, self.node, failure.message)
             raise failure from error
 

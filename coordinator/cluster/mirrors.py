@@ -17,7 +17,7 @@ _CLOSE_TIMEOUT = timedelta(seconds=2)
 
 
 def holders_of(nodes: Sequence[str], zones: Mapping[str, str]) -> dict[str, str]:
-    """Return the node that holds each node's versions, given each tree's node.
+    """Return the node that holds each node's versions and its cache's second copies, given each tree's node.
 
     The gate places the journals' copies by the same rule. So with equally many ranks on each node, a rank's
     journal and its versions have their copies on the same node, and a second death takes both or neither.

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import asdict, replace
 from datetime import timedelta
 from functools import partial
@@ -25,6 +25,7 @@ from cw_snapshot.coordinator.cluster.caches.replication import Replication
 from cw_snapshot.coordinator.cluster.fencing import trees_of_copy
 from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
 from cw_snapshot.coordinator.cluster.jobs import RunningCheck, refuse_if_running, tree_states
+from cw_snapshot.coordinator.cluster.kept_connections import KeptConnections
 from cw_snapshot.coordinator.cluster.lease_quorum import quorum_of
 from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
@@ -75,6 +76,7 @@ from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
 from cw_snapshot.coordinator.records.operation_records import last_durable_seconds
 from cw_snapshot.coordinator.records.operations.recording import new_operation_id
 from cw_snapshot.coordinator.records.store.interface import HoldLostError
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.legacy.finding_texts import connection_ends
 from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding
@@ -147,7 +149,7 @@ class ClusterExecutor(Executor):
         its node.
         """
         if not self._clients:
-            self._clients = self._held.enter_context(self.cluster.connect(nodes))
+            self._clients = self._held.enter_context(self.cluster.with_own_connections().connect(nodes))
             self._held.callback(setattr, self, "_clients", {})
             self._facts = answers_of(ask_all({n: partial(c.describe, job) for n, c in self._clients.items()}))
         return self._facts
@@ -245,7 +247,7 @@ class ClusterExecutor(Executor):
         The agent would refuse too, but gRPC may lose its reason when a stream ends while we write to it.
         """
         if old := [node for node in dict.fromkeys(nodes) if self._facts[node].protocol < wanted]:
-            facts, evidence = self._facts[old[0]], [f"too old: {', '.join(old)}"]
+            facts, evidence = self._facts[old[0]], [f"too old: {nodes_text(old)}"]
             raise NewerProtocolError(
                 wanted=wanted, node=old[0], version=facts.version, known=facts.protocol, evidence=evidence
             )
@@ -299,7 +301,8 @@ class ClusterExecutor(Executor):
         assert self.op is not None
         if not any(facts.cache for facts in self.connect(self.op.job, self.nodes).values()):
             return None
-        return Replication(self.cluster, self.settings, self.op, self.nodes, repository)
+        kept = self._held.enter_context(closing(KeptConnections()))
+        return Replication(kept.serving(self.cluster), self.settings, self.op, self.nodes, repository)
 
     def _node_addresses(self) -> set[str]:
         return {
@@ -335,6 +338,9 @@ class ClusterExecutor(Executor):
         findings = without_inner_connections(findings, known.former_addresses)
         ports = {f"{address}:{port}": to for kind, address, port, to in known.redirects if kind == "tcp"}
         return without_inner_connections(findings, ports) if ports else findings
+
+    def record_size(self, job: str) -> int:
+        return len(json.dumps(asdict(self.job(job)), separators=(",", ":")))
 
     def commit_summary(self, report: TakeReport) -> tuple[int, CommitSummary]:
         job = self.job(report.job)

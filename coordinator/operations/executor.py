@@ -260,6 +260,10 @@ class Executor(ABC):
         empty if there is none.
         """
 
+    def record_size(self, job: str) -> int:
+        """Return the bytes that the record of a job on nodes adds to a commit."""
+        return 0
+
     def claims_in_groups(self, job: str) -> bool:
         """Return whether the job's trees answer each other's claims. If not, the coordinator does."""
         return False

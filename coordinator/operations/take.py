@@ -178,7 +178,7 @@ def _take(
     def check_commit_size() -> None:
         opened = [one["record"] for one in driver.result.results(take_messages.OPEN).values()]
         prepared = [one.get("record") for one in driver.result.results(take_messages.PREPARED).values()]
-        refuse_large_commit(opened or prepared)
+        refuse_large_commit(opened or prepared, executor.record_size(request.job))
 
     def before(phase: Phase) -> None:
         if phase in (Phase.CUT, Phase.LOCK, Phase.STOP):  # the first of them begins the pause
@@ -276,11 +276,18 @@ def _previous_tree(last: Commit | None, tree: int, group_number: int | None) -> 
     }
 
 
-def refuse_large_commit(records: Sequence[JobRecordJson | None]) -> None:
-    """Raise `CommitTooLargeError` if a commit has no room for the trees that have these records."""
-    size = len(canonical(summary_of_records(records))) + _COMMIT_BYTES_PER_TREE * len(records)
+def refuse_large_commit(records: Sequence[JobRecordJson | None], job_size: int = 0) -> None:
+    """Raise `CommitTooLargeError` if a commit has no room for the trees that have these records.
+
+    :param job_size: the bytes of the whole job's record, which has its former addresses.
+    """
+    size = job_size + len(canonical(summary_of_records(records))) + _COMMIT_BYTES_PER_TREE * len(records)
     if size > MAX_COMMIT_SIZE:
-        raise CommitTooLargeError(size=-(-size >> 20), trees=len(records), limit=MAX_COMMIT_SIZE >> 20)
+        error = CommitTooLargeError(size=-(-size >> 20), trees=len(records), limit=MAX_COMMIT_SIZE >> 20)
+        if job_size > size / 2:
+            error.evidence.append(f"the job's record has {job_size >> 20} MiB, and grows with each restore")
+            error.fix = "start the job anew from a checkpoint of its own. That forgets its former addresses."
+        raise error
 
 
 def _groups(job: str, executor: Executor, last: Commit | None) -> list[list[int]]:

@@ -5,8 +5,10 @@ place of the lost nodes.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import closing
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.kept_connections import KeptConnections
 from cw_snapshot.coordinator.cluster.loss.proofs import JobKind
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError
@@ -34,7 +36,8 @@ class Recovery:
         progress: ProgressSink,
         log: Callable[[str], None],
     ) -> None:
-        self._command = RecoverCommand(request, settings, cluster, log)
+        self._connections = KeptConnections()
+        self._command = RecoverCommand(request, settings, self._connections.serving(cluster), log)
         self._progress = progress
         self._effects: Effects | None = None
 
@@ -43,6 +46,10 @@ class Recovery:
 
         :raises CwError: the job could not be recovered. It is safe to try again.
         """
+        with closing(self._connections):
+            return self._run()
+
+    def _run(self) -> RecoverReport:
         command = self._command
         if command.request.plan_only:
             command.jobs.require_store(command.job)

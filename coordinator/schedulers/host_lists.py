@@ -6,10 +6,17 @@ coordinator/config/node_lists.py reads that notation.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 _NUMBERED = re.compile(r"([^.]*?)([0-9]{1,9})([^0-9.]*(?:\..*)?)")
 """Splits a name at the last number of its first label."""
+SPELLED_OUT = 8
+"""Up to so many nodes are shown one by one."""
+
+
+def nodes_text(names: Collection[str], separator: str = ", ") -> str:
+    """Return a few names in their order, and many as ranges. That is for reading: ranges lose the order."""
+    return separator.join(names) if len(names) <= SPELLED_OUT else compress(names)
 
 
 def compress(names: Iterable[str]) -> str:

@@ -7,11 +7,10 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
 
-from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of
+from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_at_once
 from cw_snapshot.coordinator.dataplane.cache.pins import CachePin
 from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations
 from cw_snapshot.coordinator.dataplane.cache.shares import HeldShare
-from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import (
@@ -35,30 +34,28 @@ def ask_caches(
     cluster: Cluster, questions: Mapping[str, CacheQuestion], limit: timedelta
 ) -> dict[str, CacheAnswer | CwError]:
     """Send each node's agent the request about its snapshot cache that `questions` has for that node, in
-    parallel. Return the answer or error by node. If a signal interrupts us, the calls are cancelled at once.
+    parallel. Return the answer or error by node.
     """
-
-    def one(node: str) -> CacheAnswer | CwError:
-        try:
-            return clients[node].ask(topics.CACHE, questions[node], limit)
-        except CwError as error:
-            return error
-
-    # Closing the channels cancels the calls, so it comes before the pool waits for its threads.
-    # All at once, because a node may copy for minutes.
-    with runtime.thread_pool(len(questions) or 1) as pool, cluster.connect(list(questions)) as clients:
-        return dict(zip(questions, pool.map(one, questions), strict=True))
+    with cluster.connect(list(questions)) as clients:
+        # All at once, because a node may copy for minutes.
+        return ask_at_once(
+            {node: client.ask_async(topics.CACHE, questions[node], limit) for node, client in clients.items()}
+        )
 
 
 @dataclass(frozen=True, slots=True)
 class EntryOnNodes:
-    """The entry of one take in the nodes' caches. Its methods raise the first error of any node."""
+    """The entry of one take in the nodes' caches."""
 
     cluster: Cluster
     job: str
     name: str
     store: str
     """The repository's path or URL."""
+    left_out: dict[str, str] | None = None
+    """If given, a node that fails is noted here with its reason, and is not asked again. Otherwise the
+    methods raise the first error of any node.
+    """
 
     def put(self, node: str, name: str, data: Bytes) -> None:
         """Add one object to the entry on `node`."""
@@ -96,7 +93,13 @@ class EntryOnNodes:
         )
 
     def _ask(self, questions: Mapping[str, CacheQuestion]) -> None:
-        answers_of(ask_caches(self.cluster, questions, deadlines.PAGES))
+        if self.left_out is None:
+            answers_of(ask_caches(self.cluster, questions, deadlines.PAGES))
+            return
+        asked = {node: question for node, question in questions.items() if node not in self.left_out}
+        for node, answer in ask_caches(self.cluster, asked, deadlines.PAGES).items():
+            if isinstance(answer, CwError):
+                self.left_out[node] = " ".join([answer.message, *answer.evidence])
 
 
 @dataclass(slots=True)

@@ -1,7 +1,8 @@
 """Make a take's snapshot recoverable: copy each tree's share (`cache/shares.py`) from its node's cache to
 that of a partner, and pin it on both, which protects it from eviction.
 
-A one-node job's second copy goes to the first of the cluster file's next four nodes that has a cache.
+A one-node job's second copy goes to the first of the cluster file's next four nodes that has a cache. The
+next four in other zones come before those.
 """
 
 from __future__ import annotations
@@ -19,11 +20,12 @@ from cw_snapshot.coordinator.cluster.caches.inventory import (
     ask_caches,
 )
 from cw_snapshot.coordinator.cluster.caches.snapshots import mark_caches_in_use
+from cw_snapshot.coordinator.cluster.mirrors import holders_of
 from cw_snapshot.coordinator.config.open_repository import repository_name, repository_url
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.cache.pins import CachePin, config_and_keys, is_same_repository
 from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations
-from cw_snapshot.coordinator.dataplane.cache.shares import HeldShare, Share, commit_keepers, partners
+from cw_snapshot.coordinator.dataplane.cache.shares import HeldShare, Share, commit_keepers
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError
 from cw_snapshot.coordinator.protocol.messages.take import PagesResult
 from cw_snapshot.coordinator.protocol.messages.topics import (
@@ -31,6 +33,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
     CacheSettle,
 )
 from cw_snapshot.coordinator.records.operations.recording import Operation
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError
 from cw_snapshot.legacy.index_replication import IndexReplication
 from cw_snapshot.storage.catalog.repository import Repository
@@ -38,13 +41,15 @@ from cw_snapshot.storage.format.commit import Commit, encode_commit
 from cw_snapshot.storage.format.index import ChunkIndex
 
 _PARTNERS_ASKED = 4
+_REASONS_SHOWN = 4
 
 
 class Replication:
     """Copies the snapshot of one take between the nodes' caches, so that two nodes have each piece. Create it
     before the pause.
 
-    A problem with the caches never fails the take; the reason is only recorded in `why_not`.
+    A problem with the caches never fails the take; the reason is only recorded in `why_not`. A cache that
+    fails during the take costs only its own copies.
 
     :param everywhere: look for the job's older snapshots on all nodes. A job of one container has no record
         that says where it has been, so its restore could not tell that their caches are out of date.
@@ -63,7 +68,12 @@ class Replication:
         self._cluster, self._settings, self._repository = cluster, settings, repository
         self._job, self.entry = op.job, op.id
         self._nodes = list(dict.fromkeys(nodes))
-        self._pinned = False
+        self._left_out: dict[str, str] = {}
+        """The nodes whose caches have failed, each with its reason. They keep nothing of this take, so that
+        a full one has room for the next.
+        """
+        self._holders: list[str] = []
+        """The nodes that have pinned their part."""
         self._small = config_and_keys(repository.backend)
         mark_caches_in_use(settings)
         others = self._neighbours() if len(self._nodes) == 1 else []
@@ -83,9 +93,9 @@ class Replication:
         the snapshots without a clock.
         """
         self._nodes += [node for node in others if node in inventory.limits][:1]
-        self._partner = partners(self._nodes)
+        self._partner = holders_of(self._nodes, cluster.zones)
         self._know_shares = inventory.older_agents.isdisjoint(self._nodes)
-        self.why_not = self._obstacle(inventory)
+        self.why_not = _summary(self._obstacles(inventory))
         """Why the snapshot won't be cached; empty if it will."""
         if not self.why_not and len(self._nodes) == 1:
             self.why_not = f"no other node offers a cache (asked: {', '.join(others) or 'none'})"
@@ -93,93 +103,137 @@ class Replication:
     def _neighbours(self) -> list[str]:
         ring = list(self._cluster.nodes)
         at = ring.index(self._nodes[0])
-        return [*ring[at + 1 :], *ring[:at]][:_PARTNERS_ASKED]
+        following = [*ring[at + 1 :], *ring[:at]]
+        zone = self._cluster.zones.get(self._nodes[0])
+        elsewhere = [node for node in following if self._cluster.zones.get(node, zone) != zone]
+        return list(dict.fromkeys([*elsewhere[:_PARTNERS_ASKED], *following[:_PARTNERS_ASKED]]))
 
-    def _obstacle(self, inventory: CacheInventory) -> str:
-        return "; ".join(
-            inventory.errors[node].message
+    def _obstacles(self, inventory: CacheInventory) -> dict[str, str]:
+        """Return the nodes whose caches can't be used, each with a reason that names it."""
+        return {
+            node: inventory.errors[node].message
             if node in inventory.errors
             else f"{node} has no cache (`cache_size`)"
             for node in self._nodes
             if node not in inventory.limits
-        )
+        }
 
     def replicate(self, pending: Commit, index: ChunkIndex, trees: Mapping[str, PagesResult]) -> bool:
         """Copy each object of the snapshot to a second node's cache, and mark the snapshot complete there.
-        Call it once all trees are in their own nodes' caches. Return whether that worked.
+        Call it once all trees are in their own nodes' caches. Return whether that worked on all nodes.
 
         :param index: the chunks that the store had before this take, if the take has loaded them.
         :param trees: each participant's result.
         """
-        troubles = [f"{name}: {tree['uncached']}" for name, tree in trees.items() if "uncached" in tree]
-        by_manifest = {tree["manifest"]: tree.get("share", {}) for tree in trees.values()}
-        shares = [by_manifest[tree.digest] for tree in pending.nodes]
+        by_manifest = {tree["manifest"]: tree for tree in trees.values()}
+        results = [by_manifest[tree.digest] for tree in pending.nodes]
+        for tree, result in zip(pending.nodes, results, strict=True):
+            if "uncached" in result:
+                self._left_out[tree.node] = f"{tree.node}: {result['uncached']}"
         try:
-            self.why_not = "; ".join(troubles) or self._replicate(pending, index, shares)
+            self._replicate(pending, index, results)
+            self.why_not = _summary(self._left_out)
         except InterruptedBySignalError:
             raise
         except CwError as error:
             self.why_not = " ".join([error.message, *error.evidence])
-        self._pinned = not self.why_not
-        return self._pinned
+        if self.why_not and self._holders:
+            self.why_not += f" Parts of it are cached on {nodes_text(self._holders)}."
+        return not self.why_not
 
-    def _replicate(self, pending: Commit, index: ChunkIndex, shares: Sequence[Share]) -> str:
+    def _replicate(self, pending: Commit, index: ChunkIndex, results: Sequence[PagesResult]) -> None:
         sealed = b64encode(encode_commit(pending, self._repository.cipher)).decode()
         small = {**self._small, pending.ref.name: sealed}
         pin = CachePin(self._job, pending.snapshot, repository_name(self._settings) or "", {}, small)
         entry = EntryOnNodes(self._cluster, self._job, self.entry, repository_url(self._settings))
-        by_shares = all(shares) and self._know_shares
+        by_shares = self._know_shares and all("share" in result for result in results)
         inventory = CacheInventory(self._cluster, self._nodes, self._job, CALL_TIMEOUT, names=not by_shares)
-        if obstacle := self._obstacle(inventory):
-            return obstacle
-        if not by_shares:
+        self._left_out |= self._obstacles(inventory)
+        if by_shares:
+            entry = replace(entry, left_out=self._left_out)
+            held = self._copy_shares(entry, pending, [result["share"] for result in results], inventory)
+            self._pin_shares(entry, pending, pin, held)
+        elif not self._left_out:  # older agents cache a snapshot whole, or not at all
             known = index if index.packs else self._repository.load_index()
-            return IndexReplication(entry, self._nodes, self._repository, inventory).run(pending, known, pin)
-        self._copy_shares(entry, pending, shares, inventory)
-        held: dict[str, dict[str, Share]] = {node: {} for node in self._nodes}
-        for number, (tree, share) in enumerate(zip(pending.nodes, shares, strict=True)):
-            held[tree.node][str(number)] = held[self._partner[tree.node]][str(number)] = share
-        keepers = commit_keepers(self._nodes)
-        pins = {
-            node: replace(pin, small=small if node in keepers else self._small, shares=own, trees=len(shares))
-            for node, own in held.items()
-        }
-        entry.pin(pins, pending, {})
-        return ""
+            obstacle = IndexReplication(entry, self._nodes, self._repository, inventory).run(
+                pending, known, pin
+            )
+            if obstacle:
+                self._left_out[self._nodes[0]] = obstacle
+            else:
+                self._holders = self._nodes
 
     def _copy_shares(
         self, entry: EntryOnNodes, pending: Commit, shares: Sequence[Share], inventory: CacheInventory
-    ) -> None:
-        """Have each node complete the shares of its trees, and then its partner copy them.
+    ) -> dict[str, dict[str, Share]]:
+        """Have each node complete the shares of its trees, and then its partner copy them. Return the shares
+        that each node then holds, by the number of their tree.
 
         A node lacks the packs that it reused but did not cache. The members of its group may have them, or
         their partners.
         """
+
+        def fill(wanted: Mapping[str, Sequence[HeldShare]]) -> None:
+            nothing = CacheLocations(self._job, {}, {})
+            entry.fill({node: nothing.with_shares(some, inventory.peers) for node, some in wanted.items()})
+
         node_of = {tree.locations: tree.node for tree in pending.nodes}
         own: dict[str, list[HeldShare]] = defaultdict(list)
-        second: dict[str, list[HeldShare]] = defaultdict(list)
         for tree, share in zip(pending.nodes, shares, strict=True):
-            group = [tree.node, *(node_of[peer] for peer in tree.peers)]
-            near = dict.fromkeys([*group, *(self._partner[node] for node in group)])
-            own[tree.node].append(HeldShare(share, list(near)))
-            second[self._partner[tree.node]].append(HeldShare(share, [tree.node]))
-        nothing = CacheLocations(self._job, {}, {})
-        for wanted in (own, second):
-            entry.fill({node: nothing.with_shares(some, inventory.peers) for node, some in wanted.items()})
+            if tree.node not in self._left_out:
+                group = [tree.node, *(node_of[peer] for peer in tree.peers)]
+                near = dict.fromkeys([*group, *(self._partner[node] for node in group)])
+                own[tree.node].append(HeldShare(share, [node for node in near if node in inventory.peers]))
+        fill(own)
+        second: dict[str, list[HeldShare]] = defaultdict(list)
+        held: dict[str, dict[str, Share]] = {node: {} for node in self._nodes}
+        for number, (tree, share) in enumerate(zip(pending.nodes, shares, strict=True)):
+            if tree.node not in self._left_out:
+                partner = self._partner[tree.node]
+                second[partner].append(HeldShare(share, [tree.node]))
+                held[tree.node][str(number)] = share
+                held[partner][str(number)] = share
+        fill(second)
+        return {node: some for node, some in held.items() if some and node not in self._left_out}
+
+    def _pin_shares(
+        self, entry: EntryOnNodes, pending: Commit, pin: CachePin, held: Mapping[str, dict[str, Share]]
+    ) -> None:
+        keepers = commit_keepers(held)
+        if self._cluster.zones:  # all of them may be in one zone
+            keepers += [self._partner[node] for node in keepers]
+        pins = {
+            node: replace(
+                pin, small=pin.small if node in keepers else self._small, shares=own, trees=len(pending.nodes)
+            )
+            for node, own in held.items()
+        }
+        entry.pin(pins, pending, {})
+        self._holders = [node for node in held if node not in self._left_out]
 
     def drop_older(self) -> None:
         """Remove the job's older snapshots from the caches, once this one is recoverable or the job has
         ended.
         """
-        self._update_entries({"remove": self._older})
+        self._update_entries({node: {"remove": self._older} for node in self._caching})
 
     def committed(self) -> None:
-        """Tell the nodes' caches that the new snapshot is durable. If it could not be cached, the job's older
-        cached snapshots stay until their room is needed.
+        """Tell the nodes' caches that the new snapshot is durable. Unless it is cached on all nodes, the
+        job's older cached snapshots stay until their room is needed.
         """
         uncached: CacheChanges = {"remove": [self.entry], "superseded": self._older}
-        self._update_entries({"durable": [self.entry]} if self._pinned else uncached)
+        cached: CacheChanges = {"durable": [self.entry], "superseded": self._older}
+        self._update_entries(dict.fromkeys(self._caching, uncached) | dict.fromkeys(self._holders, cached))
 
-    def _update_entries(self, what: CacheChanges) -> None:
-        question: CacheSettle = {"step": "settle", "job": self._job, **what}
-        ask_caches(self._cluster, dict.fromkeys(self._caching, question), SHORT_TIMEOUT)
+    def _update_entries(self, changes: Mapping[str, CacheChanges]) -> None:
+        questions: dict[str, CacheSettle] = {
+            node: {"step": "settle", "job": self._job, **what} for node, what in changes.items()
+        }
+        ask_caches(self._cluster, questions, SHORT_TIMEOUT)
+
+
+def _summary(reasons: Mapping[str, str]) -> str:
+    """Return the reasons of the first few nodes, and the names of the others."""
+    shown = list(reasons.values())[:_REASONS_SHOWN]
+    others = list(reasons)[_REASONS_SHOWN:]
+    return "; ".join([*shown, f"nor is it cached on {nodes_text(others)}."] if others else shown)

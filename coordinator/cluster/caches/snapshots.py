@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol.messages.topics import CacheSettle
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.owners import of_uid, owner_of_commit
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.errors import IntegrityError, SnapshotAmbiguousError, SnapshotNotFoundError
 
@@ -89,7 +90,7 @@ class CachedSnapshots:
                 return
             self._pinned = list(self._inventory.pinned.values())
             if self._inventory.errors:
-                self.notes.append(f"the caches of {', '.join(self._inventory.errors)} could not be asked")
+                self.notes.append(f"the caches of {nodes_text(self._inventory.errors)} could not be asked")
 
     def recoverable(self, repository: Repository, durable: Collection[SnapshotRef]) -> list[Commit]:
         """Return the repository's snapshots that are complete in the caches and were never committed."""

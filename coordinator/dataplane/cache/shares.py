@@ -7,7 +7,7 @@ names for each tree, however large the tree is, and the agents need no key to th
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -59,12 +59,6 @@ def is_complete(entry: CacheEntry, share: Share, present: Mapping[str, int]) -> 
 def names_for_restore(ref: ManifestRef) -> list[str]:
     """Return one object's name for each share that holds chunks of this tree: its own, and its group's."""
     return [layout.manifest_name(ref.digest), *map(layout.locations_name, ref.peers)]
-
-
-def partners(nodes: Iterable[str]) -> dict[str, str]:
-    """Return the node that keeps the second copy of each node's shares: the next one, in a ring."""
-    ring = list(nodes)
-    return dict(zip(ring, [*ring[1:], *ring[:1]], strict=True))
 
 
 def commit_keepers(nodes: Collection[str]) -> list[str]:

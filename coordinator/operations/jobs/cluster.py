@@ -35,6 +35,7 @@ from cw_snapshot.coordinator.records.operations.abort import (
     abort_takes_and_migrations,
 )
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 if TYPE_CHECKING:
@@ -134,7 +135,7 @@ class ClusterJobHandle(JobHandle):
             )
         document = {"job": job.id, "incarnation": job.incarnation, "nodes": job.nodes}
         document["start_findings"] = job.start_findings
-        return JobReport(document, f"{job.id} runs on {', '.join(job.nodes)}")
+        return JobReport(document, f"{job.id} runs on {nodes_text(job.nodes)}")
 
     def describe(self) -> dict[str, Any]:
         job = self._record()
@@ -182,7 +183,7 @@ class ClusterJobHandle(JobHandle):
         CachedSnapshots(self.environment.settings, self.id).job_stopped()
         nodes = [node for node, _ in trees]
         document = {"job": self.id, "nodes": nodes, "exit_codes": [tree.exit_code for _, tree in trees]}
-        where = ", ".join(dict.fromkeys(nodes)) or "nodes that are assumed dead"
+        where = nodes_text(dict.fromkeys(nodes)) or "nodes that are assumed dead"
         return JobReport(document, f"{self.id} has ended on {where}")
 
     def _fence(self, known: ClusterJob) -> int:
@@ -224,7 +225,9 @@ class ClusterJobHandle(JobHandle):
             if doubt := doubt_about_copy(self._records, job, trees, self._cluster):
                 raise doubt
         if unknown := sorted(set(nodes) - set(job.nodes)):
-            raise UsageError(what=f"job {job.id} runs on {', '.join(job.nodes)}, not on {', '.join(unknown)}")
+            raise UsageError(
+                what=f"job {job.id} runs on {nodes_text(job.nodes)}, not on {', '.join(unknown)}"
+            )
         names, cluster = participant_names(job.nodes), self._cluster
         wanted = [tree for tree, node in enumerate(job.nodes) if not nodes or node in nodes]
         with ExitStack() as stack:

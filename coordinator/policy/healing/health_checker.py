@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.cluster import gpu_nodes, leases, spares
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NoClusterError, ask_all, ask_each
 from cw_snapshot.coordinator.cluster.hook_states import refusing_trees
 from cw_snapshot.coordinator.cluster.jobs import findings_of, record_end
+from cw_snapshot.coordinator.cluster.kept_connections import KeptConnections
 from cw_snapshot.coordinator.cluster.loss.assessment import JobSurvey, JobVerdict, assess
 from cw_snapshot.coordinator.cluster.loss.node_survey import (
     loss_causes,
@@ -121,6 +122,7 @@ class HealthChecker:
         self._jobs = ClusterJobStore.of(settings)
         self._leftovers = CommandLeftovers(self._jobs, self._cluster)
         self._open = ExitStack()
+        self._kept = KeptConnections()
         self._clients: dict[str, AgentClient] = {}
         self._states: dict[int, wire.JobFacts] = {}
         """The state of each tree at the last poll."""
@@ -138,6 +140,10 @@ class HealthChecker:
         if self._settings.cluster is None:
             raise NoClusterError
         return Cluster.load(self._settings.cluster)
+
+    def _own_cluster(self) -> Cluster:
+        """Return the cluster for the regular checks of the job's own nodes, whose connections stay open."""
+        return self._kept.serving(self._cluster())
 
     def find_job(self, job: str) -> ClusterJob | None:
         return self._jobs.find(job)
@@ -166,6 +172,8 @@ class HealthChecker:
         if self._trees:
             self._trees.close()
         self._trees = None
+        self._kept.close()
+        self._kept = KeptConnections()
         self._stop_polling()
 
     def _stop_polling(self) -> None:
@@ -336,7 +344,9 @@ class HealthChecker:
             return SensorReadings.model_validate(client.ask(topics.HEALTH, question))
 
         self._read_at.update(dict.fromkeys(nodes, runtime.monotonic()))
-        with self._cluster().connect(nodes) as clients:
+        # Connections to spares are not kept, or each job would have one to every node.
+        cluster = self._own_cluster() if set(nodes).issubset(listen) else self._cluster()
+        with cluster.connect(nodes) as clients:
             return ask_all({node: partial(read, client) for node, client in clients.items()})
 
     def read_spares(self, named: Sequence[str], rules: MigrateConfig) -> None:
@@ -350,7 +360,7 @@ class HealthChecker:
     def straggler(self, job: ClusterJob) -> Straggler:
         placed = (job.incarnation, job.nodes)
         if self._watch is None or self._watch[0] != placed:
-            self._watch = placed, StragglerMonitor(job, self._cluster())
+            self._watch = placed, StragglerMonitor(job, self._own_cluster())
         return self._watch[1].check()
 
     def rails(self, job: ClusterJob, silent: Collection[str] = ()) -> list[NicUse]:
@@ -361,7 +371,7 @@ class HealthChecker:
         if self._without_rails == (placed := (job.incarnation, job.nodes)):
             return []
         trees = {tree: node for tree, node in enumerate(job.nodes) if node not in silent}
-        with self._cluster().connect(list(trees.values())) as clients:
+        with self._own_cluster().connect(list(trees.values())) as clients:
             answers = ask_all({t: partial(clients[node].links, job.id, t) for t, node in trees.items()})
         found = [
             use

@@ -36,6 +36,7 @@ from cw_snapshot.coordinator.recovery.failure_detector import FailureDetector, N
 from cw_snapshot.coordinator.recovery.reports import RecoverReport, RecoveryTimer
 from cw_snapshot.coordinator.recovery.same_step import has_hook
 from cw_snapshot.coordinator.recovery.snapshot_choice import choose_snapshots, offered_snapshots
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.snapshot.files.restore.comparison import FilesDifferError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.commit import Commit
@@ -322,7 +323,7 @@ class RecoverCommand(Party):
             self.kill(stale)
         record = self.jobs.find(job.id)
         if record and job.incarnation > record.incarnation:
-            where = f"incarnation {job.incarnation} on {', '.join(job.nodes)}"
+            where = f"incarnation {job.incarnation} on {nodes_text(job.nodes)}"
             report.notes.append(
                 f"another machine has restored the job as {where}: take and migrate it from there"
             )

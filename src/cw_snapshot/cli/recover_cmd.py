@@ -16,6 +16,7 @@ from cw_snapshot.cli.base.tables import printable, size_text
 from cw_snapshot.coordinator.config.settings import parse_duration
 from cw_snapshot.coordinator.operations.jobs.lookup import find_job
 from cw_snapshot.coordinator.recovery.wording import LOSS_CAUSES, redone_text
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 
@@ -205,7 +206,7 @@ def _print(report: RecoverReport) -> None:
         why = _STATES[report.state or "running"].format(job=report.job, failed=failed)
         click.echo(f"job {report.job} needs no recovery: {why}")
         return
-    lost = f"lost {', '.join(report.lost_nodes)}" if report.lost_nodes else "was down"
+    lost = f"lost {nodes_text(report.lost_nodes)}" if report.lost_nodes else "was down"
     goes = "goes on" if report.recovered else "would go on"
     click.echo(f"job {report.job} {lost}, and {goes} from {report.snapshot} ({report.level})")
     answering = {node: LOSS_CAUSES[cause] for node, cause in report.causes.items() if cause != "silent"}

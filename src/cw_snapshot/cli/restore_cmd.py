@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -24,6 +24,7 @@ from cw_snapshot.cli.base.parameters import plan_option
 from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.tables import printable, size_text
 from cw_snapshot.coordinator.records.jobs import start_findings
+from cw_snapshot.coordinator.schedulers.host_lists import SPELLED_OUT, compress
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding, label, merge_similar
@@ -108,10 +109,25 @@ def tree_text(tree: Mapping[str, Any]) -> str:
     return f"tree {tree['tree']}: {tree['from']} -> {tree['to']}" + (f" ({moved})" if moved else "")
 
 
+def placement_lines(trees: Sequence[Mapping[str, Any]]) -> list[str]:
+    """Describe where the trees were restored. Of a large job, only those that have moved are named."""
+    if len(trees) <= SPELLED_OUT:
+        return [tree_text(tree) for tree in trees]
+    moved = [tree for tree in trees if tree["from"] != tree["to"]]
+    lines = [tree_text(tree) for tree in moved]
+    if len(moved) > SPELLED_OUT:
+        sources = compress(tree["from"] for tree in moved)
+        targets = compress(tree["to"] for tree in moved)
+        lines = [f"{len(moved)} trees: {sources} -> {targets}; --json has each tree's node"]
+    if len(moved) < len(trees):
+        lines.append(f"on the same node as before: {len(trees) - len(moved)} of {len(trees)} trees")
+    return lines
+
+
 def _print_report(report: RestoreReport, *, contained: bool) -> None:
     runs = f"job {report.job} runs again as incarnation {report.incarnation}"
     if report.in_cluster:
-        click.echo("\n  ".join([f"{report.snapshot}: {runs}", *map(tree_text, report.trees)]))
+        click.echo("\n  ".join([f"{report.snapshot}: {runs}", *placement_lines(report.trees)]))
         return
     facts = report.to_json()
     output = "output in the container's log" if contained else f"log {facts['log']}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import random
 from collections import Counter
@@ -9,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -48,6 +50,9 @@ class SimulatedNodes:
         self.settings = Settings(state_dir=folder, repository=str(self.store), cache_size=1 << 30)
         self.message_bytes: Counter[str] = Counter()
         """The bytes of the requests to each node's cache and of its answers."""
+        self.zones: dict[str, str] = {}
+        self.cache_sizes: dict[str, int] = {}
+        """The nodes whose caches have another size."""
         self.older: set[str] = set()
         """The nodes that answer like agents that know no shares."""
         self._packs, self._takes, self._last = packs, 0, None
@@ -62,7 +67,8 @@ class SimulatedNodes:
         return NodeCache.of(node, self._settings_of(node))
 
     def _settings_of(self, node: str) -> Settings:
-        return replace(self.settings, state_dir=self.settings.state_dir / node)
+        size = self.cache_sizes.get(node, self.settings.cache_size)
+        return replace(self.settings, state_dir=self.settings.state_dir / node, cache_size=size)
 
     def address(self, node: str) -> str:
         return f"{self.host(node)}:1"
@@ -72,9 +78,10 @@ class SimulatedNodes:
 
     @contextmanager
     def connect(self, nodes: Sequence[str]) -> Iterator[dict[str, Any]]:
-        yield {
-            node: SimpleNamespace(ask=lambda _, asked, __, at=node: self._ask(at, asked)) for node in nodes
-        }
+        def ask(node: str, _topic: object, question: Any, _limit: object) -> Any:
+            return asyncio.to_thread(self._ask, node, question)
+
+        yield {node: SimpleNamespace(ask_async=partial(ask, node)) for node in nodes}
 
     def _ask(self, node: str, question: Any) -> Any:
         asked = json.dumps(question)
@@ -113,6 +120,8 @@ class SimulatedNodes:
                         refs.append(writer.finish({}))
                     share = behind.share(refs[-1], writer.needed_packs)
                     results[node] = {"manifest": refs[-1].digest, "share": share}
+                    if behind.troubles:
+                        results[node]["uncached"] = behind.troubles[0]
                     behind.drain(lambda *_: None)
         now = datetime.now(UTC)
         trees, indexes = (

@@ -14,6 +14,7 @@ from cw_snapshot.cli.status_page.texts import LONGEST, figure, span_text, utc_te
 from cw_snapshot.coordinator.admin.status.overview import StatusOverview
 from cw_snapshot.coordinator.admin.status.remote_status import RECENT
 from cw_snapshot.coordinator.admin.status.risk import JobOverview, Risk, RiskLevel, TimelineEvent
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 
 _WINDOWS = (60, 600, 3600, 6 * 3600, 12 * 3600, 86400)
 """The spans that the timelines may cover, in seconds."""
@@ -251,7 +252,7 @@ def _facts(job: JobOverview, now: float) -> Iterator[Html]:
         "Labels": job.labels,
         "Same-step recovery": job.same_step,
         "Mirror": job.mirror,
-        "Nodes": ", ".join(job.nodes),
+        "Nodes": nodes_text(job.nodes),
         "Started": f"{utc_text(job.started)} UTC, incarnation {job.incarnation}" if job.started else "",
         "Verified": f"{span_text(now - stats.verified_at)} ago" if stats.verified_at else "",
         "Drilled": f"{span_text(now - stats.drilled_at)} ago" if stats.drilled_at else "",

@@ -43,3 +43,9 @@ def test_a_small_job_s_records_stay_as_older_releases_read_them() -> None:
 def test_commands_that_all_differ_are_refused() -> None:
     with pytest.raises(CommitTooLargeError, match="2048 trees"):
         refuse_large_commit([{"command": [f"{n}{'x' * 7000}"]} for n in range(NODES)])
+
+
+def test_former_addresses_count_too() -> None:
+    with pytest.raises(CommitTooLargeError) as refused:
+        refuse_large_commit(records(12), job_size=18 << 20)
+    assert "former addresses" in refused.value.fix

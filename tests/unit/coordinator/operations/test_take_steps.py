@@ -66,7 +66,7 @@ def test_no_tree_goes_on_before_the_checks_of_its_dump(parts):
         "[preflight] fit_pause_limit OPEN refuse_large_commit STOP SKELETON "
         "repeat_if_unread check_connections SHADOW"
     )
-    parts.refuse_large_commit.assert_called_once_with([{}])
+    parts.refuse_large_commit.assert_called_once_with([{}], parts.executor.record_size.return_value)
     assert parts.executor.before_phase.mock_calls == parts.tree.run_phase.mock_calls
 
 

@@ -36,6 +36,7 @@ def take_and_stop(tree: Mock, finding_code: str) -> TakeReport:
     executor.op.unwritten = ""
     executor.check_take.return_value = {}
     executor.claims_in_groups.return_value = False
+    executor.record_size.return_value = 0
     executor.replication.return_value = None
     executor.open_transport.return_value = LocalTransport("n1", tree)
     executor.filter_findings = lambda _, findings: findings

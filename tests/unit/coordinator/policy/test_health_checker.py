@@ -31,6 +31,7 @@ def checker(tmp_path, monkeypatch, agents):
         return MagicMock(__enter__=lambda _: {node: agents[node] for node in nodes})
 
     monkeypatch.setattr(HealthChecker, "_cluster", lambda _: Mock(nodes=agents, connect=connect))
+    monkeypatch.setattr(HealthChecker, "_own_cluster", HealthChecker._cluster)
     return HealthChecker(Settings(state_dir=tmp_path), {})
 
 

@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.cluster.caches.snapshots import CachedSnapshots
 from cw_snapshot.coordinator.dataplane.cache.shares import commit_keepers
 from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.format.commit import Commit
+from cw_snapshot.storage.format.index import ChunkIndex
 from tests.support.coordinator.simulated import SimulatedNodes
 
 
@@ -52,6 +53,43 @@ def test_any_one_node_may_die_with_the_store(nodes: SimulatedNodes, older: set[s
             assert [one.commit.snapshot for one in found.snapshots] == [pending.snapshot]
             assert nodes.restore(found, tree, "spare") == {"peers"}
             assert "cache" in nodes.restore(found, (tree + 1) % 10, nodes.nodes[(tree + 1) % 10])
+
+
+@pytest.mark.parametrize(("size", "source"), [(1000, "store"), (16_000, "peers")], ids=["own", "copy"])
+def test_a_full_cache_costs_only_its_own_copies(nodes: SimulatedNodes, size: int, source: str) -> None:
+    nodes.cache_sizes["n0003"] = size
+    with nodes.taking() as (replication, pending, results):
+        assert not replication.replicate(pending, ChunkIndex(()), results)
+    assert "The cache is full" in replication.why_not and "n[0000-0002,0004-0009]" in replication.why_not
+    assert nodes.repository.add_commit(pending)
+    replication.committed()
+    assert not nodes.cache("n0003").entries()
+    with nodes.sources(nodes.nodes) as sources:
+        for tree, node in enumerate(nodes.nodes):
+            assert (source if node == "n0003" else "cache") in nodes.restore(sources, tree, node)
+
+
+def test_an_older_snapshot_stays_cached_beside_a_part_of_a_newer_one(nodes: SimulatedNodes) -> None:
+    older = nodes.take()
+    nodes.cache_sizes["n0003"] = 1000
+    with nodes.taking() as (replication, pending, results):
+        assert not replication.replicate(pending, ChunkIndex(()), results)
+    assert nodes.repository.add_commit(pending)
+    replication.committed()
+    shutil.rmtree(nodes.store)
+    with nodes.sources(nodes.nodes) as sources:
+        assert [offered.commit.snapshot for offered in sources.snapshots] == [older.snapshot]
+        assert sources.outdated
+
+
+@pytest.mark.parametrize("zones", ["aaaaabbbbb", "abcabcabca"])
+def test_a_whole_zone_may_die_with_the_store(nodes: SimulatedNodes, zones: str) -> None:
+    nodes.zones = dict(zip(nodes.nodes, zones, strict=True))
+    nodes.take()
+    shutil.rmtree(nodes.store)
+    for dead in set(zones):
+        with nodes.sources([node for node, zone in nodes.zones.items() if zone != dead]) as sources:
+            assert all(nodes.restore(sources, tree, "spare") == {"peers"} for tree in range(10))
 
 
 def test_slow_agents_are_waited_for_if_the_store_is_away(nodes: SimulatedNodes) -> None:
