@@ -151,7 +151,7 @@ class Cluster:
         return self.address(node).rpartition(":")[0].strip("[]")
 
     def with_own_connections(self) -> Cluster:
-        """Return the cluster whose `connect` shares nothing (see `kept_connections.py`), so that leaving it
+        """Return the cluster whose `connect` shares nothing (see `connections/kept.py`), so that leaving it
         ends the caller's streams.
         """
         return self

@@ -7,8 +7,8 @@ from collections.abc import Collection, Sequence
 from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, ask_all, is_too_old
+from cw_snapshot.coordinator.cluster.connections.reachability import skipping_unreachable
 from cw_snapshot.coordinator.cluster.lease_quorum import ask_witness
-from cw_snapshot.coordinator.cluster.reachability import skipping_unreachable
 from cw_snapshot.coordinator.node.lease_witness import renewals_json
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import RenewalsJson, RenewalsQuestion

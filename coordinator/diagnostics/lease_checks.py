@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.connections.reachability import without_asking
 from cw_snapshot.coordinator.cluster.leases import send_missed_lease
-from cw_snapshot.coordinator.cluster.reachability import without_asking
 from cw_snapshot.coordinator.diagnostics.witness_health import WitnessHealth, check_witnesses, endangered_jobs
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob

@@ -22,10 +22,10 @@ from cw_snapshot.coordinator.cluster.agents import (
     ask_each,
 )
 from cw_snapshot.coordinator.cluster.caches.replication import Replication
+from cw_snapshot.coordinator.cluster.connections.kept import KeptConnections
 from cw_snapshot.coordinator.cluster.fencing import trees_of_copy
 from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
 from cw_snapshot.coordinator.cluster.jobs import RunningCheck, refuse_if_running, tree_states
-from cw_snapshot.coordinator.cluster.kept_connections import KeptConnections
 from cw_snapshot.coordinator.cluster.lease_quorum import quorum_of
 from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import closing
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
-from cw_snapshot.coordinator.cluster.kept_connections import KeptConnections
+from cw_snapshot.coordinator.cluster.connections.kept import KeptConnections
 from cw_snapshot.coordinator.cluster.loss.proofs import JobKind
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError

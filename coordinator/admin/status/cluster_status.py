@@ -20,11 +20,11 @@ from cw_snapshot.coordinator.admin.status.remote_status import JOBS_AT_ONCE, des
 from cw_snapshot.coordinator.admin.status.risk import JobLoss, JobOverview
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError, ask_all
+from cw_snapshot.coordinator.cluster.connections.reachability import for_each_job, without_asking
 from cw_snapshot.coordinator.cluster.hook_states import READY, readiness
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes, findings_of
 from cw_snapshot.coordinator.cluster.loss.assessment import assess
 from cw_snapshot.coordinator.cluster.loss.node_survey import listed_state, survey_of_answers
-from cw_snapshot.coordinator.cluster.reachability import for_each_job, without_asking
 from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.witness_health import witness_warnings

@@ -14,9 +14,9 @@ from functools import partial
 
 from cw_snapshot.coordinator.cluster import gpu_nodes, leases, spares
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NoClusterError, ask_all, ask_each
+from cw_snapshot.coordinator.cluster.connections.kept import KeptConnections
 from cw_snapshot.coordinator.cluster.hook_states import refusing_trees
 from cw_snapshot.coordinator.cluster.jobs import findings_of, record_end
-from cw_snapshot.coordinator.cluster.kept_connections import KeptConnections
 from cw_snapshot.coordinator.cluster.loss.assessment import JobSurvey, JobVerdict, assess
 from cw_snapshot.coordinator.cluster.loss.node_survey import (
     loss_causes,

@@ -171,9 +171,9 @@ def _cluster_jobs(
         return
     # gRPC takes as much memory as all the rest of a runner.
     from cw_snapshot.coordinator.cluster.agents import Cluster
+    from cw_snapshot.coordinator.cluster.connections.reachability import skipping_unreachable
     from cw_snapshot.coordinator.cluster.hook_states import policy_view
     from cw_snapshot.coordinator.cluster.jobs import may_run
-    from cw_snapshot.coordinator.cluster.reachability import skipping_unreachable
     from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 
     cluster, cached = Cluster.load(settings.cluster), takes.not_durable() if takes else ()

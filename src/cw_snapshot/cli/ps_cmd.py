@@ -59,8 +59,8 @@ def _cluster_for(context: CommandContext, jobs: list[ClusterJob]) -> Cluster:
     """Return the cluster in which nothing waits any more for the dead ones among these jobs' nodes and
     witnesses.
     """
+    from cw_snapshot.coordinator.cluster.connections.reachability import skipping_unreachable
     from cw_snapshot.coordinator.cluster.loss.evidence import marked_off
-    from cw_snapshot.coordinator.cluster.reachability import skipping_unreachable
     from cw_snapshot.coordinator.diagnostics.witness_health import witnesses_of
 
     cluster = context.cluster()
@@ -78,7 +78,7 @@ def _ask_all(
     """
     if not known:  # gRPC is slow to import
         return {}, None
-    from cw_snapshot.coordinator.cluster.reachability import for_each_job
+    from cw_snapshot.coordinator.cluster.connections.reachability import for_each_job
 
     try:
         cluster = _cluster_for(context, known)
@@ -174,8 +174,8 @@ def _same_step_states(
     asked = [job for job in jobs if states[job.id] == "running" and wants_same_step(job.labels)]
     if not (asked and cluster):
         return {}
+    from cw_snapshot.coordinator.cluster.connections.reachability import for_each_job
     from cw_snapshot.coordinator.cluster.hook_states import readiness
-    from cw_snapshot.coordinator.cluster.reachability import for_each_job
 
     return for_each_job(asked, lambda job: readiness(job, cluster))
 

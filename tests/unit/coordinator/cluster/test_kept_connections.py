@@ -9,8 +9,8 @@ import grpc
 import pytest
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError
-from cw_snapshot.coordinator.cluster.kept_connections import KeptConnections
-from cw_snapshot.coordinator.cluster.reachability import without_asking
+from cw_snapshot.coordinator.cluster.connections.kept import KeptConnections
+from cw_snapshot.coordinator.cluster.connections.reachability import without_asking
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import service

@@ -1,0 +1,1 @@
+"""Saves a command from dialling the same nodes again and again."""
