@@ -45,7 +45,8 @@ class ConfigDamagedError(IntegrityError):
 class SpareConfigError(IntegrityError):
     """The repository's spare/config {what}. Nothing can be read if `config` is lost as well.
 
-    Fix: copy the repository's object `config` to `spare/config`.
+    Fix: copy the repository's object `config` to `spare/config`. If `repo upgrade` was interrupted, run that
+    again instead.
     """
 
     code = "spare-config"
@@ -393,7 +394,8 @@ class RepositoryExistsError(CwError):
 class SameRepositoryError(CwError):
     """{target} is the repository {source} itself; there is nothing to copy.
 
-    Fix: name another repository with `--to-repo`; `cw-snapshot repo init --repo URL` creates it.
+    Fix: name another repository with `--to-repo`; `cw-snapshot repo init --repo URL` creates it. A copy made
+    with `cp` or `rsync` has the same id, and counts as the same repository.
     """
 
     code = "same-repository"

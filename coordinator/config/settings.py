@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from cw_snapshot._system.given_path import given_path
+from cw_snapshot._system.given_path import given_path, is_mistyped_bucket
 from cw_snapshot.coordinator.config.input_files import SETTINGS, first_errors
 from cw_snapshot.coordinator.host.logs.setup import LEVELS
 from cw_snapshot.coordinator.host.trusted_paths import check_file
@@ -375,6 +375,8 @@ def _optional_path(text: Any) -> Path | None:
 
 def repository_address(text: Any) -> str:
     """Leave a URL unchanged; make a path absolute, for later commands in other folders."""
+    if is_mistyped_bucket(str(text)):  # as typed, so that it is refused when it is opened
+        return str(text)
     return str(text) if not text or "://" in str(text) else str(_absolute(str(text)))
 
 

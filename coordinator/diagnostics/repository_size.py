@@ -1,4 +1,4 @@
-"""Whether a site has outgrown its ordinary repository."""
+"""Whether a site has outgrown its ordinary repository, or has left its upgrade unfinished."""
 
 from __future__ import annotations
 
@@ -21,8 +21,19 @@ _JOBS_READ = 256
 
 def outgrown_findings(settings: Settings) -> list[Finding]:
     with suppress(CwError, OSError):  # the check `repository` reports that
-        return list(filter(None, [check_outgrown(open_repository(settings))]))
+        repository = open_repository(settings)
+        finding = check_unfinished_upgrade(repository) or check_outgrown(repository)
+        return [finding] if finding else []
     return []
+
+
+def check_unfinished_upgrade(repository: Repository) -> Finding | None:
+    """Warn if an ordinary repository has a fence. That names no pack, so it is the smallest index object."""
+    sizes = {} if repository.config.large else repository.list_indexes()
+    if not sizes or repository.read_index(min(sizes, key=sizes.__getitem__)):
+        return None
+    what = "`repo upgrade` was interrupted, so the repository can't be pruned"
+    return Finding("repository-upgrading", Severity.WARNING, what, fix="run `cw-snapshot repo upgrade` again")
 
 
 def check_outgrown(repository: Repository) -> Finding | None:

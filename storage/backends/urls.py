@@ -6,7 +6,7 @@ import re
 from importlib import import_module
 from pathlib import Path
 
-from cw_snapshot._system.given_path import given_path
+from cw_snapshot._system.given_path import given_path, is_mistyped_bucket
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import Backend
@@ -113,6 +113,9 @@ def open_backend(url: str | Path, *, create: bool = False, known_to_work: bool =
             folder = given_path(url)
         except ValueError as error:
             raise UnsupportedUrlError(url=text, what=str(error)) from error
+        if is_mistyped_bucket(text):  # snapshots in such a folder would die with their node
+            what = f"write {text[:2]}:// for a bucket, or begin a folder's path with /"
+            raise UnsupportedUrlError(url=text.partition("?")[0].rpartition("@")[2], what=what)
         if create and _has_other_files(folder):
             raise UnsupportedUrlError(url=text, what="the folder holds other files")
         return DirectoryBackend(folder, create=create, known_to_work=known_to_work)

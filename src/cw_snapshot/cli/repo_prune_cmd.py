@@ -102,7 +102,7 @@ def _print(result: PruneResult, options: PruneOptions, *, versioned: bool) -> No
         click.echo("to free the marked data, prune again when the --free-after period has passed")
 
 
-@command("prune", ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
+@command("prune", ExitCode.REFUSED, ExitCode.NOT_FOUND, ExitCode.INTEGRITY, ExitCode.UNREACHABLE)
 @settings_options("repository", "threads", "cluster")
 @_rule_options
 @click.option("--time-zone", metavar="ZONE", default="UTC", help="Time zone for the rules (UTC).")

@@ -27,4 +27,6 @@ def upgrade_command(context: CommandContext) -> None:
     with audit.on_repository(context.settings, "upgrade", repository):
         upgraded = upgrade(repository)
     text = f"{repository.backend.location} is {'now' if upgraded else 'already'} a large repository"
+    if upgraded:
+        text += "\nNext: restart the trainings that save checkpoints there, and run `cw-snapshot repo prune`."
     context.emit("repo-upgrade", {"upgraded": upgraded}, lambda: click.echo(text))

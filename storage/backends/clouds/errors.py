@@ -40,7 +40,7 @@ class CloudDeniedError(StoreDeniedError):
     """The repository {store} denied access: {what}.
 
     Fix: give the identity the role Storage Object User on Google's bucket, or Storage Blob Data Contributor
-    on Azure's container. A firewall or a retention policy of the store can deny access too.
+    on Azure's container. A wrong key or `account=`, a firewall or a retention policy can be the cause too.
     """
 
     code = "cloud-denied"

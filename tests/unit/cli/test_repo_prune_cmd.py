@@ -107,8 +107,8 @@ def test_damage(run: Run, snapshot: str, newer: Commit, repository: Path) -> Non
 @pytest.mark.parametrize(
     ("words", "cause"),
     [
-        (["--folder", "0a"], "repo init --large"),
-        (["--on-agents"], "repo init --large"),
+        (["--folder", "0a"], "repo upgrade"),
+        (["--on-agents"], "repo upgrade"),
         (["--on-agents", "--alone"], "does not go with --alone"),
         (["--folder", "0ab"], "two hexadecimal digits"),
         (["--folder", "0a", "--keep-last", "1"], "does not go with --keep"),

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from cw_snapshot.coordinator.dataplane.cache.pins import config_and_keys, is_same_repository
-from cw_snapshot.coordinator.diagnostics.repository_size import check_outgrown
+from cw_snapshot.coordinator.diagnostics.repository_size import check_outgrown, check_unfinished_upgrade
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import RepositoryUpgradingError
 from cw_snapshot.storage.maintenance.large.upgrade import upgrade
@@ -46,8 +46,10 @@ def test_a_killed_upgrade_is_finished_by_the_next(repository, backend, clock, la
         if name.startswith(last_write):
             raise SystemExit
 
+    assert check_unfinished_upgrade(repository) is None
     with pytest.raises(SystemExit):
         upgrade(over(repository, FaultyBackend(backend, after=die)))
+    assert bool(check_unfinished_upgrade(Repository.open(backend))) == (last_write != "config")
     with pytest.raises(RepositoryUpgradingError):
         run_prune(repository)
     seen, requests = watched(Repository.open(backend))
