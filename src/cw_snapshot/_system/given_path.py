@@ -27,4 +27,4 @@ def given_path(text: str | Path) -> Path:
 def is_mistyped_bucket(text: str) -> bool:
     """Return whether a repository's address is like `gs:/bucket`, and no such folder exists."""
     begins = text.lower().startswith(("s3:", "gs:", "az:", "s3//", "gs//", "az//"))
-    return begins and text[2:5] != "://" and not os.path.isdir(text)
+    return begins and text[2:5] != "://" and not os.path.isdir(text)  # noqa: PTH112  # this never raises
