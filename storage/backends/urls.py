@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from importlib import import_module
 from pathlib import Path
 
@@ -12,13 +11,13 @@ from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import Backend
 from cw_snapshot.storage.backends.clouds.address import parse_cloud
 from cw_snapshot.storage.backends.directory import DirectoryBackend
+from cw_snapshot.storage.backends.schemes import SCHEME, scheme_of
 from cw_snapshot.storage.errors import UnsupportedUrlError
 
 _ALLOWED_ENTRIES = (".", "lost+found", "packs", "index", "manifests", "snapshots", "keys", "spare", "probes")
 """Prefixes of the file names that a directory may already contain when a repository is created in it: hidden
 files, `lost+found`, and what an interrupted `repo init` leaves. Any other file makes `repo init` refuse.
 """
-_SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://", re.ASCII)
 _OLDEST_BOTO3 = (1, 36)
 _MODULES = {
     "s3": "cw_snapshot.storage.backends.s3",
@@ -26,8 +25,6 @@ _MODULES = {
     "az": "cw_snapshot.storage.backends.clouds.azure_client",
 }
 _EXTRAS = {"gs": "gcs", "az": "azure"}
-STORE_VARIABLES = ("AWS_", "AZURE_", "GOOGLE_")
-"""How the environment variables begin in which the stores' libraries find credentials."""
 
 
 class S3PackagesMissingError(CwError):
@@ -49,12 +46,6 @@ class CloudPackagesMissingError(CwError):
 
     code = "cloud-packages-missing"
     exit_code = ExitCode.USAGE
-
-
-def scheme_of(url: str | None) -> str:
-    """Return an address's scheme in lower case, or "" for a path."""
-    scheme = _SCHEME.match(url or "")
-    return scheme[1].lower() if scheme else ""
 
 
 def backend_modules(url: str | None) -> tuple[str, ...]:
@@ -107,7 +98,7 @@ def open_backend(url: str | Path, *, create: bool = False, known_to_work: bool =
     text = str(url)
     if not text or "\0" in text:
         raise UnsupportedUrlError(url=repr(text), what="it is no path")
-    scheme = _SCHEME.match(text)
+    scheme = SCHEME.match(text)
     if scheme is None:
         try:
             folder = given_path(url)

@@ -29,7 +29,7 @@ from cw_snapshot.coordinator.dataplane.page_workers.messages import (
 )
 from cw_snapshot.coordinator.host.logs.setup import log_variables
 from cw_snapshot.errors import CwError, ExitCode
-from cw_snapshot.storage.backends.urls import STORE_VARIABLES
+from cw_snapshot.storage.backends.schemes import STORE_VARIABLES
 
 T = TypeVar("T")
 

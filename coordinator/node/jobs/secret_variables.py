@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
 
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.storage.backends.urls import scheme_of
+from cw_snapshot.storage.backends.schemes import scheme_of
 
 NET_KEY = "CWSNAP_NET_KEY"
 _OF_CLOUDS = {

@@ -34,7 +34,7 @@ from cw_snapshot.coordinator.records.jobs.local import JobState, check_name, tre
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.files.contents import on_tmpfs
 from cw_snapshot.snapshot.network.translation import old_addresses
-from cw_snapshot.storage.backends.urls import STORE_VARIABLES
+from cw_snapshot.storage.backends.schemes import STORE_VARIABLES
 
 _PROCESS = ("-I", "-m", "cw_snapshot.coordinator.node.mirror.process")
 _SHARED_MEMORY = Path("/dev/shm")

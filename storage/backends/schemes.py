@@ -1,0 +1,15 @@
+"""What an address's scheme says about a repository. Quick commands import this, and no backend."""
+
+from __future__ import annotations
+
+import re
+
+SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://", re.ASCII)
+STORE_VARIABLES = ("AWS_", "AZURE_", "GOOGLE_")
+"""How the environment variables begin in which the stores' libraries find credentials."""
+
+
+def scheme_of(url: str | None) -> str:
+    """Return an address's scheme in lower case, or "" for a path."""
+    scheme = SCHEME.match(url or "")
+    return scheme[1].lower() if scheme else ""
