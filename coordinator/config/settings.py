@@ -14,13 +14,14 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from cw_snapshot._system.given_path import given_path, is_mistyped_bucket
+from cw_snapshot._system.given_path import given_path
 from cw_snapshot.coordinator.config.input_files import SETTINGS, first_errors
 from cw_snapshot.coordinator.host.logs.setup import LEVELS
 from cw_snapshot.coordinator.host.trusted_paths import check_file
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.criu.binary import LOG_LEVEL
 from cw_snapshot.snapshot.files.libraries.budget import BUDGET
+from cw_snapshot.storage.backends.schemes import is_mistyped_bucket
 from cw_snapshot.storage.format.compression import Compression
 
 if TYPE_CHECKING:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 
 SCHEME = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*)://", re.ASCII)
@@ -13,3 +14,9 @@ def scheme_of(url: str | None) -> str:
     """Return an address's scheme in lower case, or "" for a path."""
     scheme = SCHEME.match(url or "")
     return scheme[1].lower() if scheme else ""
+
+
+def is_mistyped_bucket(text: str) -> bool:
+    """Return whether a repository's address is like `gs:/bucket`, and no such folder exists."""
+    begins = text.lower().startswith(("s3:", "gs:", "az:", "s3//", "gs//", "az//"))
+    return begins and text[2:5] != "://" and not os.path.isdir(text)  # noqa: PTH112  # this never raises

@@ -5,13 +5,13 @@ from __future__ import annotations
 from importlib import import_module
 from pathlib import Path
 
-from cw_snapshot._system.given_path import given_path, is_mistyped_bucket
+from cw_snapshot._system.given_path import given_path
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import Backend
 from cw_snapshot.storage.backends.clouds.address import parse_cloud
 from cw_snapshot.storage.backends.directory import DirectoryBackend
-from cw_snapshot.storage.backends.schemes import SCHEME, scheme_of
+from cw_snapshot.storage.backends.schemes import SCHEME, is_mistyped_bucket, scheme_of
 from cw_snapshot.storage.errors import UnsupportedUrlError
 
 _ALLOWED_ENTRIES = (".", "lost+found", "packs", "index", "manifests", "snapshots", "keys", "spare", "probes")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 
@@ -22,9 +21,3 @@ def given_path(text: str | Path) -> Path:
         user = text[1:].partition("/")[0]
         why = f"there is no user {user!r}" if user else "this user has no home folder"
         raise ValueError(f"{text!r}: {why}; a file that is called so is ./{text}") from error
-
-
-def is_mistyped_bucket(text: str) -> bool:
-    """Return whether a repository's address is like `gs:/bucket`, and no such folder exists."""
-    begins = text.lower().startswith(("s3:", "gs:", "az:", "s3//", "gs//", "az//"))
-    return begins and text[2:5] != "://" and not os.path.isdir(text)  # noqa: PTH112  # this never raises
