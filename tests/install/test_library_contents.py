@@ -56,6 +56,10 @@ def test_the_library_imports_only_itself_its_dependencies_and_python_3_10() -> N
             allowed |= FRAMEWORKS
         if file.name.startswith("s3") or file.name == "urls.py":
             allowed |= {"boto3", "botocore", "tenacity", "urllib3"}
+        if file.parent.name == "clouds" and file.name.endswith("client.py"):  # the extras gcs and azure
+            allowed |= {"azure", "google", "google_crc32c", "requests"}
+        if file.name == "http_retries.py":  # all three extras
+            allowed |= {"tenacity"}
         names = set(imported(ast.parse(file.read_text(), feature_version=(3, 10))))
         foreign = {name for name in names if not f"{name}.".startswith(own)}
         refused = {name for name in foreign if name.partition(".")[0] not in allowed}
