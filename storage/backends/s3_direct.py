@@ -38,7 +38,7 @@ _AUTHORIZATION = re.compile(r"AWS4-HMAC-SHA256 Credential=.*/([^/]+)/s3/aws4_req
 
 
 @dataclass(frozen=True, slots=True)
-class SignatureWords:
+class SignatureDialect:
     """The words in which Google's version 4 of signatures differs from AWS's."""
 
     version: str
@@ -47,11 +47,16 @@ class SignatureWords:
     payload_header: str
 
 
-_AWS4 = SignatureWords("AWS4", "s3", _DATE, _PAYLOAD)
+_AWS4 = SignatureDialect("AWS4", "s3", _DATE, _PAYLOAD)
 
 
 def authorization(
-    keys: Any, region: str, method: str, path: str, headers: Mapping[str, str], words: SignatureWords = _AWS4
+    keys: Any,
+    region: str,
+    method: str,
+    path: str,
+    headers: Mapping[str, str],
+    words: SignatureDialect = _AWS4,
 ) -> str:
     """Return the `Authorization` header that signs a request without a query, by AWS's Signature Version 4.
 

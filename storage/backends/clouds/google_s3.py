@@ -11,13 +11,13 @@ import os
 from typing import Any
 from urllib.parse import urlsplit
 
-from cw_snapshot.storage.backends.s3_direct import SignatureWords, authorization
+from cw_snapshot.storage.backends.s3_direct import SignatureDialect, authorization
 
 NOT_UNDERSTOOD = frozenset({"SignatureDoesNotMatch", "MalformedSecurityHeader", "ExcessHeaderValues"})
 """How such a PUT fails behind a gateway that signs in AWS's words. The store is then used as one without
 conditional writes, which the repository detects.
 """
-_GOOG4 = SignatureWords("GOOG4", "storage", "x-goog-date", "x-goog-content-sha256")
+_GOOG4 = SignatureDialect("GOOG4", "storage", "x-goog-date", "x-goog-content-sha256")
 
 
 def is_from_google(answer: Any) -> bool:

@@ -35,7 +35,7 @@ _DIRECTORY_GROWTH = 24
 """The bytes of memory that a byte of an archive's directory can become."""
 
 
-class Gap(NamedTuple):
+class FileGap(NamedTuple):
     """The place in an exported file that is left for a piece's bytes."""
 
     piece: Piece
@@ -79,7 +79,7 @@ class ArchiveWriter:
         head = _CENTRAL.pack(b"PK\1\2", _VERSION, *common, *sizes, 0, 0, 0, 0, short or at)
         self._directory.append(head + path + extra)
 
-    def finish(self) -> list[Gap]:
+    def finish(self) -> list[FileGap]:
         """Write the directory, and return the gaps that are still to be filled."""
         at = self._file.tell() - self._start
         size = self._file.write(b"".join(self._directory))
@@ -91,7 +91,7 @@ class ArchiveWriter:
         self._file.write(_END.pack(b"PK\5\6", 0, 0, few, few, min(size, _ESCAPE), min(at, _ESCAPE), 0))
         listed = list(accumulate(map(len, self._directory), initial=self._start + at + _CENTRAL_CHECKSUM_AT))
         return [
-            Gap(piece, self._file.name, start, (start + piece.nbytes + len(_DESCRIPTOR), listed[number]))
+            FileGap(piece, self._file.name, start, (start + piece.nbytes + len(_DESCRIPTOR), listed[number]))
             for number, piece, start in self._gaps
         ]
 

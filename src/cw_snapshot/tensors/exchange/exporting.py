@@ -17,7 +17,7 @@ from cw_snapshot.tensors.engine_names import ADAPTER_CONFIG, MODEL_CONFIG, Engin
 from cw_snapshot.tensors.entries import Entry
 from cw_snapshot.tensors.errors import TensorsDamagedError
 from cw_snapshot.tensors.exchange import pretrained
-from cw_snapshot.tensors.exchange.archives import Gap
+from cw_snapshot.tensors.exchange.archives import FileGap
 from cw_snapshot.tensors.exchange.dcp_folder import write_dcp_folder
 from cw_snapshot.tensors.exchange.destination import appearing, refuse_existing
 from cw_snapshot.tensors.exchange.errors import (
@@ -213,7 +213,7 @@ def _plan_pretrained(
         with _create(path / (ADAPTER if is_adapter(files) else MODEL)) as file:
             file.write(header)
         starts = accumulate((tensor.nbytes for tensor in ordered), initial=len(header))
-        stored.fill([Gap(tensor, file.name, at) for tensor, at in zip(ordered, starts, strict=False)])
+        stored.fill([FileGap(tensor, file.name, at) for tensor, at in zip(ordered, starts, strict=False)])
 
     return _ExportPlan(ordered, write)
 

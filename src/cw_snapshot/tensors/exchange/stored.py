@@ -19,7 +19,7 @@ import numpy as np
 
 from cw_snapshot.storage.documents import JsonFields
 from cw_snapshot.tensors.entries import Entry
-from cw_snapshot.tensors.exchange.archives import Gap
+from cw_snapshot.tensors.exchange.archives import FileGap
 from cw_snapshot.tensors.exchange.boxes import BoxIndex, check_cover, cut, dense_strides, position
 from cw_snapshot.tensors.exchange.nesting import FlatState, parse_path, tag_of
 from cw_snapshot.tensors.layout import Piece
@@ -84,7 +84,7 @@ class StoredState:
         """Return the pieces of a tensor that the ranks have stored, without empty pieces."""
         return list(self._places[name])
 
-    def fill(self, gaps: Sequence[Gap]) -> None:
+    def fill(self, gaps: Sequence[FileGap]) -> None:
         """Write the tensors' bytes and their checksums into files that are complete otherwise, and closed."""
         copies: dict[RankReader, list[_RangeCopy]] = defaultdict(list)
         interleavings = [self._plan(gap, copies) for gap in gaps]
@@ -102,7 +102,7 @@ class StoredState:
         with _threads(_FEWEST_THREADS) as pool:
             list(pool.map(_finish, _groups(tasks)))
 
-    def _plan(self, gap: Gap, copies: dict[RankReader, list[_RangeCopy]]) -> list[_Interleaving]:
+    def _plan(self, gap: FileGap, copies: dict[RankReader, list[_RangeCopy]]) -> list[_Interleaving]:
         """Add the copies that fill a gap, and return what must be put in order after them."""
         places = self._places[gap.piece.name]
         shards = [gap.piece] if gap.piece in places else sorted(places, key=lambda shard: shard.offsets)
@@ -179,7 +179,7 @@ def _copy(rank: RankReader, batch: Sequence[_RangeCopy]) -> int:
     return len(buffer)
 
 
-_Unfinished = tuple[Gap, Sequence[_Interleaving]]
+_Unfinished = tuple[FileGap, Sequence[_Interleaving]]
 
 
 def _groups(tasks: Iterable[_Unfinished]) -> Iterator[list[_Unfinished]]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from typing import Any, BinaryIO
 
-from cw_snapshot.tensors.exchange.archives import MAGIC, PICKLE, ArchiveWriter, Gap, read_archive
+from cw_snapshot.tensors.exchange.archives import MAGIC, PICKLE, ArchiveWriter, FileGap, read_archive
 from cw_snapshot.tensors.exchange.errors import ImportRefusedError, reading_file
 from cw_snapshot.tensors.exchange.from_pickle import KNOWN_NAMES, STORAGE_DTYPES, PickleConverter, storage_of
 from cw_snapshot.tensors.exchange.inputs import Extent
@@ -19,7 +19,7 @@ _OLD_MAGIC = b"\x8a\x0a" + (0x1950A86A20F9469CFC6C).to_bytes(10, "little")
 _HEAD = 32
 
 
-def write_torch_file(file: BinaryIO, builder: PickleBuilder, pickled: bytes) -> list[Gap]:
+def write_torch_file(file: BinaryIO, builder: PickleBuilder, pickled: bytes) -> list[FileGap]:
     """Write a pickle, and the storages that its builder has noted, from the file's current position on.
 
     Return the gaps that are left for tensors.
