@@ -282,7 +282,7 @@ class Begin(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., operation: _Optional[str] = ..., job: _Optional[str] = ..., repository: _Optional[str] = ..., pause_limit_seconds: _Optional[float] = ..., take: _Optional[_Union[BeginTake, _Mapping]] = ..., restore: _Optional[_Union[BeginRestore, _Mapping]] = ..., move: _Optional[_Union[BeginMove, _Mapping]] = ..., tree: _Optional[int] = ..., protocol: _Optional[int] = ..., repository_key: _Optional[bytes] = ..., uploads: _Optional[int] = ...) -> None: ...
 
 class BeginTake(_message.Message):
-    __slots__ = ("root", "stop", "force", "compression", "gpu", "plan_only", "nccl_seconds", "shelf", "carry_bytes", "gpu_custom_storage", "group", "previous")
+    __slots__ = ("root", "stop", "force", "compression", "gpu", "plan_only", "nccl_seconds", "shelf", "carry_bytes", "gpu_custom_storage", "group", "previous", "digests_connections")
     ROOT_FIELD_NUMBER: _ClassVar[int]
     STOP_FIELD_NUMBER: _ClassVar[int]
     FORCE_FIELD_NUMBER: _ClassVar[int]
@@ -295,6 +295,7 @@ class BeginTake(_message.Message):
     GPU_CUSTOM_STORAGE_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
     PREVIOUS_FIELD_NUMBER: _ClassVar[int]
+    DIGESTS_CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
     root: int
     stop: bool
     force: bool
@@ -307,7 +308,8 @@ class BeginTake(_message.Message):
     gpu_custom_storage: bool
     group: Group
     previous: str
-    def __init__(self, root: _Optional[int] = ..., stop: bool = ..., force: bool = ..., compression: _Optional[str] = ..., gpu: bool = ..., plan_only: bool = ..., nccl_seconds: _Optional[float] = ..., shelf: _Optional[str] = ..., carry_bytes: _Optional[int] = ..., gpu_custom_storage: bool = ..., group: _Optional[_Union[Group, _Mapping]] = ..., previous: _Optional[str] = ...) -> None: ...
+    digests_connections: bool
+    def __init__(self, root: _Optional[int] = ..., stop: bool = ..., force: bool = ..., compression: _Optional[str] = ..., gpu: bool = ..., plan_only: bool = ..., nccl_seconds: _Optional[float] = ..., shelf: _Optional[str] = ..., carry_bytes: _Optional[int] = ..., gpu_custom_storage: bool = ..., group: _Optional[_Union[Group, _Mapping]] = ..., previous: _Optional[str] = ..., digests_connections: bool = ...) -> None: ...
 
 class Group(_message.Message):
     __slots__ = ("trees", "host", "key")
@@ -396,7 +398,7 @@ class Placeholder(_message.Message):
     def __init__(self, pid: _Optional[int] = ..., starttime: _Optional[int] = ..., tether: _Optional[int] = ...) -> None: ...
 
 class BeginMove(_message.Message):
-    __slots__ = ("role", "plan_only", "decider", "decider_address", "decider_key", "decides", "link_host", "link_key", "trust", "own_addresses", "peer_addresses", "endpoints", "former_addresses", "nccl_seconds", "more_link_hosts")
+    __slots__ = ("role", "plan_only", "decider", "decider_address", "decider_key", "decides", "link_host", "link_key", "trust", "own_addresses", "peer_addresses", "endpoints", "former_addresses", "nccl_seconds", "more_link_hosts", "former_digest")
     class OwnAddressesEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -440,6 +442,7 @@ class BeginMove(_message.Message):
     FORMER_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     NCCL_SECONDS_FIELD_NUMBER: _ClassVar[int]
     MORE_LINK_HOSTS_FIELD_NUMBER: _ClassVar[int]
+    FORMER_DIGEST_FIELD_NUMBER: _ClassVar[int]
     role: str
     plan_only: bool
     decider: str
@@ -455,7 +458,8 @@ class BeginMove(_message.Message):
     former_addresses: _containers.ScalarMap[str, str]
     nccl_seconds: float
     more_link_hosts: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, role: _Optional[str] = ..., plan_only: bool = ..., decider: _Optional[str] = ..., decider_address: _Optional[str] = ..., decider_key: _Optional[str] = ..., decides: bool = ..., link_host: _Optional[str] = ..., link_key: _Optional[bytes] = ..., trust: bool = ..., own_addresses: _Optional[_Mapping[str, str]] = ..., peer_addresses: _Optional[_Mapping[str, str]] = ..., endpoints: _Optional[_Mapping[str, str]] = ..., former_addresses: _Optional[_Mapping[str, str]] = ..., nccl_seconds: _Optional[float] = ..., more_link_hosts: _Optional[_Iterable[str]] = ...) -> None: ...
+    former_digest: str
+    def __init__(self, role: _Optional[str] = ..., plan_only: bool = ..., decider: _Optional[str] = ..., decider_address: _Optional[str] = ..., decider_key: _Optional[str] = ..., decides: bool = ..., link_host: _Optional[str] = ..., link_key: _Optional[bytes] = ..., trust: bool = ..., own_addresses: _Optional[_Mapping[str, str]] = ..., peer_addresses: _Optional[_Mapping[str, str]] = ..., endpoints: _Optional[_Mapping[str, str]] = ..., former_addresses: _Optional[_Mapping[str, str]] = ..., nccl_seconds: _Optional[float] = ..., more_link_hosts: _Optional[_Iterable[str]] = ..., former_digest: _Optional[str] = ...) -> None: ...
 
 class Command(_message.Message):
     __slots__ = ("epoch", "phase", "json")

@@ -25,7 +25,7 @@ WHO = "cw-who"
 the agent.
 """
 SERVICE = "cw_snapshot.v1.Agent"
-PROTOCOL = 8
+PROTOCOL = 9
 """The version of the protocol between coordinators and agents that this release speaks. The comment at the
 top of `agent.proto` says which changes need a higher one.
 """
@@ -78,6 +78,7 @@ MIGRATION_PROTOCOL = NCCL_PROTOCOL = 5
 CONTAINER_PROTOCOL = 6
 GROUPS_PROTOCOL = 7
 GPU_MIGRATION_PROTOCOL = 8
+ADDRESS_CHANGES_PROTOCOL = 9
 
 
 def needed_protocol(*, gpu: bool) -> int:
