@@ -10,7 +10,7 @@ from bisect import bisect_right
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from typing import Any, Protocol, TypeVar
 
 import numpy as np
@@ -26,7 +26,7 @@ from cw_snapshot.storage.format.commit import NodeManifest, node_manifests
 from cw_snapshot.storage.format.compression import Compression
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.format.manifest import Manifest, ManifestRef
-from cw_snapshot.storage.interfaces import ChunkBroker
+from cw_snapshot.storage.interfaces import ChunkBroker, PageSink
 from cw_snapshot.storage.pages import PAGE_SIZE, round_up
 from cw_snapshot.storage.read.bytes_streams import BytesSource
 from cw_snapshot.storage.read.reader import TreeReader, load_manifest
@@ -180,6 +180,8 @@ class _Concatenation:
         pass
 
 
+Route = tuple[int, int, int]
+"""A position in a stream, a number of bytes, and the address or file offset to which they go."""
 Span = tuple[int, ByteArray]
 """A position in a rank's stream, and the array that is to get the bytes from there on."""
 
@@ -189,15 +191,9 @@ class _SpanSink:
     """A `PageSink` for spans, sorted by position. They may overlap."""
 
     spans: Sequence[Span]
-    _layers: list[list[tuple[int, int, int]]] = field(default_factory=list)
 
     def destinations(self, data: RunArray) -> Sequence[Destination]:
-        for at, array in self.spans:
-            layer = next((rows for rows in self._layers if sum(rows[-1][:2]) <= at), None)
-            if layer is None:
-                self._layers.append(layer := [])
-            layer.append((at, len(array), array.ctypes.data))
-        return [Destination(np.array(rows, np.uint64)) for rows in self._layers]
+        return _destinations([(at, len(array), array.ctypes.data) for at, array in self.spans])
 
     def zero(self, runs: RunArray) -> None:
         starts = runs[:, 0].astype(np.int64)
@@ -205,6 +201,31 @@ class _SpanSink:
         for at, array in self.spans:
             for row in range(ends.searchsorted(at, "right"), starts.searchsorted(at + len(array))):
                 array[max(starts[row] - at, 0) : ends[row] - at] = 0
+
+
+@dataclass
+class _HoleSink:
+    """A `PageSink` for the holes of files, by descriptor."""
+
+    holes: Mapping[int, Sequence[Route]]
+
+    def destinations(self, data: RunArray) -> Sequence[Destination]:
+        return [to for descriptor, routes in self.holes.items() for to in _destinations(routes, descriptor)]
+
+    def zero(self, runs: RunArray) -> None:
+        """Do nothing, since a hole reads as zeros."""
+
+
+def _destinations(routes: Sequence[Route], descriptor: int = -1) -> list[Destination]:
+    """Divide sorted routes among destinations, since those of one may not overlap in the stream."""
+    layers: list[list[Route]] = []
+    for route in routes:
+        layer = next((rows for rows in layers if sum(rows[-1][:2]) <= route[0]), None)
+        if layer is None:
+            layers.append([route])
+        else:
+            layer.append(route)
+    return [Destination(np.array(rows, np.uint64), fd=descriptor) for rows in layers]
 
 
 @contextmanager
@@ -250,13 +271,28 @@ class RankReader:
             return
         if not all(array.flags.c_contiguous and array.flags.writeable for _, array in spans):
             raise InternalError(what="tensors can be read only into contiguous, writable arrays")
+        self._deliver([(at, len(array)) for at, array in spans], _SpanSink(spans), threads)
+
+    def fill_holes(self, holes: Mapping[int, Sequence[Route]]) -> None:
+        """Write ranges of the stream straight into files, which must hold only zeros there. All are verified.
+
+        :param holes: by file descriptor, in the order of the stream.
+        """
+        ranges = [(at, size) for routes in holes.values() for at, size, _ in routes]
+        self._deliver(ranges, _HoleSink(holes), threads=1)
+
+    def _deliver(self, ranges: Sequence[tuple[int, int]], sink: PageSink, threads: int) -> None:
+        """Give `sink` the chunks that these ranges of the stream touch. Each is a position and a size."""
         stream = self._manifest.streams[_STREAM]
         starts = stream.extents["start"].astype(np.int64)
         wanted = np.zeros(len(starts), np.bool_)
-        for at, array in spans:
-            wanted[starts.searchsorted(at, "right") - 1 : starts.searchsorted(at + len(array))] = True
+        # Two searches for all ranges: each search hands the GIL to another thread, which costs more than it.
+        firsts = starts.searchsorted([at for at, _ in ranges], "right") - 1
+        lasts = starts.searchsorted([at + size for at, size in ranges])
+        for first, last in zip(firsts.tolist(), lasts.tolist(), strict=True):
+            wanted[first:last] = True
         part = replace(self._manifest, streams={_STREAM: replace(stream, extents=stream.extents[wanted])})
-        self._with_tree(part, lambda tree: tree.restore_pages({_STREAM: _SpanSink(spans)}, threads=threads))
+        self._with_tree(part, lambda tree: tree.restore_pages({_STREAM: sink}, threads=threads))
 
     def files(self) -> dict[str, bytes]:
         """Return the small files that were stored with the pieces, by name."""

@@ -11,8 +11,8 @@ import zlib
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from itertools import accumulate, groupby
+from contextlib import ExitStack, contextmanager
+from itertools import groupby
 from typing import NamedTuple
 
 import numpy as np
@@ -23,12 +23,14 @@ from cw_snapshot.tensors.exchange.archives import FileGap
 from cw_snapshot.tensors.exchange.boxes import BoxIndex, check_cover, cut, dense_strides, position
 from cw_snapshot.tensors.exchange.nesting import FlatState, parse_path, tag_of
 from cw_snapshot.tensors.layout import Piece
-from cw_snapshot.tensors.streams import RankReader
+from cw_snapshot.tensors.streams import RankReader, Route
 
 WINDOW = 64 << 20
 """The bytes of tensors that are fetched at once."""
 RANKS_AT_ONCE = 32
 """The most ranks that are read at once, if each has little."""
+_FILES_AT_ONCE = 16
+"""The most files that one thread holds open, so that all stay below the usual limit of 1,024."""
 _FEWEST_THREADS = 4
 _CHECKED_AT_ONCE = 1 << 20
 
@@ -168,15 +170,15 @@ def _batches(copies: Iterable[_RangeCopy]) -> Iterator[list[_RangeCopy]]:
 
 def _copy(rank: RankReader, batch: Sequence[_RangeCopy]) -> int:
     """Fetch and write a batch, and return its number of bytes."""
-    ends = list(accumulate(copy.size for copy in batch))
-    buffer = np.empty(ends[-1], np.uint8)
-    arrays = [(copy, buffer[end - copy.size : end]) for copy, end in zip(batch, ends, strict=True)]
-    rank.read([(copy.source, data) for copy, data in arrays], threads=1)
-    for name, own in groupby(arrays, lambda pair: pair[0].file):
-        with _opened(name) as file:
-            for copy, data in own:
-                _write(file, copy.at, data.data)
-    return len(buffer)
+    routes: dict[str, list[Route]] = defaultdict(list)
+    for copy in batch:
+        routes[copy.file].append((copy.source, copy.size, copy.at))
+    names = list(routes)
+    for first in range(0, len(names), _FILES_AT_ONCE):
+        with ExitStack() as files:
+            chosen = names[first : first + _FILES_AT_ONCE]
+            rank.fill_holes({files.enter_context(_opened(name)): routes[name] for name in chosen})
+    return sum(copy.size for copy in batch)
 
 
 _Unfinished = tuple[FileGap, Sequence[_Interleaving]]
