@@ -6,13 +6,14 @@ import asyncio
 import json
 import logging
 import re
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 import grpc
 
@@ -23,11 +24,18 @@ from cw_snapshot.coordinator.host.logs.operation_id import current_operation
 from cw_snapshot.coordinator.node.jobs.logs import LogBlock
 from cw_snapshot.coordinator.protocol.messages.checks import check, type_arguments
 from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, QuestionT, Topic
+from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.records.requester import identify_requester, origin
+from cw_snapshot.coordinator.relay.relay_pb2 import RelayedCall, RelayedEnd
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError, ExitCode
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.relay.groups import RelayGroup, RelayRoutes
+    from cw_snapshot.coordinator.relay.link import RelayedStream, RelayLink
 
 _log = logging.getLogger(__name__)
 CALL_TIMEOUT = timedelta(seconds=10)
@@ -36,6 +44,17 @@ _SETTLE = timedelta(seconds=3)
 """The timeout for asking an agent whether a migration was committed. It is short, because a paused job may be
 waiting for the other nodes' answers.
 """
+DIRECT_NODES = 128
+"""The most nodes that are called without relays."""
+_DIALLED_AT_ONCE = 128
+"""With more direct calls at once, our own handshakes would use up their time limits."""
+_LONG_CALL = timedelta(minutes=1)
+"""Calls with this time limit or more all begin at once, because their nodes have work to do."""
+_THREADS = 64
+_IDEMPOTENT = ("Describe", "Job", "Links", "End", "Settle")
+_K = TypeVar("_K")
+_T = TypeVar("_T")
+_P = ParamSpec("_P")
 _WITNESSES = 5
 _TLS_FAILURES = {
     "Hostname Verification|is not in peer certificate": "its certificate is another node's",
@@ -143,7 +162,7 @@ class Cluster:
         :raises NodeUnknownError: there is no such node.
         """
         if node not in self.nodes:
-            raise NodeUnknownError(node=node, nodes=", ".join(self.nodes))
+            raise NodeUnknownError(node=node, nodes=nodes_text(list(self.nodes)))
         return self.nodes[node]
 
     def host(self, node: str) -> str:
@@ -156,6 +175,18 @@ class Cluster:
         """
         return self
 
+    def new_clients(
+        self, nodes: Sequence[str], options: Sequence[tuple[str, int]] = ()
+    ) -> dict[str, AgentClient]:
+        """As :meth:`connect`, but the caller must close the clients."""
+        addresses = {node: self.address(node) for node in dict.fromkeys(nodes)}
+        credentials = self.identity.client()
+        who = _requester()
+        return {
+            node: AgentClient(node, at, credentials, options, self.identity, self.unreachable.get(node), who)
+            for node, at in addresses.items()
+        }
+
     @contextmanager
     def connect(
         self, nodes: Sequence[str], options: Sequence[tuple[str, int]] = ()
@@ -164,14 +195,7 @@ class Cluster:
 
         :param options: gRPC options that replace the usual ones.
         """
-        addresses = {node: self.address(node) for node in dict.fromkeys(nodes)}
-        credentials = self.identity.client()
-        clients = {
-            node: AgentClient(
-                node, at, credentials, options, self.identity.client, self.unreachable.get(node)
-            )
-            for node, at in addresses.items()
-        }
+        clients = self.new_clients(nodes, options)
         is_garbage = False
         try:
             yield clients
@@ -184,11 +208,49 @@ class Cluster:
                 close_all(clients.values())
 
 
-class AgentClient:
-    """Calls the agent of one node over gRPC.
+def _requester() -> str:
+    return json.dumps(origin() | identify_requester())
 
-    :param reload: returns the credentials for connecting again, which differ after a renewal.
+
+def _unchanged(reply: Any) -> Any:
+    return reply
+
+
+@dataclass(slots=True)
+class AgentCall(Generic[_T]):
+    """A unary call that is not made yet. Call it, or give many to :func:`ask_all`, which needs no thread for
+    them and can use relays.
+    """
+
+    client: AgentClient
+    method: str
+    request: Any
+    limit: timedelta
+    parse: Callable[[Any], _T] = _unchanged
+
+    def __call__(self) -> _T:
+        _follow_renewal([self.client])
+        return runtime.wait_for(self.directly())
+
+    async def directly(self) -> _T:
+        return self.parse(await self.client.call_async(self.method, self.request, self.limit))
+
+
+def _made_now(prepare: Callable[_P, AgentCall[_T]]) -> Callable[_P, _T]:
+    """Return a method that makes the call which `prepare` returns."""
+
+    def call(*arguments: _P.args, **named: _P.kwargs) -> _T:
+        return prepare(*arguments, **named)()
+
+    return call
+
+
+class AgentClient:
+    """Calls the agent of one node over gRPC. It connects at its first direct call.
+
+    :param identity: has the credentials for connecting again, which differ after a renewal.
     :param known_error: what each unary call raises at once, because the node is known not to answer.
+    :param who: JSON that names the user for whom we call.
     """
 
     def __init__(
@@ -197,52 +259,72 @@ class AgentClient:
         address: str,
         credentials: grpc.ChannelCredentials,
         options: Sequence[tuple[str, int]] = (),
-        reload: Callable[[], grpc.ChannelCredentials] | None = None,
+        identity: TlsIdentity | None = None,
         known_error: CwError | None = None,
+        who: str = "",
     ) -> None:
         self.node = node
-        self._known_error = known_error
-        self._was_unreachable = False
         self.address = address
-        self.metadata = ((service.WHO, json.dumps(origin() | identify_requester())),)
-        # The certificate must be this node's, not just any from the same authority.
-        name = ("grpc.ssl_target_name_override", node)
-        # https_proxy is set for traffic leaving the cluster; gRPC would send calls to agents there too.
-        chosen = dict([*service.KEEPALIVE, *options, ("grpc.enable_http_proxy", 0)])
-        self._open = partial(_channel, address, options=[*chosen.items(), name])
-        self._credentials, self._reload, self._called = credentials, reload, False
-        self._channels = [runtime.wait_for(self._open(credentials))]
+        self.identity = identity
+        self.known_error = known_error
+        self.who = who or _requester()
+        self.metadata = ((service.WHO, self.who),)
+        self.relayed_streams: list[RelayedStream] = []
+        self.credentials = credentials
+        self._options = options
+        self._channels: dict[grpc.ChannelCredentials, grpc.aio.Channel] = {}
+        """Those with older credentials stay open, since other threads may be calling on them."""
+        self._was_unreachable = False
+        self._is_closed = False
 
     @property
     def channel(self) -> grpc.aio.Channel:
-        return self._channels[-1]
+        """The channel for new calls. Use it on the event loop."""
+        self._cancel_if_closed()
+        credentials = self.credentials
+        if credentials not in self._channels:
+            options = service.client_options(self.node, self._options)
+            self._channels[credentials] = runtime.open_channel(self.address, credentials, options)
+        return self._channels[credentials]
+
+    @property
+    def state(self) -> grpc.ChannelConnectivity:
+        channel = self._channels.get(self.credentials)
+        return channel.get_state() if channel else grpc.ChannelConnectivity.IDLE
 
     @property
     def has_failed(self) -> bool:
         """Whether a call has got no answer, or gRPC waits before it dials again."""
-        return self._was_unreachable or self.channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
+        return self._was_unreachable or self.state is grpc.ChannelConnectivity.TRANSIENT_FAILURE
+
+    def _cancel_if_closed(self) -> None:
+        """End a new call as closing has ended those that were under way."""
+        if self._is_closed:
+            raise asyncio.CancelledError
 
     async def close(self) -> None:
-        for channel in self._channels:
+        self._is_closed = True
+        for stream in self.relayed_streams:
+            stream.cancel()
+        for channel in self._channels.values():
             await channel.close()
 
-    def describe(self, job: str = "", limit: timedelta = CALL_TIMEOUT, epoch: int = 0) -> wire.NodeFacts:
+    def describe_call(
+        self, job: str = "", limit: timedelta = CALL_TIMEOUT, epoch: int = 0
+    ) -> AgentCall[wire.NodeFacts]:
         """Ask for the node's cw-snapshot version, network interfaces and running jobs.
 
         :param job: the node also reports whether this job runs there, and the sequence number (epoch) of its
             newest operation.
         :param epoch: from now on, the node refuses to start, restore or end the job for a lower one.
         """
-        facts: wire.NodeFacts = self._call("Describe", wire.DescribeRequest(job=job, epoch=epoch), limit)
-        return facts
+        return AgentCall(self, "Describe", wire.DescribeRequest(job=job, epoch=epoch), limit)
 
-    def start(self, request: wire.StartRequest) -> wire.JobFacts:
-        facts: wire.JobFacts = self._call("Start", request, CALL_TIMEOUT)
-        return facts
+    def start_call(self, request: wire.StartRequest) -> AgentCall[wire.JobFacts]:
+        return AgentCall(self, "Start", request, CALL_TIMEOUT)
 
-    def job(self, job: str, tree: int, limit: timedelta = CALL_TIMEOUT) -> wire.JobFacts:
-        facts: wire.JobFacts = self._call("Job", wire.JobQuery(job=job, tree=tree), limit)
-        return facts
+    def job_call(self, job: str, tree: int, limit: timedelta = CALL_TIMEOUT) -> AgentCall[wire.JobFacts]:
+        return AgentCall(self, "Job", wire.JobQuery(job=job, tree=tree), limit)
 
     def log(self, job: str, tree: int, offset: int, tail: int | None) -> LogBlock:
         """Read one block of a tree's log.
@@ -250,18 +332,17 @@ class AgentClient:
         :param tail: start this many lines from the end; None to use `offset`.
         """
         request = wire.LogQuery(job=job, tree=tree, offset=offset, tail_lines=tail)
-        found: wire.LogBlock = self._call("Log", request, CALL_TIMEOUT)
-        return LogBlock(found.data, found.offset, found.ended, found.path)
+        block: wire.LogBlock = AgentCall(self, "Log", request, CALL_TIMEOUT)()
+        return LogBlock(block.data, block.offset, block.ended, block.path)
 
-    def links(self, job: str, tree: int) -> list[dict[str, Any]]:
+    def links_call(self, job: str, tree: int) -> AgentCall[list[dict[str, Any]]]:
         """Ask for the traffic statistics that our NCCL net plugin keeps in each process of a tree
         (coordinator/node/monitoring/nic_usage.py).
         """
-        found: wire.LinkFacts = self._call("Links", wire.JobQuery(job=job, tree=tree), CALL_TIMEOUT)
-        processes: list[dict[str, Any]] = json.loads(found.processes)
-        return processes
+        request = wire.JobQuery(job=job, tree=tree)
+        return AgentCall(self, "Links", request, CALL_TIMEOUT, lambda facts: json.loads(facts.processes))
 
-    def end(
+    def end_call(
         self,
         job: str,
         tree: int,
@@ -270,7 +351,7 @@ class AgentClient:
         epoch: int = 0,
         *,
         stops_job: bool = False,
-    ) -> wire.JobFacts:
+    ) -> AgentCall[wire.JobFacts]:
         """Stop a tree, with SIGKILL after `grace`.
 
         :param incarnation: stop only this one; None for any. Older agents take 0 for any too.
@@ -280,24 +361,37 @@ class AgentClient:
         request = wire.EndRequest(job=job, grace_seconds=grace.total_seconds(), tree=tree, epoch=epoch)
         request.stops_job = stops_job
         request.incarnation, request.exact = incarnation or 0, incarnation is not None
-        facts: wire.JobFacts = self._call("End", request, CALL_TIMEOUT + 2 * grace)
-        return facts
+        return AgentCall(self, "End", request, CALL_TIMEOUT + 2 * grace)
 
-    def settle(self, operation: str, verdict: str | None) -> wire.SettleFacts:
+    def settle_call(self, operation: str, verdict: str | None) -> AgentCall[wire.SettleFacts]:
         """Ask whether the node knows a migration to be committed or aborted, and whether the node's tree is
         still paused, waiting for that outcome.
 
         :param verdict: an outcome for the node to record, unless it has recorded one already.
         """
         request = wire.SettleRequest(operation=operation, verdict=verdict)
-        facts: wire.SettleFacts = self._call("Settle", request, _SETTLE)
-        return facts
+        return AgentCall(self, "Settle", request, _SETTLE)
 
-    def answer(self, standby: str, word: Mapping[str, Any]) -> None:
-        self._call("Answer", wire.StandbyAnswer(standby=standby, json=json.dumps(word)), CALL_TIMEOUT)
+    def answer_call(self, standby: str, word: Mapping[str, Any]) -> AgentCall[wire.Nothing]:
+        return AgentCall(
+            self, "Answer", wire.StandbyAnswer(standby=standby, json=json.dumps(word)), CALL_TIMEOUT
+        )
 
     def notice(self, job: str) -> None:
-        self._call("Notice", wire.JobQuery(job=job, tree=0), CALL_TIMEOUT)
+        AgentCall(self, "Notice", wire.JobQuery(job=job, tree=0), CALL_TIMEOUT)()
+
+    describe = _made_now(describe_call)
+    start = _made_now(start_call)
+    job = _made_now(job_call)
+    links = _made_now(links_call)
+    end = _made_now(end_call)
+    settle = _made_now(settle_call)
+
+    def ask_call(
+        self, topic: Topic[QuestionT, AnswerT], question: QuestionT, limit: timedelta = CALL_TIMEOUT
+    ) -> AgentCall[AnswerT]:
+        request = wire.Question(topic=topic, json=json.dumps(question))
+        return AgentCall(self, "Ask", request, limit, partial(self._answer_in, topic=topic))
 
     def ask(
         self, topic: Topic[QuestionT, AnswerT], question: QuestionT, limit: timedelta = CALL_TIMEOUT
@@ -305,15 +399,13 @@ class AgentClient:
         """Send the agent a typed question, and return its answer. `topic` is the kind of question, one of
         those in coordinator/protocol/messages/topics.py.
         """
-        reply = self._call("Ask", wire.Question(topic=topic, json=json.dumps(question)), limit)
-        return self._answer_in(reply, topic)
+        return self.ask_call(topic, question, limit)()
 
     async def ask_async(
         self, topic: Topic[QuestionT, AnswerT], question: QuestionT, limit: timedelta
     ) -> AnswerT:
         """As :meth:`ask`, for :func:`ask_at_once`."""
-        reply = await self.call_async("Ask", wire.Question(topic=topic, json=json.dumps(question)), limit)
-        return self._answer_in(reply, topic)
+        return await self.ask_call(topic, question, limit).directly()
 
     def _answer_in(self, reply: wire.Reply, topic: Topic[QuestionT, AnswerT]) -> AnswerT:
         answer: AnswerT = json.loads(reply.json)
@@ -321,30 +413,14 @@ class AgentClient:
         check(answer, answer_type, f"The answer of {self.node} about {str(topic)!r}")
         return answer
 
-    def _call(self, name: str, request: Any, limit: timedelta) -> Any:
-        if self._called:
-            self._follow_renewal()
-        self._called = True
-        return runtime.wait_for(self.call_async(name, request, limit))
-
-    def _follow_renewal(self) -> None:
-        """If the connection is lost and our certificates were renewed, use a new channel from now on. The
-        old one stays open, since other threads may be calling on it.
-        """
-        if self._reload and self.channel.get_state() is not grpc.ChannelConnectivity.READY:
-            with dropping(CwError):  # the call's own failure says more
-                if (credentials := self._reload()) is not self._credentials:
-                    self._credentials = credentials
-                    self._channels.append(runtime.wait_for(self._open(credentials)))
-
     async def call_async(self, name: str, request: Any, limit: timedelta) -> Any:
         """Call a unary method of the agent, and return its reply.
 
         :raises NodeUnreachableError: there is no answer.
         :raises RemoteError: the call failed on the node.
         """
-        if self._known_error:
-            raise self._known_error.with_traceback(None)
+        if self.known_error:
+            raise self.known_error.with_traceback(None)
         # Never the request itself: it may hold a key or a job's environment.
         call = f"{name} {request.topic}" if isinstance(request, wire.Question) else name
         _log.debug("call %s to %s", call, self.node)
@@ -364,18 +440,39 @@ class AgentClient:
         saying that the agent is too old, fails in TLS, or is unreachable.
         """
         call: Any = error  # grpc.aio errors carry the call's status
-        details = call.details() or ""
-        if call.code() is grpc.StatusCode.FAILED_PRECONDITION:
+        return self._error_of_status(call.code(), call.details() or "")
+
+    def relayed_call(self, method: str, request: Any, seconds: float = 0) -> RelayedCall:
+        """Return what a relay needs to call this agent as we would."""
+        self._cancel_if_closed()
+        return RelayedCall(
+            node=self.node,
+            address=self.address,
+            service=service.callers_service(),
+            method=method,
+            who=self.who,
+            operation=current_operation(),
+            timeout_seconds=seconds,
+            request=request.SerializeToString(),
+        )
+
+    def relayed_error(self, end: RelayedEnd, link: RelayLink) -> CwError:
+        """As :meth:`error_of`, for a call through a relay. If the relay is lost, the error names that."""
+        if link.failure and end.details == link.failure:
+            why = f"{_failure_reason(link.failure)}; it relayed the calls to other nodes"
+            return NodeUnreachableError(node=link.node, address=link.address, why=why)
+        return self._error_of_status(grpc.StatusCode[end.code], end.details)
+
+    def _error_of_status(self, code: grpc.StatusCode, details: str) -> CwError:
+        if code is grpc.StatusCode.FAILED_PRECONDITION:
             return remote_errors.from_text(details, self.node)
-        if call.code() is grpc.StatusCode.UNIMPLEMENTED:
+        if code is grpc.StatusCode.UNIMPLEMENTED:
             return AgentTooOldError(node=self.node)
         for pattern, why in _TLS_FAILURES.items():
             if re.search(pattern, details):
                 return NodeCertificateError(node=self.node, address=self.address, why=why)
         unreachable = NodeUnreachableError(node=self.node, address=self.address, why=_failure_reason(details))
-        unreachable.timed_out = (
-            call.code() is grpc.StatusCode.DEADLINE_EXCEEDED or "Deadline Exceeded" in details
-        )
+        unreachable.timed_out = code is grpc.StatusCode.DEADLINE_EXCEEDED or "Deadline Exceeded" in details
         return unreachable
 
 
@@ -392,59 +489,157 @@ def _failure_reason(details: str) -> str:
     return re.sub(r"(getsockopt\(SO_ERROR\)|connect): ", "", reason) or "no reason is given"
 
 
-async def _channel(
-    address: str, credentials: grpc.ChannelCredentials, options: Sequence[tuple[str, Any]]
-) -> grpc.aio.Channel:
-    """Open a channel to an agent. A coroutine, so that it runs on the event loop."""
-    return runtime.open_channel(address, credentials, options)
+def _follow_renewal(clients: Iterable[AgentClient]) -> None:
+    """Give the clients without a connection our newest certificates."""
+    by_identity = defaultdict(list)
+    for client in clients:
+        if client.identity and client.state is not grpc.ChannelConnectivity.READY:
+            by_identity[client.identity].append(client)
+    for identity, unconnected in by_identity.items():
+        with dropping(CwError):  # the call's own failure says more
+            credentials = identity.client()
+            for client in unconnected:
+                client.credentials = credentials
 
 
 def close_all(clients: Iterable[AgentClient]) -> None:
     async def close() -> None:
-        await asyncio.gather(*(client.close() for client in clients))
+        for client in clients:
+            await client.close()
 
     runtime.wait_for(close())
 
 
-_ASKED_AT_ONCE = 128
+def relays_for(clients: Iterable[AgentClient]) -> RelayRoutes | None:
+    """Return the relays' side of a round of calls to these agents, or None if they are too few for relays."""
+    called = [client for client in clients if not client.known_error]
+    nodes = {client.node: client.address for client in called}
+    if len(nodes) <= DIRECT_NODES or called[0].identity is None:
+        return None
+    from cw_snapshot.coordinator.relay.groups import RelayRoutes
 
-_K = TypeVar("_K")
-_T = TypeVar("_T")
+    with dropping(CwError):  # the direct calls' own failure says more
+        return RelayRoutes(nodes, called[0].identity, called[0].who)
+    return None
 
 
 def ask_all(questions: Mapping[_K, Callable[[], _T]], *, only_reads: bool = False) -> dict[_K, _T | CwError]:
-    """Run calls to agents in parallel, a limited number at a time, and return an answer or an error for each.
+    """Run calls to agents in parallel, and return an answer or an error for each.
 
-    :param only_reads: the calls change nothing, so if a signal interrupts us we need not wait for them to
-        end, which takes long with a dead node.
+    :param questions: best are `AgentCall`s. Other functions need threads, and go to their agents directly.
+    :param only_reads: the calls may be repeated or abandoned. If a signal interrupts us, we need not wait for
+        them to end, which takes long with a dead node.
+    """
+    calls = [question for question in questions.values() if isinstance(question, AgentCall)]
+    if len(calls) < len(questions):
+        return _ask_in_threads(questions, only_reads=only_reads)
+    if not calls:
+        return {}
+    clients = [call.client for call in calls]
+    _follow_renewal(clients)
+    work = _CallRound(calls, only_reads=only_reads).run(relays_for(clients))
+    pool = runtime.thread_pool(1)
+    try:
+        return dict(zip(questions, pool.submit(runtime.wait_for, work).result(), strict=True))
+    finally:
+        pool.shutdown(wait=not only_reads)
+
+
+class _CallRound:
+    """Makes many calls, through relays if there are any.
+
+    Invariant: only a direct call finds a node silent, unless the call can't be repeated.
     """
 
-    def one(question: Callable[[], _T]) -> _T | CwError:
+    def __init__(self, calls: Sequence[AgentCall[Any]], *, only_reads: bool) -> None:
+        self._calls = calls
+        self._only_reads = only_reads
+        self._answers: list[Any] = [None] * len(calls)
+        self._turns = asyncio.Semaphore(_DIALLED_AT_ONCE)
+
+    async def run(self, routes: RelayRoutes | None) -> list[Any]:
+        """Return each call's answer or error."""
+        if routes is None:
+            await self._call_directly(range(len(self._calls)))
+        else:
+            groups = routes.divide({at: call.client.node for at, call in enumerate(self._calls)})
+            await asyncio.gather(
+                *(self._call_group(routes, group, positions) for group, positions in groups.items())
+            )
+        return self._answers
+
+    async def _call_directly(self, positions: Iterable[int]) -> None:
+        async def make(at: int) -> None:
+            call = self._calls[at]
+            async with self._turns if call.limit < _LONG_CALL else nullcontext():
+                self._answers[at] = await _answer_or_error(call.directly())
+
+        await asyncio.gather(*map(make, positions))
+
+    async def _call_group(
+        self, routes: RelayRoutes, group: RelayGroup | None, positions: Sequence[int]
+    ) -> None:
+        calls = [self._calls[at] for at in positions]
+        link = await routes.link_of(group, [call.client.node for call in calls])
+        if group is None or link is None:
+            await self._call_directly(positions)
+            return
+        ends = await link.call_all(
+            [
+                call.client.relayed_call(call.method, call.request, call.limit.total_seconds())
+                for call in calls
+            ]
+        )
+        again = []
+        for at, call, end in zip(positions, calls, ends, strict=True):
+            self._answers[at] = _relayed_answer(call, end, link)
+            if isinstance(self._answers[at], NodeUnreachableError):
+                _log.info("relay %s has not reached %s: %s", link.node, call.client.node, end.details)
+                group.avoid_for(call.client.node)
+                is_repeatable = self._only_reads or call.method in _IDEMPOTENT
+                if is_repeatable or end.not_begun:
+                    again.append(at)
+        await self._call_directly(again)
+
+
+def _relayed_answer(call: AgentCall[_T], end: RelayedEnd, link: RelayLink) -> _T | CwError:
+    if end.code:
+        return call.client.relayed_error(end, link)
+    _, reply_type = service.UNARY[call.method]
+    try:
+        return call.parse(reply_type.FromString(end.reply))
+    except CwError as error:
+        return error
+
+
+async def _answer_or_error(call: Awaitable[_T]) -> _T | CwError:
+    try:
+        return await call
+    except CwError as error:
+        return error
+
+
+def _ask_in_threads(questions: Mapping[_K, Callable[[], _T]], *, only_reads: bool) -> dict[_K, _T | CwError]:
+    def ask(question: Callable[[], _T]) -> _T | CwError:
         try:
             return question()
         except CwError as error:
             return error
 
-    pool = runtime.thread_pool(_ASKED_AT_ONCE)
+    pool = runtime.thread_pool(_THREADS)
     try:
-        return dict(zip(questions, pool.map(one, questions.values()), strict=True))
+        return dict(zip(questions, pool.map(ask, questions.values()), strict=True))
     finally:
         pool.shutdown(wait=not only_reads)
 
 
 def ask_at_once(calls: Mapping[_K, Awaitable[_T]]) -> dict[_K, _T | CwError]:
-    """As :func:`ask_all`, but begin all calls together, and without threads. So one timeout passes however
+    """As :func:`ask_all`, but begin all calls together, and without relays. So one timeout passes however
     many nodes are silent.
     """
 
-    async def one(call: Awaitable[_T]) -> _T | CwError:
-        try:
-            return await call
-        except CwError as error:
-            return error
-
     async def every() -> list[_T | CwError]:
-        return await asyncio.gather(*map(one, calls.values()))
+        return await asyncio.gather(*map(_answer_or_error, calls.values()))
 
     return dict(zip(calls, runtime.wait_for(every()), strict=True))
 
@@ -459,10 +654,21 @@ def ask_each(
     """Send each agent its own question of the kind `topic`, in parallel, and return an answer or an error for
     each.
     """
-    calls = {
-        key: partial(client.ask, topic, question, limit) for key, (client, question) in questions.items()
-    }
+    calls = {key: client.ask_call(topic, question, limit) for key, (client, question) in questions.items()}
     return ask_all(calls, only_reads=only_reads)
+
+
+def slow_nodes(cluster: Cluster, answers: Mapping[str, object]) -> list[str]:
+    """Return the nodes that have not answered in time although their agents listen. Those are worth asking
+    again, while a dead node would only cost its time limit twice.
+    """
+    late = [
+        node
+        for node, answer in answers.items()
+        if isinstance(answer, NodeUnreachableError) and answer.timed_out
+    ]
+    signs = ask_all({node: partial(probe, cluster.address(node)) for node in late})
+    return [node for node in late if signs[node] is ProbeResult.LISTENS]
 
 
 def answers_of(answers: Mapping[_K, _T | CwError]) -> dict[_K, _T]:

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
-from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, ask_all
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
@@ -35,7 +34,7 @@ def _describe(
     job: str, cluster: Cluster, nodes: Iterable[str], epoch: int, limit: timedelta
 ) -> dict[str, wire.NodeFacts]:
     with cluster.connect([node for node in nodes if node in cluster.nodes]) as clients:
-        calls = {node: partial(client.describe, job, limit, epoch) for node, client in clients.items()}
+        calls = {node: client.describe_call(job, limit, epoch) for node, client in clients.items()}
         return {node: facts for node, facts in ask_all(calls).items() if not isinstance(facts, CwError)}
 
 

@@ -8,7 +8,6 @@ from collections.abc import Callable, Collection, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
-from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, ask_all
 from cw_snapshot.coordinator.host import runtime
@@ -108,7 +107,7 @@ def _send_outcome(
     deadline = runtime.monotonic() + patience.total_seconds()
     while prepared and runtime.monotonic() < deadline:
         answers = ask_all(
-            {node: partial(clients[node].settle, migration.operation, outcome) for node in prepared}
+            {node: clients[node].settle_call(migration.operation, outcome) for node in prepared}
         )
         told = {node: answer for node, answer in answers.items() if not isinstance(answer, CwError)}
         silent += [node for node in answers if node not in told and node not in assume_dead]
@@ -131,8 +130,7 @@ def _learn_outcome(
     """
     answers = ask_all(
         {
-            node: partial(
-                client.settle,
+            node: client.settle_call(
                 migration.operation,
                 MigrationOutcome.ENDED if node == migration.decider else None,
             )

@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.cluster.agents import (
     NodeUnreachableError,
     answers_of,
     ask_all,
+    slow_nodes,
 )
 from cw_snapshot.coordinator.cluster.fencing import trees_of_copy
 from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndecidedError, current_record
@@ -33,7 +34,7 @@ from cw_snapshot.coordinator.node.jobs.secret_variables import with_net_key, wit
 from cw_snapshot.coordinator.node.jobs.start import StartRequest, is_torchrun, job_environment
 from cw_snapshot.coordinator.node.same_step.injection import zone_variables
 from cw_snapshot.coordinator.protocol.messages.mirror import with_mirror
-from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
+from cw_snapshot.coordinator.protocol.port_probe import ProbeResult
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs import running_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
@@ -176,9 +177,9 @@ def describe_nodes(
     with cluster.connect(list(cluster.nodes)) as clients:
         return ask_all(
             {
-                node: partial(client.describe, job, CALL_TIMEOUT, epoch)
+                node: client.describe_call(job, CALL_TIMEOUT, epoch)
                 if node in needed
-                else partial(client.describe, job, OPTIONAL_NODE_TIMEOUT)
+                else client.describe_call(job, OPTIONAL_NODE_TIMEOUT)
                 for node, client in clients.items()
             }
         )
@@ -198,13 +199,7 @@ def describe_nodes_patiently(
     """
 
     def slow(answers: Mapping[str, wire.NodeFacts | CwError]) -> list[str]:
-        late = [
-            node
-            for node, answer in answers.items()
-            if isinstance(answer, NodeUnreachableError) and answer.timed_out and node not in assume_dead
-        ]
-        signs = ask_all({node: partial(probe, cluster.address(node)) for node in late})
-        return [node for node in late if signs[node] is ProbeResult.LISTENS]
+        return slow_nodes(cluster, {node: answers[node] for node in answers if node not in assume_dead})
 
     answers = describe_nodes(job, cluster, needed, epoch)
     if not (again := slow({node: answer for node, answer in answers.items() if node not in needed})):
@@ -223,7 +218,7 @@ def tree_states(job: ClusterJob, cluster: Cluster) -> dict[int, wire.JobFacts | 
     instead.
     """
     with cluster.connect([n for n in job.nodes if n in cluster.nodes or not job.stopped]) as clients:
-        calls = {t: partial(clients[n].job, job.id, t) for t, n in enumerate(job.nodes) if n in clients}
+        calls = {t: clients[n].job_call(job.id, t) for t, n in enumerate(job.nodes) if n in clients}
         answers = ask_all(calls, only_reads=True)
     if job.stopped:
         told = {tree: answer for tree, answer in answers.items() if not isinstance(answer, CwError)}
@@ -400,7 +395,7 @@ def _end_trees(
     while trees:
         with cluster.connect([node for _, node in trees]) as clients:
             calls = {
-                (tree, node): partial(clients[node].end, job, tree, grace, epoch=epoch, stops_job=True)
+                (tree, node): clients[node].end_call(job, tree, grace, epoch=epoch, stops_job=True)
                 for tree, node in trees
             }
             ends |= ask_all(calls)
@@ -416,7 +411,7 @@ def _migrated_away(
     answers = describe_nodes(job, cluster, ())
     others = [(t, n) for n, answer in answers.items() for t in _running_trees(answer) if (t, n) not in ends]
     with cluster.connect([node for _, node in others]) as clients:
-        found = ask_all({(t, n): partial(clients[n].job, job, t) for t, n in others})
+        found = ask_all({(t, n): clients[n].job_call(job, t) for t, n in others})
     return [
         (t, n)
         for (t, n), facts in found.items()
@@ -473,7 +468,7 @@ def start(
             request.job, before, cluster, assume_dead, patient=not jobs.shared, epoch=epoch
         )
         with cluster.connect(nodes) as clients:
-            facts = answers_of(ask_all({n: partial(c.describe, request.job) for n, c in clients.items()}))
+            facts = answers_of(ask_all({n: c.describe_call(request.job) for n, c in clients.items()}))
             chosen = {node: job_addresses(node, facts[node], interface) for node in nodes}
             record = ClusterJob(
                 id=request.job,
@@ -547,7 +542,7 @@ def _start_trees(
     lease: timedelta | None,
 ) -> None:
     """Record the job, and start a tree on each of its nodes, or else on none."""
-    starts = {tree: partial(clients[node].start, requests[node]) for tree, node in enumerate(record.nodes)}
+    starts = {tree: clients[node].start_call(requests[node]) for tree, node in enumerate(record.nodes)}
     still_held = partial(jobs.confirm, record.id) if jobs.shared else None
     answers: dict[int, wire.JobFacts | CwError] = {}
     try:
@@ -558,7 +553,7 @@ def _start_trees(
     except CwError:
         started = {tree: record.nodes[tree] for tree in answers if not isinstance(answers[tree], CwError)}
         ends = {
-            tree: partial(clients[node].end, record.id, tree, timedelta(), epoch=requests[node].epoch)
+            tree: clients[node].end_call(record.id, tree, timedelta(), epoch=requests[node].epoch)
             for tree, node in started.items()
         }
         ask_all(ends)

@@ -235,7 +235,7 @@ def _fence_earlier(quorum: Quorum, lease: Lease, replies: _Replies) -> bool:
 
 def _answering(cluster: Cluster) -> list[str]:
     with cluster.connect(list(cluster.nodes)) as clients:
-        answers = ask_all({node: partial(one.describe, "", _PROBE_TIMEOUT) for node, one in clients.items()})
+        answers = ask_all({node: one.describe_call("", _PROBE_TIMEOUT) for node, one in clients.items()})
     return [node for node, answer in answers.items() if not isinstance(answer, CwError)]
 
 
@@ -358,7 +358,7 @@ def _vacant_nodes(quorum: Quorum, nodes: Collection[str], own_restore: str) -> s
     """Return those of these nodes that say that they have no tree of the job, and no other restore of it."""
     asked = quorum.cluster.only(nodes)
     with asked.connect(list(asked.nodes)) as clients:
-        answers = ask_all({node: partial(client.describe, quorum.job) for node, client in clients.items()})
+        answers = ask_all({node: client.describe_call(quorum.job) for node, client in clients.items()})
     vacant = set()
     for node, facts in answers.items():
         if isinstance(facts, CwError):

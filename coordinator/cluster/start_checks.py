@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from functools import partial
 from typing import Any
 
-from cw_snapshot.coordinator.cluster.agents import AgentClient, ask_all, is_too_old
+from cw_snapshot.coordinator.cluster.agents import AgentCall, AgentClient, ask_all, is_too_old
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import topics
@@ -28,16 +27,16 @@ def findings(
     :raises CwError: a node does not answer, or its own settings refuse the start.
     """
 
-    def ask(node: str) -> StartAnswer:
+    def call(node: str) -> AgentCall[StartAnswer]:
         question: StartQuestion = {
             "job": request.job,
             "gpu": request.gpu,
             "environment": dict(trees[node].environment),
         }
-        return clients[node].ask(topics.START, question, deadlines.PLAN)  # it may wait for the driver
+        return clients[node].ask_call(topics.START, question, deadlines.PLAN)  # it may wait for the driver
 
     found = list(request.findings)
-    for node, answer in ask_all({node: partial(ask, node) for node in trees}, only_reads=True).items():
+    for node, answer in ask_all({node: call(node) for node in trees}, only_reads=True).items():
         if not isinstance(answer, CwError):
             found += start_findings.from_record(answer["findings"], node)
         elif not is_too_old(answer):

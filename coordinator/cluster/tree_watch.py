@@ -80,7 +80,7 @@ class TreeWatch:
         for task in self._tasks:
             if task is not asyncio.current_task():
                 task.cancel()
-        await asyncio.gather(*(client.channel.close() for client in self._clients.values()))
+        await asyncio.gather(*(client.close() for client in self._clients.values()))
 
     async def _follow(self, client: AgentClient, tree: int, state: wire.JobFacts) -> None:
         query = wire.JobQuery(job=self._job.id, tree=tree)

@@ -63,6 +63,8 @@ from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry, pid_o
 from cw_snapshot.coordinator.records.jobs.termination import stop
 from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
 from cw_snapshot.coordinator.records.owners import of_uid
+from cw_snapshot.coordinator.relay import forwarder
+from cw_snapshot.coordinator.relay.relay_pb2 import FromRelay, ToRelay
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES
@@ -315,6 +317,14 @@ class Agent:
                         sent, due = facts, runtime.monotonic() + service.WATCH_REPEAT.total_seconds()
                         yield facts
                     runtime.sleep(_WATCH_INTERVAL.total_seconds())
+        except Exception as error:
+            _fail_call(context, error)
+
+    def relay(self, batches: Iterator[ToRelay], context: grpc.ServicerContext) -> Iterator[FromRelay]:
+        """Make a coordinator's calls to other agents, until it hangs up."""
+        try:
+            with dropping(grpc.RpcError), self.calls.counting("relay", self.authenticate("relay", context)):
+                yield from forwarder.forward(self._settings, batches)
         except Exception as error:
             _fail_call(context, error)
 

@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
+from cw_snapshot.coordinator.relay import service as relay_service
 from cw_snapshot.errors import CwError, ExitCode
 
 _THREADS = 1 << 16
@@ -68,8 +69,9 @@ def serve(agent: Agent, address: str, identity: TlsIdentity, ready: Callable[[],
     server = grpc.server(
         runtime.thread_pool(_THREADS, "call"),
         handlers=[
-            service.handler(agent, partial(_authenticated, agent), name)
-            for name in (service.SERVICE, service.FOR_USERS)
+            service.handler(agent, partial(_authenticated, agent), service.SERVICE),
+            service.handler(agent, partial(_authenticated, agent), service.FOR_USERS),
+            relay_service.handler(agent.relay),
         ],
         options=listener_options(),
     )

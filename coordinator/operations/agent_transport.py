@@ -1,5 +1,5 @@
-"""The coordinator's connections to participants on other nodes: one gRPC stream for each tree, and one queue
-that collects the messages from all of them.
+"""The coordinator's connections to participants on other nodes: one gRPC stream for each tree, direct or
+through a relay, and one queue that collects the messages from all of them.
 """
 
 from __future__ import annotations
@@ -8,13 +8,13 @@ import asyncio
 import json
 import logging
 from collections.abc import Mapping
-from typing import Any
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 import grpc
 
-from cw_snapshot.coordinator.cluster.agents import AgentClient
+from cw_snapshot.coordinator.cluster.agents import AgentClient, relays_for
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages.checks import BadMessageError, check
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
@@ -34,6 +34,9 @@ from cw_snapshot.errors import CwError, InternalError
 from cw_snapshot.legacy.coordinator_claims import answer_claim
 from cw_snapshot.storage.interfaces import ChunkBroker
 
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.relay.link import RelayedStream, RelayLink
+
 _log = logging.getLogger(__name__)
 
 
@@ -41,16 +44,24 @@ class AgentTransport(Transport):
     """The coordinator's gRPC streams to the participants of one operation, by participant name.
 
     :param broker: answers the claims of trees that have no group.
+    :param shared: large fields that belong to every `Begin`. A relay gets them only once.
     """
 
     def __init__(
-        self, clients: Mapping[str, AgentClient], begins: Mapping[str, wire.Begin], broker: ChunkBroker
+        self,
+        clients: Mapping[str, AgentClient],
+        begins: Mapping[str, wire.Begin],
+        broker: ChunkBroker,
+        shared: wire.Begin | None = None,
     ) -> None:
         self.inbox: runtime.Queue[InboxMessage] = runtime.new_queue()
         self.epoch = next(iter(begins.values())).epoch
         self._broker = broker
         self._begins = begins
-        self._outboxes: dict[str, asyncio.Queue[wire.ToNode | None]] = {m: asyncio.Queue() for m in clients}
+        self._outboxes: dict[str, asyncio.Queue[wire.ToNode | None] | RelayedStream] = {}
+        self._ended: set[str] = set()
+        self._shared = wire.ToNode(begin=shared).SerializeToString()
+        self._routes = relays_for(clients.values())
         self._tasks: set[asyncio.Task[None]] = set()
         self._inputs: Mapping[str, JsonObject] = {}
         names = {begin.tree: name for name, begin in begins.items()}
@@ -98,46 +109,78 @@ class AgentTransport(Transport):
             outbox.put_nowait(instead.get(participant, message))
 
     async def _start(self, clients: Mapping[str, AgentClient], begins: Mapping[str, wire.Begin]) -> None:
+        links = {}
+        if self._routes:
+            links = await self._routes.links_of({name: client.node for name, client in clients.items()})
         for participant, client in clients.items():
-            _log.debug("call Operate to %s", client.node)
-            call = service.operate(client.channel)(metadata=client.metadata)
-            self._outboxes[participant].put_nowait(wire.ToNode(begin=begins[participant]))
-            for work in (self._write_stream(call, participant), self._read_stream(call, participant, client)):
-                self._tasks.add(asyncio.create_task(work))  # a loop has only weak references to its tasks
+            self._open_stream(participant, client, begins[participant], links.get(participant))
 
-    async def _write_stream(self, call: Any, participant: str) -> None:
-        with dropping(grpc.RpcError, asyncio.InvalidStateError):  # the listener learns it too
-            while (message := await self._outboxes[participant].get()) is not None:
-                await call.write(message)
-            await call.done_writing()
+    def _open_stream(
+        self, participant: str, client: AgentClient, begin: wire.Begin, link: RelayLink | None
+    ) -> None:
+        _log.debug("call Operate to %s", client.node)
+        first = wire.ToNode(begin=begin)
+        if link is None:
+            first.MergeFromString(self._shared)
+            outbox: asyncio.Queue[wire.ToNode | None] = asyncio.Queue()
+            outbox.put_nowait(first)
+            self._outboxes[participant] = outbox
+            call = service.operate(client.channel)(metadata=client.metadata)
+            for work in (service.write_stream(call, outbox), self._read_stream(call, participant, client)):
+                self._tasks.add(asyncio.create_task(work))  # a loop has only weak references to its tasks
+        else:
+            stream = link.operate(
+                client.relayed_call("Operate", first),
+                self._shared,
+                partial(self._receive, participant),
+                lambda end: self._end(participant, client.relayed_error(end, link) if end.code else None),
+            )
+            self._outboxes[participant] = stream
+            client.relayed_streams.append(stream)
 
     async def _read_stream(self, call: Any, participant: str, client: AgentClient) -> None:
-        error: CwError | None = None
         try:
             async for message in call:
-                kind = message.WhichOneof("body")
-                if kind == "vote":
-                    answer = answer_of(message.vote, participant)
-                    if answer.vote.yes:
-                        check_result(self._begins[participant], answer.vote.phase, answer.result, participant)
-                    self.inbox.put(InboxMessage(participant, answer))
-                elif kind == "progress":
-                    done = BytesDone(message.progress.done_bytes, message.progress.total_bytes)
-                    self.inbox.put(InboxMessage(participant, done))
-                elif kind == "question":
-                    report = json.loads(message.question)
-                    check(report, QuiesceReport, f"The report on the ranks of {participant}")
-                    self.inbox.put(InboxMessage(participant, RoundReport(report)))
-                elif kind == "claims_port":
-                    for other in self._rest_of_group[participant]:
-                        self._outboxes[other].put_nowait(wire.ToNode(claims_port=message.claims_port))
-                elif kind == "claim":
-                    claims = answer_claim(self._broker, message.claim)
-                    self._outboxes[participant].put_nowait(wire.ToNode(claims=claims))
+                self._receive(participant, message)
         except grpc.RpcError as failure:
-            error = client.error_of(failure)
+            self._end(participant, client.error_of(failure))
+        else:
+            self._end(participant, None)
+
+    def _end(self, participant: str, error: CwError | None) -> None:
+        if participant not in self._ended:
+            self._ended.add(participant)
+            self.inbox.put(InboxMessage(participant, StreamEnded(error)))
+
+    def _receive(self, participant: str, message: wire.FromNode) -> None:
+        if participant in self._ended:
+            return
+        try:
+            self._handle(participant, message)
         except BadMessageError as refused:
-            error = refused
+            self._end(participant, refused)
         except ValueError as unreadable:
-            error = InternalError(what=f"{participant} sent a vote that can't be read: {unreadable}")
-        self.inbox.put(InboxMessage(participant, StreamEnded(error)))
+            what = f"{participant} sent a vote that can't be read: {unreadable}"
+            self._end(participant, InternalError(what=what))
+
+    def _handle(self, participant: str, message: wire.FromNode) -> None:
+        kind = message.WhichOneof("body")
+        if kind == "vote":
+            answer = answer_of(message.vote, participant)
+            if answer.vote.yes:
+                check_result(self._begins[participant], answer.vote.phase, answer.result, participant)
+            self.inbox.put(InboxMessage(participant, answer))
+        elif kind == "progress":
+            done = BytesDone(message.progress.done_bytes, message.progress.total_bytes)
+            self.inbox.put(InboxMessage(participant, done))
+        elif kind == "question":
+            report = json.loads(message.question)
+            check(report, QuiesceReport, f"The report on the ranks of {participant}")
+            self.inbox.put(InboxMessage(participant, RoundReport(report)))
+        elif kind == "claims_port":
+            port = wire.ToNode(claims_port=message.claims_port)
+            for other in self._rest_of_group[participant]:
+                self._outboxes[other].put_nowait(port)
+        elif kind == "claim":
+            claims = answer_claim(self._broker, message.claim)
+            self._outboxes[participant].put_nowait(wire.ToNode(claims=claims))

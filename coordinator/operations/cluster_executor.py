@@ -151,7 +151,7 @@ class ClusterExecutor(Executor):
         if not self._clients:
             self._clients = self._held.enter_context(self.cluster.with_own_connections().connect(nodes))
             self._held.callback(setattr, self, "_clients", {})
-            self._facts = answers_of(ask_all({n: partial(c.describe, job) for n, c in self._clients.items()}))
+            self._facts = answers_of(ask_all({n: c.describe_call(job) for n, c in self._clients.items()}))
         return self._facts
 
     def _max_sockets(self, job: str, nodes: Sequence[str], root: int) -> int:
@@ -208,10 +208,11 @@ class ClusterExecutor(Executor):
             operation=self.op.id if self.op else new_operation_id("plan"),
             repository_key=repository.config.master if repository else None,
         )
+        shared = wire.Begin()
         if isinstance(node_requests[0], NodeRestoreRequest) and self._all_speak(GROUPS_PROTOCOL):
             common.protocol = GROUPS_PROTOCOL
             restores = cast("Sequence[NodeRestoreRequest]", node_requests)
-            common.restore.job_addresses = encode_job_addresses(restores[0])
+            shared.restore.job_addresses = encode_job_addresses(restores[0])
             node_requests = [without_job_addresses(one) for one in restores]
         begins = {
             m: to_wire(node_request, self.settings, gpu=gpu)
@@ -225,7 +226,10 @@ class ClusterExecutor(Executor):
                 begin.restore.whereabouts = json.dumps(where.to_json())
         self.refuse_old_agents(nodes, max(begin.protocol for begin in begins.values()))
         self._transport = AgentTransport(
-            {m: self._clients[node] for m, node in zip(participants, nodes, strict=True)}, begins, broker
+            {m: self._clients[node] for m, node in zip(participants, nodes, strict=True)},
+            begins,
+            broker,
+            shared,
         )
         return self._transport
 
@@ -271,7 +275,7 @@ class ClusterExecutor(Executor):
         """
         which = incarnation or None, self.store.cluster.epoch(job)  # a started tree may have a higher number
         answers = ask_all(
-            {t: partial(self._clients[n].end, job, t, timedelta(), *which) for t, n in nodes.items()}
+            {t: self._clients[n].end_call(job, t, timedelta(), *which) for t, n in nodes.items()}
         )
         return {nodes[tree]: a.message for tree, a in answers.items() if isinstance(a, CwError)}
 

@@ -26,6 +26,7 @@ from cw_snapshot.coordinator.protocol.transport import (
     StreamEnded,
     Transport,
 )
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError
 
 _log = logging.getLogger(__name__)
@@ -184,7 +185,7 @@ class PhaseDriver:
             try:
                 arrived = self._transport.inbox.get(timeout=max(0.0, left))
             except queue.Empty:
-                late = ", ".join(sorted(self._barrier.waiting_for))
+                late = nodes_text(sorted(self._barrier.waiting_for))
                 return self._barrier.fail(
                     f"no answer to {phase} from {late} within {limit.total_seconds():g} s"
                 )

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from functools import cached_property, partial
+from functools import cached_property
 
 from cw_snapshot.coordinator.cluster import gpu_nodes
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all, ask_each
@@ -281,8 +281,8 @@ class ContainerRollback:
         self.mark_survivors(found, no_replay)
         with self.cluster.connect(list({one.node for one in found.seen if one.runs})) as clients:
             ends = {
-                (one.node, one.tree): partial(
-                    clients[one.node].end, self.job, one.tree, timedelta(), one.own_incarnation
+                (one.node, one.tree): clients[one.node].end_call(
+                    self.job, one.tree, timedelta(), one.own_incarnation
                 )
                 for one in found.seen
                 if one.runs

@@ -109,7 +109,7 @@ def send_decision(caller: StandbyClient, others: Sequence[Standby], decision: Ma
     or the error that keeps it from running.
     """
     with cluster_of(caller).connect([one.node for one in others]) as clients:
-        answers_of(ask_all({s.tree: partial(clients[s.node].answer, s.target.key, decision) for s in others}))
+        answers_of(ask_all({s.tree: clients[s.node].answer_call(s.target.key, decision) for s in others}))
 
 
 def forward_notice(caller: StandbyClient, shared: SharedSurvey[NoticeSummary], pause: float) -> bool:

@@ -159,7 +159,7 @@ def _job_or_error(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOve
 def _job(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOverview]) -> JobAnswers:
     asked = {tree: node for tree, node in enumerate(job.nodes) if node not in nodes or nodes[node].answers}
     with cluster.connect(list(asked.values())) as clients:
-        answers = ask_all({tree: partial(clients[node].job, job.id, tree) for tree, node in asked.items()})
+        answers = ask_all({tree: clients[node].job_call(job.id, tree) for tree, node in asked.items()})
     found = _job_answers(job, answers, cluster)
     if found.state == "running" and wants_same_step(job.labels):
         state = readiness(job, cluster)

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
 
-from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_at_once
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, answers_of, ask_each, slow_nodes
 from cw_snapshot.coordinator.dataplane.cache.pins import CachePin
 from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations
 from cw_snapshot.coordinator.dataplane.cache.shares import HeldShare
@@ -37,10 +37,9 @@ def ask_caches(
     parallel. Return the answer or error by node.
     """
     with cluster.connect(list(questions)) as clients:
-        # All at once, because a node may copy for minutes.
-        return ask_at_once(
-            {node: client.ask_async(topics.CACHE, questions[node], limit) for node, client in clients.items()}
-        )
+        asked = {node: (client, questions[node]) for node, client in clients.items()}
+        # Each step may be repeated, and an interrupted take must not wait for a copy that takes minutes.
+        return ask_each(topics.CACHE, asked, limit, only_reads=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,7 +164,12 @@ class CacheInventory:
         """The nodes whose agents know no shares."""
         question = CacheLook(step="look", job=job, brief=not names)
         questions = {node: question for node in nodes if node in cluster.nodes}
-        for node, answer in ask_caches(cluster, questions, limit).items():
+        answers = ask_caches(cluster, questions, limit)
+        # Without its cache, a node restores from the repository, and all others wait minutes for it.
+        slow = slow_nodes(cluster, answers)
+        if slow:
+            answers |= ask_caches(cluster, dict.fromkeys(slow, question), CALL_TIMEOUT)
+        for node, answer in answers.items():
             if isinstance(answer, CwError):
                 self.errors[node] = answer
             elif answer:

@@ -6,22 +6,13 @@ soon as it would be without this, and not after gRPC's back-off.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, fields
-from functools import partial
 
-from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster
+from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, close_all
 from cw_snapshot.coordinator.host import runtime
-
-_Dial = Callable[[], AbstractContextManager[dict[str, AgentClient]]]
-
-
-@dataclass(slots=True)
-class _Connection:
-    client: AgentClient
-    opened: ExitStack
-    users: int = 0
 
 
 class KeptConnections:
@@ -29,7 +20,8 @@ class KeptConnections:
 
     def __init__(self) -> None:
         self._lock = runtime.new_lock()
-        self._by_node: dict[str, _Connection] = {}
+        self._by_node: dict[str, AgentClient] = {}
+        self._users: Counter[AgentClient] = Counter()
         self._is_closed = False
 
     def serving(self, cluster: Cluster) -> Cluster:
@@ -38,36 +30,49 @@ class KeptConnections:
         return _KeepingCluster(**same, kept=self)
 
     @contextmanager
-    def borrow(self, node: str, address: str, dial: _Dial) -> Iterator[AgentClient]:
-        """Yield the client for a node. `dial` opens a new one, if no sound one is kept."""
+    def borrow(self, cluster: Cluster, nodes: Sequence[str]) -> Iterator[dict[str, AgentClient]]:
+        """Yield a client for each node: the kept one if it is sound, or else a new one."""
         with self._lock:
-            connection = self._by_node.get(node)
-            if connection is None or connection.client.has_failed or connection.client.address != address:
-                self._forget(node)
-                opened = ExitStack()
-                connection = _Connection(opened.enter_context(dial())[node], opened)
+            lacking = [node for node in nodes if not self._has_sound_client(cluster, node)]
+            new = cluster.new_clients(lacking) if lacking else {}
+            clients = {node: new.get(node) or self._by_node[node] for node in nodes}
+            replaced = [self._by_node[node] for node in new if node in self._by_node]
             if not self._is_closed:  # a thread may outlive its command
-                self._by_node[node] = connection
-            connection.users += 1
+                # A client with a known error suits only this caller.
+                self._by_node.update({node: client for node, client in new.items() if not client.known_error})
+            self._users.update(clients.values())
+            self._close_unused(replaced)
         try:
-            yield connection.client
+            yield clients
         finally:
             with self._lock:
-                connection.users -= 1
-                if not connection.users and self._by_node.get(node) is not connection:
-                    connection.opened.close()
+                self._users.subtract(clients.values())
+                self._close_unused(clients.values())
 
     def close(self) -> None:
         """Close all connections, which cancels their calls. Those in use are closed by their last user."""
         with self._lock:
             self._is_closed = True
-            for node in list(self._by_node):
-                self._forget(node)
+            clients = list(self._by_node.values())
+            self._by_node.clear()
+            self._close_unused(clients)
 
-    def _forget(self, node: str) -> None:
-        connection = self._by_node.pop(node, None)
-        if connection and not connection.users:
-            connection.opened.close()
+    def _has_sound_client(self, cluster: Cluster, node: str) -> bool:
+        client = self._by_node.get(node)
+        if client is None or node in cluster.unreachable:
+            return False
+        return client.address == cluster.address(node) and not client.has_failed
+
+    def _close_unused(self, clients: Iterable[AgentClient]) -> None:
+        unused = [
+            client
+            for client in clients
+            if not self._users[client] and self._by_node.get(client.node) is not client
+        ]
+        for client in unused:
+            del self._users[client]
+        if unused:
+            close_all(unused)
 
 
 @dataclass(frozen=True)
@@ -78,14 +83,7 @@ class _KeepingCluster(Cluster):
     def connect(
         self, nodes: Sequence[str], options: Sequence[tuple[str, int]] = ()
     ) -> Iterator[dict[str, AgentClient]]:
-        clients = {}
-        with ExitStack() as borrowed:
-            for node in dict.fromkeys(nodes):
-                dial = partial(super().connect, [node], options)
-                if options or node in self.unreachable:  # such a client suits only this caller
-                    clients.update(borrowed.enter_context(dial()))
-                else:
-                    clients[node] = borrowed.enter_context(self.kept.borrow(node, self.address(node), dial))
+        with super().connect(nodes, options) if options else self.kept.borrow(self, nodes) as clients:
             yield clients
 
     def with_own_connections(self) -> Cluster:

@@ -55,7 +55,10 @@ def survey_nodes(job: str, cluster: Cluster, nodes: Iterable[str]) -> NodeSurvey
     at = runtime.time()
     with cluster.connect([node for node in nodes if node in cluster.nodes]) as clients:
         answers = ask_each(
-            topics.TREES, {n: (c, JobQuestion(job=job)) for n, c in clients.items()}, deadlines.SILENCE
+            topics.TREES,
+            {n: (c, JobQuestion(job=job)) for n, c in clients.items()},
+            deadlines.SILENCE,
+            only_reads=True,
         )
     answered = {node: answer for node, answer in answers.items() if not isinstance(answer, CwError)}
     return NodeSurvey(

@@ -254,7 +254,7 @@ class ClusterJobHandle(JobHandle):
     def link_counters(self) -> tuple[dict[str, list[dict[str, Any]]], list[str]]:
         nodes = self.current_nodes()
         with self._cluster.connect(nodes) as clients:
-            answers = ask_all({t: partial(clients[node].links, self.id, t) for t, node in enumerate(nodes)})
+            answers = ask_all({t: clients[node].links_call(self.id, t) for t, node in enumerate(nodes)})
         processes: dict[str, list[dict[str, Any]]] = {}
         errors = []
         for tree, answer in answers.items():

@@ -10,7 +10,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from functools import partial
 
 from cw_snapshot.coordinator.cluster import gpu_nodes, leases, spares
 from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NoClusterError, ask_all, ask_each
@@ -250,7 +249,7 @@ class HealthChecker:
         return self._poll_trees(job, _FAST_POLL_TIMEOUT).whole
 
     def _poll_trees(self, job: ClusterJob, limit: timedelta) -> Liveness:
-        calls = {t: partial(self._clients[node].job, job.id, t, limit) for t, node in enumerate(job.nodes)}
+        calls = {t: self._clients[node].job_call(job.id, t, limit) for t, node in enumerate(job.nodes)}
         answers = ask_all(calls)
         for number, tree in answers.items():
             if isinstance(tree, CwError) or tree.incarnation != job.incarnation:
@@ -334,20 +333,24 @@ class HealthChecker:
         if not (sensors := [sign for sign in rules.on if sign in ("nic", "gpu")]):
             return {}
 
-        def read(client: AgentClient) -> SensorReadings:
-            stay = (rules.every + _XID_LISTEN_MARGIN).total_seconds() if client.node in listen else 0
-            question: HealthQuestion = {
+        def question_for(node: str) -> HealthQuestion:
+            stay = (rules.every + _XID_LISTEN_MARGIN).total_seconds() if node in listen else 0
+            return {
                 "sensors": sensors,
                 "window": rules.window.total_seconds(),
                 "stay": stay,
             }
-            return SensorReadings.model_validate(client.ask(topics.HEALTH, question))
 
         self._read_at.update(dict.fromkeys(nodes, runtime.monotonic()))
         # Connections to spares are not kept, or each job would have one to every node.
         cluster = self._own_cluster() if set(nodes).issubset(listen) else self._cluster()
         with cluster.connect(nodes) as clients:
-            return ask_all({node: partial(read, client) for node, client in clients.items()})
+            questions = {node: (client, question_for(node)) for node, client in clients.items()}
+            answers = ask_each(topics.HEALTH, questions, only_reads=True)
+        return {
+            node: answer if isinstance(answer, CwError) else SensorReadings.model_validate(answer)
+            for node, answer in answers.items()
+        }
 
     def read_spares(self, named: Sequence[str], rules: MigrateConfig) -> None:
         """Have the agents of spare nodes read their NIC and GPU error counters, unless they did so recently.
@@ -372,7 +375,7 @@ class HealthChecker:
             return []
         trees = {tree: node for tree, node in enumerate(job.nodes) if node not in silent}
         with self._own_cluster().connect(list(trees.values())) as clients:
-            answers = ask_all({t: partial(clients[node].links, job.id, t) for t, node in trees.items()})
+            answers = ask_all({t: clients[node].links_call(job.id, t) for t, node in trees.items()})
         found = [
             use
             for tree, answer in answers.items()

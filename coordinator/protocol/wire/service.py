@@ -5,13 +5,15 @@ Written by hand: code that grpcio's generator makes is bound to one version of g
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
 from datetime import timedelta
 from typing import Any, Protocol
 
 import grpc
 
 from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 
 FOR_USERS = "cw_snapshot.v1.AgentForUsers"
@@ -58,7 +60,7 @@ WATCH_REPEAT = timedelta(seconds=10)
 answers pings, but hangs on its state directory.
 """
 
-_UNARY: dict[str, tuple[Any, Any]] = {
+UNARY: dict[str, tuple[Any, Any]] = {
     "Describe": (wire.DescribeRequest, wire.NodeFacts),
     "Start": (wire.StartRequest, wire.JobFacts),
     "Job": (wire.JobQuery, wire.JobFacts),
@@ -128,7 +130,7 @@ def handler(servicer: Servicer, guarded: MethodWrapper, service: str = SERVICE) 
             request_deserializer=request.FromString,
             response_serializer=reply.SerializeToString,
         )
-        for name, (request, reply) in _UNARY.items()
+        for name, (request, reply) in UNARY.items()
     }
     methods["Operate"] = grpc.stream_stream_rpc_method_handler(
         servicer.operate,
@@ -143,15 +145,26 @@ def handler(servicer: Servicer, guarded: MethodWrapper, service: str = SERVICE) 
     return grpc.method_handlers_generic_handler(service, methods)
 
 
-def _service() -> str:
+def client_options(node: str, replaced: Sequence[tuple[str, int]] = ()) -> list[tuple[str, Any]]:
+    """Return gRPC's options for a channel to a node's agent."""
+    options: dict[str, Any] = dict([*KEEPALIVE, *replaced])
+    # https_proxy is set for traffic leaving the cluster; gRPC would send calls to agents there too.
+    options["grpc.enable_http_proxy"] = 0
+    # The certificate must be this node's, not just any from the same authority.
+    options["grpc.ssl_target_name_override"] = node
+    return list(options.items())
+
+
+def callers_service() -> str:
+    """Return the name of the service that this process must call."""
     return SERVICE if caller_context.ordinary_uid() is None else FOR_USERS
 
 
-def call(channel: grpc.aio.Channel, name: str) -> Any:
+def call(channel: grpc.aio.Channel, name: str, service: str = "") -> Any:
     """Return a callable for the unary method `name` on a channel."""
-    request, reply = _UNARY[name]
+    request, reply = UNARY[name]
     return channel.unary_unary(
-        f"/{_service()}/{name}",
+        f"/{service or callers_service()}/{name}",
         request_serializer=request.SerializeToString,
         response_deserializer=reply.FromString,
     )
@@ -160,16 +173,26 @@ def call(channel: grpc.aio.Channel, name: str) -> Any:
 def watch(channel: grpc.aio.Channel) -> Any:
     """Return a callable for the streaming method `Watch` on a channel."""
     return channel.unary_stream(
-        f"/{_service()}/Watch",
+        f"/{callers_service()}/Watch",
         request_serializer=wire.JobQuery.SerializeToString,
         response_deserializer=wire.JobFacts.FromString,
     )
 
 
-def operate(channel: grpc.aio.Channel) -> Any:
+def operate(channel: grpc.aio.Channel, service: str = "") -> Any:
     """Return a callable for the streaming method `Operate` on a channel."""
     return channel.stream_stream(
-        f"/{_service()}/Operate",
+        f"/{service or callers_service()}/Operate",
         request_serializer=wire.ToNode.SerializeToString,
         response_deserializer=wire.FromNode.FromString,
     )
+
+
+async def write_stream(stream: Any, outbox: asyncio.Queue[wire.ToNode | None]) -> None:
+    """Write the messages of `outbox` to a call of `Operate`, up to None."""
+    with dropping(grpc.RpcError, asyncio.InvalidStateError):  # the reader learns it too
+        message = await outbox.get()
+        while message is not None:
+            await stream.write(message)
+            message = await outbox.get()
+        await stream.done_writing()

@@ -7,7 +7,6 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
-from functools import partial
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all
 from cw_snapshot.coordinator.cluster.caches.recoverable import RecoverySources
@@ -228,9 +227,7 @@ class RecoverCommand(Party):
         epoch = fence_nodes(self.jobs, self.job, self.cluster, nodes)
         with self.cluster.connect(nodes) as clients:
             ends = {
-                tree: partial(
-                    clients[tree.node].end, self.job, tree.tree, timedelta(), tree.incarnation, epoch
-                )
+                tree: clients[tree.node].end_call(self.job, tree.tree, timedelta(), tree.incarnation, epoch)
                 for tree in trees
             }
             answers_of(ask_all(ends))

@@ -121,15 +121,13 @@ class StepRestorer:
         """Return True if an earlier restore has brought back all trees. Otherwise kill those that it has."""
         job = self._saved.id
         with self._jobs.cluster.lock(job), self._cluster.connect(survey.nodes) as clients:
-            nodes = answers_of(
-                ask_all({node: partial(client.describe, job) for node, client in clients.items()})
-            )
+            nodes = answers_of(ask_all({node: client.describe_call(job) for node, client in clients.items()}))
             for operation in (operation for facts in nodes.values() for operation in facts.restores):
                 raise JobBeingRestoredError(job=job, operation=operation)
             running = {tree: node for node, facts in nodes.items() for tree in facts.running_trees}
             if len(running) == len(survey.tasks):
                 return True
-            answers_of(ask_all({t: partial(clients[n].end, job, t, timedelta()) for t, n in running.items()}))
+            answers_of(ask_all({t: clients[n].end_call(job, t, timedelta()) for t, n in running.items()}))
         self._may_have_trees = False
         return False
 

@@ -12,6 +12,7 @@ from typing import Any, cast
 from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from tests.support.coordinator.scripted_agents import preparing
 
 
 class Agent:
@@ -48,7 +49,7 @@ class Agents(Cluster):
 
     @contextmanager
     def connect(self, nodes: Sequence[str]) -> Iterator[dict[str, Any]]:
-        yield {node: self.nodes[node] for node in nodes}
+        yield {node: preparing(self.nodes[node]) for node in nodes}
 
 
 def cluster(**facts: wire.NodeFacts | None) -> Agents:

@@ -29,14 +29,26 @@ class ScriptedAgents:
         return nullcontext({node: self._client(node) for node in nodes})
 
     def _client(self, node):
-        return SimpleNamespace(
+        client = SimpleNamespace(
             ask=lambda topic, question, _limit=None: self._call(node, topic, question),
             end=partial(self._call, node, "End"),
             describe=partial(self._call, node, "Describe"),
         )
+        return preparing(client)
 
     def _call(self, node, name, *arguments):
         self.calls.append((node, name, *arguments))
         if node not in self.answers:
             raise NodeUnreachableError(node=node, address=node, why="timeout")
         return self.answers[node]
+
+
+def preparing(client):
+    """Give a stand-in for an `AgentClient` the methods that prepare calls for `ask_all`, and return it."""
+
+    def prepare(method, *arguments, **named):
+        return partial(getattr(client, method), *arguments, **named)
+
+    for method in ("ask", "describe", "end", "job", "links", "settle"):
+        setattr(client, f"{method}_call", partial(prepare, method))
+    return client

@@ -210,14 +210,14 @@ def _strike_command(victim: str) -> None:
 
 def arrange_command(victim: str, side: str, phase: str) -> None:
     """Have something happen to the coordinator at its moment."""
-    from cw_snapshot.coordinator.cluster.agents import AgentClient
+    from cw_snapshot.coordinator.cluster.agents import AgentCall, AgentClient
     from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
     from cw_snapshot.coordinator.operations.phase_driver import PhaseDriver
     from cw_snapshot.coordinator.protocol.transport import PhaseAnswer
     from cw_snapshot.storage.catalog.repository import Repository
 
     struck: list[str] = []
-    first, call = threading.Lock(), AgentClient._call
+    first, call = threading.Lock(), AgentCall.__init__
     tell, handle, commit = AgentTransport.send_phase, PhaseDriver._handle, Repository.commit
 
     def told(links: AgentTransport, what: Phase) -> None:
@@ -226,13 +226,13 @@ def arrange_command(victim: str, side: str, phase: str) -> None:
         _told.append(what.value)
         tell(links, what)
 
-    def called(client: AgentClient, name: str, *words: Any) -> Any:
+    def called(prepared: AgentCall, client: AgentClient, name: str, *words: Any) -> Any:
         if (side, phase) == ("before", f"call={name}"):
             with first:
                 if not struck:
                     struck.append(phase)
                     _strike_command(victim)
-        return call(client, name, *words)
+        return call(prepared, client, name, *words)
 
     def handled(conductor: PhaseDriver, arrived: InboxMessage) -> Phase | None:
         voted = isinstance(arrived.what, PhaseAnswer) and arrived.what.vote.phase == phase
@@ -250,7 +250,7 @@ def arrange_command(victim: str, side: str, phase: str) -> None:
         return result
 
     AgentTransport.send_phase, PhaseDriver._handle, Repository.commit = told, handled, committed  # type: ignore
-    AgentClient._call = called  # type: ignore
+    AgentCall.__init__ = called  # type: ignore
 
 
 def main(words: Sequence[str]) -> int:

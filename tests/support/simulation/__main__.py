@@ -4,6 +4,7 @@
     python -m tests.support.simulation 0-4999       # a line for each seed that fails
     python -m tests.support.simulation death death:0-9     # a story, with mean and with random durations
     python -m tests.support.simulation containers:0-49 containers-death:0   # the job runs in containers
+    python -m tests.support.simulation relayed-17 relayed-death   # any of these, through relays
 
 Each seed runs in a fork of this process, so that none leaves anything to the next.
 """
@@ -32,12 +33,16 @@ from tests.support.simulation.stories import STORIES
 from tests.support.simulation.transcript import transcript_of
 
 _SHARED_MEMORY = Path("/dev/shm")
+_RELAYED = "relayed-"
 _MOST_CPU_SECONDS = 60
 """Ends a seed in which the product loops without ever waiting."""
 
 
 def _names(words: Iterable[str]) -> Iterator[str]:
     for word in words:
+        if word.startswith(_RELAYED):
+            yield from (_RELAYED + name for name in _names([word.removeprefix(_RELAYED)]))
+            continue
         if not word[-1].isdigit():
             yield f"{word}:"
             continue
@@ -51,7 +56,7 @@ def _scenario_of(name: str) -> tuple[Plan, type]:
     from tests.support.simulation.scenario import Scenario
 
     # A story runs with any seed after its name, which moves only the instants.
-    story, _, seed = name.rpartition(":")
+    story, _, seed = name.removeprefix(_RELAYED).rpartition(":")
     if story.startswith("containers"):
         from tests.support.simulation.containers.plan import plan_named
         from tests.support.simulation.containers.scenario import ContainerScenario
@@ -63,7 +68,9 @@ def _scenario_of(name: str) -> tuple[Plan, type]:
 def _simulate(name: str, folder: Path, *, debug: bool) -> dict[str, Any]:
     """Run one seed or story in this process, which can do nothing else afterwards."""
     plan, scenario_type = _scenario_of(name)
-    seed = name.rpartition(":")[2]
+    if name.startswith(_RELAYED):
+        sys.modules["cw_snapshot.coordinator.cluster.agents"].DIRECT_NODES = 1
+    seed = name.removeprefix(_RELAYED).rpartition(":")[2]
     if seed:
         scheduler.random.seed(int(seed))
     else:

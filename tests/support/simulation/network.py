@@ -19,6 +19,8 @@ from typing import Any
 import grpc
 
 from cw_snapshot._certificates import COORDINATOR
+from cw_snapshot.coordinator.protocol.wire.agent_pb2 import Question, ToNode
+from cw_snapshot.coordinator.relay.relay_pb2 import ToRelay
 from tests.support.simulation.scheduler import Machine, Process, scheduler
 from tests.support.simulation.threads import Queue
 
@@ -157,11 +159,22 @@ class Channel:
         self.loop = asyncio.get_running_loop()
         chosen = dict(options)
         self.keepalive = (chosen["grpc.keepalive_time_ms"] + chosen["grpc.keepalive_timeout_ms"]) / 1000
+        self._has_connected = False
         self._streams: list[_Stream] = []
         self._replies: list[asyncio.Future[bytes]] = []
 
-    def get_state(self) -> grpc.ChannelConnectivity:
+    def get_state(self, try_to_connect: bool = False) -> grpc.ChannelConnectivity:
+        """A connection that was once made seems sound, as a real one does until its keepalive."""
+        if try_to_connect and not self._has_connected:
+            if not network.connects(self.caller.machine, self.target):
+                return grpc.ChannelConnectivity.CONNECTING
+            if self.target not in network.servers:
+                return grpc.ChannelConnectivity.TRANSIENT_FAILURE
+            self._has_connected = True
         return grpc.ChannelConnectivity.READY
+
+    async def wait_for_state_change(self, _: grpc.ChannelConnectivity) -> None:
+        await asyncio.sleep(_RETRANSMIT)
 
     async def close(self) -> None:
         for stream in self._streams:
@@ -204,6 +217,19 @@ def _name_of(method: str, request: Any) -> str:
         return method.rpartition("/")[2]
     changes = [key for key in json.loads(request.json) if key != "job"] if request.topic == "lease" else []
     return " ".join([request.topic, *changes[:1]])
+
+
+def _names_in(message: ToNode | ToRelay) -> Iterator[str]:
+    """Name a batch as its calls would be named, so that the same faults strike a command that uses relays."""
+    if isinstance(message, ToNode):
+        kind = message.WhichOneof("body")
+        yield message.command.phase if kind == "command" else kind
+        return
+    for call in message.calls:
+        question = Question.FromString(call.request) if call.method == "Ask" else None
+        yield ("begin" if call.method == "Operate" else _name_of(f"/{call.method}", question)) + " through"
+    for relayed in message.messages:
+        yield from (f"{name} through" for name in _names_in(ToNode.FromString(relayed.message)))
 
 
 class _UnaryCall:
@@ -281,8 +307,8 @@ class _Stream:
     # -- the client's side
 
     async def write(self, message: Any) -> None:
-        kind = message.WhichOneof("body")
-        scheduler.call(f"{message.command.phase if kind == 'command' else kind} {self._channel.target.name}")
+        for name in _names_in(message):
+            scheduler.call(f"{name} {self._channel.target.name}")
         self.to_server.append(message.SerializeToString())
         self._advance_soon()
 

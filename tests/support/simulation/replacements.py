@@ -170,6 +170,15 @@ def _product(path: str) -> Any:
     return pkgutil.resolve_name(f"cw_snapshot.{path}")
 
 
+class _NoIdentity:
+    """Stands for a `TlsIdentity` and for its files."""
+
+    client = server = _nothing
+
+    def current(self) -> _NoIdentity:
+        return self
+
+
 def _stand_ins() -> dict[str, object]:
     from cw_snapshot.snapshot.preflight.prediction.predict import Calibration
     from tests.support.simulation import kernel, repository, trees
@@ -258,7 +267,9 @@ def _stand_ins() -> dict[str, object]:
         # Rights and TLS, so that any user can run the simulation.
         "coordinator.records.permissions:secure_state_dir": _nothing,
         "coordinator.host.trusted_paths:check_file": _nothing,
-        "coordinator.protocol.tls:TlsIdentity": _returning(SimpleNamespace(client=_nothing, server=_nothing)),
+        "coordinator.protocol.tls:TlsIdentity": _returning(_NoIdentity()),
+        "coordinator.relay.proof:prove": lambda *_: _product("coordinator.relay.relay_pb2:FromRelay")(),
+        "coordinator.relay.proof:is_proven": _returning(True),
         # What only watches hardware, or writes to the machine's syslog.
         "coordinator.node.monitoring.nic_maintenance:keep_copying": _nothing,
         "coordinator.node.monitoring.checkup:note_listener": _nothing,

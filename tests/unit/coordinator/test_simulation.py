@@ -34,6 +34,15 @@ def test_seeds(run, seed: int) -> None:
     assert run(seed)["faults"]
 
 
+@pytest.mark.parametrize("seed", [*range(200, 225), "containers:0", "containers:1"])
+def test_seeds_through_relays(run, seed: int | str) -> None:
+    assert run(f"relayed-{seed}")["faults"]
+
+
+def test_a_dead_node_is_found_by_a_direct_call(run) -> None:
+    assert "relay n1 has not reached n2" in run("relayed-death")["timeline"]
+
+
 @pytest.mark.parametrize("story", STORIES)
 def test_story(run, story: str) -> None:
     path = TRANSCRIPTS / f"{story}.txt"

@@ -100,13 +100,13 @@ class Scene:
             monkeypatch.setattr(module, name, 10 * PATIENCE * deadlines.NETWORK)
         slower = {name: 3000 if "timeout" in name else value for name, value in service.QUICK_KEEPALIVE}
         monkeypatch.setattr(service, "QUICK_KEEPALIVE", tuple(slower.items()))
-        self.polls, poll = 0, AgentClient.job
+        self.polls, poll = 0, AgentClient.job_call
 
         def counted(*arguments: object) -> wire.JobFacts:
             self.polls += 1
             return poll(*arguments)
 
-        monkeypatch.setattr(AgentClient, "job", counted)
+        monkeypatch.setattr(AgentClient, "job_call", counted)
         ClusterJobStore(folder).save(JOB)
         self.checker = held.enter_context(closing(HealthChecker(Settings(folder), {})))
         self.checker.on_change = self.changed.set

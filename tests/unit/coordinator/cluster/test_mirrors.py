@@ -15,6 +15,7 @@ from cw_snapshot.coordinator.protocol.messages.mirror import LABEL, parse_mirror
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import UsageError
 from cw_snapshot.same_step.plan import failure_domains, neighbours_of_all
+from tests.support.coordinator.scripted_agents import preparing
 
 
 @pytest.mark.parametrize("racks", ["aabbcc", "abcabc", "aaabbb", "aaaabb", "aab", ""])
@@ -30,7 +31,7 @@ def test_versions_and_journals_have_their_copies_on_the_same_other_node(racks):
 
 
 def test_an_older_agent_refuses_a_start_but_no_running_job():
-    client = MagicMock()
+    client = preparing(MagicMock())
     client.ask.side_effect = UnknownTopicError(topic="mirror-open")
     cluster = MagicMock(zones={})
     cluster.connect.return_value.__enter__.return_value = {"a": client, "b": client}

@@ -13,6 +13,7 @@ from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker,
 from cw_snapshot.coordinator.policy.healing.health_issues import GpuReading, SensorReadings
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from tests.support.coordinator.scripted_agents import preparing
 from tests.support.coordinator.ward import Ward
 
 FIELDS = "on_node_loss: recover, recover: {failed_gpus: true}, migrate: {on: [gpu], drain_source: true}"
@@ -108,7 +109,7 @@ def test_tries_are_limited(ward: Ward) -> None:
 def test_a_stop_from_another_machine_is_no_failure(tmp_path: Path, status: int, failed: bool) -> None:
     """All that we see of it is the status after SIGTERM."""
     ClusterJobStore(tmp_path).save(job := ClusterJob("j", 0, ["a"], [], ""))
-    agent, cluster = MagicMock(), MagicMock()
+    agent, cluster = preparing(MagicMock()), MagicMock()
     agent.job.return_value = wire.JobFacts(state=wire.JobFacts.ENDED, exit_code=status)
     agent.ask.return_value = {
         "trees": [{"tree": 0, "incarnation": 0, "state": "ended", "exit_code": status}],

@@ -32,6 +32,7 @@ from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.directory import make_private_dir
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, OpenMigration
 from cw_snapshot.storage.errors import RepositoryNotFoundError, StoreError, StoreUnreachableError
+from tests.support.coordinator.scripted_agents import preparing
 from tests.support.coordinator.ward import RECOVERED, Ward, rules_with
 
 STEP = st.tuples(
@@ -473,7 +474,7 @@ def test_a_tree_that_may_have_moved_has_not_ended(tmp_path: Path, verdict: str) 
         HealthChecker(Settings(tmp_path), {}),
         wire.JobFacts(state=wire.JobFacts.ENDED, signal=9),
     )
-    checker._clients = {"a": Mock(job=lambda *_: killed)}
+    checker._clients = {"a": preparing(Mock(job=lambda *_: killed))}
     assert checker._poll_trees(job, timedelta()).ended == bool(verdict)
 
 

@@ -14,6 +14,7 @@ from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError
 from cw_snapshot.errors import CwError, UsageError
+from tests.support.coordinator.scripted_agents import preparing
 
 JOB = ClusterJob("j", 0, ["a", "b"], [], "2026-05", should_run=False)
 SENSORS = MigrateConfig(on=["nic", "gpu"])
@@ -22,7 +23,7 @@ AWAY = UsageError(what="it is away")
 
 @pytest.fixture
 def agents():
-    return {node: Mock(node=node, **{"ask.return_value": {}}) for node in "abcd"}
+    return {node: preparing(Mock(node=node, **{"ask.return_value": {}})) for node in "abcd"}
 
 
 @pytest.fixture

@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.protocol.wire import frames, remote_errors
 from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.store.etcd import etcd_subset_pb2
+from cw_snapshot.coordinator.relay import relay_pb2
 from cw_snapshot.coordinator.standby.driver import kubelet_subset_pb2
 from cw_snapshot.errors import ExitCode, InternalError
 from cw_snapshot.legacy.coordinator_claims import BrokerGoneError, WireBroker, answer_claim
@@ -24,7 +25,7 @@ from cw_snapshot.storage.format.chunk_ids import ID_BYTES
 from cw_snapshot.storage.interfaces import Claim
 
 
-@pytest.mark.parametrize("module", [wire, etcd_subset_pb2, kubelet_subset_pb2])
+@pytest.mark.parametrize("module", [wire, relay_pb2, etcd_subset_pb2, kubelet_subset_pb2])
 def test_the_generated_code_is_that_of_the_schema(tmp_path: Path, module) -> None:
     """Else: scripts/generate-protocol."""
     target = tmp_path / "set"

@@ -1,0 +1,228 @@
+"""The relay: an agent makes a coordinator's calls to other agents, and returns their answers in batches.
+
+Invariants: a relay decides nothing, and changes no message. It keeps the order within each stream. When it
+loses its coordinator, it cancels all calls, so that the nodes act as if they had lost it themselves.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine, Iterator
+from typing import Any
+
+import grpc
+
+from cw_snapshot.coordinator.config.cluster_file import ClusterFile
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
+from cw_snapshot.coordinator.protocol.tls import TlsIdentity
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire import service as agent_service
+from cw_snapshot.coordinator.relay import proof, service
+from cw_snapshot.coordinator.relay.relay_pb2 import FromRelay, RelayedCall, RelayedEnd, ToRelay
+from cw_snapshot.errors import UsageError
+
+_NEED_AN_ANSWER = ("command", "reply", "finish")
+"""The kinds of `ToNode` that a node answers, by a vote, a question or the end of its stream."""
+
+
+def forward(settings: Settings, batches: Iterator[ToRelay]) -> Iterator[FromRelay]:
+    """Serve one call of `Forward`, whose caller has been authenticated.
+
+    :raises CwError: this node has no coordinator's key.
+    """
+    first = next(batches, None)
+    if first is None:
+        return
+    if settings.cluster is None:
+        raise UsageError(what="this agent can't relay, since its settings name no cluster file")
+    file = ClusterFile.load(settings.cluster)
+    identity = TlsIdentity(file.authority, file.certificate, file.key)
+    answers: runtime.Queue[FromRelay | None] = runtime.new_queue()
+    answers.put(proof.prove(identity.current(), first.challenge))
+    forwarder = _Forwarder(identity.client(), _AnswerBatcher(answers.put))
+
+    def read() -> None:
+        try:
+            with dropping(grpc.RpcError):
+                for batch in batches:
+                    runtime.event_loop().call_soon_threadsafe(forwarder.handle, batch)
+        finally:
+            answers.put(None)
+            runtime.wait_for(forwarder.close())
+
+    runtime.start_thread(read, name="relay")
+    for answer in iter(answers.get, None):
+        answer.clock = runtime.boottime()
+        yield answer
+
+
+class _AnswerBatcher:
+    """Keeps the nodes' answers until a round is complete, since each batch costs the coordinator as much as
+    many answers in it. A round is the calls that one batch of the coordinator's has asked for an answer.
+    """
+
+    def __init__(self, send: Callable[[FromRelay], object]) -> None:
+        self._send = send
+        self._batch = FromRelay()
+        self._size = 0
+        self._timer: asyncio.TimerHandle | None = None
+        self._round_of: dict[int, set[int]] = {}
+        """For each call that owes an answer, all calls of its round that still do."""
+
+    def begin_round(self, numbers: set[int]) -> None:
+        self._round_of.update(dict.fromkeys(numbers, numbers))
+
+    def add_message(self, number: int, message: wire.FromNode) -> None:
+        data = message.SerializeToString()
+        messages = self._with_room(len(data)).messages
+        if messages and messages[-1].message == data:
+            messages[-1].numbers.append(number)
+        else:
+            messages.add(numbers=[number], message=data)
+        if message.vote.yes or message.HasField("question"):
+            self._note_answer(number)
+        elif not message.HasField("progress"):  # a no ends the pause, and nodes wait for the other kinds
+            self._flush()
+
+    def add_end(self, end: RelayedEnd) -> None:
+        self._with_room(len(end.reply)).ends.append(end)
+        self._note_answer(end.number)
+        if end.code:
+            self._flush()
+
+    def _with_room(self, size: int) -> FromRelay:
+        if self._size + size > service.BATCH_BYTES:
+            self._flush()
+        self._size += size
+        if self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(service.HOLD.total_seconds(), self._flush)
+        return self._batch
+
+    def _note_answer(self, number: int) -> None:
+        owing = self._round_of.pop(number, set())
+        owing.discard(number)
+        if not owing:
+            self._flush()
+
+    def _flush(self) -> None:
+        if self._timer is None:
+            return
+        self._timer.cancel()
+        self._send(self._batch)
+        self._timer = None
+        self._batch = FromRelay()
+        self._size = 0
+
+
+class _Forwarder:
+    """The calls and connections that a relay has for one coordinator. Use it on the event loop."""
+
+    def __init__(self, credentials: grpc.ChannelCredentials, answers: _AnswerBatcher) -> None:
+        self._credentials = credentials
+        self._answers = answers
+        self._channels: dict[tuple[str, str], grpc.aio.Channel] = {}
+        self._tasks: dict[int, asyncio.Task[RelayedEnd]] = {}
+        self._outboxes: dict[int, asyncio.Queue[wire.ToNode | None]] = {}
+
+    def handle(self, batch: ToRelay) -> None:
+        asked = set()
+        for call in batch.calls:
+            if call.method == "Operate":
+                outbox: asyncio.Queue[wire.ToNode | None] = asyncio.Queue()
+                outbox.put_nowait(wire.ToNode.FromString(call.request + batch.shared))
+                self._outboxes[call.number] = outbox
+                self._start(call.number, self._operate(call, outbox))
+            else:
+                asked.add(call.number)
+                self._start(call.number, self._call(call, batch.begin_by))
+        for relayed in batch.messages:
+            message = wire.ToNode.FromString(relayed.message)
+            numbers = [number for number in relayed.numbers if number in self._outboxes]
+            for number in numbers:
+                self._outboxes[number].put_nowait(message)
+            if message.WhichOneof("body") in _NEED_AN_ANSWER:
+                asked.update(numbers)
+        for number in self._outboxes.keys() & batch.closed:
+            self._outboxes[number].put_nowait(None)
+            asked.add(number)
+        self._answers.begin_round(asked)
+        for number in self._tasks.keys() & batch.cancelled:
+            self._tasks[number].cancel()
+
+    async def close(self) -> None:
+        for task in self._tasks.values():
+            task.cancel()
+        await asyncio.gather(*(channel.close() for channel in self._channels.values()))
+
+    def _start(self, number: int, work: Coroutine[Any, Any, RelayedEnd]) -> None:
+        def report(task: asyncio.Task[RelayedEnd]) -> None:
+            del self._tasks[number]
+            self._outboxes.pop(number, None)
+            end = _end_of(task)
+            end.number = number
+            self._answers.add_end(end)
+
+        self._tasks[number] = asyncio.create_task(work)
+        self._tasks[number].add_done_callback(report)
+
+    def _channel(self, call: RelayedCall) -> grpc.aio.Channel:
+        key = (call.node, call.address)
+        if key not in self._channels:
+            options = agent_service.client_options(call.node)
+            self._channels[key] = runtime.open_channel(call.address, self._credentials, options)
+        return self._channels[key]
+
+    async def _call(self, call: RelayedCall, begin_by: float) -> RelayedEnd:
+        channel = self._channel(call)
+        # Connect first: the coordinator may repeat any call that is known not to have begun.
+        if call.method not in agent_service.UNARY or not await _is_connected_by(channel, begin_by):
+            return RelayedEnd(code="UNAVAILABLE", details="no connection in time", not_begun=True)
+        request_type, _ = agent_service.UNARY[call.method]
+        reply = await agent_service.call(channel, call.method, call.service)(
+            request_type.FromString(call.request), timeout=call.timeout_seconds, metadata=_metadata(call)
+        )
+        return RelayedEnd(reply=reply.SerializeToString())
+
+    async def _operate(self, call: RelayedCall, outbox: asyncio.Queue[wire.ToNode | None]) -> RelayedEnd:
+        stream = agent_service.operate(self._channel(call), call.service)(metadata=_metadata(call))
+        writing = asyncio.create_task(agent_service.write_stream(stream, outbox))
+        try:
+            async for message in stream:
+                self._answers.add_message(call.number, message)
+        finally:
+            writing.cancel()
+            stream.cancel()
+        return RelayedEnd()
+
+
+def _end_of(task: asyncio.Task[RelayedEnd]) -> RelayedEnd:
+    if task.cancelled():
+        return RelayedEnd(code="CANCELLED", details="Cancelled")
+    error = task.exception()
+    if error is None:
+        return task.result()
+    if isinstance(error, grpc.RpcError):
+        status: Any = error
+        return RelayedEnd(code=status.code().name, details=status.details())
+    log_unexpected(error)
+    return RelayedEnd(code="INTERNAL", details=repr(error))
+
+
+async def _is_connected_by(channel: grpc.aio.Channel, deadline: float) -> bool:
+    """Wait for a connection. After the deadline none counts: a relay that has stalled must not make a call
+    that the coordinator has long since made itself.
+    """
+    while runtime.boottime() < deadline:
+        state = channel.get_state(try_to_connect=True)
+        if state not in (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING):
+            return state is grpc.ChannelConnectivity.READY
+        with dropping(TimeoutError):
+            await asyncio.wait_for(channel.wait_for_state_change(state), deadline - runtime.boottime())
+    return False
+
+
+def _metadata(call: RelayedCall) -> tuple[tuple[str, str], ...]:
+    return ((agent_service.WHO, call.who), (agent_service.OPERATION, call.operation))

@@ -1,0 +1,106 @@
+"""Which agent relays for which nodes. Use it on the event loop.
+
+A process keeps its groups, so that all its rounds of calls use the same connections.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from functools import cache
+from typing import TypeVar
+
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.protocol.tls import TlsIdentity
+from cw_snapshot.coordinator.relay.link import RelayLink
+
+_K = TypeVar("_K")
+_AVOID = timedelta(minutes=10)
+"""How long nodes are called directly after their relay has failed them."""
+
+
+@dataclass(eq=False)
+class RelayGroup:
+    """Nodes of which one relays for all."""
+
+    link: RelayLink | None = None
+    failures: int = 0
+    avoided_until: float = -math.inf
+    direct_until: dict[str, float] = field(default_factory=dict)
+
+    def avoid_for(self, node: str) -> None:
+        """Have a node called directly for a while, since the relay has not reached it."""
+        self.direct_until[node] = runtime.monotonic() + _AVOID.total_seconds()
+
+    def serves(self, node: str, now: float) -> bool:
+        return now >= self.direct_until.get(node, -math.inf)
+
+
+class RelayRoutes:
+    """The relays for one round of calls. Make it outside the event loop, since it reads files.
+
+    :param nodes: the address of each node that may be called through a relay.
+    """
+
+    def __init__(self, nodes: Mapping[str, str], identity: TlsIdentity, who: str) -> None:
+        self._nodes = nodes
+        self._identity = identity
+        self._ours = identity.current()
+        self._who = who
+
+    def divide(self, calls: Mapping[_K, str]) -> dict[RelayGroup | None, list[_K]]:
+        """Divide calls by the group of their node. None stands for those that must be made directly."""
+        groups = _groups_by_node(asyncio.get_running_loop(), self._identity)
+        # The square root makes the work of the coordinator and of one relay smallest together.
+        size = math.isqrt(len(self._nodes) - 1) + 1
+        new = [node for node in self._nodes if node not in groups]
+        if len(new) >= size:  # a few spares are not worth a relay
+            for first in range(0, len(new), size):
+                groups.update(dict.fromkeys(new[first : first + size], RelayGroup()))
+        now = runtime.monotonic()
+        divided: dict[RelayGroup | None, list[_K]] = defaultdict(list)
+        for key, node in calls.items():
+            group = groups.get(node) if node in self._nodes else None
+            divided[group if group and group.serves(node, now) else None].append(key)
+        return divided
+
+    async def links_of(self, calls: Mapping[_K, str]) -> dict[_K, RelayLink]:
+        """Return the relay of each call that has one. `calls` has their nodes."""
+        groups = self.divide(calls)
+        links = await asyncio.gather(
+            *(self.link_of(group, [calls[key] for key in keys]) for group, keys in groups.items())
+        )
+        pairs = zip(links, groups.values(), strict=True)
+        # A relay may have been lost while we waited for another.
+        return {key: link for link, keys in pairs if link and not link.is_closed for key in keys}
+
+    async def link_of(self, group: RelayGroup | None, members: Sequence[str]) -> RelayLink | None:
+        """Return the connection to a group's relay, or None if its members must be called directly.
+
+        :param members: those that are about to be called. A new relay is one of them.
+        """
+        if group is None:
+            return None
+        if group.link and group.link.failure:
+            group.link = None
+            group.failures += 1
+            group.avoided_until = runtime.monotonic() + _AVOID.total_seconds()
+        if runtime.monotonic() < group.avoided_until:
+            return None
+        link = group.link
+        # After a renewal of our certificates, the old connection closes once it is idle.
+        is_current = link and not link.is_closed and link.ours is self._ours
+        if link is None or not is_current:
+            relay = members[group.failures % len(members)]
+            link = RelayLink(relay, self._nodes[relay], self._ours, self._who)
+            group.link = link
+        return link if await link.is_open() else None
+
+
+@cache
+def _groups_by_node(_loop: asyncio.AbstractEventLoop, _identity: TlsIdentity) -> dict[str, RelayGroup]:
+    return {}

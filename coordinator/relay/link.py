@@ -1,0 +1,213 @@
+"""The coordinator's connection to one relay. Use it on the event loop.
+
+Invariant: each call ends exactly once, by the relay's report or by the loss of the relay.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from itertools import count
+from typing import Any
+
+import grpc
+
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
+from cw_snapshot.coordinator.protocol.tls import TlsFiles
+from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
+from cw_snapshot.coordinator.protocol.wire import service as agent_service
+from cw_snapshot.coordinator.relay import proof, service
+from cw_snapshot.coordinator.relay.relay_pb2 import FromRelay, RelayedCall, RelayedEnd, ToRelay
+
+_log = logging.getLogger(__name__)
+_CHALLENGE_BYTES = 32
+
+
+class RelayLink:
+    """One call of `Forward`. What is added in one turn of the event loop travels in one batch."""
+
+    def __init__(self, node: str, address: str, ours: TlsFiles, who: str) -> None:
+        self.node = node
+        self.address = address
+        self.ours = ours
+        self.failure = ""
+        """Why the relay has refused, or was lost."""
+        self.is_closed = False
+        self._opened = asyncio.Event()
+        self._numbers = count()
+        self._on_end: dict[int, Callable[[RelayedEnd], None]] = {}
+        self._on_message: dict[int, Callable[[wire.FromNode], None]] = {}
+        self._unsent: deque[ToRelay] = deque()
+        # Of the last unsent batch: its bytes, its last message, and what its calls share.
+        self._last_size = 0
+        self._last_message: bytes | None = None
+        self._last_shared = b""
+        self._has_unsent = asyncio.Event()
+        self._clock_offset = float("-inf")
+        """The relay's clock is at least this many seconds ahead of ours."""
+        self._task = asyncio.create_task(self._run(who))
+
+    async def is_open(self) -> bool:
+        """Wait until the relay has proven itself or failed to, and return whether it can be used."""
+        await self._opened.wait()
+        return not self.is_closed
+
+    async def call_all(self, calls: Sequence[RelayedCall]) -> list[RelayedEnd]:
+        """Make unary calls, and return how each has ended."""
+        ends: dict[int, RelayedEnd] = {}
+        complete = asyncio.Event()
+
+        def note(end: RelayedEnd) -> None:
+            ends[end.number] = end
+            if len(ends) == len(calls):
+                complete.set()
+
+        numbers = [self._begin(call, note) for call in calls]
+        longest = max(call.timeout_seconds for call in calls)
+        with dropping(TimeoutError):
+            limit = longest + (service.PATIENCE + service.HOLD).total_seconds()
+            await asyncio.wait_for(complete.wait(), limit)
+        late = RelayedEnd(code="DEADLINE_EXCEEDED", details="Deadline Exceeded")
+        return [ends.get(number, late) for number in numbers]
+
+    def operate(
+        self,
+        call: RelayedCall,
+        shared: bytes,
+        on_message: Callable[[wire.FromNode], None],
+        on_end: Callable[[RelayedEnd], None],
+    ) -> RelayedStream:
+        """Begin a call of `Operate`.
+
+        :param shared: a serialized `ToNode` that completes the first message, and is sent once a batch.
+        """
+        number = self._begin(call, on_end, shared)
+        self._on_message[number] = on_message
+        return RelayedStream(self, number)
+
+    def write(self, number: int, message: wire.ToNode | None) -> None:
+        """Send a message on a stream. None says that no more will follow."""
+        if number not in self._on_end:
+            return
+        if message is None:
+            self._with_room(0).closed.append(number)
+            return
+        data = message.SerializeToString()
+        if self._unsent and data == self._last_message:
+            self._unsent[-1].messages[-1].numbers.append(number)
+        else:
+            self._with_room(len(data)).messages.add(numbers=[number], message=data)
+            self._last_message = data
+
+    def cancel(self, number: int) -> None:
+        if number in self._on_end:
+            self._with_room(0).cancelled.append(number)
+
+    def _begin(self, call: RelayedCall, on_end: Callable[[RelayedEnd], None], shared: bytes = b"") -> int:
+        call.number = next(self._numbers)
+        self._on_end[call.number] = on_end
+        if shared != self._last_shared:
+            self._last_shared = shared
+            self._begin_batch()
+        batch = self._with_room(len(call.request))
+        if not batch.calls:
+            batch.shared = shared
+            batch.begin_by = runtime.boottime() + self._clock_offset + service.PATIENCE.total_seconds()
+        batch.calls.append(call)
+        return call.number
+
+    def _with_room(self, size: int) -> ToRelay:
+        if not self._unsent or self._last_size + size > service.BATCH_BYTES:
+            self._begin_batch()
+        self._last_size += size
+        return self._unsent[-1]
+
+    def _begin_batch(self) -> None:
+        self._unsent.append(ToRelay())
+        self._last_size = 0
+        self._last_message = None
+        self._has_unsent.set()
+
+    async def _run(self, who: str) -> None:
+        channel = runtime.open_channel(
+            self.address, self.ours.client, agent_service.client_options(self.node)
+        )
+        try:
+            await self._use(service.forward(channel)(metadata=((agent_service.WHO, who),)))
+        except grpc.RpcError as error:
+            status: Any = error
+            self.failure = status.details() or "no reason is given"
+        except TimeoutError:
+            self.failure = "Deadline Exceeded"
+        except Exception as error:  # the calls must still end
+            log_unexpected(error)
+            self.failure = repr(error)
+        self.is_closed = True
+        self._opened.set()
+        if self.failure:
+            _log.info("node %s does not relay: %s", self.node, self.failure)
+        for number in list(self._on_end):
+            self._end(RelayedEnd(number=number, code="UNAVAILABLE", details=self.failure))
+        await channel.close()
+
+    async def _use(self, stream: Any) -> None:
+        challenge = runtime.token_bytes(_CHALLENGE_BYTES)
+        self._with_room(0).challenge = challenge
+        writing = asyncio.create_task(self._write_until_idle(stream))
+        try:
+            batch = await asyncio.wait_for(stream.read(), service.PATIENCE.total_seconds())
+            if batch is grpc.aio.EOF or not proof.is_proven(batch, challenge, self.ours):
+                self.failure = "it has not shown a coordinator's key"
+                return
+            self._opened.set()
+            while batch is not grpc.aio.EOF:
+                self._receive(batch)
+                batch = await stream.read()
+        finally:
+            writing.cancel()
+
+    async def _write_until_idle(self, stream: Any) -> None:
+        with dropping(grpc.RpcError, asyncio.InvalidStateError):  # the reader learns it too
+            while self._unsent or self._on_end:
+                while self._unsent:
+                    await stream.write(self._unsent.popleft())
+                self._has_unsent.clear()
+                wake = asyncio.get_running_loop().call_later(
+                    service.IDLE.total_seconds(), self._has_unsent.set
+                )
+                await self._has_unsent.wait()
+                wake.cancel()
+            self.is_closed = True
+            await stream.done_writing()
+
+    def _receive(self, batch: FromRelay) -> None:
+        self._clock_offset = max(self._clock_offset, batch.clock - runtime.boottime())
+        for relayed in batch.messages:
+            message = wire.FromNode.FromString(relayed.message)
+            for number in relayed.numbers:
+                self._on_message[number](message)
+        for end in batch.ends:
+            self._end(end)
+
+    def _end(self, end: RelayedEnd) -> None:
+        self._on_message.pop(end.number, None)
+        self._on_end.pop(end.number)(end)
+
+
+@dataclass(frozen=True, slots=True)
+class RelayedStream:
+    """The sending side of a call of `Operate` through a relay."""
+
+    link: RelayLink
+    number: int
+
+    def put_nowait(self, message: wire.ToNode | None) -> None:
+        self.link.write(self.number, message)
+
+    def cancel(self) -> None:
+        self.link.cancel(self.number)
