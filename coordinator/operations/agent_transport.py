@@ -12,11 +12,12 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import grpc
+import msgspec
 
 from cw_snapshot.coordinator.cluster.agents import AgentClient, relays_for
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol.barrier import Phase
-from cw_snapshot.coordinator.protocol.messages.checks import BadMessageError, check
+from cw_snapshot.coordinator.protocol.messages.checks import BadMessageError
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject
 from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceReply, QuiesceReport
 from cw_snapshot.coordinator.protocol.transport import (
@@ -86,7 +87,10 @@ class AgentTransport(Transport):
         self._send(command(""), {name: command(json.dumps(one)) for name, one in inputs.items()})
 
     def reply(self, replies: Mapping[str, QuiesceReply]) -> None:
-        self._send(wire.ToNode(), {m: wire.ToNode(reply=json.dumps(reply)) for m, reply in replies.items()})
+        self._send(
+            wire.ToNode(),
+            {m: wire.ToNode(reply=msgspec.json.encode(reply).decode()) for m, reply in replies.items()},
+        )
 
     def others_advance(self) -> None:
         self._send(wire.ToNode(others_advance=wire.Nothing()))
@@ -174,8 +178,7 @@ class AgentTransport(Transport):
             done = BytesDone(message.progress.done_bytes, message.progress.total_bytes)
             self.inbox.put(InboxMessage(participant, done))
         elif kind == "question":
-            report = json.loads(message.question)
-            check(report, QuiesceReport, f"The report on the ranks of {participant}")
+            report = _report_in(message.question, participant)
             self.inbox.put(InboxMessage(participant, RoundReport(report)))
         elif kind == "claims_port":
             port = wire.ToNode(claims_port=message.claims_port)
@@ -184,3 +187,11 @@ class AgentTransport(Transport):
         elif kind == "claim":
             claims = answer_claim(self._broker, message.claim)
             self._outboxes[participant].put_nowait(wire.ToNode(claims=claims))
+
+
+def _report_in(text: str, participant: str) -> QuiesceReport:
+    """Parse and check a report in one pass, since this is most of what a large job sends in its pause."""
+    try:
+        return msgspec.json.decode(text, type=QuiesceReport)
+    except msgspec.DecodeError as error:
+        raise BadMessageError(what=f"The report on the ranks of {participant}", why=str(error)) from error

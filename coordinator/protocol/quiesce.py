@@ -40,7 +40,8 @@ def raise_targets(targets: Mapping[str, int], statuses: Iterable[RankStatus]) ->
     raised = dict(targets)
     for status in statuses:
         for key, count in status["counts"].items():
-            raised[key] = max(raised.get(key, 0), count)
+            if count > raised.get(key, -1):
+                raised[key] = count
     return raised
 
 
@@ -48,21 +49,26 @@ def unreached_targets(targets: Mapping[str, int], statuses: Sequence[RankStatus]
     """Return, for each process, the NCCL call counts that it has yet to reach for the quiesce point, by
     communicator or by pair of sender and receiver.
     """
-    concerning: dict[tuple[str, int | None], list[str]] = defaultdict(list)
-    for key in targets:
-        comm, *ends = key.split(":")
-        ranks: set[int | None] = {int(end) for end in ends}
-        for rank in ranks or {None}:
-            concerning[comm, rank].append(key)
-    return [
-        {
-            key: targets[key]
-            for comm in status["comms"]
-            for key in concerning[comm["id"], None] + concerning[comm["id"], comm["rank"]]
-            if status["counts"].get(key, 0) < targets[key]
-        }
-        for status in statuses
-    ]
+    # Plain loops: this runs in the pause, for every communicator of every rank.
+    pairs: dict[str, dict[int, CallCounts]] = defaultdict(lambda: defaultdict(dict))
+    for key, target in targets.items():
+        name, *ends = key.split(":")
+        for end in ends:
+            pairs[name][int(end)][key] = target
+    unreached = []
+    for status in statuses:
+        counts = status["counts"]
+        lacking = {}
+        for comm in status["comms"]:
+            name = comm["id"]
+            if counts.get(name, 0) < targets.get(name, 0):
+                lacking[name] = targets[name]
+            if name in pairs:
+                for key, target in pairs[name][comm["rank"]].items():
+                    if counts.get(key, 0) < target:
+                        lacking[key] = target  # noqa: PERF403
+        unreached.append(lacking)
+    return unreached
 
 
 def incomplete_communicators(statuses: Iterable[RankStatus]) -> dict[str, str]:
@@ -118,6 +124,9 @@ class QuiesceSearch:
             name: RankReply(step=step, values=[next(each) for _ in reports[name]["statuses"]])
             for name in sorted(reports)
         }
+        for name, reply in replies.items():
+            if step == "arm" and reports[name].get("joins_ids"):
+                recreating.name_ids_once(reply)
         if step == "arm" and not_kept:
             replies[names[0]]["not_kept"] = not_kept
         return {**replies}

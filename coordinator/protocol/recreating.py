@@ -10,7 +10,7 @@ import itertools
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
-from cw_snapshot.coordinator.protocol.messages.quiesce import RankStatus, RankStep
+from cw_snapshot.coordinator.protocol.messages.quiesce import RankReply, RankStatus, RankStep
 
 
 def levels(statuses: Sequence[RankStatus]) -> dict[str, int]:
@@ -71,3 +71,18 @@ def prepare_or_arm(statuses: Sequence[RankStatus]) -> tuple[RankStep, Sequence[M
         sorted((comm["id"] for comm in status["comms"]), key=level_of.__getitem__) for status in statuses
     ]
     return "arm", [how | {name: ids[name] for name in order} for order in orders]
+
+
+def name_ids_once(reply: RankReply) -> None:
+    """Move the unique ids of an `arm` out of each process's arguments. Those of the largest communicator grow
+    with the job, and all of a node's ranks get the same.
+    """
+    ids = {name: text for own in reply["values"] for name, text in own.items() if isinstance(text, str)}
+    reply["values"] = [{name: "" if name in ids else own[name] for name in own} for own in reply["values"]]
+    reply["ids"] = ids
+
+
+def arguments_with_ids(reply: RankReply) -> list[dict[str, int | str]]:
+    """Return each process's arguments for `arm`, in their order, whether or not the ids were moved."""
+    ids = reply.get("ids", {})
+    return [{name: ids.get(name, value) for name, value in own.items()} for own in reply["values"]]

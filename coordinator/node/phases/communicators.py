@@ -24,6 +24,7 @@ from cw_snapshot.coordinator.protocol.messages.quiesce import (
 )
 from cw_snapshot.coordinator.protocol.nic_choice import BUSY_REPORT, QuiesceRounds
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
+from cw_snapshot.coordinator.protocol.recreating import arguments_with_ids
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import Finding, Severity, merge_similar
 from cw_snapshot.snapshot.gpu.cuda import CudaBackend
@@ -230,7 +231,7 @@ class TreeCommunicators:
         while True:
             _expect(statuses, "frozen")
             reply = self._confer(
-                {"statuses": [cast(RankStatus, {**one, "settings": {}}) for one in statuses]}
+                {"statuses": [_for_coordinator(status) for status in statuses], "joins_ids": True}
             )
             if reply["step"] == "fail":
                 raise NoQuiescePointError(evidence=reply["why"])
@@ -258,7 +259,7 @@ class TreeCommunicators:
         if remaining_refusals(found, force=force):
             raise PreflightRefusedError(found)
         self._up_limit = deadlines.nccl_up(self._limit, gpu_bytes)
-        _expect(self.ranks.send(f"arm {_ms(self._up_limit)}", reply["values"]), "armed")
+        _expect(self.ranks.send(f"arm {_ms(self._up_limit)}", arguments_with_ids(reply)), "armed")
         self.marks["cut"] = runtime.monotonic()
         return [*found, *self._step_end.trim(self.ranks, self._limit)]
 
@@ -375,6 +376,13 @@ class TreeCommunicators:
 
 def _ms(time_: timedelta) -> int:
     return round(time_.total_seconds() * 1000)
+
+
+def _for_coordinator(status: NcclStatus) -> RankStatus:
+    """Return only what the coordinator reads, since it parses the statuses of all ranks in the pause."""
+    return cast(
+        RankStatus, {name: value for name, value in status.items() if name in RankStatus.__annotations__}
+    )
 
 
 def _expect(statuses: list[NcclStatus], state: str) -> None:

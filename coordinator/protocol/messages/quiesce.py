@@ -124,6 +124,8 @@ class QuiesceReport(TypedDict, total=False):
     """A node's report to the coordinator in one round of choosing NICs or searching for a quiesce point."""
 
     statuses: list[RankStatus]
+    joins_ids: bool
+    """The node understands `RankReply.ids`."""
     sites: list[RankGroupJson]
     """The node's ranks, grouped by network namespace and NCCL bootstrap address, with listeners for testing
     their NICs. Only in the first report, and not from an agent that is too old for that test.
@@ -179,6 +181,8 @@ class RankReply(TypedDict):
     """For each of the node's processes, its arguments for the next step towards the quiesce point: the NCCL
     call counts to reach, or the ids of its new communicators.
     """
+    ids: NotRequired[dict[str, str]]
+    """With `arm`: by communicator, the ids that are left empty in `values`."""
     not_kept: NotRequired[list[str]]
     """With `arm`: why the communicators are destroyed although the job has asked to keep them. Only one node
     gets this list, so that the user is warned once.

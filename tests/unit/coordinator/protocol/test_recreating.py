@@ -5,12 +5,14 @@ from __future__ import annotations
 import itertools
 import math
 import random
+from datetime import timedelta
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cw_snapshot.coordinator.protocol.recreating import prepare_or_arm
+from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
+from cw_snapshot.coordinator.protocol.recreating import arguments_with_ids, prepare_or_arm
 
 
 def statuses_of(groups: list[list[int]], per_root: int = 128) -> list[dict]:
@@ -79,3 +81,14 @@ def test_all_roots_prepare_unless_a_rank_is_too_old() -> None:
     assert prepare_or_arm(statuses)[0] == "arm"
     del statuses[0]["comms"][0]["fresh"]
     assert prepare_or_arm(statuses) == ("prepare", [{}] * 3)
+
+
+def test_a_node_gets_each_id_once_and_an_older_node_as_before() -> None:
+    statuses = [
+        status | {"connects": True, "counts": {}, "busy": False} for status in statuses_of(mesh(2, 4))
+    ]
+    reports = {"new": {"statuses": statuses[:4], "joins_ids": True}, "old": {"statuses": statuses[4:]}}
+    replies = QuiesceSearch(timedelta(1), timedelta(1))(reports, 0)
+    arguments = [*arguments_with_ids(replies["new"]), *replies["old"]["values"]]
+    assert repr(arguments) == repr(prepare_or_arm(statuses)[1])  # with their order
+    assert {value for own in replies["new"]["values"] for value in own.values()} == {"", 1}
