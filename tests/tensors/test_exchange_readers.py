@@ -308,6 +308,22 @@ def test_an_export_reads_each_rank_once(tmp_path: Path, monkeypatch: pytest.Monk
         assert read_all(tmp_path / form) == tensors
 
 
+@pytest.mark.parametrize("form", ["torch", "dcp", "pretrained"])
+def test_an_export_that_ends_with_zeros_is_whole(tmp_path: Path, form: str) -> None:
+    """Pages of zeros are neither stored nor written."""
+    repository = new_repository(tmp_path)
+    series = Series(repository, "run", EntryKind.CHECKPOINT)
+    size = 1 << 20
+    tensors = {"a": np.ones(size, np.uint8), "b": np.zeros(size, np.uint8)}
+    data = {Piece(name, "uint8", (size,), (0,), (size,)): tensor for name, tensor in tensors.items()}
+    series.commit([series.write(0, data, {"objects": {}, "paths": {}})], None)
+    (tmp_path / "model").mkdir()
+    (tmp_path / "model/config.json").write_text("{}")
+    options = {"files": tmp_path / "model", "check": False} if form == "pretrained" else {}
+    export_checkpoint(repository, "run", tmp_path / form, to=form, **options)
+    assert sorted(read_all(tmp_path / form).values()) == [bytes(size), b"\1" * size]
+
+
 def test_shards_that_are_alike_are_parsed_once_and_all_checked(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

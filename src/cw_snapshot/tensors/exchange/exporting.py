@@ -212,6 +212,7 @@ def _plan_pretrained(
                 file.write(data)
         with _create(path / (ADAPTER if is_adapter(files) else MODEL)) as file:
             file.write(header)
+            file.truncate(len(header) + sum(tensor.nbytes for tensor in ordered))
         starts = accumulate((tensor.nbytes for tensor in ordered), initial=len(header))
         stored.fill([FileGap(tensor, file.name, at) for tensor, at in zip(ordered, starts, strict=False)])
 

@@ -87,7 +87,9 @@ class StoredState:
         return list(self._places[name])
 
     def fill(self, gaps: Sequence[FileGap]) -> None:
-        """Write the tensors' bytes and their checksums into files that are complete otherwise, and closed."""
+        """Write the tensors' bytes and their checksums into closed files, which have their full size and
+        a hole for each gap.
+        """
         copies: dict[RankReader, list[_RangeCopy]] = defaultdict(list)
         interleavings = [self._plan(gap, copies) for gap in gaps]
         batches = [(rank, batch) for rank, own in copies.items() for batch in _batches(own)]
