@@ -1,0 +1,149 @@
+"""A process that runs the agents of many nodes, and obeys the benchmark's main process."""
+
+from __future__ import annotations
+
+import gc
+import logging
+import os
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from functools import partial
+from multiprocessing.connection import Connection
+from pathlib import Path
+from unittest.mock import patch
+
+import grpc
+
+from benchmarks.hollow import limits, measured, meters
+from benchmarks.hollow.nodes import containers, leases, replacements, slurm, trees
+from benchmarks.hollow.nodes.node import HollowNode, Mark, let_threads_inherit_nodes, timeline
+from benchmarks.hollow.nodes.traffic import TrafficCounter
+from benchmarks.hollow.scenario import FOLDER, PORT, Scenario, node_address, node_name
+from cw_snapshot.coordinator.config.settings import load_settings
+from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.node import server
+from cw_snapshot.coordinator.node.agent import Agent
+from cw_snapshot.coordinator.protocol.tls import TlsIdentity
+from cw_snapshot.coordinator.records.directory import make_private_dir
+
+FIRST_RELAY = range(1)
+"""This node has a process of its own, which is measured. It is the busiest relay if a job has relays: its
+group is a full one, and it is also a witness and the node of rank 0.
+"""
+_CACHE_BYTES = 1 << 30
+
+
+@dataclass(frozen=True)
+class HostReport:
+    """What has happened on the nodes of one process in one step."""
+
+    traffic: dict[int, Counter[str]]
+    """By the node's number."""
+    faults: Counter[str]
+    marks: dict[str, Mark]
+    cpu_seconds: float
+
+
+class NodeHost:
+    def __init__(self, scenario: Scenario, numbers: range) -> None:
+        self._nodes: dict[int, HollowNode] = {}
+        self._servers: dict[int, grpc.Server] = {}
+        self._traffic = {number: TrafficCounter() for number in numbers}
+        self._reported_cpu = 0.0
+        settings = replace(load_settings(os.environ, {}), cache_size=_CACHE_BYTES, threads=1)
+        self._write_profile = None
+        if numbers == FIRST_RELAY:
+            meters.register("relay")
+            self._write_profile = measured.start_profile() if scenario.profiles else None
+        self._scenario = scenario
+        let_threads_inherit_nodes()
+        limits.stretch(scenario.patience)
+        replacements.make_hollow(scenario.patience)
+        if scenario.kind != "plain":
+            containers.replace_containers(scenario.nodes)
+        if scenario.kind == "slurm":
+            slurm.replace_tasks(scenario.patience)
+        runtime.start_thread(leases.keep_renewing, scenario.patience, name="leases")
+        for number in numbers:
+            folder = make_private_dir(FOLDER / "nodes" / node_name(number))
+            own = replace(settings, state_dir=folder, cache_dir=folder / "cache")
+            self._start_agent(HollowNode(number, scenario, own))
+
+    def _start_agent(self, node: HollowNode) -> None:
+        files = (FOLDER / "tls" / name for name in ("ca.pem", f"{node.name}.pem", f"{node.name}.key"))
+        identity = TlsIdentity(*files, node.name)
+        address = f"{node_address(node.number)}:{PORT}"
+        counting = partial(grpc.server, interceptors=[self._traffic[node.number]])
+        with node.entered(), patch.object(grpc, "server", counting):
+            agent = Agent(node.name, node.settings)
+            self._servers[node.number] = server.serve(agent, address, identity, lambda: None)
+        self._nodes[node.number] = node
+
+    def report(self) -> HostReport:
+        """End a step."""
+        report = HostReport(
+            {number: counter.pop_counts() for number, counter in self._traffic.items()},
+            sum((node.faults for node in self._nodes.values()), Counter()),
+            timeline.marks,
+            time.process_time() - self._reported_cpu,
+        )
+        timeline.marks = {}
+        for node in self._nodes.values():
+            node.step += 1
+            node.faults.clear()
+        if self._write_profile:
+            self._write_profile(
+                Path(self._scenario.profiles, f"relay.until-step-{self._nodes[0].step - 1}.prof")
+            )
+        gc.collect()
+        self._reported_cpu = time.process_time()
+        return report
+
+    def running_trees(self) -> list[tuple[int, int]]:
+        """Return the number of each tree whose ranks all run, and that of its node."""
+        return [
+            (tree.state.number, tree.node.number)
+            for tree in list(trees.processes.values())
+            if isinstance(tree, trees.HollowTree) and tree.runs
+            if all(rank.state == "running" for rank in tree.ranks.values())
+        ]
+
+    def start_processes(self, start: Callable[[int], object], ranks: Mapping[int, int]) -> None:
+        """Start a container or a task of Slurm on each of these nodes, with the given rank."""
+        for number in ranks.keys() & self._nodes.keys():
+            with self._nodes[number].entered():
+                start(ranks[number])
+
+    def end_processes(self, number: int | None = None) -> None:
+        """Kill the hollow processes of one node, or of all."""
+        for process in list(trees.processes.values()):
+            if number in (None, process.node.number):
+                process.end()
+
+    def waiting_processes(self) -> int:
+        """Return how many containers or tasks have not been told yet that their tree runs."""
+        return sum(process.waits for process in list(trees.processes.values()))
+
+    def power_off(self, number: int) -> None:
+        if number in self._nodes:
+            self._servers[number].stop(None)
+            self.end_processes(number)
+
+
+def serve(scenario: Scenario, numbers: range, orders: Connection) -> None:
+    """Start these nodes, and then answer each order, which is a method of `NodeHost` and its arguments."""
+    gc.freeze()
+    if numbers != FIRST_RELAY:
+        # The measured processes would have machines of their own, so they must not wait for a processor.
+        os.nice(10)
+        # Each of the hundreds of threads that wait for the GIL would otherwise wake up every 5 ms.
+        sys.setswitchinterval(1)
+        gc.disable()  # it runs between the steps
+    logging.basicConfig(level=logging.WARNING)
+    host = NodeHost(scenario, numbers)
+    while True:
+        method, *arguments = orders.recv()
+        orders.send(method(host, *arguments))
