@@ -245,8 +245,10 @@ class TreeReader:
         threads = min(threads, len(os.sched_getaffinity(0)))
 
         longest = max((read.length for read in reads), default=0)
-        rooms: list[NDArray[np.uint8]] = []  # the buffers that no read uses at present
         fetchers = max(threads, _MIN_FETCHERS)
+        # The buffers that no read uses at present. This thread allocates the first: malloc keeps freed memory
+        # in each thread's arena, so a caller that reads in many steps would fill one arena after the other.
+        rooms = [page_buffer(longest) for _ in reads[:_MIN_FETCHERS]]
         window = TimedRequestWindow(
             max(fetchers, min(downloads, memory // max(longest, 1) - threads)), first_downloads
         )
