@@ -7,7 +7,7 @@ from __future__ import annotations
 import json
 from base64 import b64decode, b64encode
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field, fields
 from typing import Any
 
 from cw_snapshot.storage.backends import layout
@@ -59,7 +59,7 @@ class CachePin:
         return decode_commit(b64decode(self.small[self.ref.name]), self.ref, cipher)
 
     def to_json(self) -> dict[str, Any]:
-        body = asdict(self)
+        body = {part.name: getattr(self, part.name) for part in fields(self)}
         if not self.trees:  # as older releases read it
             del body["shares"], body["trees"]
         return {"schema": _BY_SHARES if self.trees else _BY_INDEX, "pin": body, "checksum": _checksum(body)}

@@ -8,7 +8,7 @@ from base64 import b64decode
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
 import numpy as np
@@ -67,7 +67,9 @@ class CacheLocations:
 
     def to_json(self) -> dict[str, Any]:
         """Return the arguments of the constructor. Older agents know all but `listings`."""
-        return {key: value for key, value in asdict(self).items() if value or key != "listings"}
+        # Not `asdict`, whose deep copy would cost a millisecond for each node.
+        arguments = {part.name: getattr(self, part.name) for part in fields(self)}
+        return {key: value for key, value in arguments.items() if value or key != "listings"}
 
 
 class NearestFirstBackend(ForwardingBackend):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import json
 import logging
 import os
 import signal
@@ -25,6 +24,7 @@ from cw_snapshot.cli.base.streams import CommandOutput, print_json_error
 from cw_snapshot.cli.base.tables import printable
 from cw_snapshot.coordinator.config.settings import Settings, load_settings, with_jobs_gpu_features
 from cw_snapshot.coordinator.host import caller_context
+from cw_snapshot.coordinator.host.json_text import indented_json
 from cw_snapshot.coordinator.host.logs.setup import set_up_logging
 from cw_snapshot.coordinator.host.unexpected_errors import FILE_ONLY
 from cw_snapshot.coordinator.records.directory import make_private_dir, require_root
@@ -153,7 +153,7 @@ class CommandContext:
         """
         self.set_api_result(document)
         if self.json:
-            click.echo(json.dumps({"schema": f"cw-snapshot/{name}/1", **document}, indent=1))
+            click.echo(indented_json({"schema": f"cw-snapshot/{name}/1", **document}))
         else:
             text()
 
