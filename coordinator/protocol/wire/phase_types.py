@@ -41,10 +41,10 @@ def check_result(begin: wire.Begin, phase: Phase, message: object, participant: 
     :raises BadMessageError: it has not the declared type.
     """
     declared = [type_arguments(key)[0] for key in _result_keys(begin) if key.phase is phase]
-    if not declared and message == {}:  # most votes of a pause
-        return
     if begin.HasField("move"):
         declared.append(migration.PhaseFindings)
+    if not declared and message == {}:  # most votes of a pause
+        return
     for result_type in declared or [dict]:
         check(message, result_type, f"The result of the phase {phase} from {participant}")
 
