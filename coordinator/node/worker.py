@@ -24,6 +24,7 @@ from functools import cache, partial
 from cw_snapshot.coordinator.config.settings import Settings, load_settings
 from cw_snapshot.coordinator.dataplane.cache.node_cache import NodeCache
 from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations, NearestFirstBackend
+from cw_snapshot.coordinator.dataplane.cache.repeating_backend import RepeatingBackend, UploadRepeats
 from cw_snapshot.coordinator.dataplane.cache.write_backend import WriteBehindBackend
 from cw_snapshot.coordinator.dataplane.dedup.member import GroupMember
 from cw_snapshot.coordinator.dataplane.request_limits import request_limits
@@ -70,6 +71,7 @@ from cw_snapshot.errors.handling import Blame
 from cw_snapshot.legacy.coordinator_claims import WireBroker
 from cw_snapshot.snapshot.criu import binary, images
 from cw_snapshot.snapshot.native import bundle_dir
+from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.encryption.keys import MasterKey
 from cw_snapshot.storage.format.compression import Compression
@@ -117,6 +119,7 @@ class OperationWorker:
         self._others_advanced = 0.0
         """When the coordinator last said that other trees make progress."""
         self.broker = WireBroker(self.send)
+        self.repeats = UploadRepeats()
         self._group: GroupMember | None = None
 
     @property
@@ -203,6 +206,7 @@ class OperationWorker:
 
     def _abandon(self, participant: Participant, why: str) -> None:
         self._no_more = self._no_more or why
+        self.repeats.abandoned = True
         self.broker.disconnect()
         if self._group:
             self._group.close()
@@ -338,6 +342,7 @@ def participant_of(
         op,
         name=f"{op.id}.{worker.node}.{begin.tree}",  # nodes of a lab share /dev/shm
         confer=worker.exchange,
+        repeats=worker.repeats,
     )
     request = from_wire(begin)
     if isinstance(request, NodeTakeRequest) and request.group:
@@ -346,8 +351,11 @@ def participant_of(
     own = NodeCache.of(worker.node, settings)
     if begin.take.shelf:
         entry, uploads = own.entry(begin.job, begin.take.shelf), request_limits(context.settings)
-        behind = cache(lambda: WriteBehindBackend(begin.repository, entry, *uploads))
+        behind = cache(lambda: WriteBehindBackend(begin.repository, entry, *uploads, worker.repeats))
         context = replace(context, repository=lambda: Repository.open(behind(), keys), behind=behind)
+    elif isinstance(request, NodeTakeRequest):
+        repeating = cache(lambda: RepeatingBackend(open_backend(begin.repository), worker.repeats.allows))
+        context = replace(context, repository=lambda: Repository.open(repeating(), keys))
     elif told := begin.restore.whereabouts:
         where = CacheLocations(**json.loads(told))
         open_caches = partial(NearestFirstBackend, begin.repository, where, worker.node, own)

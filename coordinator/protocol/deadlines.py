@@ -39,6 +39,12 @@ PAGES = 24 * 3600 * _SECOND
 """The time limit of a phase that reads or stores pages. It is generous, because the job runs meanwhile, and a
 lost node is noticed sooner by its broken gRPC stream.
 """
+UPLOAD_REPEATS = 2
+"""How often a node of a take repeats a request on which the store's backend has given up. Each time the
+backend has its whole patience again.
+"""
+UPLOAD_REPEAT_WAIT = _SECOND
+"""The wait before that, for errors on which a backend gives up at once."""
 RENEWED_BY_PROGRESS = (Phase.FETCH, Phase.PAGES, Phase.UPLOAD, Phase.AHEAD)
 """The phases whose time limit begins anew whenever a node has moved more bytes."""
 PLAN = 600 * _SECOND

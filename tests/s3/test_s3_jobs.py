@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import time
+from collections import Counter
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -14,7 +17,7 @@ from tests.lab.conftest import MakeLab, make_lab  # noqa: F401
 from tests.support.engine import Engine, consecutive
 from tests.support.lab.cluster import EXCHANGE, Cluster, by_step
 from tests.support.s3 import servers
-from tests.support.s3.proxy import Proxy, Status, proxy_to
+from tests.support.s3.proxy import Fault, Proxy, Status, proxy_to
 from tests.support.s3.servers import BUCKET, KEYS, Server
 
 pytestmark = [pytest.mark.root]
@@ -116,3 +119,59 @@ def test_a_job_on_two_nodes_comes_back_from_a_bucket(
         assert set(by_step(cluster.out)) == {0, 1}
         cluster.wait_steps(3)
         assert cluster.finish()
+
+
+class OnePackFails(Fault):
+    """The uploads of the first pack of more than 2 MiB fail so many times. Only one node has that pack."""
+
+    def __init__(self, times: int) -> None:
+        self._times = times
+        self.uploads = Counter[bytes]()
+
+    def before(self, request: bytes) -> bytes | None:
+        if int(re.search(rb"(?i)content-length: (\d+)", request)[1]) < 2 << 20:
+            return None
+        pack = request.split()[1]
+        self.uploads[pack] += 1
+        fails = pack == next(iter(self.uploads)) and self.uploads[pack] <= self._times
+        return Status(503, "SlowDown").before(request) if fails else None
+
+
+@pytest.mark.lab
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "settings",
+    [{}, {"CACHE_SIZE": "1G"}, {"PAGE_WORKER_SIZE": "1M", "LIBRARY_COPIES": "0"}],
+    ids=["from-the-worker", "from-the-cache", "from-a-page-worker"],
+)
+def test_a_node_repeats_its_own_failed_upload(
+    engine: Engine,
+    make_lab: MakeLab,  # noqa: F811
+    seaweedfs: Server,
+    place: str,
+    monkeypatch: pytest.MonkeyPatch,
+    settings: dict[str, str],
+) -> None:
+    for name, value in settings.items():
+        monkeypatch.setenv(f"CW_SNAPSHOT_{name}", value)
+    monkeypatch.setenv("no_proxy", "*")
+    engine.environment["no_proxy"] = "*"
+    cluster = Cluster(engine, make_lab(nodes=2, nics=1), EXCHANGE)
+    with closing(Proxy(seaweedfs.port, str(cluster.lab.plan.host_address.ip))) as proxy:
+        use(engine, f"s3://{BUCKET}/{place}/lost?endpoint={proxy.endpoint}&patience=0")
+        cluster.train("n1,n2", run=("--nproc-per-node", "1"))
+        proxy.inject(*[OnePackFails(1000)] * 1000, into=is_pack)
+        lost = engine.run("take", "train")
+        assert lost.code == ExitCode.LOST and "has begun this request 3 times" in lost.err, lost.err
+        assert engine.ok("list", "--json").json["snapshots"] == []
+        cluster.wait_steps(3)
+
+        use(engine, f"s3://{BUCKET}/{place}/kept?endpoint={proxy.endpoint}&patience=0")
+        fault = OnePackFails(2)
+        proxy.inject(*[fault] * 1000, into=is_pack)
+        taken = cluster.take()
+        assert taken["retries"] == [] and bool(taken["recoverable_seconds"]) == ("CACHE_SIZE" in settings)
+        assert [count for count in fault.uploads.values() if count > 1] == [3]
+        cluster.kill()
+        cluster.restore(taken["snapshot"], "n2,n1")
+        cluster.wait_steps(3)

@@ -10,6 +10,7 @@ from contextlib import ExitStack, suppress
 
 from cw_snapshot.coordinator.dataplane.cache.forwarding_backend import ForwardingBackend
 from cw_snapshot.coordinator.dataplane.cache.node_cache import CacheEntry, is_cacheable
+from cw_snapshot.coordinator.dataplane.cache.repeating_backend import RepeatingBackend, UploadRepeats
 from cw_snapshot.coordinator.dataplane.cache.shares import Share, write_share
 from cw_snapshot.coordinator.host.thread_priority import yield_to_job
 from cw_snapshot.errors import CwError, ExitCode
@@ -45,10 +46,21 @@ class WriteBehindBackend(ForwardingBackend):
 
     :param uploads: the most uploads at once. A thread is started only while all others are busy.
     :param first_uploads: unless 0, the uploads follow the link from this number on.
+    :param repeats: decides whether a request that has failed in the store is repeated.
     """
 
-    def __init__(self, url: str, entry: CacheEntry, uploads: int, first_uploads: int = 0) -> None:
+    def __init__(
+        self,
+        url: str,
+        entry: CacheEntry,
+        uploads: int,
+        first_uploads: int = 0,
+        repeats: UploadRepeats | None = None,
+    ) -> None:
         super().__init__(url)
+        if repeats:
+            store = RepeatingBackend(self._store(), repeats.allows)
+            self._store = lambda: store
         self.entry = entry
         self._closed, self._lock, self._held = threading.Event(), threading.Lock(), ExitStack()
         self._target = self._store().with_cancellation(self._closed.is_set)

@@ -12,6 +12,7 @@ from functools import partial, reduce
 from cw_snapshot.coordinator.config.open_repository import repository_url
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.budgeted_writer import MemorySharingWriter
+from cw_snapshot.coordinator.dataplane.cache.repeating_backend import RequestFailed, UploadRepeats
 from cw_snapshot.coordinator.dataplane.cache.write_backend import WriteBehindBackend
 from cw_snapshot.coordinator.dataplane.page_workers.process import (
     LEAST_SHARE,
@@ -52,6 +53,7 @@ class ParallelWriter(MemorySharingWriter):
 
     :param memory: bytes for the buffers of all processes, and for the workers themselves.
     :param most_memory: the most that `allow_more` may raise that to.
+    :param repeats: decides whether a worker repeats a failed upload.
     """
 
     def __init__(
@@ -64,7 +66,9 @@ class ParallelWriter(MemorySharingWriter):
         most_memory: int = 0,
         progress: Callable[[WriteStats], None],
         restorable: bool = True,
+        repeats: UploadRepeats | None = None,
     ) -> None:
+        self._repeats = repeats
         self._settings, self._report, self._claims = settings, progress, broker
         self._config = repository.config
         self._behind = repository.backend if isinstance(repository.backend, WriteBehindBackend) else None
@@ -179,6 +183,7 @@ class ParallelWriter(MemorySharingWriter):
             backlog=self._usual // (workers + 1),
             pack_target=pack_target,
             folder=self.folder,
+            may_repeat=self._repeats is not None,
         )
 
     def _handle(
@@ -203,6 +208,8 @@ class ParallelWriter(MemorySharingWriter):
                 self._behind.upload_cached(pack, digest, size)
             case CacheFailed(why) if self._behind:
                 self._behind.troubles.append(why)
+            case RequestFailed() if self._repeats:
+                return self._repeats.allows(message)
             case _:
                 raise InternalError(what=f"a page worker sent {type(message).__name__}")
         return None

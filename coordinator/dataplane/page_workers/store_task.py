@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from cw_snapshot.coordinator.dataplane.cache.forwarding_backend import ForwardingBackend
 from cw_snapshot.coordinator.dataplane.cache.node_cache import CacheEntry
+from cw_snapshot.coordinator.dataplane.cache.repeating_backend import RepeatingBackend
 from cw_snapshot.coordinator.dataplane.page_workers.messages import ParentLink
 from cw_snapshot.coordinator.dataplane.page_workers.process import STATUS_SECONDS
 from cw_snapshot.coordinator.host import thread_priority
@@ -101,10 +102,12 @@ class StoreTask:
     """The most bytes that a `WorkerShare` will grant."""
     first_uploads: int = 0
     backlog: int | None = None
-    """As in `WriterSizes`. A parent of an older release sends neither, nor the next two."""
+    """As in `WriterSizes`. A parent of an older release sends neither, nor the next three."""
     pack_target: int = WriterSizes.pack_target
     folder: str = ""
     """That of the tree's packs, in a large repository."""
+    may_repeat: bool = False
+    """Whether the parent answers `RequestFailed`, with whether to repeat the request."""
 
     def run(self, parent: ParentLink) -> tuple[StoredStream, WriteStats]:
         """Return how the pages were cut, and the final counts."""
@@ -120,6 +123,8 @@ class StoreTask:
             if self.cache
             else open_backend(self.url, known_to_work=True)
         )
+        if self.may_repeat:
+            backend = RepeatingBackend(backend, parent.ask)
         writer = StreamWriter(
             monitor,
             Repository(backend, self.config),

@@ -23,6 +23,7 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.interfaces import ChunkBroker
 
 if TYPE_CHECKING:
+    from cw_snapshot.coordinator.dataplane.cache.repeating_backend import UploadRepeats
     from cw_snapshot.coordinator.dataplane.cache.write_backend import WriteBehindBackend
     from cw_snapshot.coordinator.dataplane.dedup.member import GroupMember
 
@@ -66,6 +67,8 @@ class OperationContext:
     """
     group: GroupMember | None = None
     """For a take whose claims stay in a group of trees: the same object as `broker`."""
+    repeats: UploadRepeats | None = None
+    """For a take by an agent's worker: decides whether the backend of `repository` repeats a request."""
 
     @property
     def guard_log(self) -> Path:

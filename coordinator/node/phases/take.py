@@ -259,6 +259,7 @@ class TakeParticipant(Participant):
             lambda stats: context.progress(stats.seen_bytes, self._upload.total if self._upload else 0),
             owner_of(self._record) if self._record else ROOT,
             restorable=False,
+            repeats=context.repeats,
         )
         predictor, evidence = TakePredictor(self._request.job, self._settings), []
         node, predicted = self._inspect(predictor)
@@ -393,6 +394,8 @@ class TakeParticipant(Participant):
         assert writer is not None and self._upload is not None
         report.without_shadow, report.criu = list(node.without_shadow), node.plugin_stats
         self._context.stage("pages")
+        if self._context.repeats:
+            self._context.repeats.job_runs = not self._request.stop
         begun, reported = runtime.monotonic(), len(node.notes)
         if group := self._context.group:
             group.wait_until_connected()

@@ -12,6 +12,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.cache.repeating_backend import UploadRepeats
 from cw_snapshot.coordinator.dataplane.page_workers.parallel_writer import ParallelWriter
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import log_dropped
@@ -93,12 +94,14 @@ def tree_writer(
     owner: str = ROOT,
     *,
     restorable: bool = True,
+    repeats: UploadRepeats | None = None,
 ) -> ParallelWriter:
     """Return the writer that stores one tree's data in the repository. Its threads run at background
     priority, and it shares its memory budget with the writers of other takes.
 
     :param owner: the job's owner.
     :param restorable: see `PackUploader`.
+    :param repeats: see `ParallelWriter`.
     """
     budgets = {place: max(size, settings.limit_memory or 0) for place, size in _budgets().items()}
     writer = ParallelWriter(
@@ -109,6 +112,7 @@ def tree_writer(
         most_memory=settings.limit_memory or default_memory(),
         progress=progress,
         restorable=restorable,
+        repeats=repeats,
     )
     writer.share(owner, budgets)
     return writer

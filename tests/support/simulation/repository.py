@@ -91,7 +91,8 @@ def pages_name(digest: str) -> str:
 class Writer:
     """Stands in for the `ParallelWriter` of a tree."""
 
-    def __init__(self, *_: object, **__: object) -> None:
+    def __init__(self, repository: Repository, *_: object, **__: object) -> None:
+        self.backend = repository.backend
         self.stats = WriteStats()
 
     def allow_more(self, _: int) -> None:
@@ -112,15 +113,16 @@ class Upload:
 
     total = 0
 
-    def __init__(self, take: Any, *_: object) -> None:
+    def __init__(self, take: Any, writer: Writer, *_: object) -> None:
+        self._backend = writer.backend
         self._take = take
 
     def finish(self) -> ManifestRef:
         scheduler.sleep(scheduler.random.uniform(0.1, 2))
         manifest = json.dumps(self._take.metadata()).encode()
         digest = hashlib.sha256(manifest).hexdigest()
-        backend.put(pages_name(digest), b"")
-        backend.put(layout.manifest_name(digest), manifest)
+        self._backend.put(pages_name(digest), b"")
+        self._backend.put(layout.manifest_name(digest), manifest)
         return ManifestRef(digest, len(manifest))
 
     def close(self) -> None:
