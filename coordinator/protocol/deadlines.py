@@ -14,6 +14,8 @@ _SECOND = timedelta(seconds=1)
 
 OPEN = 30 * _SECOND
 """Time for criu to start. It probes the kernel, which takes 50 ms, or seconds on a loaded machine."""
+LATE_NODE = 5 * _SECOND
+"""How late a healthy node may be in any phase of a take. Among thousands, some node always is."""
 STOP_TRY = 0.2 * _SECOND
 STOP_TRIES = 3
 RETRY = 0.2 * _SECOND
@@ -118,9 +120,9 @@ _CONNECTION = _SECOND / 1000
 """The time that each TCP connection of a tree adds to the limits for dumping and restoring that tree. criu
 needs about a third of this time to dump a connection, and less to rebuild one.
 """
-_TREE = _SECOND / 500
-"""The time that each tree adds to the default pause limit. The coordinator needs about half of it for that
-tree's messages in the pause.
+_TREE = _SECOND / 100
+"""The time that each tree adds to the default pause limit. With 2,048 trees, that allows for `LATE_NODE` in
+each of the pause's four phases. A smaller job rarely has a late node in more than one.
 """
 ROLLBACK = 180 * _SECOND
 """How long `recover` waits for a job's containers to begin their restore, or to try it again."""
@@ -142,25 +144,33 @@ class DeadlineInputs:
 def take_limits(
     size: DeadlineInputs, max_pause: timedelta, *, stop: bool, gpu_seconds_per_byte: float = 0.0
 ) -> TakeLimits:
-    """Return the time limits for the steps of one tree's take. The dump may use all of `max_pause`. Nothing
-    gets more, except with `stop`, where the job ends anyway.
+    """Return the time limits for the steps of one tree's take. The dump or the shadows may use all of
+    `max_pause`. Nothing gets more, except with `stop`, where the job ends anyway.
 
     :param gpu_seconds_per_byte: expected time to copy GPU memory to the host and back.
     """
     skeleton = 10 * _SECOND + _SECOND * size.processes / 100 + _CONNECTION * size.connections
-    shadow = 5 * _SECOND + _SECOND * size.private_bytes / (1 << 30) + _CONNECTION * size.connections
-    skeleton, shadow = (max(skeleton, max_pause), shadow) if stop else (max_pause, min(shadow, max_pause))
+    shadow = 2 * LATE_NODE + _SECOND * size.private_bytes / (1 << 30) + _CONNECTION * size.connections
     return TakeLimits(
         open=OPEN,
         stop=STOP_TRY,
         stop_tries=STOP_TRIES,
-        skeleton=skeleton,
-        shadow=shadow,
-        hold=shadow,
+        skeleton=max(skeleton, max_pause) if stop else max_pause,
+        shadow=max(shadow, max_pause) if stop else max_pause,
+        hold=shadow if stop else min(shadow, max_pause),
         give_up=GIVE_UP,
         pause=None if stop else max_pause,
         gpu_seconds_per_byte=gpu_seconds_per_byte,
     )
+
+
+def stop_tries_in_cluster(max_pause: timedelta) -> int:
+    """Return how often a node tries to stop its tree for a take, since giving up pauses all nodes again.
+
+    The other trees are stopped meanwhile, and a task may hang for good. So the tries end early enough for
+    the error to name that task.
+    """
+    return max(STOP_TRIES, min(max_pause - 2 * NETWORK, LATE_NODE + NETWORK) // (2 * STOP_TRY))
 
 
 def collapse_limit(candidate_bytes: int) -> timedelta:
@@ -187,7 +197,7 @@ def pause_for_sockets(sockets: int, *, moving: bool) -> timedelta:
 
 
 def pause_for_trees(trees: int) -> timedelta:
-    """Return what the barrier between so many trees adds to the default pause limit, in whole seconds."""
+    """Return what so many trees add to the default pause limit, in whole seconds."""
     return _TREE * trees // _SECOND * _SECOND
 
 
@@ -279,9 +289,9 @@ def step_wait(setting: timedelta | None, *, stop: bool = False) -> timedelta:
 
 def nccl_probe(nccl_timeout: timedelta) -> timedelta:
     """Return the time limit of a test connection between two nodes. It lets TCP repeat its SYN at least twice
-    (RFC 6298).
+    (RFC 6298), and the other node's worker answer late.
     """
-    return max(4 * _SECOND, nccl_timeout / 15)
+    return max(LATE_NODE + NETWORK, nccl_timeout / 15)
 
 
 def nccl_lease(nccl_timeout: timedelta) -> timedelta:

@@ -14,6 +14,7 @@ from datetime import timedelta
 from itertools import chain
 
 from cw_snapshot._text import first_lines
+from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.quiesce import (
     QuiesceReply,
     QuiesceReport,
@@ -59,7 +60,7 @@ class StepEndSearch:
         behind = [bool(calls) for calls in unreached_targets(raise_targets({}, ranks), ranks)]
         if all(map(_stands, ranks)) and not any(behind):
             return _ended(seeking, [])
-        if why := self._overdue(names, ranks, now - self._begun):
+        if why := self._overdue(names, ranks, now - self._begun, len(reports)):
             return _ended(seeking, why)
         each = iter(self._orders(ranks, behind))
         return {
@@ -75,9 +76,15 @@ class StepEndSearch:
             return [f"the job {what}"]
         return [f"{name} {what}" for name, rank in zip(names, ranks, strict=True) if "steps" not in rank]
 
-    def _overdue(self, names: Sequence[str], ranks: Sequence[RankStatus], waited: float) -> list[str]:
+    def _overdue(
+        self, names: Sequence[str], ranks: Sequence[RankStatus], waited: float, trees: int
+    ) -> list[str]:
         step = max(rank["steps"]["longest_ms"] for rank in ranks) / 1000
-        limit = min(self._longest, _STEPS_TO_WAIT * step + _SLACK_SECONDS) if step else self._longest
+        # A late node tells its ranks late to stop. Only a large job is likely to have one.
+        late_node = min(deadlines.LATE_NODE, deadlines.pause_for_trees(trees)).total_seconds()
+        limit = (
+            min(self._longest, _STEPS_TO_WAIT * step + _SLACK_SECONDS + late_node) if step else self._longest
+        )
         if waited <= limit:
             return []
         late = [name for name, rank in zip(names, ranks, strict=True) if not _stands(rank)]

@@ -166,6 +166,8 @@ class TakeParticipant(Participant):
             stop=request.stop,
             gpu_seconds_per_byte=gpu_seconds_per_byte,
         )
+        if self._context.confer:
+            limits = replace(limits, stop_tries=deadlines.stop_tries_in_cluster(self._settings.pause_limit))
         node = self._kind(
             tree,
             criu=find_criu(),

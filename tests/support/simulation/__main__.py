@@ -5,6 +5,7 @@
     python -m tests.support.simulation death death:0-9     # a story, with mean and with random durations
     python -m tests.support.simulation containers:0-49 containers-death:0   # the job runs in containers
     python -m tests.support.simulation relayed-17 relayed-death   # any of these, through relays
+    python -m tests.support.simulation late-cpu:0-9 late-gpu:0-9            # takes with late nodes
 
 Each seed runs in a fork of this process, so that none leaves anything to the next.
 """
@@ -62,6 +63,11 @@ def _scenario_of(name: str) -> tuple[Plan, type]:
         from tests.support.simulation.containers.scenario import ContainerScenario
 
         return plan_named(story, int(seed or 0)), ContainerScenario
+    if story in ("late-cpu", "late-gpu"):
+        from tests.support.simulation.late_nodes.plan import late_plan
+        from tests.support.simulation.late_nodes.scenario import LateScenario
+
+        return late_plan(story, int(seed or 0)), LateScenario
     return STORIES[story] if story else plan_of(int(seed)), Scenario
 
 

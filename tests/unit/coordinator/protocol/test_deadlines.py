@@ -41,3 +41,8 @@ def test_any_vote_of_the_pause_may_use_up_its_budget() -> None:
     for gpu in (False, True):
         limits = deadlines.take_phases(50 * SECOND, gpu=gpu)
         assert min(limits.values()) > 50 * SECOND
+
+
+def test_a_task_that_never_stops_costs_the_other_nodes_seconds() -> None:
+    for max_pause, most in ((5, 3), (600, 6)):
+        assert deadlines.stop_tries_in_cluster(max_pause * SECOND) * 2 * deadlines.STOP_TRY <= most * SECOND

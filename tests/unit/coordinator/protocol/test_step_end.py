@@ -91,6 +91,12 @@ def test_the_search_ends_after_three_steps_or_the_setting(setting: int, limit: i
     assert reply["why"][1] == "n1 pid 10 is within a step, or does not train"
 
 
+def test_a_large_job_waits_for_a_late_node() -> None:
+    search = rounds()
+    reports = {f"n{rank}": ModelRank(rank, 0, True).report(2048) for rank in range(2048)}
+    assert [search(reports, now)["n1"]["step"] for now in (0, 10, 10.1)] == ["seek", "seek", "sought"]
+
+
 def test_an_older_agent_or_a_rank_without_steps_ends_it_at_once() -> None:
     ours, stepless = (ModelRank(rank, 0, True).report(2) for rank in range(2))
     replies: Any = rounds()({"n1": ours, "n2": BUSY_REPORT}, 0)

@@ -1,0 +1,1 @@
+"""Takes of CPU and GPU jobs in which some nodes are late, or fail an upload."""
