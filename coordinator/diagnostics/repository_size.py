@@ -11,6 +11,7 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of
 from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import Commit
 
 MOST_NODES = 30
 """Beyond this many nodes of 640 GB, one process can't delete as fast as they store."""
@@ -36,14 +37,19 @@ def check_unfinished_upgrade(repository: Repository) -> Finding | None:
     return Finding("repository-upgrading", Severity.WARNING, what, fix="run `cw-snapshot repo upgrade` again")
 
 
+def recent_snapshots(repository: Repository) -> list[Commit]:
+    """Return the newest snapshot of each job that was taken within a day."""
+    newest = {ref.job: ref for ref in repository.list_snapshots()}.values()
+    commits, _ = repository.read_commits(sorted(newest, key=lambda ref: ref.snapshot)[-_JOBS_READ:])
+    recent = [commit for commit in commits if time.time() - commit.created.timestamp() < _DAY]
+    return [commit for commit in recent if kind_of(commit) is EntryKind.SNAPSHOT]
+
+
 def check_outgrown(repository: Repository) -> Finding | None:
     """Warn if more nodes have stored snapshots within a day than an ordinary repository serves."""
     if repository.config.large:
         return None
-    newest = {ref.job: ref for ref in repository.list_snapshots()}.values()
-    commits, _ = repository.read_commits(sorted(newest, key=lambda ref: ref.snapshot)[-_JOBS_READ:])
-    recent = [commit for commit in commits if time.time() - commit.created.timestamp() < _DAY]
-    nodes = {tree.node for commit in recent if kind_of(commit) is EntryKind.SNAPSHOT for tree in commit.nodes}
+    nodes = {tree.node for commit in recent_snapshots(repository) for tree in commit.nodes}
     if len(nodes) <= MOST_NODES:
         return None
     return Finding(

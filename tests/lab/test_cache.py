@@ -91,6 +91,8 @@ def test_a_lone_node_has_a_partner_and_a_full_cache_fails_no_take(engine: Engine
     cluster = cached_cluster(engine, make_lab, nodes=2)
     cluster.train("n1", run=ONE_EACH, world=1)
     first = cluster.take()["snapshot"]
+    advice = engine.run("doctor").out
+    assert "2 nodes have caches" in advice and "ok    recommended `cache_size`: 1G, for job train" in advice
     with store_away(engine):
         assert offered(cluster, "n2")[0] == [(first, "durable")]
     for node in ("n2", "n1"):

@@ -80,7 +80,7 @@ def doctor_command(context: CommandContext, fix: bool) -> int:
 
     For each node of the cluster, doctor checks the name, certificate, version and clock, and the ports to
     other nodes. It also checks that all nodes reach the same repository, and that enough witnesses renew
-    each job's lease.
+    each job's lease. It recommends a size for the nodes' caches.
 
     On a node with GPUs, it reports those, the driver, the RDMA devices and the stored verdict of `gpu-check`.
 
@@ -90,6 +90,7 @@ def doctor_command(context: CommandContext, fix: bool) -> int:
     cw-snapshot doctor
     cw-snapshot doctor --fix
     """
+    from cw_snapshot.coordinator.diagnostics.cache_advice import cache_findings
     from cw_snapshot.coordinator.diagnostics.repository_size import outgrown_findings
     from cw_snapshot.coordinator.diagnostics.settings_checks import (
         check_cluster,
@@ -106,6 +107,7 @@ def doctor_command(context: CommandContext, fix: bool) -> int:
         findings = [agent if finding.code == "root" else finding for finding in findings]
     else:
         findings += [check_repository(context.settings), *check_cluster(context.settings)]
+        findings += cache_findings(context.settings)
         findings += outgrown_findings(context.settings)
         findings += check_store_contract(context.settings)
         findings += check_job_leases(context.settings, fix=fix)

@@ -1,0 +1,71 @@
+"""`doctor`'s advice on the agents' caches. It is never a warning: a job is protected without them."""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Iterable, Mapping
+
+from cw_snapshot.coordinator.config.open_repository import open_repository
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.diagnostics.repository_size import recent_snapshots
+from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.messages.summary import summary_of
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
+from cw_snapshot.errors import CwError
+from cw_snapshot.snapshot.findings import Finding, Severity
+from cw_snapshot.storage.format.commit import Commit
+
+_SHARES = 4
+"""A cache holds its own node's share and another node's, each of two snapshots."""
+
+
+def cache_findings(settings: Settings) -> list[Finding]:
+    """As root, say which nodes have caches, how large they should be, and whether copies are encrypted."""
+    if settings.cluster is None or os.geteuid() != 0:
+        return []
+    from cw_snapshot.coordinator.cluster.agents import Cluster  # gRPC is slow to import
+    from cw_snapshot.coordinator.diagnostics.node_checkups import answered, describe
+
+    has_cache = {}
+    with dropping(CwError, OSError):  # other checks report the cluster file, its nodes and the repository
+        cluster = Cluster.load(settings.cluster)
+        with cluster.connect(list(cluster.nodes)) as clients:
+            described = answered(describe(clients, deadlines.SILENCE))
+        has_cache = {node: facts.cache for node, facts in described.items()}
+    if len(has_cache) < 2:  # a copy needs a second node
+        return []
+    with dropping(CwError, OSError):
+        repository = open_repository(settings)
+        return advise(has_cache, recent_snapshots(repository), encrypted=repository.cipher.encrypts)
+    return advise(has_cache, (), encrypted=False)
+
+
+def advise(has_cache: Mapping[str, bool], snapshots: Iterable[Commit], *, encrypted: bool) -> list[Finding]:
+    """Return the advice for these nodes, and the jobs of these snapshots. Pure.
+
+    :param encrypted: whether the repository is known to be.
+    """
+    without = [node for node, cached in has_cache.items() if not cached]
+    state = f"{len(has_cache)} nodes have caches"
+    if without:
+        state = f"caches are off on {nodes_text(without)}, so recoveries there read the repository"
+    size = f"{_SHARES} times what a job has in one node's memory and GPUs"
+    share, job = max(((_bytes_per_node(commit), commit.job) for commit in snapshots), default=(0, ""))
+    if share:
+        size = f"{math.ceil(_SHARES * share / (1 << 30))}G, for job {job}"
+    lines = [state, f"recommended `cache_size`: {size} (docs/guides/failures.md)"]
+    if not encrypted:
+        lines.append(
+            "copies between caches cross the network in the clear unless the repository is encrypted"
+        )
+    return [Finding("caches", Severity.OK, line) for line in lines]
+
+
+def _bytes_per_node(commit: Commit) -> int:
+    """Return a node's mean share before compression. What a take has stored lacks all unchanged data."""
+    pages = summary_of(commit).get("take", {}).get("pages")
+    if not pages:
+        return 0
+    return (pages["seen_bytes"] - pages["zero_bytes"]) // len({tree.node for tree in commit.nodes})
