@@ -37,6 +37,10 @@ _BENCHMARK = "Clockwork, Keeping Distributed Training Running Through Failures"
 _COSTS = "Clockwork's cost example for 1,024 GPUs"
 _UNMEASURED = "not measured on GPUs"
 
+COORDINATOR_PAUSE = GoodputInput("2s@2048", "assumption", "our goal for a GPU job")
+COORDINATOR_RESTART = GoodputInput("10s@2048", "assumption", "our goal")
+"""What the coordinator adds to a pause and to a recovery. A test holds docs/guides/goodput.md to them."""
+
 # Our benchmarks have no data loader, no GPU and little state, so their figures would favour same-step.
 _SAME_STEP = {
     "same_step_catch_up": GoodputInput(
@@ -68,6 +72,9 @@ _FLEET = {
     ),
     "snapshot_lag": GoodputInput("5m", "assumption", f"{_UNMEASURED}: 640 GB a node at about 2 GB/s"),
     "snapshot_restart": GoodputInput("6m", "assumption", f"{_UNMEASURED}: 1 min to detect, 5 min to restore"),
+    "coordinator_pause": COORDINATOR_PAUSE,
+    "coordinator_restart": COORDINATOR_RESTART,
+    "failed_takes": GoodputInput("1%@2048", "assumption", "our goal; no cluster has measured it"),
     **_SAME_STEP,
     "step": GoodputInput("10s", "assumption", "an example"),
     "migration_share": GoodputInput("30%", "assumption", "only failures that give warning"),
@@ -82,6 +89,9 @@ _COMPARISON = _FLEET | {
     "checkpoint_pause": GoodputInput("0s", "assumption", "not counted separately"),
     "checkpoint_lag": GoodputInput("0s", "assumption", "not counted separately"),
     "snapshot_interval": GoodputInput("off", "assumption", "not part of the comparison"),
+    "coordinator_pause": GoodputInput("0s", "assumption", "not part of the comparison"),
+    "coordinator_restart": GoodputInput("0s", "assumption", "not part of the comparison"),
+    "failed_takes": GoodputInput("0%", "assumption", "not part of the comparison"),
     "spares": GoodputInput("0", "assumption", "not counted separately"),
     "wait_without_spare": GoodputInput("0s", "assumption", "part of the fitted times"),
 }

@@ -65,9 +65,10 @@ def _interval(text: str) -> float | str:
         raise ValueError(f"{error}; or write optimal or off") from error
 
 
-def _mtbf(text: str) -> tuple[float, int | None]:
-    time, at, gpus = text.partition("@")
-    return _seconds(time, 1), _count(gpus.strip()) if at else None
+def _at_size(parse: Callable[[str], float], text: str) -> tuple[float, int | None]:
+    """Parse a value that may be followed by `@` and the size of the job for which it holds."""
+    value, at, size = text.partition("@")
+    return parse(value.strip()), _count(size.strip()) if at else None
 
 
 def _word(words: tuple[str, ...], text: str) -> str:
@@ -82,7 +83,10 @@ _FIELDS: Mapping[str, tuple[Callable[[str], Any], str]] = {
     "gpus_per_node": (_count, "GPUs of one node"),
     "gpu_hour_price": (_price, "Price of one GPU for an hour, in any currency"),
     "work": (partial(_seconds, least=1), "Run time without failures or pauses"),
-    "mtbf": (_mtbf, "Mean time between failures: of this job (8h), or of so many GPUs (50000h@8)"),
+    "mtbf": (
+        partial(_at_size, partial(_seconds, least=1)),
+        "Mean time between failures: of this job (8h), or of so many GPUs (50000h@8)",
+    ),
     "arrivals": (
         partial(_word, ("exponential", "uniform")),
         "Times between failures: exponential, or uniform within 25% of the mean",
@@ -95,6 +99,15 @@ _FIELDS: Mapping[str, tuple[Callable[[str], Any], str]] = {
     "snapshot_pause": (_seconds, "How long a take stops the job"),
     "snapshot_lag": (_seconds, "From the end of that pause until the snapshot survives a failure"),
     "snapshot_restart": (_seconds, "From a failure to the first step after a restore, with detection"),
+    "coordinator_pause": (
+        partial(_at_size, _seconds),
+        "What the coordinator adds to snapshot_pause: in this job (0s), or with so many nodes (2s@2048)",
+    ),
+    "coordinator_restart": (partial(_at_size, _seconds), "The same for snapshot_restart"),
+    "failed_takes": (
+        partial(_at_size, _share),
+        "Takes that pause the job and then fail: of this job (1%), or with so many nodes (1%@2048)",
+    ),
     "same_step_catch_up": (_share, "Time to skip a step in a replay, as a share of computing it"),
     "same_step_rollbacks": (
         _share,
@@ -131,6 +144,12 @@ class GoodputInputs:
 
     def fleet(self) -> Fleet:
         parsed = {name: _parse(name, given.value) for name, given in self.values.items()}
+        nodes = parsed["gpus"] / parsed["gpus_per_node"]
+        for name in ("coordinator_pause", "coordinator_restart"):
+            seconds, size = parsed[name]
+            parsed[name] = seconds * nodes / (size or nodes)
+        share, size = parsed["failed_takes"]
+        parsed["failed_takes"] = 1 - (1 - share) ** (nodes / (size or nodes))  # any node can fail a take
         seconds, gpus = parsed.pop("mtbf")
         return Fleet(mtbf=seconds * gpus / parsed["gpus"] if gpus else seconds, **parsed)
 

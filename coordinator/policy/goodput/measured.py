@@ -27,6 +27,7 @@ def inputs_from_recoveries(recoveries: Sequence[SameStepCosts]) -> dict[str, Goo
             f"{rollbacks} of {_recoveries_text(count)}; with a margin: {rollbacks + 1} of {count + 2}",
         ),
         "snapshot_restart": _time(fmean(one.restart_seconds for one in recoveries), mean),
+        "coordinator_restart": GoodputInput("0s", "measured", "counted in snapshot_restart"),
         "same_step_rescue": _time(fmean(one.rescue_seconds for one in recoveries), mean),
         **_inputs_from_replays([one for one in recoveries if one.skipped_steps and not one.rolled_back]),
     }

@@ -9,6 +9,9 @@ The others cost `same_step_recomputed` of that work, `same_step_catch_up` of the
 and `mirror_steps` more. Steps take `same_step_overhead` and `mirror_overhead` longer, which is the part
 `hook` of the loss.
 
+The coordinator adds to each take's pause and to each restore. A failed take costs its pause and its lag, and
+is repeated a minute later. Both models spread that cost evenly over all takes.
+
 With migration, `migration_share` of the failures cost only `migration_pause`. For cw-snapshot, these are the
 failures that give enough warning. With migration alone, other failures restart the job from the beginning.
 Each failure or migration uses a spare until `spare_refill`. Without a spare, the job waits
@@ -39,6 +42,10 @@ _SLOWEST = 10
 _FEWEST_RUNS = 20
 _SAMPLE = 20_000
 _HOURS_A_MONTH = 730
+_RETRY_SECONDS = 60
+"""How long a policy waits before it repeats a failed take."""
+_MOST_TRIES = 1000
+"""Keeps the cost of a snapshot finite if all takes fail."""
 
 Interval = float | Literal["optimal", "off"]
 
@@ -64,6 +71,9 @@ class Fleet:
     snapshot_pause: float
     snapshot_lag: float
     snapshot_restart: float
+    coordinator_pause: float
+    coordinator_restart: float
+    failed_takes: float
     same_step_catch_up: float
     same_step_rollbacks: float
     same_step_overhead: float
@@ -168,13 +178,25 @@ def best_strategies(results: list[StrategyResult]) -> list[str]:
     return [name for e, name in ranked if e.loss - best.loss <= math.hypot(e.margin, best.margin)]
 
 
+def _snapshots(fleet: Fleet) -> _Strategy:
+    tries = 1 / max(1 - fleet.failed_takes, 1 / _MOST_TRIES)
+    return _Strategy(
+        "snapshots",
+        interval=0,
+        pause=tries * (fleet.snapshot_pause + fleet.coordinator_pause),
+        lag=tries * fleet.snapshot_lag + (tries - 1) * _RETRY_SECONDS,
+        restart=fleet.snapshot_restart + fleet.coordinator_restart,
+        moved=0,
+    )
+
+
 def _strategies(f: Fleet) -> Iterator[_Strategy]:
     checkpoints = _Strategy("checkpoints", 0, f.checkpoint_pause, f.checkpoint_lag, f.checkpoint_restart, 0)
-    snapshots = _Strategy("snapshots", 0, f.snapshot_pause, f.snapshot_lag, f.snapshot_restart, 0)
+    snapshots = _snapshots(f)
     same_step = replace(
         snapshots,
         name="same-step",
-        restart=f.snapshot_restart + f.same_step_rescue,
+        restart=snapshots.restart + f.same_step_rescue,
         replayed=1 - f.same_step_rollbacks,
         overhead=f.same_step_overhead + f.mirror_overhead,
     )

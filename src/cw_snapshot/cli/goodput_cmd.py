@@ -125,6 +125,10 @@ def _notes(inputs: GoodputInputs) -> list[str]:
     notes = ["cw-snapshot has not been measured on GPUs, and migrates GPU jobs only by take and restore"]
     if inputs.example != "fleet":
         notes.append(f"the example {inputs.example} describes Clockwork's TorchPass, not cw-snapshot")
+    elif inputs.values["checkpoint_pause"].origin == "assumption":
+        notes.append(
+            "checkpoints are assumed to be synchronous; for asynchronous ones, try checkpoint_pause: 5s"
+        )
     if (fleet := inputs.fleet()).snapshot_interval != "off" and fleet.same_step_rollbacks < 1:
         notes.append(
             "same-step needs replicas or --mirror; if `ps` does not say ready, set same_step_rollbacks: 100%"

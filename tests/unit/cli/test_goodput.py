@@ -106,7 +106,7 @@ def test_same_step_without_rollbacks_agrees_with_the_exact_formula(ask: Ask) -> 
 
 def test_same_step_takes_less_often_and_some_failures_still_roll_back(ask: Ask) -> None:
     fleet = {"mtbf": "6h", "snapshot_pause": "5m", "migration_share": "0%", "checkpoint_interval": "off"}
-    free = {"same_step_catch_up": "0%", "same_step_recomputed": "0%", "step": "0s"}
+    free = {"same_step_catch_up": "0%", "same_step_recomputed": "0%", "step": "0s", "failed_takes": "0%"}
     found = ask(**fleet, **free, same_step_rollbacks="25%")["same-step"]
     assert found["interval_seconds"] / 60 == pytest.approx(116.7, rel=0.005)
     redone = 0.25 * (116.7 / 2 + 5) / 360
@@ -137,12 +137,18 @@ def test_recorded_recoveries_replace_the_assumptions(run: Run, state: Path, tmp_
     assert measured("a*") == {
         "same_step_rollbacks": "40.00%",
         "snapshot_restart": "220.000s",
+        "coordinator_restart": "0s",
         "same_step_rescue": "20.000s",
         "step": "10.000s",
         "same_step_recomputed": "20.00%",
         "same_step_catch_up": "5.00%",
     }
-    assert measured("b").keys() == {"same_step_rollbacks", "snapshot_restart", "same_step_rescue"}
+    assert measured("b").keys() == {
+        "same_step_rollbacks",
+        "snapshot_restart",
+        "coordinator_restart",
+        "same_step_rescue",
+    }
     assert run("goodput", "--measured", "c", "--json").json["code"] == "nothing-measured"
 
 
@@ -152,6 +158,43 @@ def test_a_mirrors_stall_counts_only_against_a_known_step() -> None:
     found = {name: one.value for name, one in inputs_from_mirrors(mirrors, 5).items()}
     assert found == {"mirror_steps": "3", "mirror_overhead": "2.00%"}
     assert inputs_from_mirrors(mirrors, None).keys() == {"mirror_steps"}
+
+
+def test_the_coordinator_and_failed_takes_cost_more_with_more_nodes(ask: Ask) -> None:
+    """With twice the nodes, one take in four succeeds."""
+    costs = {"coordinator_pause": "5s@256", "coordinator_restart": "20s@256", "failed_takes": "50%@256"}
+    result = ask(**ONLY_CHECKPOINTS, **costs, snapshot_interval="1h", mtbf="100000s")["snapshots"]
+    parts = result["linear"]["parts"]
+    assert parts["pauses"] == pytest.approx(4 * (40 + 10) / 3600)
+    assert parts["restarts"] == pytest.approx((360 + 40) / 100_000)
+    assert parts["redone"] == pytest.approx((1800 + 4 * 300 + 3 * 60) / 100_000)
+    assert result["simulated"]["loss"] == pytest.approx(result["linear"]["loss"], rel=0.1)
+
+
+@pytest.mark.slow
+def test_the_guide_shows_todays_results(run: Run, ask: Ask) -> None:
+    guide = (Path(__file__).parents[3] / "docs/guides/goodput.md").read_text()
+    default = run("goodput").out.split("\n\n")[1]
+    rows = []
+    for nodes in (8, 128, 512, 1024, 2048):
+        job = {"gpus": 8 * nodes, "migration_share": "0%", "spares": 0, "wait_without_spare": "0s"}
+        plain = ask(**job)
+        tuned = ask(
+            **job, checkpoint_pause="5s", checkpoint_lag="1m", snapshot_lag="1m", snapshot_restart="3m"
+        )
+        results = [
+            plain["checkpoints"],
+            tuned["checkpoints"],
+            plain["snapshots"],
+            tuned["snapshots"],
+            tuned["same-step"],
+        ]
+        losses = [100 * result["simulated"]["loss"] for result in results]
+        cells = [f"**{loss:.1f} %**" if loss == min(losses) else f"{loss:.1f} %" for loss in losses]
+        rows.append(f"| {nodes:,} | {' | '.join(cells)} |")
+    sizes = "\n".join(rows)
+    if default not in guide or sizes not in guide:
+        pytest.fail(f"put these into the guide, and check its text and README:\n{default}\n\n{sizes}")
 
 
 def test_takes_do_not_overlap(ask: Ask) -> None:
