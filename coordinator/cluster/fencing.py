@@ -15,6 +15,7 @@ from datetime import timedelta
 from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, ask_all
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError, ExitCode
 
 
@@ -70,7 +71,8 @@ def doubt_about_copy(
     if not others:
         return None
     why = (
-        f"{', '.join(sorted(others))}: another command has changed the job since this machine read its record"
+        f"{nodes_text(sorted(others))}: another command has changed the job "
+        "since this machine read its record"
     )
     return RecordUnconfirmedError(job=job.id, evidence=[outage.message, why])
 
@@ -94,5 +96,5 @@ def trees_of_copy(
 
     if not (gone := [tree for tree, facts in trees.items() if not is_plain(facts)]):
         return trees
-    why = f"the job no longer runs on {', '.join(dict.fromkeys(job.nodes[tree] for tree in gone))}"
+    why = f"the job no longer runs on {nodes_text(dict.fromkeys(job.nodes[tree] for tree in gone))}"
     return trees | dict.fromkeys(gone, RecordUnconfirmedError(job=job.id, evidence=[outage.message, why]))

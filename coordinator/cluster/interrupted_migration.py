@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, OpenMigration
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError, ExitCode
 
 
@@ -143,7 +144,7 @@ def _learn_outcome(
     if silent := [node for node in migration.nodes if node not in known and node not in assume_dead]:
         evidence = [answer.message for answer in answers.values() if isinstance(answer, CwError)]
         raise MigrationUndecidedError(
-            job=migration.job, nodes=", ".join(silent), node=silent[0], evidence=evidence
+            job=migration.job, nodes=nodes_text(silent), node=silent[0], evidence=evidence
         )
     return MigrationOutcome.ENDED
 

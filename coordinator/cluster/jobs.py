@@ -42,6 +42,7 @@ from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs.local import now_text
 from cw_snapshot.coordinator.records.operation_records import JobBeingRestoredError
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot import wall_clock
@@ -137,7 +138,7 @@ def refuse_if_running(
     optional = assume_dead if patient else cluster.nodes
     answers, slow = describe_nodes_patiently(job, cluster, needed, optional, epoch)
     if running := [node for node, answer in answers.items() if _running_trees(answer)]:
-        raise ClusterJobRunsError(job=job, nodes=", ".join(running))
+        raise ClusterJobRunsError(job=job, nodes=nodes_text(running))
     _refuse_if_restored(job, answers, operation)
     silent = [f"{node}: is not in the cluster any more" for node in needed if node not in answers]
     silent += [
@@ -375,8 +376,8 @@ def end(
         ended = dict.fromkeys(node for _, node in ends if node not in silent)
         raise JobMayRunError(
             job=job,
-            ended=", ".join(ended) or "no node",
-            silent=", ".join(silent),
+            ended=nodes_text(ended) or "no node",
+            silent=nodes_text(silent),
             evidence=list(silent.values()),
         )
     return [(node, facts) for (_, node), facts in answers_of(ends).items()]

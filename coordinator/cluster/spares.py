@@ -34,6 +34,7 @@ from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.store.interface import Hold, this_process
 from cw_snapshot.coordinator.schedulers.choice import scheduler_of
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.coordinator.schedulers.membership import Membership, spare_key
 from cw_snapshot.coordinator.schedulers.scheduler import NoSparesError, reasons_by_node
 from cw_snapshot.errors import CwError, ExitCode
@@ -246,7 +247,7 @@ class NodeReplacement:
         return new
 
     def _too_few_named(self, old: Sequence[str], unfit: Mapping[str, str]) -> NoSpareError:
-        needed = f"one spare is needed for each of {', '.join(old)}"
+        needed = f"one spare is needed for each of {nodes_text(old)}"
         return NoSpareError(job=self._job.id, evidence=[needed, *reasons_by_node(unfit)])
 
     def _hold(self, nodes: Sequence[str], must_be_idle: Sequence[str], holds: ExitStack) -> dict[str, str]:

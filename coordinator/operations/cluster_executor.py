@@ -496,7 +496,7 @@ class ClusterExecutor(Executor):
         summary = summary_of(commit)
         times = summary.get("take", {}).get("node_times", {})
         if any("down" in one for one in times.values()) and not self.supports_nccl(commit.job):
-            raise PlacementError(nodes=", ".join(self.nodes), evidence=["an agent is too old for NCCL jobs"])
+            raise PlacementError(nodes=nodes_text(self.nodes), evidence=["an agent is too old for NCCL jobs"])
         known, managed = summary.get("interfaces", {}), summary.get("management", {})
         taken = list(zip((m.node for m in commit.nodes), metadata_of_trees(repository, commit), strict=True))
         old = [old_tree(node, known.get(node, {}), tree, managed.get(node)) for node, tree in taken]
@@ -513,7 +513,7 @@ class ClusterExecutor(Executor):
         if all(target.interfaces is None for target in request.into):  # else addresses are not the nodes'
             placement = keep_remembered(placement, old, job, self.interfaces)
             if evidence := self.ports_of_others(commit.job, placement.redirects, nodes):
-                error = PlacementError(nodes=", ".join(self.nodes), evidence=evidence)
+                error = PlacementError(nodes=nodes_text(self.nodes), evidence=evidence)
                 error.fix = "end that program, or give each tree the node on which it was started."
                 raise error
         return RestorePlacement(nodes, 0, placement, gpu, outside=outside)

@@ -8,6 +8,7 @@ from cw_snapshot.coordinator.host.signals import InterruptedBySignalError
 from cw_snapshot.coordinator.node.phases.take_errors import SnapshotLostError, TakeAbortedError
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult
 from cw_snapshot.coordinator.protocol.barrier import BarrierOutcome, Phase
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
 
@@ -41,9 +42,9 @@ class RestoreInDoubtError(CwError):
     retry = Retry.LATER
     blames = Blame.JOB
 
-    @property
-    def nodes(self) -> list[str]:
-        return str(self.fields["nodes"]).split(", ")
+    def __init__(self, *, job: str, nodes: Sequence[str], cause: str, evidence: Sequence[str] = ()) -> None:
+        super().__init__(job=job, nodes=nodes_text(nodes), cause=cause, evidence=evidence)
+        self.nodes = list(nodes)
 
 
 class MigrationAbortedError(CwError):
@@ -114,7 +115,7 @@ def restore_error(job: str, done: OperationResult, left: Mapping[str, str]) -> C
     cause = barrier.why[0] if barrier.why else "no reason is known"
     if left:
         evidence += [f"{node}: {why}" for node, why in left.items()]
-        return RestoreInDoubtError(job=job, nodes=", ".join(left), cause=cause, evidence=evidence)
+        return RestoreInDoubtError(job=job, nodes=list(left), cause=cause, evidence=evidence)
     for error in done.errors.values():
         if error.code in ("container-too-small", "not-guarded"):  # an older snapshot would fail alike
             return error

@@ -36,6 +36,7 @@ from cw_snapshot.coordinator.protocol.transport import (
 )
 from cw_snapshot.coordinator.records.directory import job_lock
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_argument
 from cw_snapshot.errors import CwError, ExitCode, SystemFailedError
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.storage.catalog.repository import Repository
@@ -272,7 +273,7 @@ class LocalExecutor(Executor):
     def check_restore(self, commit: Commit) -> None:
         if is_of_cluster(commit):
             raise ClusterSnapshotError(
-                snapshot=commit.snapshot, nodes=",".join(dict.fromkeys(n.node for n in commit.nodes))
+                snapshot=commit.snapshot, nodes=nodes_argument(dict.fromkeys(n.node for n in commit.nodes))
             )
 
     @contextmanager

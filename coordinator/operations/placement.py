@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.network.addresses import AddressMap, pair_addresses
 
@@ -132,7 +133,7 @@ def choose_nodes(trees: int, nodes: Sequence[str]) -> list[str]:
     """
     if not 1 <= len(nodes) <= trees or len(set(nodes)) != len(nodes):
         why = f"{len(nodes)} nodes are named, but the job has {trees} trees, and each tree goes to one node"
-        raise PlacementError(nodes=", ".join(nodes), evidence=[why])
+        raise PlacementError(nodes=nodes_text(nodes), evidence=[why])
     few, more = divmod(trees, len(nodes))
     return [node for at, node in enumerate(nodes) for _ in range(few + (at < more))]
 
@@ -202,7 +203,7 @@ def place(
     leads = {**{a: peers.get(then, then) for a, then in (former or {}).items()}, **peers}
     placement = Placement(placed, peers, endpoints, {a: now for a, now in leads.items() if a not in kept})
     if evidence := [*_unmapped(old, placement), *_collisions(old, placement)]:
-        raise PlacementError(nodes=", ".join(dict.fromkeys(nodes)), evidence=evidence)
+        raise PlacementError(nodes=nodes_text(dict.fromkeys(nodes)), evidence=evidence)
     return placement
 
 

@@ -6,6 +6,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from cw_snapshot._text import first_lines
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
+from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 
 _MOST_CAUSES = 5
 _ESCAPES = str.maketrans({"&": "&amp;", "<": "&lt;", ">": "&gt;"})
@@ -21,13 +23,13 @@ def event_text(event: Mapping[str, Any]) -> str:
 def _what(event: Mapping[str, Any]) -> str:
     kind = event["event"]
     if kind == "lost":
-        return f"down: {'; '.join(first_lines(event['evidence'], _MOST_CAUSES))}"
+        return f"down: {'; '.join(first_lines(merge_lines(event['evidence']), _MOST_CAUSES))}"
     if kind == "resolved" and event["running"]:
         return "runs on all its nodes again"
     if kind == "resolved":
         return "is no longer waiting for a recovery: it has ended, or no policy heals it any more"
     if kind == "healed" and (recovery := event.get("recover")):
-        return f"recovered from the loss of {', '.join(recovery.get('lost_nodes') or ['a node'])}"
+        return f"recovered from the loss of {nodes_text(recovery.get('lost_nodes') or ['a node'])}"
     if kind == "healed":
         return "migrated off a sick node"
     if kind == "recovered":

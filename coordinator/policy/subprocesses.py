@@ -16,6 +16,7 @@ from typing import Any
 
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import ExitCode
 
 CLI_ARGV = (sys.executable, "-I", "-m", "cw_snapshot.cli")
@@ -66,7 +67,7 @@ class CommandResult:
         lines = [str(line) for line in said if line] or self.stderr_tail.splitlines()[-3:]
         if self.code < 0 and not (self.document or self.timed_out):
             lines.insert(0, f"killed by signal {-self.code}")
-        return "; ".join(lines) or f"exit status {self.code}"
+        return "; ".join(merge_lines(lines)) or f"exit status {self.code}"
 
     @property
     def fix(self) -> str:

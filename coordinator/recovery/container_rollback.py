@@ -35,6 +35,7 @@ from cw_snapshot.coordinator.recovery.same_step import (
     SameStepReport,
     restore_bytes_of,
 )
+from cw_snapshot.coordinator.schedulers.host_lists import assume_dead_options, nodes_text
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.storage.format.commit import Commit
@@ -252,8 +253,8 @@ class ContainerRollback:
             evidence += [f"{node}: {doubt}" for node, doubt in (survey.doubts or {}).items()]
             raise DeathUnprovenError(
                 job=self.job,
-                nodes=", ".join(unproven),
-                options=" ".join(f"--assume-dead {node}" for node in unproven),
+                nodes=nodes_text(unproven),
+                options=assume_dead_options(unproven),
                 evidence=evidence[:_SHOWN],
             )
 

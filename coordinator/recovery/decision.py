@@ -13,6 +13,7 @@ from enum import Enum, auto
 from cw_snapshot.coordinator.cluster.loss.assessment import JobAssessment
 from cw_snapshot.coordinator.cluster.loss.proofs import JobKind
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 
 
 class Role(Enum):
@@ -95,7 +96,7 @@ def next_action(known: Knowledge, now: float) -> Decision:
     if not loss.is_down:
         return Decision(Action.NOTHING, "it has ended" if loss.is_over else "it has lost no tree")
     if loss.unproven:
-        reason = f"there is no proof that {', '.join(loss.unproven)} is dead"
+        reason = f"there is no proof that {nodes_text(loss.unproven)} is dead"
         return Decision(Action.ASK_AGAIN if known.may_wait else Action.GIVE_UP, reason)
     due = [step for step in _steps(known, now) if step.action not in known.done]
     return due[0]
@@ -133,7 +134,7 @@ def _ending(known: Knowledge, now: float) -> list[Decision]:
     steps.append(Decision(Action.END_SURVIVORS, "all trees go back to one snapshot"))
     if known.loss.dead_by_lease and Action.FENCE in known.done:
         seconds = max(known.lease_ends[tree] for tree in _trees_out_of_reach(known)) - now
-        reason = f"the lease may let {', '.join(known.loss.dead_by_lease)} run for {max(0.0, seconds):.1f} s"
+        reason = f"the lease may let {nodes_text(known.loss.dead_by_lease)} run for {max(0.0, seconds):.1f} s"
         steps.append(Decision(Action.WAIT_FOR_LEASE, reason, max(0.0, seconds)))
     return steps
 

@@ -36,6 +36,7 @@ from cw_snapshot.coordinator.protocol.messages.summary import summary_of
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
 from cw_snapshot.coordinator.recovery.decision import Knowledge
+from cw_snapshot.coordinator.schedulers.host_lists import assume_dead_options, nodes_text
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
 
@@ -112,13 +113,13 @@ class FailureDetector:
 
     def waiting_line(self, last: NodeLossReport) -> str:
         why, options = self._explain(last)
-        return f"waiting for {', '.join(last.loss.unproven)}: {why}. If the node is off, add {options}"
+        return f"waiting for {nodes_text(last.loss.unproven)}: {why}. If the node is off, add {options}"
 
     def refusal(self, last: NodeLossReport) -> DeathUnprovenError:
         why, options = self._explain(last)
         unproven = last.loss.unproven
         evidence = [error.message for node, error in last.survey.errors.items() if node in unproven]
-        nodes = ", ".join(unproven)
+        nodes = nodes_text(unproven)
         return DeathUnprovenError(job=self.job, nodes=nodes, options=options, evidence=[*evidence, why])
 
     def _explain(self, last: NodeLossReport) -> tuple[str, str]:
@@ -127,8 +128,8 @@ class FailureDetector:
         dead = [node for node in (*self.assume_dead, *last.loss.unproven) if node not in typos]
         why = f"the scheduler does not say that the node is off, and {_why_no_lease_proof(last)}"
         if typos:
-            why += f"; the cluster has no node {', '.join(typos)}"
-        return why, " ".join(f"--assume-dead {node}" for node in dead)
+            why += f"; the cluster has no node {nodes_text(typos)}"
+        return why, assume_dead_options(dead)
 
     def _probe_nodes(self, waited: float) -> NodeLossReport:
         """Survey the job once.

@@ -15,6 +15,7 @@ from cw_snapshot.coordinator.records.operation_records import last_snapshot
 from cw_snapshot.coordinator.recovery.failure_detector import NodeLossReport
 from cw_snapshot.coordinator.recovery.lineage import is_later, lineage
 from cw_snapshot.coordinator.recovery.reports import RecoverReport
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.format.commit import Commit
 
@@ -76,6 +77,6 @@ def choose_snapshots(
             "repository offers it"
         )
     if not commits:
-        lost = ", ".join(report.lost_nodes) or "its trees in an earlier restore"
+        lost = nodes_text(report.lost_nodes) or "its trees in an earlier restore"
         raise NothingToRecoverFromError(job=job.id, nodes=lost, evidence=notes)
     return commits

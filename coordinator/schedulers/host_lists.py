@@ -6,6 +6,7 @@ coordinator/config/node_lists.py reads that notation.
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Collection, Iterable
 
 _NUMBERED = re.compile(r"([^.]*?)([0-9]{1,9})([^0-9.]*(?:\..*)?)")
@@ -17,6 +18,26 @@ SPELLED_OUT = 8
 def nodes_text(names: Collection[str], separator: str = ", ") -> str:
     """Return a few names in their order, and many as ranges. That is for reading: ranges lose the order."""
     return separator.join(names) if len(names) <= SPELLED_OUT else compress(names)
+
+
+def nodes_argument(names: Collection[str]) -> str:
+    """Return the names as one word of a shell command. Its ranges keep the order, which places the trees."""
+    if len(names) <= SPELLED_OUT:
+        return ",".join(names)
+    runs: list[list[str]] = []
+    for name in names:
+        last = _NUMBERED.fullmatch(runs[-1][-1]) if runs else None
+        if last and name == f"{last[1]}{int(last[2]) + 1:0{len(last[2])}}{last[3]}":
+            runs[-1].append(name)
+        else:
+            runs.append([name])
+    return shlex.quote(",".join(map(compress, runs)))
+
+
+def assume_dead_options(names: Collection[str]) -> str:
+    """Return the options of a shell command that declare these nodes dead."""
+    arguments = names if len(names) <= SPELLED_OUT else [nodes_argument(names)]
+    return " ".join(f"--assume-dead {argument}" for argument in arguments)
 
 
 def compress(names: Iterable[str]) -> str:

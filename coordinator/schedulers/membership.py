@@ -25,6 +25,7 @@ from cw_snapshot.coordinator.records.store.interface import (
     StoreConflictError,
 )
 from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.coordinator.schedulers.node_state_files import NodeStateFiles
 from cw_snapshot.coordinator.schedulers.scheduler import NodeState
 from cw_snapshot.errors import CwError
@@ -76,7 +77,7 @@ class MemberList:
 
 
 def _spares_text(spares: Sequence[str] | None) -> str:
-    return "(any idle node)" if spares is None else ", ".join(sorted(spares)) or "(none)"
+    return "(any idle node)" if spares is None else nodes_text(sorted(spares)) or "(none)"
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,10 +6,8 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from cw_snapshot._text import first_names
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError, ExitCode
-
-_NAMED_NODES = 8
 
 
 class NoSparesError(CwError):
@@ -34,7 +32,7 @@ def reasons_by_node(reasons: Mapping[str, str]) -> list[str]:
     for node, reason in reasons.items():
         if reason:
             nodes.setdefault(reason, []).append(node)
-    return [f"{first_names(own, _NAMED_NODES)}: {reason}" for reason, own in nodes.items()]
+    return [f"{nodes_text(own)}: {reason}" for reason, own in nodes.items()]
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,6 +16,7 @@ from datetime import timedelta
 from typing import Any, TypeVar
 
 from cw_snapshot.coordinator.schedulers import slurm_output
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.coordinator.schedulers.slurm_output import SlurmJob, SlurmNode
 from cw_snapshot.errors import CwError, ExitCode
 
@@ -187,7 +188,7 @@ def expand(target: SlurmJob, count: int, excluded: Collection[str], limit: timed
         run(what, *words, limit=limit + COMMAND_TIMEOUT, process_group=group, **user)
         extra = job(f"--name={name}", f"--user={target.uid}")
         got = nodes_of(extra)
-        what = f"add {', '.join(got)} to job {target.number}"
+        what = f"add {nodes_text(got)} to job {target.number}"
         held, said = _resize(what, target, f"JobId={extra.number}", "NumNodes=0")
         if len(set(got) & held) != count:
             raise _refusal(what, *said)
@@ -196,7 +197,7 @@ def expand(target: SlurmJob, count: int, excluded: Collection[str], limit: timed
 
 def shrink(target: SlurmJob, leaving: Collection[str]) -> None:
     """Take nodes out of a running job. Slurm kills the job's steps there."""
-    what = f"take {', '.join(leaving)} out of job {target.number}"
+    what = f"take {nodes_text(leaving)} out of job {target.number}"
     if kept := [node for node in nodes_of(target) if node not in leaving]:
         held, said = _resize(what, target, f"JobId={target.number}", f"NodeList={','.join(kept)}")
         if held & set(leaving):

@@ -18,6 +18,7 @@ from cw_snapshot.coordinator.node.quotas.connections import claim_slot
 from cw_snapshot.coordinator.node.quotas.running_jobs import check_job_limit
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.records import audit, requester
+from cw_snapshot.coordinator.schedulers.node_lines import error_text
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.coordinator.standby.service import NODE
 from cw_snapshot.errors import CwError, InternalError, LimitError, SystemFailedError
@@ -75,7 +76,7 @@ def main(connection: socket.socket) -> None:
         refusal = _as_cw_error(error)
         if settings:
             audit.denied(settings, "standby", refusal, job=caller.job if caller else None)
-        send(connection, f"note {refusal}")
+        send(connection, f"note {error_text(refusal)}")
         own = caller.stayed.exit_code if caller and caller.stayed else None  # the job's status, after all
         send(connection, f"refused {own or refusal.exit_code:d}")
     finally:

@@ -18,6 +18,7 @@ from cw_snapshot.coordinator.cluster.caches.recoverable import (
 from cw_snapshot.coordinator.records.owners import owner_of_commit
 from cw_snapshot.coordinator.recovery.fallback import RESUME_FROM_CACHES, restore_newest
 from cw_snapshot.coordinator.recovery.resume.attempts import ResumeResult
+from cw_snapshot.coordinator.schedulers.node_lines import error_text, merge_lines
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.catalog.repository import Repository
@@ -51,12 +52,12 @@ def resume_from_caches(
     result = ResumeResult(caller.job)
 
     def note_failure(cached: RecoverySnapshot, error: CwError) -> None:
-        caller.log(f"{cached.commit.snapshot} can't be restored from the caches: {error}")
+        caller.log(f"{cached.commit.snapshot} can't be restored from the caches: {error_text(error)}")
         if cached.level != "durable":  # otherwise the store's copy is still to be tried
             result.failed.append({"snapshot": cached.commit.snapshot, "message": error.message})
 
     with own_snapshots(caller, silent) as offered:
-        for line in offered.notes:
+        for line in merge_lines(offered.notes):
             caller.log(f"note: {line}")
         restored = restore_newest(
             (cached for cached in _before_the_stores(offered) if not caller.is_other_runs(cached.commit)),

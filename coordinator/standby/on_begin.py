@@ -41,6 +41,8 @@ from cw_snapshot.coordinator.recovery.resume.attempts import (
     resume,
 )
 from cw_snapshot.coordinator.recovery.silence_watch import assuming_dead
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
+from cw_snapshot.coordinator.schedulers.node_lines import error_text, merge_lines
 from cw_snapshot.coordinator.standby.admission import admit, admit_to_snapshots, findings_of
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.coordinator.standby.first_start import gets_hook, gpu_choice, start_command, with_its_mirror
@@ -116,7 +118,7 @@ def _admit_patiently(caller: StandbyClient, deadline: float) -> None:
             if runtime.monotonic() > deadline:
                 raise
             if not tries:
-                caller.log(f"waiting: {error}")
+                caller.log(f"waiting: {error_text(error)}")
         runtime.sleep(deadlines.SILENCE.total_seconds())
 
 
@@ -310,7 +312,7 @@ def _log_reliance_on_silence(caller: StandbyClient, unproven: Sequence[str]) -> 
     """
     if unproven:
         caller.log(
-            f"warning: {', '.join(unproven)} counts as dead because it is silent. If it is only cut off and "
+            f"warning: {nodes_text(unproven)} counts as dead because it is silent. If it is only cut off and "
             f"runs {caller.job}, two copies run until the node answers again; the older copy is then ended"
         )
     caller.log(
@@ -426,7 +428,7 @@ def _resume_or_start(
                 report = restore(replace(request, lease=caller.request.lease), site, repository, NoProgress())
         if replay:
             caller.afterwards = replay.lead
-        for line in report.notes:
+        for line in merge_lines(report.notes):
             caller.log(f"note: {line}")
         caller.warn(report.start_findings)
 

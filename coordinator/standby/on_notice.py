@@ -22,6 +22,7 @@ from cw_snapshot.coordinator.protocol.messages.surveys import NoticeSummary
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.operations.abort import request_abort_of_migrations
 from cw_snapshot.coordinator.recovery.resume.preemption import PreemptionNotice
+from cw_snapshot.coordinator.schedulers.node_lines import error_text, merge_lines
 from cw_snapshot.coordinator.standby.client import StandbyClient, send
 from cw_snapshot.coordinator.standby.unchanged.run_notes import saving
 from cw_snapshot.errors import CwError
@@ -48,7 +49,7 @@ def handle_notice(caller: StandbyClient) -> None:
         elif _runs(caller):
             _wait_for_coordinator(caller, left)
     except CwError as error:
-        caller.log(f"the job could not be saved: {error}")
+        caller.log(f"the job could not be saved: {error_text(error)}")
     send(caller.connection, "done")
 
 
@@ -96,7 +97,7 @@ def _take(caller: StandbyClient) -> None:
         raise
     for finding in merge_similar(report.findings):
         caller.log(f"{label(finding)}: {finding}")
-    for line in report.notes:
+    for line in merge_lines(report.notes):
         caller.log(f"warning: {line}")
     caller.log(f"saved as {report.snapshot}")
 

@@ -22,6 +22,7 @@ from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.records.operation_records import JobBeingRestoredError
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.coordinator.standby.pod_hosts import PodHosts
 from cw_snapshot.coordinator.standby.restart_proof import RestartProof
@@ -57,7 +58,7 @@ def find_remote_standbys(
     running = [node for node, facts in awake.items() if caller.job in facts.running_jobs]
     seen = [] if pod_hosts or caller.request.spare else _last_seen_on(caller, awake, running)
     if running:
-        raise ClusterJobRunsError(job=caller.job, nodes=", ".join(running))
+        raise ClusterJobRunsError(job=caller.job, nodes=nodes_text(running))
     restores = [operation for facts in awake.values() for operation in facts.restores]
     # The caller would fence the lease, which may be that restore's, and so kill the job that it brings back.
     if lease and restores:

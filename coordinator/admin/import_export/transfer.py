@@ -33,6 +33,7 @@ from cw_snapshot.coordinator.records.recovery_history import add_recoveries, rea
 from cw_snapshot.coordinator.records.store.directory import DirectoryStore
 from cw_snapshot.coordinator.records.store.interface import ClusterStore, ClusterStoreUnreachableError
 from cw_snapshot.coordinator.records.store.opening import open_store
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.errors import CwError, ExitCode
 
@@ -179,7 +180,7 @@ class _Transfer:
         elif right is None:
             right = stored  # no worse than it was in the store
         if right is None:
-            raise NoFittingRecordError(job=job, nodes=", ".join(runs_on) or "other nodes")
+            raise NoFittingRecordError(job=job, nodes=nodes_text(runs_on) or "other nodes")
         if right == (stored if self._importing else local):
             action = KEPT
         return _Decision(right, action, _detail(right, runs_on, survey.awake), bool(runs_on))
@@ -327,11 +328,11 @@ def _isolated(
 
 def _detail(record: RecordedJob, runs_on: Sequence[str], awake: Sequence[str]) -> str:
     if runs_on:
-        detail = f"runs on {', '.join(runs_on)}"
+        detail = f"runs on {nodes_text(runs_on)}"
     else:
         detail = "stopped" if record.job.stopped else "no tree runs"
     if silent := [node for node in record.job.may_run_on if node not in awake]:
-        detail += f"; not checked on {', '.join(silent)}: no answer"
+        detail += f"; not checked on {nodes_text(silent)}: no answer"
     if record.migration:
         detail += f"; with its open migration {record.migration.operation}"
     return detail

@@ -19,6 +19,7 @@ from cw_snapshot.coordinator.host.slurm_allocation import UNCHANGED_LABEL
 from cw_snapshot.coordinator.policy.healing.outages import NO_PROOF, NO_SPARE, RECOVERING, Outage
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.owners import owner_of
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.snapshot.findings import Finding
 
 
@@ -244,7 +245,7 @@ def _cause(lost: Sequence[str], nodes: Mapping[str, NodeOverview], rest: str = "
 
 def _subject(nodes: Sequence[str]) -> str:
     """Return node names as the subject of a sentence, with "is" or "are"."""
-    return f"{', '.join(nodes)} {'is' if len(nodes) == 1 else 'are'}"
+    return f"{nodes_text(nodes)} {'is' if len(nodes) == 1 else 'are'}"
 
 
 def _if_off(nodes: Sequence[str]) -> str:

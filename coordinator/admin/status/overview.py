@@ -68,6 +68,7 @@ from cw_snapshot.coordinator.records.owners import owner_of
 from cw_snapshot.coordinator.records.recovery_history import PastRecovery, read_recoveries
 from cw_snapshot.coordinator.records.store.interface import StoreHealth
 from cw_snapshot.coordinator.records.store.opening import kubernetes_api, open_store
+from cw_snapshot.coordinator.schedulers.node_lines import moves_text
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel.procfs import boot_id
 from cw_snapshot.storage.catalog.kinds import EntryKind
@@ -394,7 +395,7 @@ class _OverviewReader:
             lines = [record.get("message"), *record.get("evidence", [])[:3], fix and f"Fix: {fix}"]
             event.text = "\n".join(" ".join(line.split()) for line in lines if line)
         elif event.kind == "migrate":
-            event.text = ", ".join(f"{source} → {target}" for source, target in record["moves"].items())
+            event.text = moves_text(record["moves"], "→")
             event.seen, event.stored = (int(record["migration"][k] or 0) for k in ("bytes", "wire_bytes"))
         elif event.kind == "restore":
             event.text = f"from {record['snapshot']}"

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from cw_snapshot.coordinator.recovery.wording import redone_text
+from cw_snapshot.coordinator.schedulers.node_lines import moves_text
 
 
 def fold_restores(operations: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
@@ -25,7 +26,7 @@ def recovery_text(operation: Mapping[str, Any]) -> str:
     """Return what a successful recovery did and cost, from its summary."""
     if not (recovery := operation.get("recovery")):
         return "nothing was lost"
-    parts = [", ".join(f"{source} -> {target}" for source, target in operation["moves"].items())]
+    parts = [moves_text(operation["moves"])]
     if (outage := recovery["outage_seconds"]) is not None:
         # Only witnesses see a death itself. The survivors may write to their logs long after it.
         least = "" if recovery["death_timed_by"] == "lease" else "at least "

@@ -22,6 +22,7 @@ from cw_snapshot.coordinator.diagnostics.fabric.links import UNSEEN, LinkKind, L
 from cw_snapshot.coordinator.diagnostics.fabric.locate import SuspectLinks, find_suspects, link_totals
 from cw_snapshot.coordinator.diagnostics.fabric.readings import FlowReadings, Integers
 from cw_snapshot.coordinator.protocol.messages.probes import LATE_NANOSECONDS
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import ExitCode
 
 LEAST_PROBES = 300
@@ -405,7 +406,7 @@ class FabricAnalysis:
             )
             if nodes:
                 yield InconclusiveFinding(
-                    f"queues can't be seen: probes from {', '.join(nodes)} have no timestamps yet, "
+                    f"queues can't be seen: probes from {nodes_text(nodes)} have no timestamps yet, "
                     "or the NIC's driver gives none"
                 )
 

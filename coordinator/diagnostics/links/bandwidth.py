@@ -36,6 +36,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
     QuestionT,
     Topic,
 )
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.network.netns import matches_ifname
 
@@ -164,7 +165,7 @@ def run_link_test(
         # A node without any address has a dead NIC; one in a subnet of its own may be behind a router.
         expected = {nic.node for nic in nics} if missing else set(nodes)
         if apart := sorted(expected - {nic.node for nic in tested}):
-            raise NoSharedNetworkError(nodes=", ".join(apart))
+            raise NoSharedNetworkError(nodes=nodes_text(apart))
         length = round_seconds(max_rounds(networks), seconds)
         plan = list(rounds(networks))
         tell(f"testing {len(tested)} NICs in {len(plan)} rounds, for at most {seconds:g} s")

@@ -11,6 +11,7 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.restore import CHECK_FILES, FileCheckQuestion
 from cw_snapshot.coordinator.protocol.messages.summary import records_of, summary_of
+from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.catalog.repository import Repository
@@ -63,9 +64,12 @@ def refused_files(
         asked = {tree: (clients[places[tree][0]], question) for tree, question in questions.items()}
         answers = ask_each(CHECK_FILES, asked, deadlines.GIVE_UP, only_reads=True)
     lines = []
+    unchecked = []
     for tree, answer in answers.items():
         if isinstance(answer, CwError):
-            _log.info("the files of tree %d are not checked before the restore: %s", tree, answer.message)
+            unchecked.append(answer.message)
         else:
             lines += [f"{places[tree][0]}: {line}" for line in answer["refused"]]
+    for why in merge_lines(unchecked):
+        _log.info("files are not checked before the restore: %s", why)
     return lines

@@ -36,6 +36,7 @@ from cw_snapshot.coordinator.records.operations.abort import (
 )
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
+from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 if TYPE_CHECKING:
@@ -99,9 +100,11 @@ class ClusterJobHandle(JobHandle):
         aborted = abort_takes_and_migrations(settings.state_dir, self.id, patience)
         for name in [*aborted, *abort_remote_takes_and_migrations(settings, self.id, patience)]:
             self.environment.log(f"aborted {name}, because the job was requeued")
-        for node, _ in jobs.end(self.id, [], self._cluster, deadlines.STOP_GRACE):
+        ended = dict(jobs.end(self.id, [], self._cluster, deadlines.STOP_GRACE))
+        if ended:
             self.environment.log(
-                f"{self.id} still ran on {node} from before the job was requeued; those processes were ended"
+                f"{self.id} still ran on {nodes_text(ended)} from before the job was requeued; "
+                "those processes were ended"
             )
 
     def _wait_for_slow_nodes(self) -> None:
@@ -113,7 +116,9 @@ class ClusterJobHandle(JobHandle):
             evidence = [f"{node}: {ProbeResult.LISTENS.value}" for node in slow]
             if runtime.monotonic() > deadline:
                 raise NodesMayRunJobError(job=self.id, evidence=evidence)
-            if logged != (logged := f"waiting, since {self.id} may still run on {'; '.join(evidence)}"):
+            if logged != (
+                logged := f"waiting, since {self.id} may still run on {'; '.join(merge_lines(evidence))}"
+            ):
                 self.environment.log(logged)
 
     def start(
@@ -174,7 +179,7 @@ class ClusterJobHandle(JobHandle):
             except ClusterStoreUnreachableError as error:
                 outage = error
         if outage:
-            ended = ", ".join(dict.fromkeys(node for node, _ in trees))
+            ended = nodes_text(dict.fromkeys(node for node, _ in trees))
             raise (
                 StopUnrecordedError(job=self.id, nodes=ended, evidence=[outage.message]) if ended else outage
             )
@@ -226,7 +231,7 @@ class ClusterJobHandle(JobHandle):
                 raise doubt
         if unknown := sorted(set(nodes) - set(job.nodes)):
             raise UsageError(
-                what=f"job {job.id} runs on {nodes_text(job.nodes)}, not on {', '.join(unknown)}"
+                what=f"job {job.id} runs on {nodes_text(job.nodes)}, not on {nodes_text(unknown)}"
             )
         names, cluster = participant_names(job.nodes), self._cluster
         wanted = [tree for tree, node in enumerate(job.nodes) if not nodes or node in nodes]

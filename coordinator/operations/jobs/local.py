@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs import termination
 from cw_snapshot.coordinator.records.jobs.local import JobState, to_json
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 if TYPE_CHECKING:
@@ -53,7 +54,7 @@ class LocalJobHandle(JobHandle):
             needed, patient = jobs.nodes_that_may_run(env.store.cluster, known), not env.store.cluster.shared
             jobs.refuse_if_running(self.id, needed, env.load_cluster(), assume_dead, patient=patient)
         elif known and not known.stopped:
-            nodes = ", ".join(known.nodes)
+            nodes = nodes_text(known.nodes)
             env.log(
                 f"note: {self.id} was a job on {nodes} too; without a cluster file, "
                 "those nodes can't be asked"

@@ -18,6 +18,7 @@ from cw_snapshot.coordinator.protocol.barrier import Barrier, BarrierOutcome
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, OpenMigration
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError, HoldLostError
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError, ExitCode
 
 
@@ -165,9 +166,9 @@ def refuse_if_waiting(job: ClusterJob, settled: SettledMigration) -> list[str]:
     """
     state = "was migrated" if settled.verdict is MigrationOutcome.WENT else "stays where it was"
     if lost := [node for node in settled.dead if node in job.nodes]:
-        raise MigratedTreeLostError(job=job.id, state=state, nodes=", ".join(lost))
+        raise MigratedTreeLostError(job=job.id, state=state, nodes=nodes_text(lost))
     if needed := [node for node in settled.waiting if node in job.nodes]:
-        raise MigrationUnfinishedError(job=job.id, state=state, nodes=", ".join(needed))
+        raise MigrationUnfinishedError(job=job.id, state=state, nodes=nodes_text(needed))
     return [
         f"{node} may still hold a paused copy of the job's processes; "
         "the node removes that copy once it is back"

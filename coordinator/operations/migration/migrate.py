@@ -57,6 +57,7 @@ from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.service import GPU_MIGRATION_PROTOCOL
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, OpenMigration
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_argument, nodes_text
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import LEFT_BEHIND, TCP_OUTSIDE, Finding, Severity, merge_similar
 
@@ -304,12 +305,12 @@ class _Migration:
         """The job has moved, so an error is only a note, unless ranks are lost."""
         if lost := [error for error in self._done.errors.values() if error.code in _RANKS_LOST]:
             evidence = [line for error in lost for line in (error.message, *error.evidence)]
-            raise MigratedRanksLostError(job=job.id, nodes=",".join(job.nodes), evidence=evidence)
+            raise MigratedRanksLostError(job=job.id, nodes=nodes_argument(job.nodes), evidence=evidence)
         self._report.notes += [f"after the commit: {why}" for why in self._done.barrier.why]
 
     def _raise_abort(self, job: ClusterJob) -> NoReturn:
         """Say why the job has not moved. That it was harmed in the attempt matters more than the cause."""
-        if self._containers and (gone := ", ".join(self._containers.lost_nodes(job))):
+        if self._containers and (gone := nodes_text(self._containers.lost_nodes(job))):
             state, why = "was not migrated", self._done.barrier.why
             raise MigratedTreeLostError(job=job.id, state=state, nodes=gone, evidence=why)
         aborted = failures.migration_error(self._done)
@@ -333,17 +334,17 @@ class _Migration:
             name for name, one in answers.items() if all(f["code"] != "nccl-waits" for f in one["findings"])
         }
         found = self._await_ranks(job, [tree for tree, name in enumerate(self._after) if name not in up])
-        nodes, evidence = ",".join(job.nodes), [*found.lost.values(), *found.unknown.values()]
+        nodes, evidence = nodes_argument(job.nodes), [*found.lost.values(), *found.unknown.values()]
         if found.lost:
             raise MigratedRanksLostError(job=job.id, nodes=nodes, evidence=evidence + self._done.barrier.why)
-        if unknown := ", ".join(dict.fromkeys(job.nodes[tree] for tree in found.unknown)):
+        if unknown := nodes_text(dict.fromkeys(job.nodes[tree] for tree in found.unknown)):
             raise MigratedRanksUnknownError(job=job.id, unknown=unknown, nodes=nodes, evidence=evidence)
 
     def _refuse_if_ranks_lost(self, job: ClusterJob) -> None:
         """After an abort, raise if a tree whose worker has died did not get its communicators back."""
         trees = [tree for tree, name in enumerate(self._before) if name in self._done.silent]
         if Phase.CUT in self._done.by_phase and (lost := self._await_ranks(job, trees).lost):
-            nodes = ", ".join(dict.fromkeys(job.nodes[tree] for tree in lost))
+            nodes = nodes_text(dict.fromkeys(job.nodes[tree] for tree in lost))
             evidence = [*lost.values(), *self._done.barrier.why]
             raise MigratedTreeLostError(job=job.id, state="was not migrated", nodes=nodes, evidence=evidence)
 
@@ -560,5 +561,5 @@ class _Migration:
         )
         if lost:
             raise MigratedTreeLostError(
-                job=job.id, state="was migrated", nodes=", ".join(dict.fromkeys(lost))
+                job=job.id, state="was migrated", nodes=nodes_text(dict.fromkeys(lost))
             )

@@ -8,7 +8,7 @@ from typing import Any, Literal, get_args
 
 from cw_snapshot.coordinator.protocol.messages.migration import GpuPauseFigures
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.coordinator.schedulers.host_lists import compress
+from cw_snapshot.coordinator.schedulers.host_lists import compress, nodes_text
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.findings import Finding
 
@@ -68,14 +68,14 @@ class MigrationRequest:
 
         :raises UsageError: the nodes don't fit the job.
         """
-        nodes = ", ".join(dict.fromkeys(job.nodes))
+        nodes = nodes_text(dict.fromkeys(job.nodes))
         if strangers := [node for node in self.sources if node not in job.nodes]:
-            raise UsageError(what=f"job {job.id} runs on {nodes}, not on {', '.join(strangers)}")
+            raise UsageError(what=f"job {job.id} runs on {nodes}, not on {nodes_text(strangers)}")
         if self.destinations and len(self.destinations) != len(self.sources):
             raise UsageError(what="--to needs one node for each node of --from, in the same order")
         unfit = self.sources if job.in_containers else job.nodes  # they may have networks of their own
         if taken := [node for node in self.destinations if node in unfit]:
-            raise UsageError(what=f"job {job.id} already runs on {', '.join(taken)}; --to needs other nodes")
+            raise UsageError(what=f"job {job.id} already runs on {nodes_text(taken)}; --to needs other nodes")
 
 
 @dataclass(slots=True)

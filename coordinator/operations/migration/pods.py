@@ -31,6 +31,7 @@ from cw_snapshot.coordinator.records.jobs.errors import JobNotRunningError
 from cw_snapshot.coordinator.records.jobs.local import InvalidNameError
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.records.store.opening import kubernetes_api
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.coordinator.schedulers.kubernetes import pod_release
 from cw_snapshot.coordinator.schedulers.kubernetes.events import EventReason, post_event
 from cw_snapshot.coordinator.schedulers.kubernetes.pod_checks import missing_rights, pod_refusals
@@ -112,7 +113,7 @@ class _PodMigration:
     def plan(self) -> MigrationReport:
         self._require_rights()
         self._checked_pods()
-        pods = ", ".join(self.old_pods.values())
+        pods = nodes_text(self.old_pods.values())
         note = f"Kubernetes would replace {pods}. Without the new pods, the job itself is not checked"
         return MigrationReport(self._job.id, notes=[note])
 

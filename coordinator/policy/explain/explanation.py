@@ -32,6 +32,7 @@ from cw_snapshot.coordinator.policy.schedule import due
 from cw_snapshot.coordinator.policy.schedule.clocks import Instant
 from cw_snapshot.coordinator.policy.schedule.due import LastRun, RunOutcome, RunReason, ScheduledJob
 from cw_snapshot.coordinator.policy.schedule.interval import IntervalChoice, lost_fractions
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.catalog.retention import RetentionDecision
 
@@ -201,7 +202,7 @@ def _healing_notes(rules: JobRules, job: RunningJob, state: HealingState, now: I
         elif rules.gpu:
             how = "not be migrated" if job.in_container else "be stopped and restored"
             yield f"on GPUs it would {how}; `live_gpu` would migrate it live"
-    named = ", ".join(rules.spares)
+    named = nodes_text(rules.spares)
     if job.namespace:
         yield "spares: Kubernetes chooses the new pod's node"
     elif job.in_container:

@@ -20,6 +20,7 @@ from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue
 from cw_snapshot.coordinator.policy.healing.outages import Outage
 from cw_snapshot.coordinator.policy.jobs.obstacles import Obstacle
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_argument
 
 HOUR = 3600.0
 _DAY = 24 * HOUR
@@ -245,7 +246,7 @@ def nodes_to_migrate_from(
     failed_nodes = {s.node for s in issues if s.fatal}
     movable = [s for s in issues if s.node not in failed_nodes or s.sign == "command"]
     if not movable:
-        fix = f"`recover --broken {','.join(sorted(failed_nodes))}` rolls the job back onto spares"
+        fix = f"`recover --broken {nodes_argument(sorted(failed_nodes))}` rolls the job back onto spares"
         return Blocker("gpu-failed", f"the GPU's state can't be saved; {fix}")
     again = {
         n for tree, n in enumerate(nodes) if now - state.slow_trees.get(str(tree), now - 2 * _DAY) < _DAY

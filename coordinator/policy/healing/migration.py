@@ -17,7 +17,9 @@ from cw_snapshot.coordinator.policy.healing.decisions import Blocker, MigrationA
 from cw_snapshot.coordinator.policy.healing.health_issues import HealthIssue, SlowStreak
 from cw_snapshot.coordinator.policy.healing.supervisor import JobSupervisor
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.coordinator.schedulers.kubernetes.pods import namespace_of
+from cw_snapshot.coordinator.schedulers.node_lines import merge_lines, moves_text
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.fabric.verdict import FabricFault
@@ -107,7 +109,7 @@ class AutoMigration:
         if not namespace_of(job.owner):
             await supervisor.in_thread(supervisor.checker.read_spares, supervisor.rules.spares, rules)
         if supervisor.whole:
-            blind = "".join(f"; warning: {problem}" for problem in found.problems)
+            blind = "".join(f"; warning: {problem}" for problem in merge_lines(found.problems))
             supervisor.log_once("sensors", f"examining its nodes for {', '.join(rules.on)}{blind}")
 
     def _report_unexamined(self, found: HealthReport) -> None:
@@ -115,7 +117,7 @@ class AutoMigration:
         supervisor = self._supervisor
         nodes = sorted(found.unknown | (found.without_nvml if supervisor.rules.gpu else set()))
         if supervisor.whole and (nodes or found.failed):
-            silent = [f"no readings from {', '.join(nodes[:_SHOWN])}"] if nodes else []
+            silent = [f"no readings from {nodes_text(nodes)}"] if nodes else []
             fix = "repair that check, or remove it from `migrate.on`"
             blocker = Blocker("not-examined", "; ".join([*silent, *found.problems[-_SHOWN:]]), fix)
             supervisor.report_obstacle(UNEXAMINED, _REASON, "a sick node may go unnoticed", blocker)
@@ -183,7 +185,9 @@ class AutoMigration:
         supervisor = self._supervisor
         evidence = [str(issue) for issue in supervisor.issues]
         supervisor.log_once(
-            "issues", f"sick: {'; '.join(evidence)}", {(s.node, s.sign, s.fatal) for s in supervisor.issues}
+            "issues",
+            f"sick: {'; '.join(merge_lines(evidence))}",
+            {(s.node, s.sign, s.fatal) for s in supervisor.issues},
         )
         sources = decisions.nodes_to_migrate_from(
             supervisor.state, supervisor.issues, job.nodes, rules, supervisor.ticks
@@ -278,8 +282,8 @@ class AutoMigration:
         ):
             supervisor.state = replace(supervisor.state, moves=before, attempt=None)
             return unsaved
-        route = ", ".join(f"{old} -> {new}" for old, new in spares.items())
-        supervisor.log_once("move", f"migrating {route}: {'; '.join(evidence)}", route)
+        route = moves_text(spares)
+        supervisor.log_once("move", f"migrating {route}: {'; '.join(merge_lines(evidence))}", route)
         ended = await supervisor.executor.run_command(words, supervisor.rules)
         if ended.error == "busy":  # a take is under way; the job was not touched
             supervisor.save_state(replace(supervisor.state, moves=before, attempt=None))
@@ -321,7 +325,7 @@ def report_interrupted(supervisor: JobSupervisor, job: ClusterJob, attempt: Migr
         blocker = Blocker("interrupted", "the runner that began the migration ended before the migration did")
         supervisor.alert(_REASON, "not migrated", blocker, evidence)
         return
-    route = ", ".join(dict.fromkeys(f"{tree['from']} -> {tree['to']}" for tree in trees))
+    route = moves_text({str(tree["from"]): str(tree["to"]) for tree in trees})
     supervisor.log(f"{result} {route}; an earlier runner began this migration")
     snapshot = job.restored_from if restarted else None
     report = {"job": job.id, "trees": trees, "restarted": restarted, "snapshot": snapshot}

@@ -6,6 +6,8 @@ import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
+from cw_snapshot.coordinator.schedulers.host_lists import SPELLED_OUT, nodes_text
+
 RECOVERING = "recovering"
 NO_SPARE = ("no-spare", "no-spares", "slurm-refused", "node-out-of-service")
 """The error codes with which a recovery says that it has too few spares."""
@@ -61,20 +63,23 @@ class Outage:
         :param broken: the lost nodes that answer, but have a failed GPU.
         """
         silent = [node for node in self.nodes if node not in broken]
-        words = ["cw-snapshot", "recover", job, *(["--broken", ",".join(broken)] if broken else [])]
+        words = ["cw-snapshot", "recover", job, *(["--broken", nodes_text(broken, ",")] if broken else [])]
         if code in NO_PROOF:
-            waits_for = f"proof that {', '.join(silent)} {'is' if len(silent) == 1 else 'are'} dead"
-            words += ["--assume-dead", ",".join(silent)]
+            waits_for = f"proof that {nodes_text(silent)} {'is' if len(silent) == 1 else 'are'} dead"
+            words += ["--assume-dead", nodes_text(silent, ",")]
         elif code in NO_SPARE:
             waits_for = "a spare" if len(self.nodes) == 1 else "spares"
-            words += ["--spares", ",".join(["NODE"] * len(self.nodes))]
+            words += [
+                "--spares",
+                ",".join(["NODE"] * len(self.nodes)) if len(self.nodes) <= SPELLED_OUT else "NODES",
+            ]
         elif code == NO_CONTAINER:
             waits_for, words = "a container for each lost rank", []
         elif code == CANNOT_STAY:
             waits_for, words = "new containers for all ranks", []
         elif code == "stop-unconfirmed":
             waits_for = "you, because the job may have been stopped"
-            words = ["cw-snapshot", "stop", job, "--assume-dead", ",".join(silent)]
+            words = ["cw-snapshot", "stop", job, "--assume-dead", nodes_text(silent, ",")]
         elif code in _GIVEN_UP:
             waits_for = "you, because it will not try again"
         elif code in NO_REPOSITORY:

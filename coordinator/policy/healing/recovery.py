@@ -35,6 +35,8 @@ from cw_snapshot.coordinator.policy.healing.witnesses import WitnessWatch
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.recovery.wording import LOSS_CAUSES, redone_text
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
+from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.format.commit import snapshot_time
 
@@ -200,7 +202,7 @@ class AutoRecovery:
         # Containers under `cw-standby --stay` roll themselves back, so they get time for that.
         may_roll_back = job.in_containers and supervisor.ticks - self._alive_at < _UNCLEAR_ALERT
         if liveness.lost and self._ran and not (recovers or may_roll_back):
-            what = f"the job does not run on {', '.join(liveness.lost)}, or no agent answers there"
+            what = f"the job does not run on {nodes_text(liveness.lost)}, or no agent answers there"
             fix = f"start the agent; or `cw-snapshot recover {job.id}`, or `cw-snapshot stop {job.id}`"
             blocker = Blocker("nodes-lost", what, fix)
         elif supervisor.ticks - self._clear_at > _UNCLEAR_ALERT:
@@ -238,7 +240,7 @@ class AutoRecovery:
         if state.recovering:
             state = supervisor.note_healed(state, job)
         supervisor.save_state(decisions.note_all_running(state, job.incarnation, rules, now))
-        supervisor.log_once("state", f"watching {', '.join(dict.fromkeys(job.nodes))} for a node loss")
+        supervisor.log_once("state", f"watching {nodes_text(dict.fromkeys(job.nodes))} for a node loss")
         supervisor.reset_log_topics("try", _REASON)
 
     async def _with_failed_gpus(self, job: ClusterJob, liveness: Liveness) -> Liveness:
@@ -321,7 +323,9 @@ class AutoRecovery:
         evidence = list(dict.fromkeys(causes.values()))
         evidence += [f"{n} {LOSS_CAUSES[liveness.causes.get(n, 'silent')]}" for n in gone if n not in causes]
         evidence += map(str, self._faults)
-        supervisor.log_once("state", f"{'down' if causes else 'lost nodes'}: {'; '.join(evidence)}")
+        supervisor.log_once(
+            "state", f"{'down' if causes else 'lost nodes'}: {'; '.join(merge_lines(evidence))}"
+        )
         supervisor.announce_loss(lost, evidence)
         outage = supervisor.state.outage or Outage(
             supervisor.shared.now().wall_at(self._alive_at), job.incarnation, job.started
@@ -504,7 +508,7 @@ class AutoRecovery:
         if report.get("death_timed_by") == "command":  # we have known of it for longer
             outage += waited
         state = replace(state, redone_seconds=redone, outage_seconds=outage)
-        parts = [f"{node} is dead ({proof})" for node, proof in report["proofs"].items()]
+        parts = merge_lines(f"{node} is dead ({proof})" for node, proof in report["proofs"].items())
         parts += _routes(report["trees"])
         parts.append(f"down for {least}{outage:.1f} s")
         if replay := report.get("same_step"):
@@ -520,4 +524,4 @@ class AutoRecovery:
 
 
 def _routes(trees: Sequence[Mapping[str, Any]]) -> list[str]:
-    return list(dict.fromkeys(f"{t['from']} -> {t['to']}" for t in trees if t["from"] != t["to"]))
+    return merge_lines(dict.fromkeys(f"{t['from']} -> {t['to']}" for t in trees if t["from"] != t["to"]))

@@ -33,6 +33,7 @@ from cw_snapshot.coordinator.policy.tasks import CommandTaskExecutor
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.leader import NotLeaderError
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError
+from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.coordinator.schedulers.scheduler import reasons_by_node
 from cw_snapshot.errors import CwError
 
@@ -57,12 +58,12 @@ not seen running, such as old ones. With more, agents answer so late that they c
 
 def blocker_from_error(error: Exception) -> Blocker:
     if isinstance(error, CwError):
-        return Blocker(error.code, "; ".join([error.message, *error.evidence]), error.fix)
+        return Blocker(error.code, "; ".join([error.message, *merge_lines(error.evidence)]), error.fix)
     return Blocker("internal", f"{type(error).__name__}: {error}")
 
 
 def _reasons(unfit: Mapping[str, str]) -> list[str]:
-    return [f"{node} {what}" for node, what in unfit.items()]
+    return merge_lines(f"{node} {what}" for node, what in unfit.items())
 
 
 @dataclass(slots=True)
@@ -302,7 +303,7 @@ class JobSupervisor:
 
         :param state: the job's history, with the success counted.
         """
-        for note in report.get("notes", ()):
+        for note in merge_lines(report.get("notes", ())):
             self.log(f"note: {note}")
         with dropping(CwError):  # the next poll sees that the job runs
             if job := self.checker.find_job(self.job):

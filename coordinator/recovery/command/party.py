@@ -325,6 +325,6 @@ class RecoverCommand(Party):
                 f"another machine has restored the job as {where}: take and migrate it from there"
             )
         if loss.exit_codes and loss.survivors:
-            alone = ", ".join(tree.node for tree in loss.survivors.values())
+            alone = nodes_text([tree.node for tree in loss.survivors.values()])
             fix = f"`cw-snapshot stop {job.id}`, then restore it"
             report.notes.append(f"a part of the job has failed, and the rest still runs on {alone}: {fix}")

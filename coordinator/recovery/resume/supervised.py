@@ -15,6 +15,7 @@ from cw_snapshot.coordinator.operations.restore import restore
 from cw_snapshot.coordinator.operations.take import take
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.records.operation_records import stopping_snapshot
+from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.findings import label, merge_similar
@@ -75,7 +76,7 @@ class SupervisedJob:
         )
         report = restore(request, self._executor(self.handle.target_nodes), self.repository, NoProgress())
         self.log_begin = report.log_begin
-        for line in report.notes:
+        for line in merge_lines(report.notes):
             self.handle.environment.log(f"note: {line}")
         if wants_same_step(start.labels):
             job = self.handle.environment.store.cluster.find(self.handle.id)
@@ -98,7 +99,7 @@ class SupervisedJob:
         report = take(self._take_request(), executor, self.repository, NoProgress())
         for finding in merge_similar(report.findings):
             log(f"{label(finding)}: {finding}")
-        for remark in report.notes:
+        for remark in merge_lines(report.notes):
             log(f"WARNING: {remark}")
         return report.snapshot
 

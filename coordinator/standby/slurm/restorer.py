@@ -38,6 +38,7 @@ from cw_snapshot.coordinator.records.slurm.job_record import CLOCK_SKEW, SlurmJo
 from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.recovery.resume.attempts import NotResumedError, resume
 from cw_snapshot.coordinator.schedulers.host_lists import compress
+from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Retry
 from cw_snapshot.snapshot.containers.placeholder import Placeholder
@@ -156,7 +157,7 @@ class StepRestorer:
             self._jobs, self._settings, survey.nodes, self._cluster.only({*former, *survey.nodes})
         )
         try:
-            for line in restore(request, executor, repository, NoProgress()).notes:
+            for line in merge_lines(restore(request, executor, repository, NoProgress()).notes):
                 _log.info("%s: %s", ref.job, line)
         except RestoreInDoubtError:
             self._may_have_trees = True

@@ -8,6 +8,7 @@ from cw_snapshot.cli.base.command import CommandContext, command, settings_optio
 from cw_snapshot.cli.base.nodes_option import NodeNames
 from cw_snapshot.cli.base.tables import printable
 from cw_snapshot.cli.cluster_nodes_cmd import open_membership
+from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import ExitCode
 
 
@@ -36,5 +37,5 @@ def drain_command(context: CommandContext, reason: str | None, nodes: list[str])
         for node in nodes:
             members.drain(node, why)
     reasons = {node: state.reason for node, state in members.states(nodes).items()}
-    lines = [printable(f"{node} is drained: {text}") for node, text in reasons.items()]
+    lines = merge_lines(printable(f"{node} is drained: {text}") for node, text in reasons.items())
     context.emit("cluster-drain", {"drained": reasons}, lambda: click.echo("\n".join(lines)))

@@ -10,6 +10,7 @@ from cw_snapshot.cli.base.command import CommandContext, command, settings_optio
 from cw_snapshot.cli.base.tables import printable
 from cw_snapshot.cli.cluster_nodes_cmd import open_membership
 from cw_snapshot.coordinator.records.directory import StateDamagedError
+from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import ExitCode, UsageError
 
 
@@ -46,6 +47,6 @@ def publish_command(context: CommandContext) -> None:
         members.publish()
     changes = before.changes_to(own) if before else []
     lines = [f"published {len(own.nodes)} node(s) in {members.store.name}"]
-    lines += [printable(f"  the list now {change}") for change in changes]
+    lines += [printable(f"  the list now {change}") for change in merge_lines(changes)]
     document = {"nodes": list(own.nodes), "spares": own.spares, "changes": changes}
     context.emit("cluster-publish", document, lambda: click.echo("\n".join(lines)))

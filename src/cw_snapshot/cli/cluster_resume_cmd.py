@@ -7,6 +7,7 @@ import click
 from cw_snapshot.cli.base.command import CommandContext, command, settings_options
 from cw_snapshot.cli.base.nodes_option import NodeNames
 from cw_snapshot.cli.cluster_nodes_cmd import open_membership
+from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import ExitCode
 
 
@@ -36,4 +37,4 @@ def resume_command(context: CommandContext, nodes: list[str]) -> None:
         else f"{node} was in service already"
         for node, marks in removed.items()
     ]
-    context.emit("cluster-resume", {"removed": removed}, lambda: click.echo("\n".join(lines)))
+    context.emit("cluster-resume", {"removed": removed}, lambda: click.echo("\n".join(merge_lines(lines))))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 import click
@@ -12,8 +13,9 @@ from cw_snapshot.cli.base.parameters import plan_option
 from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.tables import printable, size_text
 from cw_snapshot.cli.settle_cmd import nodes_of, settle_migration
+from cw_snapshot.coordinator.schedulers.node_lines import merge_findings, merge_lines
 from cw_snapshot.errors import ExitCode, UsageError
-from cw_snapshot.snapshot.findings import label, merge_similar, refusals
+from cw_snapshot.snapshot.findings import label, refusals
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.operations.migration.plan import MigrationReport
@@ -139,6 +141,11 @@ def migrate_command(
         context.emit("migrate", report.to_json(), lambda: _print_report(report))
 
 
+def _print_trees(lines: Iterable[str]) -> None:
+    for line in merge_lines(lines):
+        click.echo(f"  {line}")
+
+
 def _print_plan(report: MigrationReport) -> None:
     if not report.trees:
         click.echo(
@@ -147,14 +154,14 @@ def _print_plan(report: MigrationReport) -> None:
         )
         return
     click.echo(f"job {report.job} can migrate with a pause of about {report.predicted_pause_seconds:.1f} s")
-    for t in report.trees:
-        click.echo(
-            f"  tree {t['tree']}: {t['from']} -> {t['to']}, {size_text(t['bytes'])}, of which "
-            f"{size_text(t['changing_bytes'])} change; link {size_text(t['link_bytes_per_second'])}/s"
-        )
+    _print_trees(
+        f"tree {t['tree']}: {t['from']} -> {t['to']}, {size_text(t['bytes'])}, of which "
+        f"{size_text(t['changing_bytes'])} change; link {size_text(t['link_bytes_per_second'])}/s"
+        for t in report.trees
+    )
     if report.gpu_pauses:
         click.echo(f"  the pause: {report.predicted_parts_text}")
-        for line in report.unchecked:
+        for line in merge_lines(report.unchecked):
             click.echo(f"  not checked: {line}")
 
 
@@ -162,21 +169,23 @@ def _print_report(report: MigrationReport) -> None:
     paused = "" if report.pause_seconds is None else f"; it paused for {report.pause_seconds:.2f} s"
     by = f" by way of snapshot {report.snapshot}" if report.snapshot else ""
     click.echo(f"job {report.job} has migrated{by}{paused}")
+    lines = []
     for t in report.trees:
-        line = f"  tree {t['tree']}: {t['from']} -> {t['to']}"
+        line = f"tree {t['tree']}: {t['from']} -> {t['to']}"
         if "ahead_bytes" in t:
             line += (
                 f", {size_text(t['ahead_bytes'])} pre-copied, {size_text(t['changed_bytes'])} in the pause"
             )
-        click.echo(line)
+        lines.append(line)
+    _print_trees(lines)
     if report.communicators:
         click.echo(printable(f"  NCCL's communicators: {report.communicators}"))
 
 
 def _note_remarks(report: MigrationReport) -> None:
-    for finding in merge_similar(report.findings):
-        note(printable(f"{label(finding)}: {finding}"))
-    for line in report.notes:
+    for line in merge_lines(f"{label(finding)}: {finding}" for finding in merge_findings(report.findings)):
+        note(printable(line))
+    for line in merge_lines(report.notes):
         note(printable(f"note: {line}"))
 
 

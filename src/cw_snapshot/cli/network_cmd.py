@@ -17,6 +17,7 @@ from cw_snapshot.cli.network_audit_cmd import audit_command
 from cw_snapshot.cli.network_disable_cmd import disable_command, enable_command
 from cw_snapshot.cli.network_probe_cmd import NICS, probe_command
 from cw_snapshot.coordinator.diagnostics.links.faults import rate_text
+from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.native import net_plugin, profiler_plugin, rccl_net_plugin
 
@@ -122,7 +123,7 @@ def run_network_test(
     if not factor > 1:
         raise UsageError(what="--factor must be more than 1")
     report = run_link_test(context.cluster(), nodes, nics, within, factor, note)
-    for message in report.notes:
+    for message in merge_lines(report.notes):
         note(message)
     context.emit("links-test", report.to_json(), lambda: _print(report))
     return int(report.exit_code)

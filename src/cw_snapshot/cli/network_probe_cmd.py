@@ -16,6 +16,7 @@ from cw_snapshot.cli.base.nodes_option import NodeNames
 from cw_snapshot.cli.base.parameters import parse_seconds
 from cw_snapshot.cli.base.tables import printable, truncate
 from cw_snapshot.coordinator.host.signals import interruptible
+from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import ExitCode, UsageError
 
 if TYPE_CHECKING:
@@ -132,7 +133,7 @@ def probe_command(
         interruptible(),
         run.probing(context.settings, chosen, nics, choose_dscp(dscp), seconds, tell) as probes,
     ):
-        for text in probes.notes:
+        for text in merge_lines(probes.notes):
             note(f"warning: {text}")
         time.sleep(seconds)
         verdict = probes.verdict(required=chosen)

@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.records.jobs import lost_work, running_findings, st
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, JobRecords
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobView, read_records, to_json
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
+from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.kernel import tree
@@ -313,5 +314,9 @@ def _note_states(down: dict[str, str], asked: dict[str, _Asked]) -> None:
     for job in sorted(asked.keys() - down.keys()):
         for reason in asked[job].errors:
             jobs_by_reason.setdefault(reason, []).append(job)
-    for reason, jobs in sorted(jobs_by_reason.items()):
-        note(f"note: the state of job {first_names(jobs, _NAMED_JOBS)} is unknown. {reason}")
+    lines = (
+        f"the state of job {first_names(jobs, _NAMED_JOBS)} is unknown. {reason}"
+        for reason, jobs in sorted(jobs_by_reason.items())
+    )
+    for line in merge_lines(lines):
+        note(f"note: {line}")

@@ -17,6 +17,7 @@ from cw_snapshot.coordinator.config.settings import parse_duration
 from cw_snapshot.coordinator.operations.jobs.lookup import find_job
 from cw_snapshot.coordinator.recovery.wording import LOSS_CAUSES, redone_text
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
+from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 
@@ -155,7 +156,7 @@ def recover_command(
     )
     with TerminalProgress() as display:
         report = Recovery(request, context.settings, cluster, display, note).run()
-    for line in report.notes:
+    for line in merge_lines(report.notes):
         note(printable(f"note: {line}"))
     if plan:
         context.answer("recover-plan", asdict(report), lambda: _print(report))
@@ -192,7 +193,7 @@ def _print_lost_work(report: RecoverReport) -> None:
             line = "  {} of state were lost; the rescue sent {} over the network, and wrote {} to disks"
             click.echo(line.format(*map(size_text, sizes)))
     if replay and replay.short_of_memory:
-        nodes = ", ".join(replay.short_of_memory)
+        nodes = nodes_text(replay.short_of_memory)
         click.echo(printable(f"  the rescue went to the state directory, for lack of memory on {nodes}"))
     again = "computed while catching up" if replay and replay.skipped_steps else "work to do again"
     click.echo(f"  {again}: about {redone_text(report.redone_seconds or 0, report.redone_steps)}")
@@ -202,7 +203,7 @@ def _print(report: RecoverReport) -> None:
     from cw_snapshot.coordinator.schedulers.scheduler import reasons_by_node
 
     if report.snapshot is None:
-        failed = ", ".join(f"{code} on {node}" for node, code in report.exit_codes.items())
+        failed = ", ".join(merge_lines(f"{code} on {node}" for node, code in report.exit_codes.items()))
         why = _STATES[report.state or "running"].format(job=report.job, failed=failed)
         click.echo(f"job {report.job} needs no recovery: {why}")
         return
@@ -212,9 +213,9 @@ def _print(report: RecoverReport) -> None:
     answering = {node: LOSS_CAUSES[cause] for node, cause in report.causes.items() if cause != "silent"}
     for line in reasons_by_node(answering):
         click.echo(f"  {line}")
-    for tree in report.trees:
-        if tree["from"] != tree["to"]:
-            click.echo(f"  tree {tree['tree']}: {tree['from']} -> {tree['to']}")
+    moved = [tree for tree in report.trees if tree["from"] != tree["to"]]
+    for line in merge_lines(f"tree {tree['tree']}: {tree['from']} -> {tree['to']}" for tree in moved):
+        click.echo(f"  {line}")
     _print_lost_work(report)
     since = _SINCE[report.death_timed_by or "command"]
     if report.death_to_first_step_seconds is not None:

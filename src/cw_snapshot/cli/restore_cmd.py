@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -25,6 +25,7 @@ from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.tables import printable, size_text
 from cw_snapshot.coordinator.records.jobs import start_findings
 from cw_snapshot.coordinator.schedulers.host_lists import SPELLED_OUT, compress
+from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.snapshot.findings import Finding, label, merge_similar
@@ -83,6 +84,13 @@ def _print_plan(report: RestoreReport) -> None:
         print_decisions(report.to_json())
         return
     click.echo(f"{report.snapshot}: job {report.job} can be restored")
+    if len(report.trees) > SPELLED_OUT:
+        decisions = (
+            f"{node}: {line}" for node, facts in report.node_facts.items() for line in _decisions(facts)
+        )
+        for line in (*placement_lines(report.trees), *merge_lines(decisions)):
+            click.echo(f"  {line}")
+        return
     for tree, facts in zip(report.trees, report.node_facts.values(), strict=True):
         click.echo(f"  {tree_text(tree)}")
         print_decisions(facts, "    ")
@@ -92,15 +100,20 @@ def print_decisions(facts: Mapping[str, Any], indent: str = "  ") -> None:
     """Print a restore's plan for one tree: its owner and uids, its preflight findings, and what the restore
     does with each of its files.
     """
+    for line in _decisions(facts):
+        click.echo(indent + line)
+
+
+def _decisions(facts: Mapping[str, Any]) -> Iterator[str]:
     if "owner" in facts:  # older agents don't say
         uids = ", ".join(map(str, facts["uids"]))
-        click.echo(f"{indent}{'owner':<12} uid {facts['owner']}; processes run as uid {uids}")
+        yield f"{'owner':<12} uid {facts['owner']}; processes run as uid {uids}"
     for finding in merge_similar(map(Finding.from_json, facts["findings"])):
-        click.echo(printable(f"{indent}{label(finding)}: {finding}"))
+        yield printable(f"{label(finding)}: {finding}")
     for file in facts["files"]:
         why = f" ({file['why']})" if file["why"] else ""
         made = f", owner {file['uid']}:{file['gid']}, mode {file['mode']}" if "mode" in file else ""
-        click.echo(printable(f"{indent}{file['act']:<12} {file['path']}{why}{made}"))
+        yield printable(f"{file['act']:<12} {file['path']}{why}{made}")
 
 
 def tree_text(tree: Mapping[str, Any]) -> str:
@@ -217,7 +230,7 @@ def restore_command(
         report = restore(request, site, repository, display, plan_only=plan)
     for line in start_findings.warnings(report.job, report.start_findings):
         note(line)
-    for line in report.notes:
+    for line in merge_lines(report.notes):
         note(f"note: {line}")
     if plan:
         context.answer("restore-plan", report.to_json(), lambda: _print_plan(report))

@@ -26,6 +26,7 @@ from cw_snapshot.coordinator.host.slurm_allocation import requeue, was_requeued
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.operations.jobs.lookup import job_on
 from cw_snapshot.coordinator.recovery.resume.preemption import PreemptionNotice
+from cw_snapshot.coordinator.schedulers.node_lines import error_text
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.catalog.owners import of_user
@@ -203,7 +204,7 @@ def _save(job: SupervisedJob, notice: PreemptionNotice) -> bool:
     try:
         snapshot = notice.retry_take(job.save)
     except CwError as error:
-        note(f"the job could not be saved: {error}")
+        note(f"the job could not be saved: {error_text(error)}")
         if causing_signal(error):
             raise
         return False

@@ -12,6 +12,7 @@ from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.directory import BusyError
 from cw_snapshot.coordinator.records.jobs import removal
 from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError, ExitCode
 
 
@@ -92,6 +93,6 @@ def _remove_from_nodes(context: CommandContext, job: str) -> None:
         jobs.forget(job)
     if left := [node for node in cluster.nodes if not isinstance(answers.get(node), dict)]:
         note(
-            f"warning: logs of {job} may be left on {', '.join(left)}; run `rm-job {job}` on those "
+            f"warning: logs of {job} may be left on {nodes_text(left)}; run `rm-job {job}` on those "
             "nodes to remove the logs"
         )

@@ -11,6 +11,7 @@ from cw_snapshot.cli.base.nodes_option import all_nodes
 from cw_snapshot.coordinator.operations.jobs.lookup import find_job
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.local import JobNotFoundError
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import ExitCode, UsageError
 
 _OUTCOMES = {
@@ -89,7 +90,7 @@ def settle_migration(context: CommandContext, job: str, assume_dead: tuple[str, 
         for line in refuse_if_waiting(now, settled) if settled else ():
             note(f"note: {line}")
     verdict = settled.verdict.value if settled else None
-    text = f"{_OUTCOMES[verdict]}; the nodes of job {job} are {', '.join(dict.fromkeys(now.nodes))}"
+    text = f"{_OUTCOMES[verdict]}; the nodes of job {job} are {nodes_text(dict.fromkeys(now.nodes))}"
     context.emit(
         "migrate-settle", {"job": job, "verdict": verdict, "nodes": now.nodes}, lambda: click.echo(text)
     )

@@ -16,6 +16,7 @@ from cw_snapshot.coordinator.host.redaction import HIDDEN, Redactor
 from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.node.jobs.secret_variables import NET_KEY
 from cw_snapshot.coordinator.records import audit
+from cw_snapshot.coordinator.schedulers.host_lists import SPELLED_OUT, nodes_text
 from cw_snapshot.errors import ExitCode
 from cw_snapshot.storage.catalog.kinds import EntryKind, kind_of, tensor_summary
 
@@ -70,6 +71,23 @@ def _print_tree(node: str, tree: Mapping[str, Any], *, environment: bool) -> Non
         if socket["kind"] != "unix":
             peer = f" -> {socket['remote']}" if socket["remote"] else ""
             click.echo(printable(f"  {socket['kind']} {socket['state']} {socket['local']}{peer}".rstrip()))
+
+
+def _print_trees(trees: Mapping[str, Any], *, environment: bool) -> None:
+    """Print each tree. Of a large job, one stands for all that have its kernel, criu and programs."""
+    alike: dict[object, list[str]] = {}
+    for node, tree in trees.items():
+        programs = sorted(process.get("comm", "") for process in tree["processes"])
+        kind = tree["platform"]["kernel"], tree["platform"]["criu"], *programs
+        alike.setdefault(kind if len(trees) > SPELLED_OUT else node, []).append(node)
+    groups = sorted(alike.values(), key=len, reverse=True)
+    for first, *others in groups[:SPELLED_OUT]:
+        _print_tree(first, trees[first], environment=environment)
+        if others:
+            click.echo(f"the same kernel, criu and programs: {nodes_text(others)}; --json has each tree")
+    rest = [node for group in groups[SPELLED_OUT:] for node in group]
+    if rest:
+        click.echo(f"\nother nodes: {nodes_text(rest)}; --json has each tree")
 
 
 def _hide_net_key(tree: Mapping[str, Any]) -> None:
@@ -148,8 +166,7 @@ def show_command(context: CommandContext, environment: bool, secrets: bool, snap
             click.echo(line)
         for line in choice.describe(commit.job, labels):
             click.echo(printable(line))
-        for node, tree in trees.items():
-            _print_tree(node, tree, environment=environment)
+        _print_trees(trees, environment=environment)
 
     about = describe(commit, pinned=pinned, marked=marked)
     context.answer("show", {**about, "gpu": choice.to_json(labels), "trees": trees}, text)

@@ -16,6 +16,8 @@ from cw_snapshot.coordinator.admin.status.unhealed import unhealed_jobs
 from cw_snapshot.coordinator.records.operation_records import DIED, ELSEWHERE, RUNNING
 from cw_snapshot.coordinator.records.operations.lookup import summaries
 from cw_snapshot.coordinator.records.requester import format_requester
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
+from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 
 _RECENT = 10
 """How many finished operations to show without --all."""
@@ -79,7 +81,7 @@ def _row(operation: OperationRow, now: datetime) -> tuple[str, ...]:
     return (
         operation["id"],
         operation["job"] or "-",
-        truncate(",".join(operation["nodes"]), _LONGEST_NODES) or "-",
+        truncate(nodes_text(operation["nodes"], ","), _LONGEST_NODES) or "-",
         _state(operation),
         operation["phase"] or "-",
         done_text(operation["progress"]),
@@ -92,7 +94,7 @@ def _row(operation: OperationRow, now: datetime) -> tuple[str, ...]:
 
 def _of_nodes(operation: OperationRow) -> str:
     each = (f"{node} {done_text({node: done})}" for node, done in operation["progress"].items())
-    return f"{operation['id']}: {', '.join(each)}"
+    return f"{operation['id']}: {', '.join(merge_lines(each))}"
 
 
 @command("status")

@@ -21,6 +21,7 @@ from cw_snapshot.cli.base.progress import TerminalProgress
 from cw_snapshot.cli.base.take_output import print_plan, print_report, seconds_text
 from cw_snapshot.coordinator.records.jobs.errors import JobNotRunningError
 from cw_snapshot.coordinator.records.jobs.local import JobState
+from cw_snapshot.coordinator.schedulers.node_lines import merge_findings, merge_lines
 from cw_snapshot.errors import ExitCode, UsageError
 from cw_snapshot.snapshot.findings import label, merge_similar
 
@@ -30,9 +31,10 @@ if TYPE_CHECKING:
 
 
 def _warn(report: TakeReport) -> None:
-    for finding in merge_similar(report.findings):
-        note(f"{label(finding)}: {finding}")
-    for remark in report.notes:
+    merge = merge_similar if report.local else merge_findings
+    for line in merge_lines(f"{label(finding)}: {finding}" for finding in merge(report.findings)):
+        note(line)
+    for remark in merge_lines(report.notes):
         note(f"WARNING: {remark}")
     if report.local:
         for line in report.local.without_shadow:

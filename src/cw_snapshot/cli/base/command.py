@@ -29,6 +29,7 @@ from cw_snapshot.coordinator.host.logs.setup import set_up_logging
 from cw_snapshot.coordinator.host.unexpected_errors import FILE_ONLY
 from cw_snapshot.coordinator.records.directory import make_private_dir, require_root
 from cw_snapshot.coordinator.records.permissions import secure_state_dir
+from cw_snapshot.coordinator.schedulers.node_lines import error_text
 from cw_snapshot.errors import CwError, ExitCode, InternalError, UsageError
 from cw_snapshot.errors.base import EXIT_MEANING
 from cw_snapshot.storage.format.compression import Compression
@@ -434,7 +435,7 @@ def report_error(error: CwError, *, as_json: bool) -> int:
     """Print an error and return its exit code."""
     if as_json:
         print_json_error(error)
-    note(f"cw-snapshot: {error}")
+    note(f"cw-snapshot: {error_text(error)}")
     return int(error.exit_code)
 
 

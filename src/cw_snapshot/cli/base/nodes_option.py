@@ -7,6 +7,8 @@ from typing import Any
 
 import click
 
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
+
 
 class NodeNames(click.ParamType[list[str]]):
     """The click type of a list of node names without duplicates, with ranges as in Slurm. Commas and white
@@ -26,7 +28,7 @@ class NodeNames(click.ParamType[list[str]]):
         if value != [] and "[" not in text and not all(part.strip() for part in text.split(",")):
             self.fail(f"{value!r} has an empty name; write A,B", param, ctx)
         if twice := [name for name, count in Counter(names).items() if count > 1]:
-            self.fail(f"{', '.join(twice)} is named twice", param, ctx)
+            self.fail(f"{nodes_text(twice)} is named twice", param, ctx)
         return names
 
 

@@ -12,6 +12,8 @@ import click
 
 from cw_snapshot._text import count_text
 from cw_snapshot.cli.base.tables import print_table, printable, size_text
+from cw_snapshot.coordinator.schedulers.host_lists import SPELLED_OUT, nodes_text
+from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.snapshot.findings import Finding, Severity, label, merge_similar
 
 if TYPE_CHECKING:
@@ -21,6 +23,8 @@ if TYPE_CHECKING:
 
 _LEAST_SHOWN = 50e-6
 """The shortest step of a take's pause, in seconds, that gets a line of its own in the printed breakdown."""
+_USUAL_DEVIATION = 0.25
+"""A node's prediction differs from the others if it is off their median by more than this share."""
 
 
 def seconds_text(seconds: float) -> str:
@@ -161,24 +165,49 @@ def _severity(finding: Finding) -> str:
 
 
 def _print_nodes_plan(plan: TakePlan) -> None:
-    """Print one line per node: full plans for many nodes would fill pages."""
+    """Print at most one line per node: full plans for many nodes would fill pages."""
     nodes = "1 node" if len(plan.nodes) == 1 else f"{len(plan.nodes)} nodes"
     click.echo(f"job           {plan.job} on {nodes}")
     click.echo(f"pause         about {seconds_text(plan.pause_seconds)}, until the slowest node is done")
     click.echo(f"durable       after about {plan.durable_seconds:.1f} s")
+    predictions = {node: values["predicted"] for node, values in plan.nodes.items() if values["predicted"]}
     rows = []
-    for member, values in plan.nodes.items():
-        p = values["predicted"]
-        assert p is not None, "a plan always predicts"
+    shown, remarks = _notable_nodes(predictions)
+    for node in shown:
+        p = predictions[node]
         sizes = size_text(p["read_bytes"]), size_text(p["extra_memory_bytes"])
         pause, durable = seconds_text(p["pause_seconds"]), f"{p['durable_seconds']:.1f} s"
-        rows.append([member, str(p["processes"]), str(p["threads"]), pause, *sizes, durable])
+        rows.append([node, str(p["processes"]), str(p["threads"]), pause, *sizes, durable])
     print_table(["NODE", "PROCESSES", "THREADS", "PAUSE", "TO READ", "EXTRA MEMORY", "DURABLE"], rows)
-    found = [(member, finding) for member in plan.nodes for finding in merge_similar(plan.findings(member))]
-    for member, finding in found:
-        click.echo(f"{_severity(finding):<13} {member}: {printable(str(finding))}")
-    if not found:
-        click.echo("findings      none")
+    findings = merge_lines(
+        f"{_severity(finding):<13} {node}: {printable(str(finding))}"
+        for node in plan.nodes
+        for finding in merge_similar(plan.findings(node))
+    )
+    click.echo("\n".join([*remarks, *(findings or ["findings      none"])]))
+
+
+def _notable_nodes(predictions: Mapping[str, Mapping[str, Any]]) -> tuple[list[str], list[str]]:
+    """Return the nodes that get a row, and lines about the others. Of a large job, the rows are those of the
+    most usual node and of the nodes that differ most.
+    """
+    if len(predictions) <= SPELLED_OUT:
+        return list(predictions), []
+    deviation = dict.fromkeys(predictions, 0.0)
+    for figure in ("processes", "pause_seconds", "read_bytes", "durable_seconds"):
+        median = sorted(predicted[figure] for predicted in predictions.values())[len(predictions) // 2]
+        for node, predicted in predictions.items():
+            deviation[node] = max(deviation[node], abs(predicted[figure] - median) / (median or 1))
+    usual, *others = sorted(deviation, key=deviation.__getitem__)
+    differing = [node for node in reversed(others) if deviation[node] > _USUAL_DEVIATION]
+    left_out = {
+        f"similar to {usual}": [node for node in others if deviation[node] <= _USUAL_DEVIATION],
+        "also different": differing[SPELLED_OUT:],
+    }
+    remarks = [
+        f"{how}: {nodes_text(nodes)}; --json has each node" for how, nodes in left_out.items() if nodes
+    ]
+    return [usual, *differing[:SPELLED_OUT]], remarks
 
 
 def gpu_lines(times: Mapping[str, float], *, kept: bool) -> Iterator[str]:
