@@ -52,7 +52,7 @@ class HollowCluster:
         self._write_files(etcd)
         slurm_commands.install()
         measured.measure_children()
-        replacements.import_the_workers()
+        replacements.import_ahead()
         self._start_host(host.FIRST_RELAY)
         for first in range(host.FIRST_RELAY.stop, scenario.cluster_size, _NODES_A_HOST):
             self._start_host(range(first, min(first + _NODES_A_HOST, scenario.cluster_size)))

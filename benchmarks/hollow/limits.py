@@ -8,18 +8,23 @@ from typing import Any
 
 from grpc.aio._channel import UnaryUnaryMultiCallable
 
+from benchmarks.hollow.scenario import Scenario
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.wire import service
+from cw_snapshot.coordinator.relay import service as relay_service
 
 _PINGS = ("grpc.keepalive_time_ms", "grpc.keepalive_timeout_ms", "grpc.http2.ping_timeout_ms")
 _CONNECT_MS = 20_000
 """gRPC's default limit for a new connection, which its option calls a backoff."""
+_NODES_A_HOLD = 64
+"""About how many hollow nodes finish a short phase within the time for which a relay holds answers."""
 _PhaseLimits = Callable[..., dict[Phase, timedelta]]
 
 
-def stretch(factor: int) -> None:
+def stretch(scenario: Scenario) -> None:
     """Multiply the limits of this process's calls, connections and phases."""
+    factor = scenario.patience
     call = UnaryUnaryMultiCallable.__call__
 
     def patient_call(method: Any, request: Any, *, timeout: float | None = None, **options: Any) -> Any:
@@ -38,6 +43,10 @@ def stretch(factor: int) -> None:
     service.KEEPALIVE = (*rarer_pings(service.KEEPALIVE), connecting)
     service.QUICK_KEEPALIVE = tuple(rarer_pings(service.QUICK_KEEPALIVE))
     service.WATCH_REPEAT *= factor
+    relay_service.PATIENCE *= factor
+    relay_service.IDLE *= factor
+    # Real nodes answer side by side, so that a relay sends their answers in one batch.
+    relay_service.HOLD *= min(factor, 1 + scenario.nodes / _NODES_A_HOLD)
     deadlines.GIVE_UP *= factor
     deadlines.HOLD *= factor
     for name in ("take_phases", "restore_phases", "migration_phases"):

@@ -71,7 +71,7 @@ def main() -> None:
     module, *arguments = sys.argv
     meter = meters.register(_role_of(arguments))
     scenario = Scenario.current()
-    limits.stretch(scenario.patience)
+    limits.stretch(scenario)
     measure_children()
     name = arguments[0] if module == "cw_snapshot.cli" else module.rpartition(".")[2]
     if scenario.messages:

@@ -28,6 +28,7 @@ def run(scenario: Scenario) -> Iterator[StepCost]:
         ["setpriv", "--pdeathsig", "KILL", *namespaces, *program],
         stdout=subprocess.PIPE,
         env=environment | {SCENARIO: json.dumps(asdict(scenario))},
+        start_new_session=True,  # so that the nodes' low priority counts only within the run (sched(7))
         cwd=Path(__file__).parents[2],
     ) as process:
         try:

@@ -60,7 +60,7 @@ class NodeHost:
             self._write_profile = measured.start_profile() if scenario.profiles else None
         self._scenario = scenario
         let_threads_inherit_nodes()
-        limits.stretch(scenario.patience)
+        limits.stretch(scenario)
         replacements.make_hollow(scenario.patience)
         if scenario.kind != "plain":
             containers.replace_containers(scenario.nodes)

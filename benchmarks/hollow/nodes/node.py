@@ -83,10 +83,14 @@ class Timeline:
         self._paused: set[object] = set()
         self._lock = threading.Lock()
 
+    def _mark(self, event: str) -> None:
+        readings = meters.read_all()
+        self.marks[event] = (time.monotonic(), readings)
+
     def note_first(self, event: str) -> None:
         with self._lock:
             if event not in self.marks:
-                self.marks[event] = time.monotonic(), meters.read_all()
+                self._mark(event)
 
     def note_pause(self, tree: object) -> None:
         self._paused.add(tree)
@@ -95,7 +99,7 @@ class Timeline:
     def note_resume(self, tree: object) -> None:
         with self._lock:
             if self._paused == {tree}:
-                self.marks[RESUMED] = time.monotonic(), meters.read_all()
+                self._mark(RESUMED)
             self._paused.discard(tree)
 
 

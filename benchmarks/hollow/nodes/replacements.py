@@ -6,8 +6,12 @@ import importlib
 import json
 import os
 import socket
+import threading
 import time
+from contextlib import AbstractContextManager, nullcontext
 from functools import cache, lru_cache
+from importlib.metadata import version
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -15,9 +19,12 @@ from benchmarks.hollow.nodes import leases, migrations, pids, takes, trees
 from benchmarks.hollow.nodes.node import this_node, timeline
 from benchmarks.hollow.nodes.patching import multiply, no_findings, nothing, product, rebind, returning
 from cw_snapshot.coordinator.config.cluster_file import ClusterFile
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
-from cw_snapshot.coordinator.node import worker
+from cw_snapshot.coordinator.node import topics, worker
 from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.records.operations.recording import Operation
+from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.preflight.prediction.predict import Calibration
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.directory import DirectoryBackend
@@ -38,10 +45,12 @@ _TIMES = (
 """The nodes' own limits and intervals, which the scenario's patience multiplies."""
 
 
-def import_the_workers() -> None:
-    """Import what workers import late, so that the forked processes share it."""
+def import_ahead() -> None:
+    """Import what agents and workers import late, so that the forked processes share it."""
     for name in (*worker._PARTICIPANT_MODULES, "cw_snapshot.coordinator.node.cache_service"):
         importlib.import_module(name)
+    for route in topics.ROUTES.values():
+        route.load()
 
 
 class _WorkerThreads:
@@ -60,6 +69,24 @@ class _WorkerThreads:
         return SimpleNamespace(wait=runtime.start_thread(work, connection.dup(), name="worker").join)
 
 
+def _unrecorded_operation(
+    settings: Settings, kind: str, job: str, *_: object, name: str, **__: object
+) -> AbstractContextManager[Operation]:
+    return nullcontext(Operation(name, kind, job, settings.state_dir))
+
+
+def _write_json(path: Path, document: object, **_: object) -> None:
+    new = path.with_name(f".{threading.get_ident()}.tmp")
+    new.write_text(json.dumps(document))
+    new.replace(path)
+
+
+def _make_folder(folder: Path) -> Path:
+    if not folder.is_dir():
+        folder.mkdir(parents=True, exist_ok=True)
+    return folder
+
+
 def _stand_ins() -> dict[str, object]:
     enough_memory = SimpleNamespace(
         findings=no_findings, fits_whole=returning(True), read_in_pause_bytes=0, spare_bytes=0
@@ -73,6 +100,13 @@ def _stand_ins() -> dict[str, object]:
         "coordinator.host.signals:ignore_signals": nothing,
         "coordinator.records.requester:act_for": nothing,
         "coordinator.host.thread_priority:yield_to_job": nothing,
+        # What concerns only the node's own disk, and would take half of the benchmark's time.
+        "coordinator.records.operations.recording:operation": _unrecorded_operation,
+        "coordinator.records.directory:write_json": _write_json,
+        "coordinator.records.directory:make_private_dir": _make_folder,
+        "coordinator.records.audit:_write": nothing,
+        "coordinator.host.trusted_paths:check_file": nothing,
+        "coordinator.host.trusted_paths:refuse_foreign_links": nothing,
         # Processes.
         "snapshot.process.launch:launch_job": trees.launch_job,
         "snapshot.process.launch:host_pid": lambda init, _: trees.find(init).root.pid,
@@ -134,8 +168,12 @@ def _stand_ins() -> dict[str, object]:
 def _share_work() -> None:
     """Do once for all nodes of this process what gives each of them the same result."""
     ClusterFile.read = cache(ClusterFile.read)
-    paths = ("coordinator.node.agent:version", "snapshot.kernel.procfs:boot_id")
-    rebind({path: cache(product(path)) for path in paths})
+    rebind(
+        {
+            "coordinator.node.agent:version": returning(version("cw-snapshot")),
+            "snapshot.kernel.procfs:boot_id": returning(procfs.boot_id()),
+        }
+    )
     # A restore's tables have all addresses of the job. Copies for all nodes would not fit into memory.
     addresses = product("coordinator.protocol.wire.job_addresses")
     addresses.json = SimpleNamespace(loads=lru_cache(1)(json.loads), dumps=json.dumps)
