@@ -8,6 +8,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable
+from itertools import pairwise
 from multiprocessing.connection import Connection
 from typing import Any, TypeVar
 
@@ -24,7 +25,6 @@ from cw_snapshot.storage.backends.directory import DirectoryBackend
 from cw_snapshot.storage.catalog.repository import Repository
 
 CLI = (sys.executable, "-I", "-m", "cw_snapshot.cli")
-_NODES_A_HOST = 64
 _ETCD = {"etcd": "127.0.0.1"}
 _T = TypeVar("_T")
 
@@ -53,9 +53,9 @@ class HollowCluster:
         slurm_commands.install()
         measured.measure_children()
         replacements.import_ahead()
-        self._start_host(host.FIRST_RELAY)
-        for first in range(host.FIRST_RELAY.stop, scenario.cluster_size, _NODES_A_HOST):
-            self._start_host(range(first, min(first + _NODES_A_HOST, scenario.cluster_size)))
+        firsts = {0, *range(1, scenario.nodes, host.NODES_A_HOST), scenario.nodes, scenario.cluster_size}
+        for first, end in pairwise(sorted(firsts)):  # the first relay, the job's other nodes, and the spares
+            self._start_host(range(first, end))
         etcd.create(authentication=False)
         self.on_hosts(NodeHost.report)
 

@@ -20,7 +20,7 @@ from benchmarks.hollow.nodes.node import PAUSED, RESUMED
 from benchmarks.hollow.scenario import Scenario
 from cw_snapshot.coordinator.host.resource_limits import raise_descriptor_limit
 
-_SAMPLE_SECONDS = 0.1
+_SAMPLE_SECONDS = 0.05
 
 
 def _sampled(step: Callable[[], None]) -> tuple[dict[str, Reading], str]:

@@ -7,10 +7,9 @@ import logging
 import os
 import sys
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
-from functools import partial
 from multiprocessing.connection import Connection
 from pathlib import Path
 from unittest.mock import patch
@@ -19,8 +18,8 @@ import grpc
 
 from benchmarks.hollow import limits, measured, meters
 from benchmarks.hollow.nodes import containers, leases, replacements, slurm, trees
-from benchmarks.hollow.nodes.node import HollowNode, Mark, let_threads_inherit_nodes, timeline
-from benchmarks.hollow.nodes.traffic import TrafficCounter
+from benchmarks.hollow.nodes.node import HollowNode, Mark, act_as, let_threads_inherit_nodes, timeline
+from benchmarks.hollow.nodes.servers import SharedServer
 from benchmarks.hollow.scenario import FOLDER, PORT, Scenario, node_address, node_name
 from cw_snapshot.coordinator.config.settings import load_settings
 from cw_snapshot.coordinator.host import runtime
@@ -33,6 +32,7 @@ FIRST_RELAY = range(1)
 """This node has a process of its own, which is measured. It is the busiest relay if a job has relays: its
 group is a full one, and it is also a witness and the node of rank 0.
 """
+NODES_A_HOST = 64
 _CACHE_BYTES = 1 << 30
 
 
@@ -50,8 +50,7 @@ class HostReport:
 class NodeHost:
     def __init__(self, scenario: Scenario, numbers: range) -> None:
         self._nodes: dict[int, HollowNode] = {}
-        self._servers: dict[int, grpc.Server] = {}
-        self._traffic = {number: TrafficCounter() for number in numbers}
+        self._servers: defaultdict[int, SharedServer] = defaultdict(SharedServer)
         self._reported_cpu = 0.0
         settings = replace(load_settings(os.environ, {}), cache_size=_CACHE_BYTES, threads=1)
         self._write_profile = None
@@ -71,21 +70,23 @@ class NodeHost:
             folder = make_private_dir(FOLDER / "nodes" / node_name(number))
             own = replace(settings, state_dir=folder, cache_dir=folder / "cache")
             self._start_agent(HollowNode(number, scenario, own))
+        for shared in self._servers.values():
+            shared.server.start()
 
     def _start_agent(self, node: HollowNode) -> None:
         files = (FOLDER / "tls" / name for name in ("ca.pem", f"{node.name}.pem", f"{node.name}.key"))
         identity = TlsIdentity(*files, node.name)
         address = f"{node_address(node.number)}:{PORT}"
-        counting = partial(grpc.server, interceptors=[self._traffic[node.number]])
-        with node.entered(), patch.object(grpc, "server", counting):
-            agent = Agent(node.name, node.settings)
-            self._servers[node.number] = server.serve(agent, address, identity, lambda: None)
+        may_die = node.number >= self._scenario.nodes - 1  # steps kill the node of the last tree
+        act_as(node)
+        with patch.object(grpc, "server", self._servers[node.number if may_die else 0].add_agent):
+            server.serve(Agent(node.name, node.settings), address, identity, lambda: None)
         self._nodes[node.number] = node
 
     def report(self) -> HostReport:
         """End a step."""
         report = HostReport(
-            {number: counter.pop_counts() for number, counter in self._traffic.items()},
+            {number: node.traffic.pop_counts() for number, node in self._nodes.items()},
             sum((node.faults for node in self._nodes.values()), Counter()),
             timeline.marks,
             time.process_time() - self._reported_cpu,
@@ -114,8 +115,8 @@ class NodeHost:
     def start_processes(self, start: Callable[[int], object], ranks: Mapping[int, int]) -> None:
         """Start a container or a task of Slurm on each of these nodes, with the given rank."""
         for number in ranks.keys() & self._nodes.keys():
-            with self._nodes[number].entered():
-                start(ranks[number])
+            act_as(self._nodes[number])
+            start(ranks[number])
 
     def end_processes(self, number: int | None = None) -> None:
         """Kill the hollow processes of one node, or of all."""
@@ -129,19 +130,23 @@ class NodeHost:
 
     def power_off(self, number: int) -> None:
         if number in self._nodes:
-            self._servers[number].stop(None)
+            self._servers[number].server.stop(None)
             self.end_processes(number)
 
 
 def serve(scenario: Scenario, numbers: range, orders: Connection) -> None:
     """Start these nodes, and then answer each order, which is a method of `NodeHost` and its arguments."""
     gc.freeze()
-    if numbers != FIRST_RELAY:
+    if numbers != FIRST_RELAY and numbers.start < scenario.nodes:
         # The measured processes would have machines of their own, so they must not wait for a processor.
         os.nice(10)
         # Each of the hundreds of threads that wait for the GIL would otherwise wake up every 5 ms.
         sys.setswitchinterval(1)
-        gc.disable()  # it runs between the steps
+        # On one core and without preemption, a thread that gives up the GIL briefly mostly keeps running.
+        cores = sorted(os.sched_getaffinity(0))
+        os.sched_setaffinity(0, [cores[numbers.start // NODES_A_HOST % len(cores)]])
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+        gc.set_threshold(100_000)
     logging.basicConfig(level=logging.WARNING)
     host = NodeHost(scenario, numbers)
     while True:

@@ -6,12 +6,11 @@ import random
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from benchmarks.hollow import meters
 from benchmarks.hollow.meters import Reading
+from benchmarks.hollow.nodes.traffic import TrafficCounter
 from benchmarks.hollow.scenario import NICS, Scenario, node_address, node_name
 from cw_snapshot.coordinator.config.settings import Settings
 
@@ -24,6 +23,7 @@ class HollowNode:
     number: int
     scenario: Scenario
     settings: Settings
+    traffic: TrafficCounter = field(default_factory=TrafficCounter)
     step: int = 0
     """The number of the scenario's step that is under way."""
     faults: Counter[str] = field(default_factory=Counter)
@@ -41,14 +41,9 @@ class HollowNode:
         """Return a generator that depends on the seed, and not on the order in which threads run."""
         return random.Random(f"{self.scenario.seed} {self.number} {self.step} {event}")  # noqa: S311
 
-    @contextmanager
-    def entered(self) -> Iterator[None]:
-        """Let the main thread act as this node."""
-        threading.current_thread().node = self
-        try:
-            yield
-        finally:
-            threading.current_thread().node = None
+
+def act_as(node: HollowNode) -> None:
+    threading.current_thread().node = node
 
 
 def this_node() -> HollowNode:

@@ -18,6 +18,7 @@ from typing import Any
 from benchmarks.hollow.nodes import leases, migrations, pids, takes, trees
 from benchmarks.hollow.nodes.node import this_node, timeline
 from benchmarks.hollow.nodes.patching import multiply, no_findings, nothing, product, rebind, returning
+from benchmarks.hollow.scenario import RANKS
 from cw_snapshot.coordinator.config.cluster_file import ClusterFile
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
@@ -31,6 +32,7 @@ from cw_snapshot.storage.backends.directory import DirectoryBackend
 from cw_snapshot.storage.errors import StoreUnreachableError
 
 _TIMES = (
+    "coordinator.protocol.acceptor:_POLL_SECONDS",
     "coordinator.node.agent:_WATCH_INTERVAL",
     "coordinator.node.server:HANDSHAKE",
     "coordinator.dataplane.cache.peers:HANDSHAKE",
@@ -85,6 +87,16 @@ def _make_folder(folder: Path) -> Path:
     if not folder.is_dir():
         folder.mkdir(parents=True, exist_ok=True)
     return folder
+
+
+def _healthy_readings(*_: object) -> dict[str, object]:
+    nic = {"flaps": 0, "errors": 0, "down_for": None}
+    gpu = {"ecc_errors": 0, "temperature": 60, "slowdown": 90, "action": 0, "lost": False, "xids": []}
+    return {
+        "problems": [],
+        "nics": [{"name": name, **nic} for name in this_node().interfaces],
+        "gpus": [{"index": index, **gpu} for index in range(RANKS)],
+    }
 
 
 def _stand_ins() -> dict[str, object]:
@@ -153,6 +165,7 @@ def _stand_ins() -> dict[str, object]:
         "snapshot.network.translation.old_addresses:remove": nothing,
         "coordinator.node.jobs.listeners:answer": trees.answer_listeners,
         "coordinator.node.monitoring.nic_maintenance:keep_copying": nothing,
+        "coordinator.node.monitoring.health:readings": _healthy_readings,
         # Pages.
         "snapshot.images.metadata.schema:find_problem": nothing,
         "coordinator.node.phases.upload:tree_writer": takes.LateWriter,

@@ -29,6 +29,19 @@ from cw_snapshot.storage.interfaces import ChunkBroker
 from cw_snapshot.storage.pages import PAGE_SIZE
 from cw_snapshot.storage.write.writer import TreeWriter
 
+BARE_METADATA = {
+    "schema": SCHEMA,
+    "platform": {"node": "n1", "kernel": "6.1", "machine": "x86_64", "instructions": [], "criu": "4.1"},
+    "root": 1,
+    "shell_job": False,
+    "stopped_before": [],
+    "processes": [{"pid": 1}],
+    "files": [],
+    "directories": [],
+    "sockets": [{"kind": "tcp", "state": "listening", "local": "0.0.0.0:29400", "remote": ""}],
+    "stdio": {},
+}
+"""The least metadata of a tree that a restore accepts."""
 _GPU_BYTES = 1 << 20
 _WRITER_BYTES = 128 << 20
 _writing = threading.Semaphore(2)
@@ -88,18 +101,11 @@ class HollowTake:
 
     def metadata(self) -> dict[str, Any]:
         pids = range(ROOT_PID, ROOT_PID + 1 + RANKS)
-        platform = {"kernel": "6.12", "machine": "x86_64", "instructions": [], "criu": "4.1"}
         return {
-            "schema": SCHEMA,
-            "platform": {"node": self.tree.node.name, **platform},
+            **BARE_METADATA,
             "root": ROOT_PID,
-            "shell_job": False,
-            "stopped_before": [],
             "processes": [{"pid": pid, "comm": "python3", "cmdline": list(COMMAND)} for pid in pids],
-            "files": [],
-            "directories": [],
             "sockets": self.tree.state.sockets(),
-            "stdio": {},
             "gpu": {
                 "processes": [{"pid": pid, "thread": pid} for pid in pids[1:]],
                 "gpus": [{"uuid": uuid, "name": "hollow", "total": _GPU_BYTES} for uuid in self.bytes_by_gpu],
