@@ -6,9 +6,10 @@ import json
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
-JOB = "hollow"
+JOB = "train"
 SLURM_JOB = 1
 COMMAND = ("torchrun", "--nproc-per-node", "8", "train.py")
 RANKS = 8
@@ -57,6 +58,7 @@ def node_name(number: int) -> str:
     return f"n{number:04}"
 
 
+@cache
 def node_address(number: int, nic: int = 0) -> str:
     """Return an address of a node. All have one length, so that messages of jobs of any size compare."""
     return f"10.{nic}.{100 + number // 100}.{100 + number % 100}"

@@ -98,4 +98,6 @@ class HollowRoutes:
 def page_link(*_: object) -> SimpleNamespace:
     """Stands in for both ends of the page stream."""
     methods = dict.fromkeys(("accept", "connect", "fail"), nothing)
-    return SimpleNamespace(port=40000, ports={}, notes=[], wire_bytes=0, probe=lambda: 50e9, **methods)
+    return SimpleNamespace(
+        port=40000, ports={"": 40000}, notes=[], wire_bytes=0, probe=lambda: 50e9, **methods
+    )

@@ -135,6 +135,7 @@ def _stand_ins() -> dict[str, object]:
         "coordinator.node.phases.cleanup:recover_dead_operations": no_findings,
         "coordinator.node.jobs.start_checks:on_node": no_findings,
         "coordinator.node.jobs.start_checks:of_restore": no_findings,
+        "coordinator.node.jobs.file_check:answer": returning({"refused": []}),
         "coordinator.node.jobs.watcher_start:start_watcher": nothing,
         "coordinator.node.jobs.set_aside:put_back": no_findings,
         "coordinator.node.lease_guard_start:LeaseGuardProcess": leases.HollowGuard,
@@ -169,7 +170,7 @@ def _stand_ins() -> dict[str, object]:
         # Pages.
         "snapshot.images.metadata.schema:find_problem": nothing,
         "coordinator.node.phases.upload:tree_writer": takes.LateWriter,
-        "coordinator.node.phases.upload:TreeUpload": takes.upload,
+        "coordinator.node.phases.upload:TreeUpload": takes.HollowUpload,
         "coordinator.node.phases.upload:writer_memory": returning(0),
         "coordinator.dataplane.page_workers.parallel_restore:ParallelRestore": takes.page_restore,
         "coordinator.dataplane.prefetch_threads:prefetch_threads": returning(0),

@@ -16,13 +16,15 @@ from benchmarks.hollow.nodes.patching import no_findings, nothing
 from benchmarks.hollow.nodes.pids import ROOT_PID
 from benchmarks.hollow.nodes.trees import HollowTree, TreeState, find
 from benchmarks.hollow.scenario import COMMAND, RANKS
+from cw_snapshot.snapshot.files.records import FileRecord
+from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.images.metadata.describe import CONTAINER_SCHEMA, SCHEMA
-from cw_snapshot.snapshot.kernel.timing import PauseTimes
 from cw_snapshot.snapshot.network.socket_peers import TcpConnection
 from cw_snapshot.snapshot.preflight.job import socket_findings
 from cw_snapshot.snapshot.preflight.prediction.predict import TreeSize
 from cw_snapshot.snapshot.process.launch import LaunchedTree
+from cw_snapshot.snapshot.take.gpu_take import GpuPauseTimes
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.interfaces import ChunkBroker
@@ -42,6 +44,14 @@ BARE_METADATA = {
     "stdio": {},
 }
 """The least metadata of a tree that a restore accepts."""
+_LOG = FileRecord(1, "/work/output.log", os.O_WRONLY | os.O_APPEND, 0, 0, 0o644)
+_LIBRARIES = [
+    FileRecord(
+        number, f"/opt/conda/lib/lib{number}.so", 0, 0, 1 << 20, 0o755, build_id=f"{number:040}", mapped=True
+    )
+    for number in range(2, 200)
+]
+_FILES = [record.to_json() for record in (_LOG, *_LIBRARIES)]
 _GPU_BYTES = 1 << 20
 _WRITER_BYTES = 128 << 20
 _writing = threading.Semaphore(2)
@@ -66,7 +76,7 @@ class HollowTake:
         self.tree = tree
         self.container = tree.container
         self.notes: list[Finding] = []
-        self.times = PauseTimes()
+        self.times = GpuPauseTimes()
         self.bytes_by_gpu = {f"GPU-{tree.node.number:032}-{gpu:03}": _GPU_BYTES for gpu in range(RANKS)}
         facts = {"unheld": [], "addresses": [tree.state.address_of(tree.state.number)]}
         self.drain = SimpleNamespace(facts=facts, refuse_awaited=nothing)
@@ -82,7 +92,7 @@ class HollowTake:
         return replace(size, gpu_bytes=self.gpu_bytes, gpu_processes=RANKS)
 
     def lock(self) -> None:
-        self.times = PauseTimes(time.monotonic())
+        self.times = GpuPauseTimes(time.monotonic())
 
     def stop(self) -> None:
         self.times.mark("stopped")
@@ -99,13 +109,17 @@ class HollowTake:
     def kill(self) -> None:
         self.tree.end()
 
+    def dumped_sockets(self) -> list[dict[str, str]]:
+        return self.tree.state.sockets()
+
     def metadata(self) -> dict[str, Any]:
         pids = range(ROOT_PID, ROOT_PID + 1 + RANKS)
         return {
             **BARE_METADATA,
             "root": ROOT_PID,
             "processes": [{"pid": pid, "comm": "python3", "cmdline": list(COMMAND)} for pid in pids],
-            "sockets": self.tree.state.sockets(),
+            "files": _FILES,
+            "sockets": self.dumped_sockets(),
             "gpu": {
                 "processes": [{"pid": pid, "thread": pid} for pid in pids[1:]],
                 "gpus": [{"uuid": uuid, "name": "hollow", "total": _GPU_BYTES} for uuid in self.bytes_by_gpu],
@@ -138,13 +152,28 @@ class LateWriter:
 
     allow_more = close = nothing
 
-    def __init__(self, repository: Repository, broker: ChunkBroker, *_: object, **__: object) -> None:
+    def __init__(
+        self,
+        repository: Repository,
+        broker: ChunkBroker,
+        _settings: object,
+        progress: Any,
+        *_: object,
+        **__: object,
+    ) -> None:
         self._repository = repository
         self._broker = broker
+        self._progress = progress
         self._writer: TreeWriter | None = None
 
     def store(self, take: HollowTake) -> ManifestRef:
-        options = {"threads": 1, "memory": _WRITER_BYTES, "probe": False, "restorable": False}
+        options = {
+            "threads": 1,
+            "memory": _WRITER_BYTES,
+            "probe": False,
+            "restorable": False,
+            "progress": self._progress,
+        }
         with _writing, TreeWriter(self._repository, self._broker, **options) as self._writer:
             self._writer.add_stream(f"pages/{ROOT_PID}", _RandomPage(), "pages")
             return self._writer.finish(take.metadata())
@@ -153,9 +182,22 @@ class LateWriter:
         return getattr(self._writer, name)
 
 
-def upload(take: HollowTake, writer: LateWriter, *_: object) -> SimpleNamespace:
+class HollowUpload:
     """Stands in for `TreeUpload`."""
-    return SimpleNamespace(finish=lambda: writer.store(take), close=nothing, total=PAGE_SIZE)
+
+    total = PAGE_SIZE
+    close = nothing
+
+    def __init__(self, take: HollowTake, writer: LateWriter, *_: object) -> None:
+        self._take = take
+        self._writer = writer
+
+    @property
+    def metadata(self) -> dict[str, Any]:
+        return self._take.metadata()  # to keep that of all nodes would take gigabytes
+
+    def finish(self) -> ManifestRef:
+        return self._writer.store(self._take)
 
 
 class TreeBuilder:
@@ -193,12 +235,13 @@ class HollowRestore(TreeBuilder):
         self._into = into
 
     def plan(self, *_: object) -> tuple[list[Finding], list[object]]:
-        return [], []
+        return [], [FileDecision(_LOG, FileAction.APPEND, "the job appends to it")]
 
     def later_files(self, *_: object) -> SimpleNamespace:
         moves = SimpleNamespace(finish=nothing)
+        entries = [SimpleNamespace(path="/work/events.1", is_checkpoint=False)]
         return SimpleNamespace(
-            put_back=list, search=nothing, set_aside=no_findings, entries=[], unfinished=[], moves=moves
+            put_back=list, search=nothing, set_aside=no_findings, entries=entries, unfinished=[], moves=moves
         )
 
     def image_sinks(self, _: object) -> dict[str, object]:
