@@ -19,8 +19,8 @@ from cw_snapshot.coordinator.records.slurm.documents import SlurmDocuments
 from cw_snapshot.coordinator.records.store.opening import open_store
 
 WATCH_SECONDS = 30
-_STEP_SECONDS = 30
-"""Times the patience: how long a step waits for what the product does by itself."""
+_STEP_SECONDS = 180
+"""How long a step waits for what the product does by itself. Each node adds a second."""
 
 
 class PlainJob:
@@ -59,7 +59,8 @@ class PlainJob:
 
     def heal(self) -> None:
         """Kill a node, and wait until the policy runner has recovered the job."""
-        self._start_runner()
+        if not self._runner:
+            self.watch()  # a runner recovers only a job that it has seen running
         self._cluster.power_off(self._victim())
         self._wait_until(self._is_back)
 
@@ -89,7 +90,7 @@ class PlainJob:
         self._runner = subprocess.Popen([*CLI, "policy", "run", FOLDER / "policy.yaml"], stdout=2)
 
     def _wait_until(self, condition: Callable[[], object]) -> None:
-        seconds = _STEP_SECONDS * self._scenario.patience
+        seconds = _STEP_SECONDS + self._scenario.nodes
         deadline = time.monotonic() + seconds
         while not condition():
             if time.monotonic() > deadline:
