@@ -334,6 +334,13 @@ def survey_turn_seconds(nodes: int) -> float:
     return 10 + nodes / 20
 
 
+def survey_poll_seconds(nodes: int) -> float:
+    """Return how long `recover` sleeps between two surveys of all nodes, while standbys do the work. However
+    large the job is, it asks at most 200 nodes a second, and leaves the relays to the restore.
+    """
+    return max(RETRY.total_seconds(), nodes / 200)
+
+
 def arbiter_round(trees: int) -> timedelta:
     """Return the time in which one agent answers each standby of a job once, at 4 ms each and half load."""
     return trees * _SECOND / 100

@@ -320,7 +320,7 @@ class ContainerRollback:
             elif runtime.monotonic() - active > patience:
                 break
             raise_if_interrupted()
-            runtime.sleep(deadlines.RETRY.total_seconds())
+            runtime.sleep(deadlines.survey_poll_seconds(len(self.cluster.nodes)))
         try:
             self.plan(found)
         except CwError as error:
@@ -351,7 +351,7 @@ class ContainerRollback:
                 skipped = []  # a silent node may have returned, and its container have got the missing tree
             elif found.loss is None and not found.errors:  # a node that is silent may still have a container
                 break
-            runtime.sleep(deadlines.RETRY.total_seconds())
+            runtime.sleep(deadlines.survey_poll_seconds(len(self.cluster.nodes)))
         raise RollbackFailedError(job=self.job, node=first_node)
 
     def await_replay(

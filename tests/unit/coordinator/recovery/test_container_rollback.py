@@ -109,6 +109,17 @@ def test_one_silence_of_the_survivors_node_fails_no_restore(nodes):
     assert nodes.rollback.await_restore(BEFORE, "n1") == RESTORED
 
 
+def test_a_large_job_is_surveyed_less_often(nodes, monkeypatch):
+    pauses = []
+    monkeypatch.setattr(runtime, "sleep", pauses.append)
+    nodes.rollback.cluster.nodes = range(2000)
+    nodes.answers = lambda _: survey(*RESTORED) if pauses else BEFORE
+    nodes.rollback.await_restore(BEFORE, "n1")
+    assert pauses.pop() == 10
+    nodes.rollback.leave_rescue_to_standby(BEFORE)
+    assert pauses == [10]
+
+
 def test_the_first_node_may_be_silent_in_a_replay_but_not_for_ever(nodes):
     nodes.answers = lambda _: survey(*RESTORED)
     ask = nodes.rollback.cluster.connect().__enter__()["n1"].ask
