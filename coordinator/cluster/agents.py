@@ -605,9 +605,8 @@ class _CallRound:
 def _relayed_answer(call: AgentCall[_T], end: RelayedEnd, link: RelayLink) -> _T | CwError:
     if end.code:
         return call.client.relayed_error(end, link)
-    _, reply_type = service.UNARY[call.method]
     try:
-        return call.parse(reply_type.FromString(end.reply))
+        return call.parse(service.parse_reply(call.method, end.reply))
     except CwError as error:
         return error
 

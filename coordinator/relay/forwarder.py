@@ -178,11 +178,11 @@ class _Forwarder:
     async def _call(self, call: RelayedCall, begin_by: float) -> RelayedEnd:
         channel = self._channel(call)
         # Connect first: the coordinator may repeat any call that is known not to have begun.
-        if call.method not in agent_service.UNARY or not await _is_connected_by(channel, begin_by):
+        if not agent_service.is_unary(call.method) or not await _is_connected_by(channel, begin_by):
             return RelayedEnd(code="UNAVAILABLE", details="no connection in time", not_begun=True)
-        request_type, _ = agent_service.UNARY[call.method]
+        request = agent_service.parse_request(call.method, call.request)
         reply = await agent_service.call(channel, call.method, call.service)(
-            request_type.FromString(call.request), timeout=call.timeout_seconds, metadata=_metadata(call)
+            request, timeout=call.timeout_seconds, metadata=_metadata(call)
         )
         return RelayedEnd(reply=reply.SerializeToString())
 

@@ -60,7 +60,7 @@ WATCH_REPEAT = timedelta(seconds=10)
 answers pings, but hangs on its state directory.
 """
 
-UNARY: dict[str, tuple[Any, Any]] = {
+_UNARY: dict[str, tuple[Any, Any]] = {
     "Describe": (wire.DescribeRequest, wire.NodeFacts),
     "Start": (wire.StartRequest, wire.JobFacts),
     "Job": (wire.JobQuery, wire.JobFacts),
@@ -130,7 +130,7 @@ def handler(servicer: Servicer, guarded: MethodWrapper, service: str = SERVICE) 
             request_deserializer=request.FromString,
             response_serializer=reply.SerializeToString,
         )
-        for name, (request, reply) in UNARY.items()
+        for name, (request, reply) in _UNARY.items()
     }
     methods["Operate"] = grpc.stream_stream_rpc_method_handler(
         servicer.operate,
@@ -143,6 +143,18 @@ def handler(servicer: Servicer, guarded: MethodWrapper, service: str = SERVICE) 
         response_serializer=wire.JobFacts.SerializeToString,
     )
     return grpc.method_handlers_generic_handler(service, methods)
+
+
+def is_unary(method: str) -> bool:
+    return method in _UNARY
+
+
+def parse_request(method: str, data: bytes) -> Any:
+    return _UNARY[method][0].FromString(data)
+
+
+def parse_reply(method: str, data: bytes) -> Any:
+    return _UNARY[method][1].FromString(data)
 
 
 def client_options(node: str, replaced: Sequence[tuple[str, int]] = ()) -> list[tuple[str, Any]]:
@@ -162,7 +174,7 @@ def callers_service() -> str:
 
 def call(channel: grpc.aio.Channel, name: str, service: str = "") -> Any:
     """Return a callable for the unary method `name` on a channel."""
-    request, reply = UNARY[name]
+    request, reply = _UNARY[name]
     return channel.unary_unary(
         f"/{service or callers_service()}/{name}",
         request_serializer=request.SerializeToString,
