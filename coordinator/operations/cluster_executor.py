@@ -30,7 +30,7 @@ from cw_snapshot.coordinator.cluster.lease_quorum import quorum_of
 from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.cache.repository import CachedRepository
-from cw_snapshot.coordinator.dataplane.manifests import metadata_of_trees
+from cw_snapshot.coordinator.dataplane.outlines import outlines_of_trees, whole_outlines
 from cw_snapshot.coordinator.diagnostics.cluster_checks import repository_findings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -40,7 +40,12 @@ from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
 from cw_snapshot.coordinator.operations.containers import old_tree, place_into
 from cw_snapshot.coordinator.operations.executor import Executor, RestorePlacement
 from cw_snapshot.coordinator.operations.phase_driver import OperationResult
-from cw_snapshot.coordinator.operations.placement import PlacementError, choose_nodes, participant_names
+from cw_snapshot.coordinator.operations.placement import (
+    OldTree,
+    PlacementError,
+    choose_nodes,
+    participant_names,
+)
 from cw_snapshot.coordinator.operations.remembered_addresses import keep_remembered, listening_ports
 from cw_snapshot.coordinator.operations.reports import TakeReport
 from cw_snapshot.coordinator.operations.requests import RestoreRequest, TakeRequest
@@ -59,7 +64,7 @@ from cw_snapshot.coordinator.protocol.messages.summary import (
     summary_of,
     summary_of_records,
 )
-from cw_snapshot.coordinator.protocol.messages.take import ShadowInput
+from cw_snapshot.coordinator.protocol.messages.take import PagesInput, ShadowInput, TreeOutline
 from cw_snapshot.coordinator.protocol.messages.topics import ListenersQuestion, TreeQuestion
 from cw_snapshot.coordinator.protocol.node_requests import GroupRequest, NodeRequest, NodeRestoreRequest
 from cw_snapshot.coordinator.protocol.transport import Transport
@@ -313,7 +318,7 @@ class ClusterExecutor(Executor):
             address for facts in self._facts.values() for i in facts.interfaces for address in i.addresses
         }
 
-    def _attach_inputs(self, inputs: Mapping[str, ShadowInput]) -> None:
+    def _attach_inputs(self, inputs: Mapping[str, ShadowInput | PagesInput]) -> None:
         assert self._transport is not None
         self._transport.attach_inputs(inputs)
 
@@ -497,17 +502,19 @@ class ClusterExecutor(Executor):
         times = summary.get("take", {}).get("node_times", {})
         if any("down" in one for one in times.values()) and not self.supports_nccl(commit.job):
             raise PlacementError(nodes=nodes_text(self.nodes), evidence=["an agent is too old for NCCL jobs"])
-        known, managed = summary.get("interfaces", {}), summary.get("management", {})
-        taken = list(zip((m.node for m in commit.nodes), metadata_of_trees(repository, commit), strict=True))
-        old = [old_tree(node, known.get(node, {}), tree, managed.get(node)) for node, tree in taken]
+        outlines = outlines_of_trees(repository, commit)
+        old = _old_trees(commit, outlines)
         # A job of one machine has no earlier nodes or addresses.
         job = ClusterJob.of_commit(commit) or ClusterJob(commit.job, commit.incarnation, [], [], "")
         management = self._addresses(management=True)
         former = job.former_addresses
         placement = place_into(old, nodes, self.interfaces, former, request.into, management=management)
-        gpu = any("gpu" in tree for _, tree in taken)
+        if placement.needs_all_sockets:
+            old = _old_trees(commit, whole_outlines(repository, commit))
+            placement = place_into(old, nodes, self.interfaces, former, request.into, management=management)
+        gpu = any("gpus" in outline for outline in outlines)
         if gpu:
-            self._check_gpu_targets(commit, [tree for _, tree in taken], nodes)
+            self._check_gpu_targets(commit, outlines, nodes)
         outside = resets.external_connections([tree.sockets for tree in old])
         placement = placement.after_migrations(job, old)
         if all(target.interfaces is None for target in request.into):  # else addresses are not the nodes'
@@ -518,9 +525,7 @@ class ClusterExecutor(Executor):
                 raise error
         return RestorePlacement(nodes, 0, placement, gpu, outside=outside)
 
-    def _check_gpu_targets(
-        self, commit: Commit, trees: Sequence[Mapping[str, Any]], nodes: Sequence[str]
-    ) -> None:
+    def _check_gpu_targets(self, commit: Commit, trees: Sequence[TreeOutline], nodes: Sequence[str]) -> None:
         known = self.store.cluster.find(commit.job)
         own = {*(tree.node for tree in commit.nodes), *(known.nodes if known else ())}
         labels = job_of(summary_of(commit)).get("labels", {})
@@ -565,6 +570,15 @@ class ClusterExecutor(Executor):
             raise failures.restore_error(
                 job, done, self._kill(job, placed.incarnation, running)
             ) from done.raised
+
+
+def _old_trees(commit: Commit, outlines: Sequence[TreeOutline]) -> list[OldTree]:
+    interfaces = summary_of(commit).get("interfaces", {})
+    management = summary_of(commit).get("management", {})
+    return [
+        old_tree(tree.node, interfaces.get(tree.node, {}), outline, management.get(tree.node))
+        for tree, outline in zip(commit.nodes, outlines, strict=True)
+    ]
 
 
 def without_inner_connections(

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any, TypedDict
+from typing import TypedDict
 
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.outlines import sockets_in
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.slurm_allocation import with_allocation_labels
 from cw_snapshot.coordinator.operations.placement import (
@@ -17,6 +18,7 @@ from cw_snapshot.coordinator.operations.placement import (
     place,
 )
 from cw_snapshot.coordinator.protocol.messages.summary import job_of, summary_of
+from cw_snapshot.coordinator.protocol.messages.take import TreeOutline
 from cw_snapshot.coordinator.records.jobs.standbys import TargetContainer
 from cw_snapshot.coordinator.records.kubernetes.run_record import RUN_LABEL
 from cw_snapshot.coordinator.records.owners import owner_of_commit
@@ -89,16 +91,15 @@ def check_targets(commit: Commit, targets: Sequence[TargetContainer] = ()) -> No
 
 
 def old_tree(
-    node: str, interfaces: Interfaces, metadata: Mapping[str, Any], management: Interfaces | None = None
+    node: str, interfaces: Interfaces, outline: TreeOutline, management: Interfaces | None = None
 ) -> OldTree:
     """Return a taken tree's node, sockets and IP addresses, from which a restore works out its new addresses.
     The addresses are those of the tree's container if that had its own network namespace, or else those of
     its node.
     """
-    container = metadata.get("container", {})
-    if container.get("own_network"):
-        return OldTree(node, container["interfaces"], metadata["sockets"])
-    return OldTree(node, interfaces, metadata["sockets"], management or {})
+    if "interfaces" in outline:
+        return OldTree(node, outline["interfaces"], sockets_in(outline), {}, outline["inner_hosts"])
+    return OldTree(node, interfaces, sockets_in(outline), management or {}, outline["inner_hosts"])
 
 
 def place_into(

@@ -26,7 +26,7 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages.records import FindingJson
 from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary
-from cw_snapshot.coordinator.protocol.messages.take import ShadowInput
+from cw_snapshot.coordinator.protocol.messages.take import PagesInput, PauseEndResult, ShadowInput
 from cw_snapshot.coordinator.protocol.node_requests import GroupRequest, NodeRequest
 from cw_snapshot.coordinator.protocol.transport import Transport
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
@@ -34,7 +34,7 @@ from cw_snapshot.coordinator.records.operations.recording import Operation, oper
 from cw_snapshot.coordinator.records.owners import ROOT, owner_of
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.network.tcp import in_transit
+from cw_snapshot.snapshot.network.tcp import digests, in_transit
 from cw_snapshot.snapshot.network.tcp.in_transit import DumpedConnections
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
@@ -246,12 +246,19 @@ class Executor(ABC):
         self._attach_inputs(connections.ends_by_participant(dumps))
         return in_transit.evidence_lines(doubtful)
 
+    def match_connections(self, resumed: Mapping[str, PauseEndResult]) -> None:
+        """Tell the trees, along with the next phase, which of their connections they need not report."""
+        # An older agent sends no digest, and has reported all its connections. Then the others must too.
+        if all("connections" in result for result in resumed.values()):
+            unbalanced = digests.unbalanced_counters(result["connections"] for result in resumed.values())
+            self._attach_inputs(dict.fromkeys(resumed, PagesInput(unbalanced=unbalanced)))
+
     def _node_addresses(self) -> set[str]:
         return set()
 
-    def _attach_inputs(self, inputs: Mapping[str, ShadowInput]) -> None:  # noqa: B027
-        """Send participants, along with the next phase, the TCP connection ends that criu could not dump and
-        whose other end they may hold. A lone participant needs none.
+    def _attach_inputs(self, inputs: Mapping[str, ShadowInput | PagesInput]) -> None:  # noqa: B027
+        """Send participants, along with the next phase, what they must know of the others' connections. A
+        lone participant needs nothing.
         """
 
     @abstractmethod

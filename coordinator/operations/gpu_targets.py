@@ -52,7 +52,7 @@ def require_verdicts(
 
 
 def domains_in(trees: Sequence[Mapping[str, Any]]) -> list[str]:
-    """Return the NVLink domain that each tree has used, from a snapshot's metadata; empty for none."""
+    """Return the NVLink domain that each tree has used, from a snapshot's outlines; empty for none."""
     return [tree.get("nvlink_domain", "") for tree in trees]
 
 

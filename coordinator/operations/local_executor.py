@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, cast
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.cache.agent_cache import AgentCache
-from cw_snapshot.coordinator.dataplane.manifests import metadata_of_trees
+from cw_snapshot.coordinator.dataplane.outlines import whole_outlines
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import log_dropped
 from cw_snapshot.coordinator.host.resource_limits import refuse_low_limits
@@ -286,7 +286,7 @@ class LocalExecutor(Executor):
         placement = None
         if request.into and request.into[0].interfaces:
             (node,) = commit.nodes
-            old = old_tree(node.node, {}, metadata_of_trees(repository, commit)[0])
+            old = old_tree(node.node, {}, whole_outlines(repository, commit)[0])
             former = (summary_of(commit).get("job") or {}).get("former_addresses", {})
             placement = place_into([old], self.nodes, {}, former, request.into)
         yield RestorePlacement(self.nodes, incarnation, placement)

@@ -49,10 +49,14 @@ class OldTree:
     """The addresses of the old node's management interfaces (those named mgmt*). The job is not meant to use
     them, but its connections to the outside may take the default route there.
     """
+    inner_hosts: Sequence[str] = ()
+    """The local addresses of the connections within the job that `sockets` leaves out."""
 
     def hosts(self, end: str) -> set[str]:
-        """Return the addresses at the `local` or `remote` ends of the tree's sockets."""
-        return {socket.get(end, "").rpartition(":")[0] for socket in self.sockets}
+        """Return the addresses at the `local` or `remote` ends of the tree's sockets. `inner_hosts` count
+        as both, since each is the remote address of a socket in some tree.
+        """
+        return {socket.get(end, "").rpartition(":")[0] for socket in self.sockets}.union(self.inner_hosts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,6 +96,8 @@ class Placement:
     """
     notes: list[str] = field(default_factory=list)
     """Tells the user of addresses that the job may remember, and that now reach another tree."""
+    needs_all_sockets: bool = False
+    """Whether this placement must be made again, with the connections that its old trees have left out."""
 
     @property
     def redirect_table(self) -> dict[str, str]:
@@ -204,7 +210,21 @@ def place(
     placement = Placement(placed, peers, endpoints, {a: now for a, now in leads.items() if a not in kept})
     if evidence := [*_unmapped(old, placement), *_collisions(old, placement)]:
         raise PlacementError(nodes=nodes_text(dict.fromkeys(nodes)), evidence=evidence)
-    return placement
+    return replace(placement, needs_all_sockets=_needs_all_sockets(old, placement))
+
+
+def _needs_all_sockets(old: Sequence[OldTree], placement: Placement) -> bool:
+    """Return whether the ports of inner connections matter: if trees that have shared an address get
+    different ones, or if trees come together whose ports may collide.
+    """
+    first_on: dict[str, OldTree] = {}
+    for before, tree in zip(old, placement.trees, strict=True):
+        first = first_on.setdefault(tree.node, before)
+        joins = (first.node, first.interfaces) != (before.node, before.interfaces)
+        used = tree.own.keys() & before.inner_hosts
+        if joins or any(tree.own[address] != placement.peers[address] for address in used):
+            return any(taken.inner_hosts for taken in old)
+    return False
 
 
 def _all(interfaces: Interfaces) -> set[str]:

@@ -8,6 +8,7 @@ from functools import cache, partial
 from typing import Any
 
 from cw_snapshot.coordinator.dataplane.dedup.groups import GROUP_SIZE, choose_groups
+from cw_snapshot.coordinator.dataplane.outlines import encode_outlines
 from cw_snapshot.coordinator.diagnostics.clock_skew import notes_of_take
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError, defer_signals
@@ -29,8 +30,8 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Barrier, Phase
 from cw_snapshot.coordinator.protocol.messages import take as take_messages
 from cw_snapshot.coordinator.protocol.messages.records import JobRecordJson
-from cw_snapshot.coordinator.protocol.messages.summary import summary_of, summary_of_records
-from cw_snapshot.coordinator.protocol.messages.take import PauseEndResult, PreviousTree
+from cw_snapshot.coordinator.protocol.messages.summary import CommitSummary, summary_of, summary_of_records
+from cw_snapshot.coordinator.protocol.messages.take import PauseEndResult, PreviousTree, TakenTree
 from cw_snapshot.coordinator.protocol.nic_choice import QuiesceRounds
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 from cw_snapshot.coordinator.records.jobs.local import check_name
@@ -130,7 +131,8 @@ def _phase_driver(
     node_requests = [
         request.node_request(tree, plan_only=repository is None) for tree in range(len(executor.nodes))
     ]
-    node_requests = [replace(one, shelf=cache_entry) for one in node_requests]
+    has_peers = len(node_requests) > 1
+    node_requests = [replace(one, shelf=cache_entry, digests_connections=has_peers) for one in node_requests]
     for tree, told in enumerate(previous):
         node_requests[tree] = replace(node_requests[tree], previous=told)
     for group in map(executor.group_request, groups):
@@ -195,6 +197,9 @@ def _take(
             terminals.repeat_if_unread(dumps.values(), attempt, gpu=request.gpu, ends_job=request.stop)
             for lost in executor.check_connections(dumps, force=request.force):
                 report.warn("tcp-unaccepted", f"not in the snapshot: {lost}")
+        if phase is Phase.PAGES:
+            names = participant_names(executor.nodes)
+            executor.match_connections({name: _pause_end(driver.result, name) for name in names})
         executor.before_phase(phase)
         if phase is Phase.STOP:
             report.paused_at = round(runtime.time(), 3)
@@ -299,6 +304,14 @@ def _groups(job: str, executor: Executor, last: Commit | None) -> list[list[int]
     return choose_groups(len(executor.nodes), summary_of(last).get("samples", []), groups_of(last.nodes))
 
 
+def _pause_end(done: OperationResult, participant: str) -> PauseEndResult:
+    """Return what a participant has reported in the phases in which its tree resumed."""
+    resumed: PauseEndResult = {}
+    for key in (take_messages.GO, take_messages.RELEASE, take_messages.UP):
+        resumed |= done.results(key).get(participant, {})
+    return resumed
+
+
 def _fill_report(request: TakeRequest, executor: Executor, done: OperationResult, report: TakeReport) -> None:
     """Fill the report with what the participants have reported."""
     names = participant_names(executor.nodes)
@@ -309,9 +322,7 @@ def _fill_report(request: TakeRequest, executor: Executor, done: OperationResult
         report.node_facts[name] = {**opened[name], **stored[name], "findings": kept[name]}
         report.node_facts[name].pop("share", None)  # only for the caches
         report.node_facts[name].pop("unmarked_after", None)  # only for the commit's check
-        resumed: PauseEndResult = {}
-        for key in (take_messages.GO, take_messages.RELEASE, take_messages.UP):
-            resumed |= done.results(key).get(name, {})
+        resumed = _pause_end(done, name)
         report.node_times[name] = resumed["times"]
         if report.local is None:  # else they are among its findings
             report.notes += [f"{name}: {note}" for note in resumed.get("notes", [])]
@@ -335,6 +346,7 @@ def _build_commit(
         summary["samples"] = samples
     if executor.in_cluster and _stops_job(request, report):
         summary["stops_job"] = True
+    _move_outlines(stored, summary)
     refs = list(map(_manifest_of, stored))
     return Commit(
         job=request.job,
@@ -347,6 +359,15 @@ def _build_commit(
         before=before,
         summary=summary,
     )
+
+
+def _move_outlines(stored: Sequence[TakenTree], summary: CommitSummary) -> None:
+    """Move the trees' outlines from the report to the commit, if that has room. A restore can do without."""
+    outlines = [tree.pop("outline") for tree in stored if "outline" in tree]
+    if len(outlines) == len(stored):
+        encoded = encode_outlines(outlines)
+        if len(encoded) + len(canonical(summary)) + _COMMIT_BYTES_PER_TREE * len(stored) <= MAX_COMMIT_SIZE:
+            summary["outlines"] = encoded
 
 
 def _manifest_of(stored: Mapping[str, Any]) -> ManifestRef:

@@ -78,6 +78,8 @@ class NodeTakeRequest:
     """The tree in the job's previous snapshot, from which the node learns the chunks that it need not store;
     empty if there is none. None if the coordinator looks them up, because an agent is too old.
     """
+    digests_connections: bool = False
+    """Whether the tree keeps the connections within the job to itself; see `TreeConnections`."""
 
     @property
     def phases(self) -> tuple[Phase, ...]:

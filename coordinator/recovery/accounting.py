@@ -7,7 +7,7 @@ from datetime import datetime
 
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.config.settings import Settings
-from cw_snapshot.coordinator.dataplane.manifests import metadata_of_trees
+from cw_snapshot.coordinator.dataplane.outlines import outlines_of_trees
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.operation_records import outage_seconds
@@ -67,9 +67,9 @@ def same_step_costs(report: RecoverReport, down: float) -> SameStepCosts | None:
 
 def _count_gpus(settings: Settings, commit: Commit, notes: list[str]) -> int:
     try:
-        trees = metadata_of_trees(open_repository(settings), commit)
+        trees = outlines_of_trees(open_repository(settings), commit)
     except (CwError, OSError) as error:
         notes.append(f"`cluster savings` will count no GPUs for this recovery: {error}")
         return 0
     # Trees on one node may share a GPU.
-    return len({uuid for tree in trees if "gpu" in tree for uuid in tree["gpu"]["bytes"]})
+    return len({uuid for tree in trees for uuid in tree.get("gpus", ())})

@@ -134,6 +134,7 @@ class TreeTake:
         self._guard: Guard | None = None
         self._watch: MemoryWatch | None = None
         self._to_repair = False
+        self._has_real_addresses = False
         self._paused_for = timedelta()
         self._resumed_by_others: frozenset[int] = frozenset()
         """The pids to which we send no SIGCONT at the end of the pause, because cw-gpu, our helper for the
@@ -447,8 +448,18 @@ class TreeTake:
         pages = unread.streams(self._memory, self._images, self._shrinking) if unread else []
         skeleton.restart_system_calls(self._images, self._journal.restarted_threads())
         self.notes += repairs.after_pause(self._images)
-        real_addresses.rewrite_if_migrated(self._images, self.tree.root.pid)
+        self._use_real_addresses()
         return pages + _file_streams(self._images, {**carried, **libraries})
+
+    def dumped_sockets(self) -> list[dict[str, Any]]:
+        """Return the sockets that the tree's metadata will list. Call it after the pause."""
+        self._use_real_addresses()
+        return describe.sockets(self._images)
+
+    def _use_real_addresses(self) -> None:
+        if not self._has_real_addresses:  # a real address may be another connection's old one
+            self._has_real_addresses = True
+            real_addresses.rewrite_if_migrated(self._images, self.tree.root.pid)
 
     def shadow_loss_cause(self, error: Exception) -> CwError | None:
         """Return the error that says a shadow was lost to memory pressure, if that may explain `error`; else

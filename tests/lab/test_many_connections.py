@@ -1,13 +1,17 @@
 """Thousands of connections between two nodes of a job."""
 
+import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
 from cw_snapshot.coordinator.config.settings import load_settings
+from cw_snapshot.coordinator.dataplane.outlines import outlines_of_trees, sockets_in
 from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor
 from cw_snapshot.coordinator.operations.executor import NoProgress
+from cw_snapshot.lab import namespaces
+from cw_snapshot.storage.catalog.repository import Repository
 from tests.support.engine import eventually
 from tests.support.lab.cluster import Cluster
 
@@ -39,6 +43,46 @@ def test_the_default_limit_of_the_pause_grows(cluster: Cluster) -> None:
         return seconds
 
     assert (limit(None, moving=False), limit(None, moving=True), limit("5s", moving=True)) == (7, 11, 5)
+
+
+# Tree 1 connects to tree 0, and to another program on tree 0's node.
+TWO_PEERS = """
+import os, socket, time
+if os.environ["NODE_RANK"] == "0":
+    inner = socket.create_server(("", 9000)).accept()[0]
+    print(inner.recv(9).decode(), flush=True)
+else:
+    inner = socket.socket()
+    while inner.connect_ex((os.environ["MASTER_ADDR"], 9000)): time.sleep(0.05)
+    outer = socket.create_connection((os.environ["MASTER_ADDR"], 9001))
+    try: outer.recv(1)
+    except ConnectionResetError: inner.send(b"was reset")
+time.sleep(600)
+"""
+NEIGHBOUR = """
+import socket, time
+server = socket.create_server(("", 9001))
+print(flush=True)
+link = server.accept()
+print(flush=True)
+time.sleep(600)
+"""
+
+
+def test_only_a_connection_to_another_program_reaches_the_coordinator(cluster: Cluster) -> None:
+    engine = cluster.engine
+    command = [*namespaces.command_prefix(cluster.lab.node("n1").namespace), sys.executable, "-c", NEIGHBOUR]
+    neighbour = engine.other_process(command, stdout=subprocess.PIPE)
+    neighbour.stdout.readline()
+    engine.ok("run", "--job-id", "train", "--nodes", "n1,n2", "--", sys.executable, "-c", TWO_PEERS)
+    neighbour.stdout.readline()
+    taken = cluster.take("--stop", "--max-pause", "60s")
+    assert [f["evidence"][-4:] for f in taken["findings"] if f["code"] == "tcp-outside"] == ["9001"]
+    repository = Repository.open(str(engine.repository))
+    outlines = outlines_of_trees(repository, repository.read_commit(repository.find(taken["snapshot"])))
+    assert [[sock["remote"][-4:] for sock in sockets_in(tree)] for tree in outlines] == [[], ["9001"]]
+    cluster.restore("latest:train", "n3,n4")
+    eventually("the inner one carries the news", lambda: "was reset" in engine.ok("logs", "train").out)
 
 
 @pytest.mark.slow

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from dataclasses import asdict, replace
 from datetime import timedelta
+from itertools import pairwise
 from typing import cast
 
 from cw_snapshot.coordinator.host import runtime
@@ -21,6 +22,7 @@ from cw_snapshot.coordinator.node.phases.take_errors import (
 )
 from cw_snapshot.coordinator.node.phases.take_predictor import TakePredictor
 from cw_snapshot.coordinator.node.phases.take_report import TreeTakeReport
+from cw_snapshot.coordinator.node.phases.tree_connections import TreeConnections
 from cw_snapshot.coordinator.node.phases.upload import (
     TreeUpload,
     store_space_findings,
@@ -43,6 +45,7 @@ from cw_snapshot.coordinator.protocol.messages.records import (
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.messages.take import (
     DumpResult,
+    PagesInput,
     PagesResult,
     PauseEndResult,
     PredictionJson,
@@ -119,11 +122,18 @@ class TakeParticipant(Participant):
         """TCP connection ends in other trees that criu could not dump, since no descriptor holds them (not
         yet accepted, or closed), and whose other end this tree may hold.
         """
+        self._connections = TreeConnections()
+        self._sends_outline = False
         self.report = TreeTakeReport(request.job)
 
     def run_phase(self, phase: Phase) -> JsonObject:
         handlers = take_messages.PLAN.run_by(self.plan) if self._request.plan_only else self._handlers()
-        return handlers[phase]() or {}
+        result = handlers[phase]() or {}
+        # By the end of this phase the tree runs again, so the digest adds nothing to its pause.
+        if self._request.digests_connections and (phase, Phase.PAGES) in pairwise(self._request.phases):
+            digest = self._connections.digest(self._tree_take.dumped_sockets())
+            return {**result, **PauseEndResult(connections=digest)}
+        return result
 
     def _handlers(self) -> dict[Phase, PhaseHandler]:
         return {
@@ -284,9 +294,12 @@ class TakeParticipant(Participant):
         record = self._record
         if record and context.confer:  # the job's record has this table, which is as large as the job
             record = replace(record, former_addresses={})
+        findings = self.report.findings
+        if self._request.digests_connections:
+            findings = self._connections.hold_back(findings)
         result: PreflightResult = {
             "predicted": cast(PredictionJson, predicted.to_json()),
-            "findings": [finding.to_json() for finding in self.report.findings],
+            "findings": [finding.to_json() for finding in findings],
             "processes": self.report.processes,
             "record": cast(JobRecordJson, asdict(record)) if record else None,
             "original": {  # a restore asks whether it still lives
@@ -348,8 +361,12 @@ class TakeParticipant(Participant):
         pod_refusals.check_signal(self._record)
         return {**self._tree_take.drain.facts, "unread_terminals": self._tree_take.unread_terminals()}
 
-    def receive_input(self, data: ShadowInput) -> None:
-        self._unheld = [InTransitEnd(*one) for one in data.get("unheld", ())]
+    def receive_input(self, data: ShadowInput | PagesInput) -> None:
+        if "unbalanced" in data:
+            self._connections.unbalanced = frozenset(data["unbalanced"])
+            self._sends_outline = True
+        else:
+            self._unheld = [InTransitEnd(*one) for one in data.get("unheld", ())]
 
     def _shadow(self) -> ShadowResult:
         node, budget = self._tree_take, self._budget
@@ -407,13 +424,14 @@ class TakeParticipant(Participant):
         report.findings += node.notes
         report.stats, report.extra_memory_bytes = writer.stats, node.extra_memory_bytes
         self._note_time()
+        findings = self._connections.unmatched_findings() + node.notes[reported:]
         result: PagesResult = {
             "manifest": manifest.digest,
             "size": manifest.size,
             "index": manifest.index,
             "locations": manifest.locations,
             "metadata": manifest.metadata,
-            "findings": [finding.to_json() for finding in node.notes[reported:]],
+            "findings": [finding.to_json() for finding in findings],
             "stats": cast(WriteStatsJson, asdict(report.stats)),
             "extra_memory_bytes": report.extra_memory_bytes,
             "seconds": round(runtime.monotonic() - begun, 3),
@@ -422,6 +440,8 @@ class TakeParticipant(Participant):
             result["upgraded_folders"] = sorted(manifest.folders)
         elif manifest.folders is not None:
             result["folders"] = sorted(manifest.folders)
+        if self._sends_outline:
+            result["outline"] = self._connections.outline(self._upload.metadata)
         if group:
             result["sample"] = group.sample.hex()
         if self._context.behind is None:

@@ -10,6 +10,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.cache.repeating_backend import UploadRepeats
@@ -150,6 +151,8 @@ class TreeUpload:
         self._node, self._writer, self._tree = node, writer, tree
         self._pool = runtime.thread_pool(threads, "read", initializer=yield_to_job)
         self._reads: list[Future[None]] = []
+        self.metadata: dict[str, Any] = {}
+        """The tree's, once it is stored."""
         self.total = 0
         """The bytes of memory and files that this take has queued for storing so far; the total for the
         progress display.
@@ -187,6 +190,7 @@ class TreeUpload:
             metadata = self._node.metadata()
             if fault := find_problem(metadata):  # now, while the job runs, and not at its restore
                 raise RuntimeError(f"a restore would refuse this snapshot: {fault}")
+            self.metadata = metadata
             return self._writer.finish(metadata)
 
     def close(self) -> None:

@@ -73,6 +73,8 @@ class CommitSummary(OwnedSummary[JobRecordJson, JobFields], total=False):
     shared_command: list[str]
     samples: list[str]
     """Each tree's `ChunkSample`, by which the next take groups them; only if they don't fit in one group."""
+    outlines: str
+    """A JSON list of each tree's `TreeOutline`, in zstd and base64. Read it with `outlines_of_trees`."""
     # On one machine:
     original: ProcessIdentity
     """The pid, start time and boot id of the root process that was taken, so that a restore can refuse while

@@ -4,7 +4,7 @@ a take.
 
 from __future__ import annotations
 
-from typing import Any, NotRequired, TypedDict
+from typing import Any, NotRequired, TypedDict, final
 
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages.phase_keys import PhaseKey
@@ -71,6 +71,7 @@ class PreflightResult(TypedDict):
     """The tree's root process. A restore checks whether it still lives."""
 
 
+@final
 class ShadowInput(TypedDict, total=False):
     """Sent with the phase SHADOW to a tree that may be connected to a TCP socket that criu could not dump,
     since no descriptor holds it (not yet accepted, or closed).
@@ -108,6 +109,39 @@ class PauseEndResult(TypedDict, total=False):
     stopped. The key `went` is the end of the pause.
     """
     notes: list[str]
+    connections: str
+    """The digest of the tree's TCP connections, if it was asked for. Only in the last phase before PAGES."""
+
+
+@final
+class PagesInput(TypedDict):
+    """Sent to all trees with the phase PAGES, if all have sent a digest of their connections."""
+
+    unbalanced: list[int]
+    """See `snapshot/network/tcp/digests.py`."""
+
+
+class SocketGroup(TypedDict):
+    """The sockets of one kind and state, with the ADDRESS:PORT of each one's ends."""
+
+    kind: str
+    state: str
+    local: list[str]
+    remote: list[str]
+
+
+class TreeOutline(TypedDict):
+    """What a restore's coordinator needs of a tree's metadata."""
+
+    sockets: list[SocketGroup]
+    """Its IP sockets, without the TCP connections that are known to stay within the job."""
+    inner_hosts: list[str]
+    """The local addresses of those connections."""
+    interfaces: NotRequired[dict[str, list[str]]]
+    """Those of its container, if that has a network of its own."""
+    gpus: NotRequired[list[str]]
+    """Their UUIDs; missing unless the tree was taken with GPUs."""
+    nvlink_domain: NotRequired[str]
 
 
 class PreviousTree(TypedDict, total=False):
@@ -158,6 +192,8 @@ class StoredPages(PacksChecked):
     """
     sample: NotRequired[str]
     """A `ChunkSample` of the chunks that the tree has claimed in its group."""
+    outline: NotRequired[TreeOutline]
+    """Only in answer to a `PagesInput`."""
     locations: NotRequired[str | None]
     """See `ManifestRef`, also for the next field."""
     metadata: NotRequired[str | None]
@@ -170,7 +206,7 @@ class StoredPages(PacksChecked):
 
 class PagesResult(StoredPages):
     findings: NotRequired[list[FindingJson]]
-    """The findings that were made after the pause."""
+    """The findings that were made after the pause, and those that waited for a `PagesInput`."""
 
 
 class TakenTree(PreflightResult, StoredPages):

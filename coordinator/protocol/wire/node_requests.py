@@ -63,6 +63,7 @@ def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begi
                 previous="" if request.previous is None else json.dumps(request.previous),
                 nccl_seconds=request.nccl.total_seconds() if request.nccl else 0,
                 plan_only=request.plan_only,
+                digests_connections=request.digests_connections,
             )
         )
         if request.group:
@@ -145,6 +146,7 @@ def from_wire(begin: wire.Begin) -> NodeRequest:
             shelf=take.shelf,
             previous=json.loads(take.previous or "null"),
             group=GroupRequest(tuple(group.trees), group.host, group.key) if group.trees else None,
+            digests_connections=take.digests_connections,
         )
     if begin.WhichOneof("kind") == "move":
         move = begin.move

@@ -13,6 +13,7 @@ from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 
 INPUTS: dict[Phase, Any] = {
     Phase.SHADOW: take.ShadowInput,
+    Phase.PAGES: take.PagesInput,
     Phase.FETCH: restore.FetchInput,
     Phase.SKELETON: restore.PostSnapshotInput,
     Phase.AHEAD: migration.PreCopyInput,

@@ -12,7 +12,7 @@ from functools import partial
 from cw_snapshot.coordinator.cluster import leases
 from cw_snapshot.coordinator.cluster.spares import NodeReplacement, NoSpareError
 from cw_snapshot.coordinator.cluster.witness_choice import with_witnesses_of
-from cw_snapshot.coordinator.dataplane.manifests import metadata_of_trees
+from cw_snapshot.coordinator.dataplane.outlines import outlines_of_trees
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.signals import raise_if_interrupted
@@ -108,7 +108,7 @@ class ProcessEffects(Effects):
         domains = []
         with dropping(CwError):  # the restore passes over a damaged snapshot
             domains = gpu_targets.domains_in(
-                metadata_of_trees(command.offered.repository, command.commits[0])
+                outlines_of_trees(command.offered.repository, command.commits[0])
             )
         gpu_targets.require_nvlink_domains(domains, command.cluster, self._nodes, command.settings)
 

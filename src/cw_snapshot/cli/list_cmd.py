@@ -34,7 +34,7 @@ def describe(commit: Commit, *, pinned: bool, marked: bool) -> dict[str, Any]:
         "incarnation": commit.incarnation,
         "created": commit.created.isoformat(timespec="seconds"),
         "nodes": [n.node for n in commit.nodes],
-        "summary": {k: v for k, v in commit.summary.items() if k != "job"},
+        "summary": {k: v for k, v in commit.summary.items() if k not in ("job", "outlines")},
     }
     if kind is EntryKind.SNAPSHOT:
         return document

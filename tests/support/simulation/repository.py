@@ -119,7 +119,8 @@ class Upload:
 
     def finish(self) -> ManifestRef:
         scheduler.sleep(scheduler.random.uniform(0.1, 2))
-        manifest = json.dumps(self._take.metadata()).encode()
+        self.metadata = self._take.metadata()
+        manifest = json.dumps(self.metadata).encode()
         digest = hashlib.sha256(manifest).hexdigest()
         self._backend.put(pages_name(digest), b"")
         self._backend.put(layout.manifest_name(digest), manifest)

@@ -154,6 +154,9 @@ class TreeTake(_Pauser):
         self.times.mark("went")
         self.abort()
 
+    def dumped_sockets(self) -> list[dict[str, Any]]:
+        return []
+
     def metadata(self) -> dict[str, Any]:
         dump = dumps[self._name]
         if not dump.restorable:

@@ -1,0 +1,50 @@
+"""What a tree reports about its TCP connections in a take on several nodes (docs/internals/tcp.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import Any
+
+from cw_snapshot.coordinator.dataplane.outlines import outline_of
+from cw_snapshot.coordinator.protocol.messages.records import SocketJson
+from cw_snapshot.coordinator.protocol.messages.take import TreeOutline
+from cw_snapshot.legacy.finding_texts import connection_ends
+from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding
+from cw_snapshot.snapshot.network.tcp import digests
+
+
+class TreeConnections:
+    """Keeps a tree's connections on its node, except those that may lead out of the job. Call the methods in
+    their order.
+    """
+
+    def __init__(self) -> None:
+        self._findings: list[Finding] = []
+        self._dumped: list[digests.ConnectionEnd] = []
+        self.unbalanced: Collection[int] = range(digests.COUNTERS)
+        """The coordinator's answer to the digests. Without one, every connection is reported."""
+
+    def hold_back(self, findings: Sequence[Finding]) -> list[Finding]:
+        """Keep preflight's findings about connections that leave this tree, and return the others."""
+        self._findings = [finding for finding in findings if finding.code == TCP_OUTSIDE]
+        return [finding for finding in findings if finding.code != TCP_OUTSIDE]
+
+    def digest(self, dumped: Iterable[SocketJson]) -> str:
+        """Return the digest of those connections, and of the ones in criu's images."""
+        self._dumped = [(sock["local"], sock["remote"]) for sock in dumped if sock["state"] == "established"]
+        at_preflight = (connection_ends(finding.evidence) for finding in self._findings)
+        return digests.digest_of(at_preflight, self._dumped)
+
+    def unmatched_findings(self) -> list[Finding]:
+        """Return the findings that were held back, but for those that the digests have shown to be wrong."""
+        return [
+            finding
+            for finding in self._findings
+            if not digests.is_matched(connection_ends(finding.evidence), self.unbalanced)
+        ]
+
+    def outline(self, metadata: Mapping[str, Any]) -> TreeOutline:
+        """Return the outline of the tree that was stored with this metadata."""
+        own = set(self._dumped)
+        inner = {end for end in own if end[::-1] in own or digests.is_matched(end, self.unbalanced)}
+        return outline_of(metadata, inner)
