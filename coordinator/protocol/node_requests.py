@@ -165,6 +165,7 @@ class NodeMigrationRequest:
     more_link_hosts: tuple[str, ...] = ()
     containers: bool = field(default=False, compare=False)
     """Whether the coordinator is ready to migrate containers. On the wire, its protocol version says so."""
+    former_digest: str = ""
 
     @property
     def gpu(self) -> bool:

@@ -63,8 +63,18 @@ class TreeRoutes:
         migration, and no longer are. :meth:`complete` deletes their conntrack entries.
         """
         self._remembered: TreeAddresses | None = None
+        self._former: dict[str, str] = {}
         self.notes: list[str] = []
         """What the tree lacks after :meth:`switch` and :meth:`complete`, for the migration's report."""
+
+    def read_former(self) -> Mapping[str, str]:
+        """Return the job's former addresses that nftables redirects here. After this, :meth:`switch` writes
+        only those that change. It is slow, so call it before the pause.
+        """
+        with self._entered() as folder:
+            if folder:
+                self._former = old_addresses.read_map(old_addresses.table_name(self.job))
+        return self._former
 
     def prepare(self) -> None:
         """Start cw-routes, the process that owns the tree's nftables table, and test that this kernel can
@@ -142,7 +152,8 @@ class TreeRoutes:
                 self._ended |= {(r.address, r.port) for r in before.redirects if r.kind == "tcp"}
             all_tcp = not self._switch_remembered(targets, routes)
             if routes["former"] is not None:
-                old_addresses.install(old_addresses.table_name(self.job), routes["former"], all_tcp=all_tcp)
+                table = old_addresses.table_name(self.job)
+                old_addresses.update(table, self._former, routes["former"], all_tcp=all_tcp)
             # NAT is decided at a connection's first SYN, which the source has dropped. One that has been
             # repeated just now leads to the target already, and must stay tracked.
             if ports := {port for _, _, port, _ in (*before.redirects, *routes["redirects"])}:

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from cw_snapshot.lab import namespaces
+from cw_snapshot.snapshot.network.translation import old_addresses
 from tests.lab.conftest import Losses, MakeLab
 from tests.support.engine import Engine, eventually
 from tests.support.lab.cluster import Cluster
@@ -95,6 +96,18 @@ def test_a_restored_job_moves_on_and_back_to_its_first_node(cluster: Cluster) ->
     mesh.take_and_restore("n1,n3")
     mesh.move("n3", "n4")
     mesh.move("n4", "n2")
+
+
+@pytest.mark.slow
+def test_a_node_that_stays_keeps_its_table_of_former_addresses_or_gets_it_again(cluster: Cluster) -> None:
+    mesh = Mesh(cluster, "n1", "n2")
+    mesh.take_and_restore("n1,n3")
+    table = f"ip {old_addresses.table_name('train')}"
+    mesh.nft("n1", f"add chain {table} marker")
+    mesh.move("n3", "n4")
+    assert "marker" in mesh.nft("n1", f"list table {table}")
+    mesh.nft("n1", f"delete table {table}")
+    mesh.move("n4", "n3")
 
 
 def test_trees_that_share_a_node(cluster: Cluster, undisturbed: Losses) -> None:

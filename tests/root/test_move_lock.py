@@ -125,6 +125,31 @@ def test_a_connection_to_a_dead_node_misleads_no_later_one(
         assert [ends[3] for ends, _ in conntrack.flows(socket.IPPROTO_TCP)] == [_PORT, _PORT]
 
 
+@pytest.mark.parametrize("net", ["127.0.0.", "fd00::"])
+def test_former_addresses_change_by_element(listener: socket.socket, net: str) -> None:
+    for host in "23789" if ":" in net else "":
+        subprocess.run(["ip", "address", "add", f"{net}{host}/128", "dev", "lo", "nodad"], check=True)
+
+    def reached(host: str) -> str:
+        with socket.create_connection((net + host, _PORT), 10), listener.accept()[0] as peer:
+            return peer.getsockname()[0][-1]
+
+    table = old_addresses.table_name("job")
+    before = {f"{net}{host}": f"{net}2" for host in range(7, 99)}
+    old_addresses.install(table, before | {f"tcp {net}7 {_PORT}": f"{net}3"})
+    assert old_addresses.read_map(table) == before
+    after = before | {f"{net}8": f"{net}3"}
+    del after[f"{net}9"]
+    commands = old_addresses.rules(table, after, present=before)
+    assert f"{net}7" not in commands
+    for _ in range(2):  # as two trees of one node do
+        nft.apply(commands)
+        assert list(map(reached, "789")) == ["2", "3", "9"]
+    nft.apply("flush ruleset")
+    old_addresses.update(table, before, after, all_tcp=True)
+    assert old_addresses.read_map(table) == after
+
+
 def test_a_spared_port_is_not_redirected(listener: socket.socket) -> None:
     old_addresses.install(old_addresses.table_name("job"), {"127.0.0.9": "127.0.0.2"})
     old_addresses.exempt_port(_PORT)

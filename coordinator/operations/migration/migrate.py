@@ -55,11 +55,12 @@ from cw_snapshot.coordinator.protocol.nic_choice import QuiesceRounds
 from cw_snapshot.coordinator.protocol.node_requests import MigrationRole, NodeMigrationRequest
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
-from cw_snapshot.coordinator.protocol.wire.service import GPU_MIGRATION_PROTOCOL
+from cw_snapshot.coordinator.protocol.wire.service import ADDRESS_CHANGES_PROTOCOL, GPU_MIGRATION_PROTOCOL
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, OpenMigration
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_argument, nodes_text
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import LEFT_BEHIND, TCP_OUTSIDE, Finding, Severity, merge_similar
+from cw_snapshot.snapshot.network.translation import former_changes
 
 _log = logging.getLogger(__name__)
 _RANKS_LOST = ("nccl-lost", "gpu-lost")
@@ -200,6 +201,7 @@ class _Migration:
         participants = [*self._before, *(self._after[tree] for tree in self._to)]
         self._paths: dict[int, dict[str, str]] = {}
         node_requests = self._node_requests(facts)
+        self._sent_digest = {sent.tree for sent in node_requests if sent.former_digest}
         self._transport = executor.open_named_transport(participants, self._nodes, node_requests)
         barrier = Barrier(self._transport.epoch, participants, node_requests[0].phases)
         limits = deadlines.migration_phases(executor.settings.pause_limit)
@@ -227,7 +229,16 @@ class _Migration:
             nccl=self._executor.settings.nccl_timeout if self._request.gpu else None,
             containers=bool(self._containers),
         )
-        node_requests = [node_request(tree, MigrationRole.STAYING) for tree in range(len(self._job.nodes))]
+        former = self._job.former_addresses
+        digest = former_changes.digest_of(former) if former else ""
+        node_requests = [
+            node_request(
+                tree,
+                MigrationRole.STAYING,
+                former_digest=digest if facts[node].protocol >= ADDRESS_CHANGES_PROTOCOL else "",
+            )
+            for tree, node in enumerate(self._job.nodes)
+        ]
         for tree in self._to:
             source = self._job.nodes[tree]
             paths = _link_paths(source, facts[source], facts[self._to[tree]], self._request.interfaces)
@@ -458,7 +469,9 @@ class _Migration:
         if late and not self._request.force:
             raise connections.LateOutsideConnectionError(evidence=late)
         routes = partial(self._rerouting.routes, sockets=self._sockets)
-        changes = {name: routes(tree) for tree, name in enumerate(self._after)}
+        plans = self._done.results(migration_messages.STAYING_PLAN)
+        having = {tree for tree in self._sent_digest if not plans[self._before[tree]].get("lacks_former")}
+        changes = {name: routes(tree, has_former=tree in having) for tree, name in enumerate(self._after)}
         inputs: dict[str, RebuildInput] = {
             name: {"routes": own, "unheld": [one for one in ends if one.remote in own["here"]]}
             for name, own in changes.items()

@@ -22,6 +22,7 @@ from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding, Severity
 from cw_snapshot.snapshot.kernel.net.tcp_diag import TcpState
 from cw_snapshot.snapshot.network.tcp import in_transit
 from cw_snapshot.snapshot.network.tcp.in_transit import InTransitEnd
+from cw_snapshot.snapshot.network.translation import former_changes
 from cw_snapshot.snapshot.network.translation.real_addresses import flow_of
 from cw_snapshot.snapshot.network.translation.route_records import Flow, Redirect, RouteChanges
 
@@ -71,6 +72,12 @@ class Rerouting:
         self._arriving = taken = {address for node in moves.values() for address in self._addresses[node]}
         self._retired = sorted(taken & set(job.former_addresses))
         self._former = {a: self._new_address(to) for a, to in job.former_addresses.items() if a not in taken}
+        self._former_changes = former_changes.between(job.former_addresses, self._former)
+        self._former_of: dict[str, list[str]] = {}
+        """The former addresses that lead to each address of a source."""
+        for address, to in job.former_addresses.items():
+            if to in self._new:
+                self._former_of.setdefault(to, []).append(address)
         self._surveyed: _RoutingInputs | None = None
         self._listeners: dict[int, Sequence[str]] = {}
 
@@ -229,14 +236,16 @@ class Rerouting:
         held = [f"{f.local}:{f.local_port} -> {f.remote}:{f.remote_port}" for f in outside]
         return held + in_transit.evidence_lines(queued)
 
-    def routes(self, tree: int, sockets: Sockets) -> RouteChanges:
+    def routes(self, tree: int, sockets: Sockets, *, has_former: bool = False) -> RouteChanges:
         """Return how one tree of the job, migrating or not, must change its network address translation, so
         that its connections keep working once the migrating trees have their new IP addresses.
+
+        :param has_former: its node has the job's former addresses, and needs only their changes.
         """
         survey, moving = self._inputs(sockets), self._job.nodes[tree] in self._moves
         here = self._addresses[survey.after.nodes[tree]]
         own = [flow for flow, _ in _flows(sockets.get(tree, ())) if flow.remote_port]
-        return {
+        routes: RouteChanges = {
             "moves": self._new,
             "here": here,
             "connections": [] if moving else [list(f) for a in here for f in survey.peers.get(a, ())],
@@ -252,6 +261,7 @@ class Rerouting:
             ],
             "former": self._former if self._job.restored_from or self._job.former_addresses else None,
         }
+        return {**routes, "former": None, "former_changes": self._former_changes} if has_former else routes
 
     def outside_ends(self, tree: int, sockets: Sockets) -> list[list[Any]]:
         """Return the addresses and ports of a migrating tree's connections to processes outside the job."""
@@ -309,7 +319,7 @@ class Rerouting:
         fresh = []
         homes = self._addresses_returned_to()
         for kind, address, port in ports:
-            former = [a for a, to in self._job.former_addresses.items() if to == address]
+            former = self._former_of.get(address, [])
             if kind == "udp":
                 fresh += [Redirect(kind, a, port, address) for a in former]
                 continue

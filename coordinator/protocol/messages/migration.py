@@ -51,6 +51,11 @@ class SourcePlanResult(TypedDict):
     gpu_bytes: NotRequired[int]
 
 
+class StayingPlanResult(TypedDict):
+    lacks_former: NotRequired[bool]
+    """Whether the node's table of former addresses differs from the one whose digest it was sent."""
+
+
 class SourceDumpResult(DumpResult):
     sockets: list[SocketJson]
     """The migrating tree's sockets when criu dumped it. Their remote addresses are those at which the peers
@@ -158,11 +163,12 @@ SKELETON = PhaseKey[SourceDumpResult](Phase.SKELETON)
 SOURCE_RESULTS = (PLAN, PRE_COPY, SKELETON)
 """Only a source returns these."""
 
+STAYING_PLAN = PhaseKey[StayingPlanResult](Phase.PLAN)
 CUT = PhaseKey[CutResult](Phase.CUT)
 GO = PhaseKey[PauseResult](Phase.GO)
 UP = PhaseKey[PauseResult](Phase.UP)
 COMPLETE = PhaseKey[MigrationCompleteResult](Phase.COMPLETE)
-RESULTS = (CUT, GO, UP, COMPLETE)
+RESULTS = (STAYING_PLAN, CUT, GO, UP, COMPLETE)
 
 
 def findings_of(phase: Phase) -> PhaseKey[PhaseFindings]:

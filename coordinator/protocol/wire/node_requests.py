@@ -115,6 +115,7 @@ def _migration_to_wire(request: NodeMigrationRequest) -> wire.BeginMove:
         link_host=request.link_host,
         more_link_hosts=request.more_link_hosts,
         link_key=request.link_key,
+        former_digest=request.former_digest,
         trust=request.trust,
         own_addresses=new.own,
         peer_addresses=new.peers,
@@ -165,6 +166,7 @@ def from_wire(begin: wire.Begin) -> NodeRequest:
             nccl=timedelta(seconds=move.nccl_seconds) or None,
             more_link_hosts=tuple(move.more_link_hosts),
             containers=begin.protocol >= service.GPU_MIGRATION_PROTOCOL,
+            former_digest=move.former_digest,
         )
     told = begin.restore
     request = _restore_from_wire(begin, told)

@@ -99,8 +99,17 @@ def list_tables() -> list[tuple[str, str]]:
 
 def chain_rules(family: str, table: str, chain: str) -> str:
     """Return a chain as nft lists it; "" if there is none."""
+    return _listing(f"chain {family} {table} {chain}")
+
+
+def map_listing(family: str, table: str, name: str) -> str:
+    """Return a map with its elements as nft lists it; "" if there is none."""
+    return _listing(f"map {family} {table} {name}")
+
+
+def _listing(what: str) -> str:
     try:
-        return _run(f"list chain {family} {table} {chain}\n")
+        return _run(f"list {what}\n")
     except NftError:
         return ""
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 import ipaddress
 import re
 import socket
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Literal
 
@@ -37,6 +37,8 @@ VIEW_CHAINS = {
 NAT redirects the remote address that their socket sees, so that criu's rules for blocking a connection match
 them (:func:`view_rules`).
 """
+# -100 is the priority of destination nat; nft knows its name in prerouting only (nft(8)).
+_CHAINS = {"output": "nat hook output priority -100", **VIEW_CHAINS}
 
 
 class TranslationFailedError(CwError):
@@ -61,7 +63,11 @@ def view_rules(ip: str, dialled: Iterable[str]) -> dict[str, str]:
     :param ip: `ip` or `ip6`.
     :param dialled: the old addresses that are redirected.
     """
-    ours = f"meta l4proto tcp ct status dnat ct original {ip} daddr {{ {', '.join(dialled)} }} ct direction"
+    return _view_rules(ip, f"{{ {', '.join(dialled)} }}")
+
+
+def _view_rules(ip: str, nft_set: str) -> dict[str, str]:
+    ours = f"meta l4proto tcp ct status dnat ct original {ip} daddr {nft_set} ct direction"
     return {
         "as_dialled": f"{ours} original {ip} daddr set ct original {ip} daddr",
         "as_sent": f"{ours} original {ip} daddr set ct reply {ip} saddr",
@@ -84,49 +90,88 @@ def single_ports(targets: Mapping[str, str]) -> list[Redirect]:
     return [Redirect(kind, address, int(port), new) for (kind, address, port), new in ports]
 
 
-def rules(name: str, targets: Mapping[str, str], *, all_tcp: bool = True) -> str:
-    """Return the nft commands that recreate the table that redirects a restored job's old addresses to its
-    new ones. With nothing to translate, they delete it.
+def rules(
+    name: str, targets: Mapping[str, str], *, all_tcp: bool = True, present: Mapping[str, str] | None = None
+) -> str:
+    """Return the nft commands that make the table that redirects a restored job's old addresses to its new
+    ones. With nothing to translate, they delete it.
 
     :param targets: the new address for each `ADDRESS`, or `KIND ADDRESS PORT`, which takes precedence.
     :param all_tcp: False if `remembered.py` leads the job's TCP connections to an `ADDRESS`, so that those of
         other processes can be left alone.
+    :param present: what :func:`read_map` has found. Only the elements that differ from it are written.
     """
     lines = []
-    pairs = [
-        (ipaddress.ip_address(old), ipaddress.ip_address(new))
-        for old, new in targets.items()
-        if " " not in old
-    ]
     ports = single_ports(targets)
     for ip, version in (("ip", 4), ("ip6", 6)):
         table = f"{ip} {name}"
-        lines += [f"add table {table}", f"delete table {table}"]
-        found = {old: new for old, new in pairs if old.version == version}
-        single = [one for one in ports if one.port and ipaddress.ip_address(one.address).version == version]
-        if not found and not single:
-            continue
-        lines.append(f"add table {table}")
-        # The priority of destination nat; nft knows its name in prerouting only (nft(8)).
-        lines.append(f"add chain {table} output {{ type nat hook output priority -100 ; policy accept ; }}")
-        lines.append(f"add rule {table} output meta l4proto udp meta mark {EXEMPT} return")
-        lines.append(f"add rule {table} output tcp flags & (syn | ack) != syn return")
-        lines += [f"add rule {table} output {port_rule(ip, port)}" for port in single]
-        if not all_tcp:
-            lines.append(f"add rule {table} output meta l4proto tcp return")
-        lines += [
-            f"add rule {table} output {ip} daddr {old} dnat to {new}"
-            for old, new in sorted(found.items(), key=lambda item: int(item[0]))
-        ]
-        for chain, rule in view_rules(ip, sorted({*map(str, found), *(p.address for p in single)})).items():
-            lines.append(f"add chain {table} {chain} {{ type {VIEW_CHAINS[chain]} ; }}")
-            lines.append(f"add rule {table} {chain} {rule}")
+        wanted = _whole_addresses(targets, version)
+        before = _whole_addresses(present or {}, version)
+        single = [port for port in ports if port.port and (":" in port.address) == (version == 6)]
+        if before and wanted:
+            lines += [f"flush chain {table} {chain}" for chain in _CHAINS]
+            lines += _element_changes(table, before, wanted)
+        else:
+            lines += [f"add table {table}", f"delete table {table}"]
+            if not wanted and not single:
+                continue
+            lines += _empty_table(table, f"ipv{version}_addr")
+            lines += _additions(table, wanted)
+        lines += [f"add rule {table} {rule}" for rule in _chain_rules(ip, single, all_tcp=all_tcp)]
     return "\n".join(lines) + "\n"
+
+
+def _whole_addresses(targets: Mapping[str, str], version: int) -> dict[str, str]:
+    return {old: new for old, new in targets.items() if " " not in old and (":" in old) == (version == 6)}
+
+
+def _empty_table(table: str, address_type: str) -> list[str]:
+    return [
+        f"add table {table}",
+        f"add map {table} former {{ type {address_type} : {address_type} ; }}",
+        f"add set {table} dialled {{ type {address_type} ; }}",  # the map's keys; older nft can't match those
+        *(f"add chain {table} {chain} {{ type {hook} ; }}" for chain, hook in _CHAINS.items()),
+    ]
+
+
+def _chain_rules(ip: str, single: Sequence[Redirect], *, all_tcp: bool) -> Iterator[str]:
+    """Yield each rule of the table, after the name of its chain."""
+    yield f"output meta l4proto udp meta mark {EXEMPT} return"
+    yield "output tcp flags & (syn | ack) != syn return"
+    yield from (f"output {port_rule(ip, port)}" for port in single)
+    if not all_tcp:
+        yield "output meta l4proto tcp return"
+    yield f"output dnat to {ip} daddr map @former"
+    yield from map(" ".join, _view_rules(ip, "@dialled").items())
+    if single:
+        yield from map(" ".join, view_rules(ip, sorted({port.address for port in single})).items())
+
+
+def _element_changes(table: str, before: Mapping[str, str], wanted: Mapping[str, str]) -> list[str]:
+    """Return the commands that turn one map into another. Each tree of a node applies them, so they also
+    work on their own result.
+    """
+    lines = _additions(table, {old: new for old, new in before.items() if old not in wanted})
+    stale = ", ".join(old for old, new in before.items() if wanted.get(old) != new)
+    if stale:
+        lines += [f"delete element {table} {part} {{ {stale} }}" for part in ("former", "dialled")]
+    return lines + _additions(table, {old: new for old, new in wanted.items() if before.get(old) != new})
+
+
+def _additions(table: str, elements: Mapping[str, str]) -> list[str]:
+    if not elements:
+        return []
+    for address in {*elements, *elements.values()}:  # they come from a snapshot, and nft runs as root
+        ipaddress.ip_address(address)
+    pairs = ", ".join(f"{old} : {new}" for old, new in elements.items())
+    keys = ", ".join(elements)
+    return [f"add element {table} former {{ {pairs} }}", f"add element {table} dialled {{ {keys} }}"]
 
 
 _PREFIX = "cw-snapshot-"
 _REDIRECTION = re.compile(r"daddr (\S+) .*dnat (?:ip6? )?to (\S+)")
-"""The old and the new address in one of those rules, as nft lists it."""
+"""The old and the new address in a rule, as nft lists it. Older releases have a rule for each address."""
+_ELEMENT = re.compile(r"\s([0-9a-f.:]+) : ([0-9a-f.:]+)")
 
 
 def table_name(job: str) -> str:
@@ -146,6 +191,20 @@ def jobs_with_tables() -> list[str]:
         with suppress(ValueError):
             found.append(bytes.fromhex(name.removeprefix(_PREFIX)).decode())
     return found
+
+
+def read_map(name: str) -> dict[str, str]:
+    """Return the addresses that a table redirects as a whole; none if an older release has made it."""
+    listed = "".join(nft.map_listing(family, name, "former") for family in ("ip", "ip6"))
+    return dict(_ELEMENT.findall(listed))
+
+
+def update(name: str, present: Mapping[str, str], former: Mapping[str, str], *, all_tcp: bool) -> None:
+    """Like :func:`install` for whole addresses, but write only those that differ from `present`."""
+    try:
+        nft.apply(rules(name, former, all_tcp=all_tcp, present=present))
+    except nft.NftError:  # somebody has changed the table since it was read
+        install(name, former, all_tcp=all_tcp)
 
 
 def install(name: str, targets: Mapping[str, str], *, all_tcp: bool = True) -> None:
@@ -169,8 +228,9 @@ def reset(name: str, targets: Mapping[str, str], *, all_tcp: bool = True) -> Non
     source port would inherit its NAT, and go to that node.
     """
     listed = "".join(nft.chain_rules(family, name, "output") for family in ("ip", "ip6"))
+    before = {*_REDIRECTION.findall(listed), *read_map(name).items()} if listed else set()
     install(name, targets, all_tcp=all_tcp)
-    if before := set(_REDIRECTION.findall(listed)):
+    if before:
         with suppress(conntrack.ConntrackError):  # only a rare connection is at stake
             conntrack.forget(
                 ends

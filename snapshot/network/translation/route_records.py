@@ -139,6 +139,8 @@ class RouteChanges(TypedDict):
     to the address to which nftables must redirect it after this migration. None leaves the present
     redirection as it is.
     """
+    former_changes: NotRequired[dict[str, str | None]]
+    """In place of `former`, for a node that has the table from before the migration (`former_changes.py`)."""
 
 
 def top_process(root: int) -> int:

@@ -427,6 +427,9 @@ class TreeRoutes:
 
     prepare = fence = switch = complete = cancel = __init__
 
+    def read_former(self) -> dict[str, str]:
+        return {}
+
 
 # -- leases ---------------------------------------------------------------------------------------
 

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from cw_snapshot.coordinator.node.phases.migration.participant import MigrationParticipant, PhaseHandlers
 from cw_snapshot.coordinator.node.phases.participant import OperationContext
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.deadlines import DeadlineInputs
+from cw_snapshot.coordinator.protocol.messages.migration import STAYING_PLAN, StayingPlanResult
 from cw_snapshot.coordinator.protocol.node_requests import NodeMigrationRequest
 from cw_snapshot.snapshot.kernel import tree as trees
 from cw_snapshot.snapshot.migration.paused_peer import PausedPeer
 from cw_snapshot.snapshot.network.routes import TreeRoutes
 from cw_snapshot.snapshot.network.tcp.in_transit import InTransitEnd
+from cw_snapshot.snapshot.network.translation import former_changes
 from cw_snapshot.snapshot.network.translation.route_records import top_process
 
 
@@ -26,19 +30,25 @@ class StayingParticipant(MigrationParticipant):
             DeadlineInputs(len(tree.members), 0), context.settings.pause_limit, stop=False
         )
         self._tree = PausedPeer(tree, name=context.name, limits=limits, guard_log=context.guard_log)
+        self._own_routes = TreeRoutes(request.job, request.tree, top_process(self._record.root_pid))
+        self._former: Mapping[str, str] = {}
 
     def _handlers(self) -> PhaseHandlers:
         return {
-            Phase.PLAN: self._plan,
+            **STAYING_PLAN.run_by(self._plan),
             # With GPUs the pause begins before OPEN.
             (Phase.AHEAD if self._request.gpu else Phase.OPEN): self._open,
             Phase.STOP: self._stop,
             Phase.REBUILD: self._fence,
         }
 
-    def _plan(self) -> None:
+    def _plan(self) -> StayingPlanResult:
         if self._request.gpu:
             self._findings += self._nccl.filter_findings([], plan_only=self._request.plan_only)
+        if not self._request.former_digest:
+            return {}
+        self._former = self._own_routes.read_former()
+        return {"lacks_former": former_changes.digest_of(self._former) != self._request.former_digest}
 
     def _stop(self) -> None:
         self._stop_renewing()
@@ -49,10 +59,14 @@ class StayingParticipant(MigrationParticipant):
             return
         self._part = self._tree
         self._tree.open()
-        self._routes = TreeRoutes(self._request.job, self._request.tree, top_process(self._record.root_pid))
+        self._routes = self._own_routes
         self._routes.prepare()
 
     def _fence(self) -> None:
         assert self._routes is not None and self._rerouting is not None
         self._tree.check([InTransitEnd(*one) for one in self._rerouting.get("unheld", ())])
-        self._routes.fence(self._rerouting["routes"])
+        routes = self._rerouting["routes"]
+        # The prepared record gets the whole table, so that the agent can finish if this worker dies.
+        if "former_changes" in routes:
+            routes["former"] = former_changes.applied(self._former, routes.pop("former_changes"))
+        self._routes.fence(routes)

@@ -10,6 +10,7 @@ from cw_snapshot.coordinator.operations.migration.rerouting import Rerouting
 from cw_snapshot.coordinator.operations.placement import OldTree, place
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.snapshot.findings import Severity
+from cw_snapshot.snapshot.network.translation import former_changes
 from tests.support.coordinator.rerouting import JOB, NODES, tcp
 
 
@@ -54,6 +55,15 @@ def test_a_port_means_the_first_tree_that_had_it_even_after_a_restore() -> None:
     old = [OldTree(node, NODES[node], []) for node in job.nodes]
     leads = place(old, ["n5", "n6", "n7"], NODES).after_migrations(job).redirect_table
     assert (leads["tcp 10.0.0.2 80"], leads["tcp 10.0.0.4 80"]) == ("10.0.0.6", "10.0.0.7")
+
+
+def test_a_tree_that_has_the_former_addresses_hears_only_of_their_changes() -> None:
+    former = {f"10.1.0.{n}": "10.0.0.1" for n in range(99)} | {"10.2.0.2": "10.0.0.2", "10.0.0.3": "10.0.0.2"}
+    move = Rerouting(replace(JOB, former_addresses=former), {"n2": "n3"}, NODES)
+    routes = move.routes(0, {1: []}, has_former=True)
+    assert routes["former"] is None
+    assert routes["former_changes"] == {"10.2.0.2": "10.0.0.3", "10.0.0.3": None}
+    assert former_changes.applied(former, routes["former_changes"]) == move.routes(0, {1: []})["former"]
 
 
 def test_each_tree_hears_of_its_own_nodes_connections() -> None:
