@@ -17,7 +17,7 @@ from cw_snapshot.storage.backends.backend import REQUEST_THREADS
 from cw_snapshot.storage.backends.layout import manifest_name
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import ManifestDamagedError, UnsupportedFormatError
-from cw_snapshot.storage.format.commit import Commit, NodeManifest
+from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.format.manifest import ManifestRef
 from cw_snapshot.storage.read.reader import TreeReader, load_metadata
 
@@ -46,17 +46,18 @@ def open_tree(repository: Repository, ref: ManifestRef) -> TreeReader:
     return reader
 
 
+def metadata_of_tree(repository: Repository, ref: ManifestRef) -> Mapping[str, Any]:
+    """Return the validated metadata of one tree. Raises what `open_tree` does."""
+    metadata = load_metadata(repository, ref)
+    _check_metadata(metadata, manifest_name(ref.digest))
+    return metadata
+
+
 def metadata_of_trees(repository: Repository, commit: Commit) -> list[Mapping[str, Any]]:
     """Return the validated metadata of each tree of a snapshot. Raises what `open_tree` does."""
-
-    def read(node: NodeManifest) -> Mapping[str, Any]:
-        metadata = load_metadata(repository, node.ref)
-        _check_metadata(metadata, manifest_name(node.digest))
-        return metadata
-
     pool = ThreadPoolExecutor(REQUEST_THREADS)
     try:
-        return list(pool.map(read, commit.nodes))
+        return list(pool.map(lambda node: metadata_of_tree(repository, node.ref), commit.nodes))
     finally:
         pool.shutdown(cancel_futures=True)
 

@@ -14,7 +14,7 @@ import pytest
 
 from cw_snapshot.lab import agents, namespaces
 from tests.support.engine import COMMAND, eventually
-from tests.support.lab.caches import cache_of, cached_cluster, slow_store
+from tests.support.lab.caches import cache_of, cached_cluster, slow_store, store_away
 from tests.support.lab.cluster import EXCHANGE, Cluster
 from tests.support.lab.faulty import FAULTS, Faulty
 from tests.support.lab.recover import PATIENT, has_tree, places
@@ -112,6 +112,27 @@ def test_a_failed_recovery_is_still_due_when_the_cut_heals(engine, make_lab):
     aside.rename(data)
     cluster.lab.revive("n2")
     assert places(recover(cluster)) == ["n1", "n2"]
+
+
+@pytest.mark.slow
+def test_the_nodes_of_a_large_job_read_the_metadata_for_the_check_of_files(engine, make_lab):
+    cluster = cached_cluster(engine, make_lab, nodes=10)
+    data = engine.folder / "data"
+    data.write_text("one")
+    nodes = ",".join(f"n{number}" for number in range(1, 10))
+    engine.ok("run", "--job-id", "train", "--nodes", nodes, "--", "sh", "-c", f"exec sleep 1000 3<{data}")
+    cluster.take(*PATIENT)
+    cluster.lab.kill("n2")
+    aside = data.rename(engine.folder / "aside")
+    data.write_text("another")
+    with store_away(engine):
+        verbose = {**engine.environment, "CW_SNAPSHOT_LOG_LEVEL": "info"}
+        refused = engine.run("recover", "train", "--json", env=verbose)
+    assert refused.json["code"] == "files-differ"
+    assert "9 of 9 trees need no metadata from us" in refused.err
+    assert has_tree(cluster, "n1")
+    aside.rename(data)
+    assert recover(cluster)["recovered"]
 
 
 def test_a_cluster_file_without_the_dead_witness(engine, make_lab):

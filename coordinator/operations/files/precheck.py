@@ -3,14 +3,28 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 
 from cw_snapshot.coordinator.cluster.agents import Cluster, ask_each
+from cw_snapshot.coordinator.config.open_repository import repository_url
+from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.dataplane.cache.repository import CachedRepository
 from cw_snapshot.coordinator.dataplane.manifests import metadata_of_trees
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.messages.restore import CHECK_FILES, FileCheckQuestion
+from cw_snapshot.coordinator.protocol.messages.restore import (
+    CHECK_FILES,
+    CHECK_STORED_FILES,
+    FileCheckAnswer,
+    FileCheckQuestion,
+    FileCheckTerms,
+    StoredFilesAnswer,
+    StoredFilesQuestion,
+    with_metadata,
+)
 from cw_snapshot.coordinator.protocol.messages.summary import records_of, summary_of
+from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, QuestionT, Topic
 from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
@@ -18,8 +32,8 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 
 _log = logging.getLogger(__name__)
-_NOT_NEEDED = ("sockets", "tuning", "processes")
-"""The largest parts of a tree's metadata."""
+_MOST_READ_HERE = 8
+"""With more trees, each node reads its tree's metadata itself, which costs it the start of a process."""
 
 
 def refused_files(
@@ -28,8 +42,7 @@ def refused_files(
     cluster: Cluster,
     places: Sequence[tuple[str, int]],
     choices: Sequence[FilePolicy],
-    *,
-    trust: bool,
+    settings: Settings,
 ) -> list[str]:
     """Return a line for each file at which a restore would be refused.
 
@@ -39,30 +52,37 @@ def refused_files(
     :param places: the node of each tree, and the pid of a waiting container's standby, or 0.
     :param choices: the values of `--files` that the restore may have.
     """
-    trees = []
-    with dropping(CwError):  # the restore passes over a damaged snapshot
-        trees = metadata_of_trees(repository, commit)
     records = [record or {} for record in records_of(summary_of(commit))]
-    questions = {
-        tree: FileCheckQuestion(
+    terms = {
+        tree: FileCheckTerms(
             job=commit.job,
             tree=tree,
-            metadata={key: value for key, value in metadata.items() if key not in _NOT_NEEDED},
             user=records[tree].get("user", ""),
             log=records[tree].get("log", ""),
-            uid=metadata["processes"][0].get("uid", 0),
             files=[choice.for_open_files.value for choice in choices],
-            trust=trust,
+            trust=settings.trust,
             standby=places[tree][1],
         )
-        for tree, metadata in enumerate(trees[: min(len(places), len(records))])
-        if metadata.get("files")
+        for tree in range(min(len(places), len(records), len(commit.nodes)))
     }
-    if not questions:
-        return []
-    with cluster.connect([node for node, _ in places]) as clients:
-        asked = {tree: (clients[places[tree][0]], question) for tree, question in questions.items()}
-        answers = ask_each(CHECK_FILES, asked, deadlines.GIVE_UP, only_reads=True)
+
+    def ask(
+        topic: Topic[QuestionT, AnswerT], questions: Mapping[int, QuestionT]
+    ) -> dict[int, AnswerT | CwError]:
+        if not questions:
+            return {}
+        with cluster.connect([places[tree][0] for tree in questions]) as clients:
+            asked = {tree: (clients[places[tree][0]], question) for tree, question in questions.items()}
+            return ask_each(topic, asked, deadlines.GIVE_UP, only_reads=True)
+
+    answers: dict[int, FileCheckAnswer | CwError] = {}
+    if len(terms) > _MOST_READ_HERE:
+        questions = {tree: _stored_question(own, commit, repository, settings) for tree, own in terms.items()}
+        by_nodes = ask(CHECK_STORED_FILES, questions)
+        answers |= by_nodes
+        terms = {tree: terms[tree] for tree, answer in by_nodes.items() if _needs_metadata(answer)}
+        _log.info("%d of %d trees need no metadata from us", len(by_nodes) - len(terms), len(by_nodes))
+    answers |= ask(CHECK_FILES, _whole_questions(terms, commit, repository))
     lines = []
     unchecked = []
     for tree, answer in answers.items():
@@ -73,3 +93,40 @@ def refused_files(
     for why in merge_lines(unchecked):
         _log.info("files are not checked before the restore: %s", why)
     return lines
+
+
+def _stored_question(
+    terms: FileCheckTerms, commit: Commit, repository: Repository, settings: Settings
+) -> StoredFilesQuestion:
+    ref = commit.nodes[terms["tree"]].ref
+    caches = None
+    if isinstance(repository, CachedRepository):
+        # The rest of its group has only pages for it.
+        alone = replace(ref, peers=())
+        caches = repository.cache_locations(commit.snapshot, alone, knows_shares=True).to_json()
+    return {
+        **terms,
+        "url": repository_url(settings),
+        "key": (repository.config.master or b"").hex(),
+        "caches": caches,
+        "manifest": ref.digest,
+        "size": ref.size,
+        "metadata_object": ref.metadata,
+        "seconds": deadlines.GIVE_UP.total_seconds() / 2,  # the rest is for the check
+    }
+
+
+def _needs_metadata(answer: StoredFilesAnswer | CwError) -> bool:
+    if isinstance(answer, CwError):
+        return answer.code == "unknown-topic"
+    return answer.get("needs_metadata", False)
+
+
+def _whole_questions(
+    terms: Mapping[int, FileCheckTerms], commit: Commit, repository: Repository
+) -> dict[int, FileCheckQuestion]:
+    wanted = replace(commit, nodes=tuple(commit.nodes[tree] for tree in terms))
+    with dropping(CwError):  # the restore passes over a damaged snapshot
+        trees = zip(terms, metadata_of_trees(repository, wanted), strict=True)
+        return {tree: with_metadata(terms[tree], own) for tree, own in trees if own.get("files")}
+    return {}

@@ -4,7 +4,7 @@ restore.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, NotRequired, TypedDict, final
 
 from cw_snapshot.coordinator.protocol.barrier import Phase
@@ -134,14 +134,10 @@ class RestoredTree(TypedDict, total=False):
     init: int
 
 
-class FileCheckQuestion(TreeQuestion):
-    """Asks whether a tree of a snapshot fits a node's files."""
+class FileCheckTerms(TreeQuestion):
+    """How a tree would be restored."""
 
-    metadata: dict[str, Any]
-    """The tree's, without its processes and sockets."""
     user: str
-    uid: int
-    """Of the root process; for a node that does not know `user`."""
     log: str
     files: list[str]
     """Values of `--files`. It is enough that one fits."""
@@ -150,10 +146,47 @@ class FileCheckQuestion(TreeQuestion):
     """For a container, the pid of the standby that will get the tree; 0 if the tree stays where it runs."""
 
 
+class FileCheckQuestion(FileCheckTerms):
+    """Asks whether a tree of a snapshot fits a node's files."""
+
+    metadata: dict[str, Any]
+    """The tree's, without its processes and sockets."""
+    uid: int
+    """Of the root process; for a node that does not know `user`."""
+
+
+def with_metadata(terms: FileCheckTerms, metadata: Mapping[str, Any]) -> FileCheckQuestion:
+    """Return the question about a tree, without the largest parts of its metadata."""
+    needed = {key: value for key, value in metadata.items() if key not in ("sockets", "tuning", "processes")}
+    return {**terms, "metadata": needed, "uid": metadata["processes"][0].get("uid", 0)}
+
+
 class FileCheckAnswer(TypedDict):
     refused: list[str]
 
 
+class StoredFilesQuestion(FileCheckTerms):
+    """The same question, for which the node reads the tree's metadata itself."""
+
+    url: str
+    key: str
+    """The repository's master key in hexadecimal; empty if it is not encrypted."""
+    caches: dict[str, Any] | None
+    """`CacheLocations` as JSON."""
+    manifest: str
+    """With the next two fields, the tree's `ManifestRef`."""
+    size: int
+    metadata_object: str | None
+    seconds: float
+    """The time limit for reading."""
+
+
+class StoredFilesAnswer(FileCheckAnswer):
+    needs_metadata: NotRequired[bool]
+    """The node could not read it, and has checked nothing."""
+
+
+CHECK_STORED_FILES = Topic[StoredFilesQuestion, StoredFilesAnswer]("check-stored-files")
 CHECK_FILES = Topic[FileCheckQuestion, FileCheckAnswer]("check-files")
 PLAN = PhaseKey[RestorePlanResult](Phase.PLAN)
 PAGES = PhaseKey[RestorePagesResult](Phase.PAGES)

@@ -174,7 +174,7 @@ class RecoverCommand(Party):
         self, places: Sequence[tuple[str, int]], choices: Sequence[FilePolicy], commit: Commit
     ) -> list[str]:
         repository = self.offered.repository
-        return refused_files(commit, repository, self.cluster, places, choices, trust=self.settings.trust)
+        return refused_files(commit, repository, self.cluster, places, choices, self.settings)
 
     def check_files(self, refused: Callable[[Commit], list[str]]) -> None:
         """Pass over the newest snapshots while the files refuse them.
