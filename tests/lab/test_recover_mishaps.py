@@ -118,7 +118,7 @@ def test_a_failed_recovery_is_still_due_when_the_cut_heals(engine, make_lab):
 def test_the_nodes_of_a_large_job_read_the_metadata_for_the_check_of_files(engine, make_lab):
     cluster = cached_cluster(engine, make_lab, nodes=10)
     data = engine.folder / "data"
-    data.write_text("one")
+    data.write_bytes(bytes(2 << 20))  # a restore would put a small file back
     nodes = ",".join(f"n{number}" for number in range(1, 10))
     engine.ok("run", "--job-id", "train", "--nodes", nodes, "--", "sh", "-c", f"exec sleep 1000 3<{data}")
     cluster.take(*PATIENT)
