@@ -90,6 +90,9 @@ class HollowRoutes:
     def __init__(self, _job: str, _tree: int, top: int) -> None:
         self._top = top
 
+    def read_former(self) -> Mapping[str, str]:
+        return {}
+
     def switch(self, changes: Mapping[str, Any]) -> None:
         tree = find(self._top)
         tree.state = tree.state.after(changes["moves"])
