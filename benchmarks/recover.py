@@ -65,6 +65,8 @@ def main() -> int:
                 "--times",
             ]
             e.job("ddp", [sys.executable, "-u", TRAIN, *words], "--nodes", "n1,n2", "--nproc-per-node", "1")
+            # Discarded: ours alone would pay for memory that a virtual machine has never touched.
+            after_a_death(e, lab, by_hand=False)
             for _ in range(1 if options.quick else 3):
                 report.samples.append(after_a_death(e, lab, by_hand=False))
                 peer.append(after_a_death(e, lab, by_hand=True)["first_step"])

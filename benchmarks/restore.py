@@ -1,7 +1,8 @@
 """From the command to the job's first step, out of the repository, against plain criu out of a
 tmpfs; and the time for pages, against their limit: decoding them and filling as many new pages, alone.
 
-The command restores the job itself, as on one machine, or through the agent of a lab's only node."""
+The command restores the job itself, as on one machine, or through the agent of a lab's only node.
+CPU time is that of the command, the agent, criu, the job and all that they start."""
 
 from __future__ import annotations
 
@@ -18,6 +19,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
+from benchmarks.cpu_account import CpuAccount, cpu_account
 from benchmarks.new_memory import fill, new_memory
 from benchmarks.pause import engine
 from benchmarks.report import Report, Row, against, at_most, options_of
@@ -42,10 +44,11 @@ class Job:
     goal: float | None = None
     agent_goal: float | None = None
     """The goal through an agent. A job without one is not measured that way."""
+    agent_cpu_goal: float | None = None
 
 
 JOBS = (
-    Job("large", 2, 4096, 1.0, 1.15),
+    Job("large", 2, 4096, 1.0, 1.15, 1.4),
     Job("1rank", 1, 4096),
     Job("small", 2, 512, agent_goal=1.7),
 )
@@ -95,6 +98,11 @@ def first_step(out: Path, work: Callable[[], object]) -> float:
     return seconds
 
 
+def children_cpu_seconds() -> float:
+    times = os.times()
+    return times.children_user + times.children_system
+
+
 @contextmanager
 def one_node() -> Iterator[Lab]:
     name = f"bench-{os.getpid()}"
@@ -104,10 +112,12 @@ def one_node() -> Iterator[Lab]:
         labs.down(name)
 
 
-def measure(e: Engine, rounds: int, job: Job, lab: Lab | None) -> list[Sample]:
+def measure(e: Engine, rounds: int, job: Job, lab: Lab | None, account: CpuAccount) -> list[Sample]:
     """Seconds of ours and of the peer, for each round.
 
     Both restore the same snapshot, the peer as it was exported, so the same rest of a step is before both.
+    A further round comes first and is discarded: in it ours alone would pay for memory that a virtual machine
+    has never touched.
 
     :param lab: restore through the agent of its node. The peer runs there too, for the job's addresses.
     """
@@ -131,34 +141,48 @@ def measure(e: Engine, rounds: int, job: Job, lab: Lab | None) -> list[Sample]:
 
     def ours(sample: Sample) -> None:
         begin = time.monotonic()
+        cpu_before = children_cpu_seconds()
         phases = e.restore("latest:ddp", "--threads", str(THREADS), *where)["phase_durations"]
         sample |= {"command": time.monotonic() - begin, "phases": phases}
+        sample["command_cpu"] = children_cpu_seconds() - cpu_before
         sample["pages"] = phases["fetch"] + phases["pages"]
         sample["rest"] = sample["command"] - sample["pages"]
 
-    samples: list[Sample] = [{"job": job.name, "agent": bool(lab)} for _ in range(rounds)]
+    def clock_and_cpu(work: Callable[[], object]) -> tuple[float, float]:
+        account.wait_until_idle()
+        before = account.seconds()
+        return first_step(out, work), account.seconds() - before
+
+    peer = partial(e.other_process, [*enter, script], env=environment)
+    samples: list[Sample] = [{"job": job.name, "agent": bool(lab)} for _ in range(1 + rounds)]
     for sample in samples:
-        sample["first_step"] = first_step(out, partial(ours, sample))
+        sample["first_step"], sample["cpu"] = clock_and_cpu(partial(ours, sample))
         stop()
         sample |= limit(Repository.open(e.repository))
-        sample["peer"] = first_step(out, lambda: e.other_process([*enter, script], env=environment))
+        sample["peer"], sample["peer_cpu"] = clock_and_cpu(peer)
         e.end_others()
-    return samples
+    return samples[1:]
 
 
 def rows_of(job: Job, samples: list[Sample]) -> list[Row]:
     of = {key: [sample[key] for sample in samples] for key in samples[0]}
     end = "" if job is JOBS[0] else f"_{job.name}"
     phases = ", ".join(f"{name} {median(p[name] for p in of['phases']):.2f}" for name in of["phases"][0])
+    cpu_row = partial(against, ours=of["cpu"], theirs=of["peer_cpu"], unit="CPU s", peer=PEER)
     if samples[0]["agent"]:
         name = f"agent_restore_to_first_step{end}"
         row = against(name, of["first_step"], of["peer"], unit="s", peer=PEER, most=job.agent_goal)
-        return [replace(row, notes=f"command {median(of['command']):.2f}: {phases}")]
+        cpu = cpu_row(f"agent_restore_cpu{end}", most=job.agent_cpu_goal)
+        return [
+            replace(row, notes=f"command {median(of['command']):.2f}: {phases}"),
+            replace(cpu, notes=f"command {median(of['command_cpu']):.2f}"),
+        ]
     both = round(PAGES_GOAL * median(of["limit"]) + REST_SECONDS, 2)
     return [
         against(
             f"restore_to_first_step{end}", of["first_step"], of["peer"], unit="s", peer=PEER, most=job.goal
         ),
+        cpu_row(f"restore_cpu{end}"),
         against(f"pages{end}", of["pages"], of["limit"], unit="s", peer=LIMIT, most=PAGES_GOAL),
         against(f"limit_of_pages{end}", of["limit"], of["peer"], unit="s", peer=PEER),
         at_most(f"all_but_pages{end}", median(of["rest"]), unit="s", most=REST_SECONDS),
@@ -170,7 +194,7 @@ def main() -> int:
     names = [job.name for job in JOBS]
     parser = options_of(__doc__ or "")
     parser.add_argument("--job", action="append", choices=names, help="only this job; may be repeated")
-    parser.add_argument("--rounds", type=int, help="restores of each job (3)")
+    parser.add_argument("--rounds", type=int, help="restores of each job, after one that is discarded (3)")
     parser.add_argument("--only", choices=WAYS, help="only restores by the command itself, or by an agent")
     options = parser.parse_args()
     rounds = options.rounds or (1 if options.quick else 3)
@@ -179,8 +203,9 @@ def main() -> int:
         for way in [options.only] if options.only else WAYS:
             if way == "agent" and job.agent_goal is None:
                 continue
-            with engine() as e, one_node() if way == "agent" else nullcontext() as lab:
-                samples = measure(e, rounds, job, lab)
+            node = one_node() if way == "agent" else nullcontext()
+            with cpu_account() as account, engine() as e, node as lab:
+                samples = measure(e, rounds, job, lab, account)
             report.samples += samples
             report.rows += rows_of(job, samples)
     return report.finish(options.json)
