@@ -12,9 +12,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import Enum
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
-from cw_snapshot._system.destinations import Destination, RunArray
+if TYPE_CHECKING:
+    from cw_snapshot._system.destinations import Destination, RunArray
 
 
 class PageSource(Protocol):

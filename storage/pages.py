@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-
-import numpy as np
-from numpy.typing import NDArray
+from typing import TYPE_CHECKING
 
 from cw_snapshot.errors import InternalError
+
+if TYPE_CHECKING:
+    import numpy as np
+    from numpy.typing import NDArray
 
 PAGE_SIZE = 4096
 """Size of a page in bytes. Every address and every length of a chunk or a range of pages is a
@@ -29,6 +31,9 @@ def page_buffer(nbytes: int) -> NDArray[np.uint8]:
     Large arrays otherwise begin 16 bytes into a page, and there the kernel's copies of whole pages take three
     times as long (measured on AMD EPYC, Zen 3).
     """
+    # Late: commands that touch no pages import this module too.
+    import numpy as np
+
     room = np.empty(nbytes + PAGE_SIZE, np.uint8)
     begin = -room.ctypes.data % PAGE_SIZE
     return room[begin : begin + nbytes]

@@ -21,7 +21,8 @@ from cw_snapshot.storage.format.index import ChunkIndex, IndexedPack, encode_ind
 from cw_snapshot.storage.format.manifest import EXTENT
 from cw_snapshot.storage.format.packs import ENTRY, ENTRY_SIZE, HEADER_SIZE, TRAILER_SIZE
 from cw_snapshot.storage.pages import PAGE_SIZE, Bytes
-from cw_snapshot.storage.read.reader import TreeReader, load_metadata
+from cw_snapshot.storage.read.metadata import load_metadata
+from cw_snapshot.storage.read.reader import TreeReader
 from cw_snapshot.storage.write.batches import StoredStream
 from cw_snapshot.storage.write.broker import LocalBroker
 from cw_snapshot.storage.write.known_chunks import KnownChunks, TreeHistory, previous_commit, tree_of

@@ -7,8 +7,9 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
+from typing import TYPE_CHECKING
 
-from cw_snapshot.coordinator.cluster import leases, mirrors, start_checks
+from cw_snapshot.coordinator.cluster import leases, mirrors
 from cw_snapshot.coordinator.cluster.agents import (
     CALL_TIMEOUT,
     AgentClient,
@@ -31,8 +32,6 @@ from cw_snapshot.coordinator.host.slurm_allocation import allocation_end, with_a
 from cw_snapshot.coordinator.host.trusted_paths import warn_once
 from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.node.jobs.secret_variables import with_net_key, without_store_keys
-from cw_snapshot.coordinator.node.jobs.start import StartRequest, is_torchrun, job_environment
-from cw_snapshot.coordinator.node.same_step.injection import zone_variables
 from cw_snapshot.coordinator.protocol.messages.mirror import with_mirror
 from cw_snapshot.coordinator.protocol.port_probe import ProbeResult
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
@@ -50,6 +49,9 @@ from cw_snapshot.snapshot.files.later.mentions import path_variables
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES
 from cw_snapshot.snapshot.process.attributes import inherited
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.node.jobs.start import StartRequest
 
 _INTERFACE_VARIABLES = ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME", "TP_SOCKET_IFNAME")
 """The environment variables by which gloo, NCCL and TensorPipe select a network interface."""
@@ -450,6 +452,11 @@ def start(
         does not begin with `mgmt`.
     :param settings: they name the cluster's store, which has the witnesses of new leases.
     """
+    # Late, so that a restore's command starts sooner.
+    from cw_snapshot.coordinator.cluster import start_checks
+    from cw_snapshot.coordinator.node.jobs.start import is_torchrun
+    from cw_snapshot.coordinator.node.same_step.injection import zone_variables
+
     if len(set(nodes)) != len(nodes):
         raise UsageError(what="a node is named twice in --nodes")
     environment = with_net_key(without_store_keys(environment, request.pass_env))
@@ -577,6 +584,8 @@ def _start_request(
     interface: str,
     environment: Mapping[str, str],
 ) -> wire.StartRequest:
+    from cw_snapshot.coordinator.node.jobs.start import job_environment
+
     job = job_environment(
         environment, nnodes=len(record.nodes), node_rank=rank, address=master, port=_DEFAULT_PORT
     )

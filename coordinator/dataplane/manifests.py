@@ -4,22 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from cw_snapshot.snapshot.files.container.changes_format import streams_of
-from cw_snapshot.snapshot.files.container.standby_libraries import stored_builds
-from cw_snapshot.snapshot.files.libraries.take import copies_of
 from cw_snapshot.snapshot.files.take.required_paths import closed_files_of
-from cw_snapshot.snapshot.gpu.arenas import stream_name
-from cw_snapshot.snapshot.images.metadata.describe import CONTAINER_SCHEMA, SCHEMA
-from cw_snapshot.snapshot.images.metadata.schema import find_problem
+from cw_snapshot.snapshot.images.metadata.schema import CONTAINER_SCHEMA, SCHEMA, find_problem
 from cw_snapshot.storage.backends.backend import REQUEST_THREADS
 from cw_snapshot.storage.backends.layout import manifest_name
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import ManifestDamagedError, UnsupportedFormatError
 from cw_snapshot.storage.format.commit import Commit
 from cw_snapshot.storage.format.manifest import ManifestRef
-from cw_snapshot.storage.read.reader import TreeReader, load_metadata
+from cw_snapshot.storage.read.metadata import load_metadata
+
+if TYPE_CHECKING:
+    from cw_snapshot.storage.read.reader import TreeReader
 
 
 def open_tree(repository: Repository, ref: ManifestRef) -> TreeReader:
@@ -28,6 +26,13 @@ def open_tree(repository: Repository, ref: ManifestRef) -> TreeReader:
     :raises UnsupportedFormatError: a newer version of cw-snapshot wrote the tree.
     :raises IntegrityError: the manifest can't be trusted.
     """
+    # Late: a coordinator reads only metadata, and starts sooner without these and numpy.
+    from cw_snapshot.snapshot.files.container.changes_format import streams_of
+    from cw_snapshot.snapshot.files.container.standby_libraries import stored_builds
+    from cw_snapshot.snapshot.files.libraries.take import copies_of
+    from cw_snapshot.snapshot.gpu.arenas import stream_name
+    from cw_snapshot.storage.read.reader import TreeReader
+
     reader, name = TreeReader(repository, ref), manifest_name(ref.digest)
     _check_metadata(reader.metadata, name)
     files = {name for name, stream in reader.streams.items() if stream.size is not None}

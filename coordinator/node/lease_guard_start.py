@@ -23,7 +23,6 @@ from cw_snapshot.errors.handling import Blame
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access import trusted_paths
 from cw_snapshot.snapshot.network.translation import old_addresses
-from cw_snapshot.snapshot.runtimes import lookup
 
 FIRST_GRANT_TIMEOUT = timedelta(seconds=8)
 """How long a new lease guard waits for a majority of witnesses to grant its lease."""
@@ -63,6 +62,9 @@ class LeaseGuardProcess:
     """
 
     def __init__(self, lease: LeaseJson, node: str, store: JobStore, tree: int, init: int, log: Path) -> None:
+        # Late, so that a restore's command starts sooner.
+        from cw_snapshot.snapshot.runtimes import lookup
+
         self._job, self._tree = lease["job"], tree
         if (traced := lookup.namespace_init(init)) is None:
             raise NotGuardedError(tree=tree, job=self._job, why="the tree has no pid namespace of its own")

@@ -10,7 +10,7 @@ from contextlib import closing, contextmanager
 from dataclasses import asdict, replace
 from datetime import timedelta
 from functools import partial
-from typing import Any, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from cw_snapshot.coordinator.cluster import leases, mirrors
 from cw_snapshot.coordinator.cluster.agents import (
@@ -21,7 +21,6 @@ from cw_snapshot.coordinator.cluster.agents import (
     ask_all,
     ask_each,
 )
-from cw_snapshot.coordinator.cluster.caches.replication import Replication
 from cw_snapshot.coordinator.cluster.connections.kept import KeptConnections
 from cw_snapshot.coordinator.cluster.fencing import trees_of_copy
 from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
@@ -31,7 +30,6 @@ from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_w
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.dataplane.cache.repository import CachedRepository
 from cw_snapshot.coordinator.dataplane.outlines import outlines_of_trees, whole_outlines
-from cw_snapshot.coordinator.diagnostics.cluster_checks import repository_findings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError
@@ -88,9 +86,11 @@ from cw_snapshot.snapshot.findings import TCP_OUTSIDE, Finding
 from cw_snapshot.snapshot.network.tcp import resets
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
-from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.interfaces import ChunkBroker
-from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.refusing_broker import RefusingBroker
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.cluster.caches.replication import Replication
 
 
 class ClusterExecutor(Executor):
@@ -206,7 +206,7 @@ class ClusterExecutor(Executor):
         """Open a gRPC stream for each participant, send it its request, and return the transport that holds
         the streams. Unlike in :meth:`open_transport`, the caller chooses the participants' names.
         """
-        job, broker = node_requests[0].job, broker or LocalBroker(ChunkIndex(()))
+        job, broker = node_requests[0].job, broker or RefusingBroker()
         self.connect(job, nodes)
         common = wire.Begin(
             epoch=self._next_epoch(job),
@@ -310,6 +310,8 @@ class ClusterExecutor(Executor):
         assert self.op is not None
         if not any(facts.cache for facts in self.connect(self.op.job, self.nodes).values()):
             return None
+        from cw_snapshot.coordinator.cluster.caches.replication import Replication  # imports numpy
+
         kept = self._held.enter_context(closing(KeptConnections()))
         return Replication(kept.serving(self.cluster), self.settings, self.op, self.nodes, repository)
 
@@ -337,6 +339,9 @@ class ClusterExecutor(Executor):
         return last_durable_seconds(self.settings.state_dir, request.job)
 
     def repository_findings(self) -> Mapping[str, Finding]:
+        # Late, so that a restore's command starts sooner.
+        from cw_snapshot.coordinator.diagnostics.cluster_checks import repository_findings
+
         url = self.settings.repository
         return (repository_findings(self._clients, url) if url else None) or {}
 

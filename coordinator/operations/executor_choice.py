@@ -9,13 +9,9 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.operations.executor import Executor
-from cw_snapshot.coordinator.operations.local_executor import LocalExecutor
 from cw_snapshot.coordinator.operations.requests import TakeRequest
 from cw_snapshot.coordinator.records.jobs.cluster import JobRecords
 from cw_snapshot.errors import CwError
-from cw_snapshot.snapshot.gpu.cuda import CudaBackend
-from cw_snapshot.snapshot.kernel import tree
-from cw_snapshot.snapshot.kernel.process_info import gather
 
 
 def executor_on(nodes: Sequence[str] | None, store: JobRecords, settings: Settings) -> Executor:
@@ -23,6 +19,8 @@ def executor_on(nodes: Sequence[str] | None, store: JobRecords, settings: Settin
     if `nodes` is None.
     """
     if nodes is None:
+        from cw_snapshot.coordinator.operations.local_executor import LocalExecutor  # imports numpy
+
         return LocalExecutor(store, settings)
     from cw_snapshot.coordinator.operations.cluster_executor import ClusterExecutor  # gRPC is slow to import
 
@@ -47,6 +45,11 @@ def with_gpus_of_job(request: TakeRequest, store: JobRecords) -> TakeRequest:
 
 
 def _uses_gpus(job: str, pid: int, store: JobRecords) -> bool:
+    # Late, so that a restore's command starts sooner.
+    from cw_snapshot.snapshot.gpu.cuda import CudaBackend
+    from cw_snapshot.snapshot.kernel import tree
+    from cw_snapshot.snapshot.kernel.process_info import gather
+
     with dropping(CwError):  # the take names what is wrong with the job
         if pid:  # init is no job, and is refused as that whatever runs below it
             return pid > 1 and bool(CudaBackend.find(gather(tree.find(pid))))

@@ -32,8 +32,7 @@ from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.catalog.kinds import EntryKind, require_kind
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
-from cw_snapshot.storage.format.index import ChunkIndex
-from cw_snapshot.storage.write.broker import LocalBroker
+from cw_snapshot.storage.write.refusing_broker import RefusingBroker
 
 
 class OriginalRunsError(CwError):
@@ -194,7 +193,7 @@ def _run_phases(
             defer_signals()  # once the job runs, no signal kills it again
 
     transport = executor.open_transport(
-        placed.nodes, node_requests, repository, LocalBroker(ChunkIndex(())), gpu=placed.gpu
+        placed.nodes, node_requests, repository, RefusingBroker(), gpu=placed.gpu
     )
     barrier = Barrier(transport.epoch, participant_names(placed.nodes), node_requests[0].phases)
     driver = PhaseDriver(barrier, transport, deadlines.restore_phases(gpu=placed.gpu), executor.bytes_done)

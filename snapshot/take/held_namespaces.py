@@ -15,7 +15,7 @@ from cw_snapshot.snapshot.containers import stdio as container_stdio
 from cw_snapshot.snapshot.containers.mount_checks import MountNamespace, untrusted_namespace_finding
 from cw_snapshot.snapshot.containers.namespaces import Namespace, UserNamespace
 from cw_snapshot.snapshot.criu.binary import Criu, rpc
-from cw_snapshot.snapshot.images.metadata.describe import CONTAINER_SCHEMA
+from cw_snapshot.snapshot.images.metadata.schema import CONTAINER_SCHEMA
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.native import outside_library, tool

@@ -271,7 +271,7 @@ class DirectoryBackend(Backend):
             if not 0 <= offset <= end <= size:
                 raise ObjectTooShortError(name=name, store=self.location, end=max(offset, end))
             try:
-                return _read(descriptor, offset, page_buffer(end - offset).data if buffer is None else buffer)
+                return _read(descriptor, offset, _new_buffer(end - offset) if buffer is None else buffer)
             except OSError as error:
                 if error.errno != errno.EIO:
                     raise
@@ -517,6 +517,11 @@ def _status(path: Path) -> os.stat_result | None:
         return path.lstat()
     except FileNotFoundError:
         return None
+
+
+def _new_buffer(size: int) -> memoryview:
+    """Allocate memory for a read. For a small one, alignment saves less than the import of numpy costs."""
+    return page_buffer(size).data if size >= 1 << 20 else memoryview(bytearray(size))
 
 
 def _read(descriptor: int, offset: int, data: memoryview) -> Bytes:

@@ -1,4 +1,8 @@
-"""A repository's packs and index objects: listing and reading them, and writing and loading the index."""
+"""A repository's packs and index objects: listing and reading them, and writing and loading the index.
+
+Their formats are imported on first use. They need numpy, and a command that reads only commits starts sooner
+without it.
+"""
 
 from __future__ import annotations
 
@@ -6,7 +10,7 @@ import copy
 import math
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence, Set
 from concurrent.futures import ThreadPoolExecutor
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.backends.backend import REQUEST_THREADS, Backend, StoredObject
@@ -22,15 +26,9 @@ from cw_snapshot.storage.errors import (
     UnsupportedFormatError,
 )
 from cw_snapshot.storage.format.config import RepositoryConfig
-from cw_snapshot.storage.format.index import (
-    MAX_INDEX_SIZE,
-    ChunkIndex,
-    IndexedPack,
-    decode_index,
-    encode_fence,
-    encode_index,
-)
-from cw_snapshot.storage.format.packs import read_footer
+
+if TYPE_CHECKING:
+    from cw_snapshot.storage.format.index import ChunkIndex, IndexedPack
 
 _LISTING_TRIES = 8
 INDEX_BATCH = 8 << 20
@@ -82,6 +80,8 @@ class PackCatalog:
 
         :param unique: as for `encode_index`.
         """
+        from cw_snapshot.storage.format.index import encode_index
+
         by_folder: dict[str, list[IndexedPack]] = {}
         for pack in packs:
             folder = layout.folder_of_pack(pack.digest) if self.config.large else ""
@@ -97,6 +97,8 @@ class PackCatalog:
         """Store the index object that keeps older releases from pruning a large repository. Their prune may
         keep a chunk's only copy in a folder that its tree does not name, where ours would delete the copy.
         """
+        from cw_snapshot.storage.format.index import encode_fence
+
         data = encode_fence(self.cipher, upgraded=self.config.upgraded)
         self.backend.put(layout.index_name(layout.content_digest(data)), data)
 
@@ -115,6 +117,8 @@ class PackCatalog:
 
     def read_pack_list(self, name: str) -> list[IndexedPack]:
         """Read and verify an object in the format of an index: an index, a tree's locations, or a hint."""
+        from cw_snapshot.storage.format.index import MAX_INDEX_SIZE, decode_index
+
         data = layout.read_verified(self.backend, name, limit=MAX_INDEX_SIZE, damaged=IndexDamagedError)
         return decode_index(data, name, self.cipher)
 
@@ -151,6 +155,8 @@ class PackCatalog:
         :param trash: the lists of objects marked for deletion to go by; if None, all are read from the store.
         :raises UnsupportedFormatError: a newer version wrote an index object, and there is no `on_damage`.
         """
+        from cw_snapshot.storage.format.index import ChunkIndex
+
         loaded = boot_clock()
         damage: list[IntegrityError] = []
         packs = self.read_indexes(damage.append)
@@ -253,6 +259,8 @@ class PackCatalog:
 
         :param sizes: the size in bytes of each pack, by digest.
         """
+        from cw_snapshot.storage.format.index import IndexedPack
+        from cw_snapshot.storage.format.packs import read_footer
 
         def read(digest: str) -> IndexedPack | IntegrityError:
             try:

@@ -1,22 +1,25 @@
 """Chunk ids: BLAKE3-256 of a chunk, keyed with the repository's key.
 
 In bulk an id is a row of four 64-bit words, so that millions of them are one array of shape
-(n, 4) that numpy can sort and compare.
+(n, 4) that numpy can sort and compare. numpy is imported on first use, as in `manifest.py`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TYPE_CHECKING, TypeAlias
 
-import numpy as np
 from blake3 import blake3
-from numpy.typing import NDArray
 
 from cw_snapshot.storage.pages import Bytes
 
+if TYPE_CHECKING:
+    import numpy as np
+    from numpy.typing import NDArray
+
 ID_BYTES = 32
 
-Ids = NDArray[np.uint64]
+Ids: TypeAlias = "NDArray[np.uint64]"
 """An array of chunk ids with shape (n, 4). Each row holds one id's bytes in order."""
 
 
@@ -27,6 +30,8 @@ def chunk_id(data: Bytes, key: bytes) -> bytes:
 
 def ids_from_bytes(data: Bytes) -> Ids:
     """View concatenated 32-byte chunk ids as an array with one row for each id, without a copy."""
+    import numpy as np
+
     return np.frombuffer(data, dtype="<u8").reshape(-1, 4)
 
 
@@ -36,11 +41,15 @@ def ids_from_list(ids: Sequence[bytes]) -> Ids:
 
 def id_hex(row: Ids) -> str:
     """Format one chunk id as hexadecimal digits."""
+    import numpy as np
+
     return np.ascontiguousarray(row).tobytes().hex()
 
 
 def unique_ids(ids: Ids) -> tuple[Ids, NDArray[np.int64]]:
     """Return the distinct ids in order of first appearance, and each input row's position among them."""
+    import numpy as np
+
     if not len(ids):
         return ids, np.zeros(0, dtype=np.int64)
     order = np.lexsort(ids.T)

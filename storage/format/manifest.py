@@ -10,6 +10,9 @@ of the extents. An extent is a run of pages that is one chunk, or ZERO.
 A reader refuses a payload of more than 4 MiB + 256 times its frame. So if the payload compresses better than
 256 to 1, the writer uses a window of 1 KiB, with which each block of 1 KiB needs 4 bytes. A manifest of 64
 KiB thus decompresses to 20 MiB at most. A crafted JSON header can take 25 times its size in memory.
+
+numpy is imported only where the tables are used, because a command that reads only metadata starts sooner
+without it.
 """
 
 from __future__ import annotations
@@ -18,11 +21,9 @@ import secrets
 import struct
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
-import numpy as np
 import zstandard
-from numpy.typing import NDArray
 
 from cw_snapshot.storage.backends.layout import is_digest, locations_name, metadata_name
 from cw_snapshot.storage.documents import JsonFields, canonical, parse_object
@@ -32,6 +33,10 @@ from cw_snapshot.storage.format.chunk_ids import ID_BYTES, Ids, ids_from_bytes
 from cw_snapshot.storage.format.chunker import MAX_CHUNK_SIZE
 from cw_snapshot.storage.format.codec import decompress_exact
 from cw_snapshot.storage.pages import ADDRESS_LIMIT, PAGE_SIZE, Bytes
+
+if TYPE_CHECKING:
+    import numpy as np
+    from numpy.typing import NDArray
 
 VERSION = 1
 SCHEMA = "cw-snapshot/manifest/1"
@@ -61,8 +66,8 @@ ZERO = 0xFFFFFFFF
 chunk.
 """
 
-EXTENT = np.dtype([("start", "<u8"), ("pages", "<u4"), ("chunk", "<u4")])
-Extents = NDArray[np.void]
+EXTENT = [("start", "<u8"), ("pages", "<u4"), ("chunk", "<u4")]
+Extents: TypeAlias = "NDArray[np.void]"
 """An array of a manifest's runs of consecutive pages, with dtype `EXTENT`. Each has its first page's address,
 its number of pages, and the position of its chunk in the manifest's list of chunks (`ZERO` for all-zero
 pages).
@@ -72,6 +77,7 @@ _KIND = "manifest"
 _MAGIC = b"CWSNMANI"
 _HEADER = struct.Struct("<8sIIQ")
 _COUNTS = struct.Struct("<QQQ")
+_EXTENT_BYTES = 16
 _MAX_NAME = 1024
 
 
@@ -156,6 +162,8 @@ def join_zero_extents(extents: Extents) -> Extents:
     """Join adjacent runs of all-zero pages, so that the manifest does not depend on where one read of the
     pages ended and the next began.
     """
+    import numpy as np
+
     if len(extents) < 2:
         return extents
     pages = extents["pages"].astype(np.uint64)
@@ -222,16 +230,12 @@ def decode_manifest(data: Bytes, name: str, cipher: RepositoryCipher) -> Manifes
     :raises ManifestDamagedError: it is not a manifest, whatever the bytes.
     :raises ForeignObjectError: it was written for another repository.
     """
+    import numpy as np
+
     try:
-        payload = _decompress(memoryview(cipher.decrypt(data, _KIND)), name)
-        header, chunks, extents = _split(payload)
-        fields = JsonFields(header)
-        schema = fields.text("schema")
-        if schema != SCHEMA:
-            raise UnsupportedFormatError(name=name, found=schema[:80], supported=SCHEMA)
-        owner = fields.text("repository")
-        if owner != cipher.repository_id:
-            raise ForeignObjectError(name=name, found=owner[:80], expected=cipher.repository_id)
+        fields, id_table, extent_table = _open(data, name, cipher)
+        chunks = ids_from_bytes(id_table)
+        extents = np.frombuffer(extent_table, dtype=EXTENT)
         _check_extents(extents, len(chunks))
         streams = _parse_streams(fields.sequence("streams"), extents)
         locations = fields.optional_text("locations")
@@ -240,6 +244,31 @@ def decode_manifest(data: Bytes, name: str, cipher: RepositoryCipher) -> Manifes
         return Manifest(fields.mapping("metadata"), streams, chunks, locations)
     except ValueError as error:
         raise ManifestDamagedError(name=name, what=str(error)) from error
+
+
+def decode_metadata(data: Bytes, name: str, cipher: RepositoryCipher) -> Mapping[str, Any]:
+    """Return the metadata in the manifest object `name`. Raises what `decode_manifest` does, but leaves the
+    streams unchecked.
+    """
+    try:
+        fields, _, _ = _open(data, name, cipher)
+        return fields.mapping("metadata")
+    except ValueError as error:
+        raise ManifestDamagedError(name=name, what=str(error)) from error
+
+
+def _open(data: Bytes, name: str, cipher: RepositoryCipher) -> tuple[JsonFields, memoryview, memoryview]:
+    """Return the JSON header of a manifest of this repository, and the bytes of its ids and extents."""
+    payload = _decompress(memoryview(cipher.decrypt(data, _KIND)), name)
+    header, chunks, extents = _split(payload)
+    fields = JsonFields(header)
+    schema = fields.text("schema")
+    if schema != SCHEMA:
+        raise UnsupportedFormatError(name=name, found=schema[:80], supported=SCHEMA)
+    owner = fields.text("repository")
+    if owner != cipher.repository_id:
+        raise ForeignObjectError(name=name, found=owner[:80], expected=cipher.repository_id)
+    return fields, chunks, extents
 
 
 def _max_payload(packed: int) -> int:
@@ -261,23 +290,25 @@ def _decompress(data: memoryview, name: str) -> bytes:
     return decompress_exact(zstandard.ZstdDecompressor(), data[_HEADER.size :], size)
 
 
-def _split(payload: bytes) -> tuple[dict[str, Any], Ids, Extents]:
+def _split(payload: bytes) -> tuple[dict[str, Any], memoryview, memoryview]:
     header_size, chunk_count, extent_count = _COUNTS.unpack_from(payload)
     ids_at = _COUNTS.size + header_size
     extents_at = ids_at + chunk_count * ID_BYTES
-    if extents_at + extent_count * EXTENT.itemsize != len(payload):
+    if extents_at + extent_count * _EXTENT_BYTES != len(payload):
         raise ValueError("its tables do not fit its size")
     view = memoryview(payload)
     if header_size > MAX_HEADER_SIZE:
         raise ValueError(f"its header has {header_size} bytes; {MAX_HEADER_SIZE} are allowed")
     header = parse_object(bytes(view[_COUNTS.size : ids_at]))
-    return header, ids_from_bytes(view[ids_at:extents_at]), np.frombuffer(view[extents_at:], dtype=EXTENT)
+    return header, view[ids_at:extents_at], view[extents_at:]
 
 
 def _check_extents(extents: Extents, chunk_count: int) -> None:
     """Raise ValueError if one of a manifest's runs of pages (extents) is invalid, or two of them give the
     same chunk different lengths.
     """
+    import numpy as np
+
     start, pages, chunk = extents["start"], extents["pages"].astype(np.uint64), extents["chunk"]
     if (pages == 0).any() or (start % PAGE_SIZE != 0).any():
         raise ValueError("a listed address range is not made of whole pages")

@@ -10,7 +10,6 @@ import os
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -22,7 +21,6 @@ from cw_snapshot.storage.catalog.locations import ChunkSearch
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import (
     ChunkMissingError,
-    IntegrityError,
     ManifestDamagedError,
     StreamMissingError,
 )
@@ -82,20 +80,6 @@ def load_manifest(repository: Repository, ref: ManifestRef) -> Manifest:
     if len(data) != ref.size:
         raise ManifestDamagedError(name=name, what=f"it has {len(data)} bytes instead of {ref.size}")
     return decode_manifest(data, name, repository.cipher)
-
-
-def load_metadata(repository: Repository, ref: ManifestRef) -> Mapping[str, Any]:
-    """Return the metadata of a tree, if possible without reading its manifest, whose size grows with the
-    tree's memory. Raises what `load_manifest` does.
-    """
-    if ref.metadata is not None:
-        name = layout.metadata_name(ref.metadata)
-        with suppress(IntegrityError):
-            data = layout.read_verified(
-                repository.backend, name, limit=MAX_MANIFEST_SIZE, damaged=ManifestDamagedError
-            )
-            return decode_manifest(data, name, repository.cipher).metadata
-    return load_manifest(repository, ref).metadata
 
 
 class TreeReader:

@@ -44,7 +44,7 @@ class BatchBuffer:
         """Its front is for an unfinished chunk from the end of the previous batch."""
         self.pages = self.data[params.maximum :]
         most = unit // PAGE_SIZE + 1
-        self.extents = memoryview(bytearray(most * EXTENT.itemsize))
+        self.extents = memoryview(bytearray(most * np.dtype(EXTENT).itemsize))
         self.entries = memoryview(bytearray(most * ENTRY_SIZE))
 
     def read(self, source: PageSource, runs: Sequence[Run]) -> None:
@@ -74,7 +74,7 @@ class Chunker:
             raise InternalError(what="a batch does not fit into its buffer")
         results = address(buffer.extents), address(buffer.entries), ctypes.byref(chunks)
         found = _cut(self._state, address(buffer.data), table.buffer_info()[0], len(runs), last, *results)
-        extents = bytes(buffer.extents[: found * EXTENT.itemsize])
+        extents = bytes(buffer.extents[: found * np.dtype(EXTENT).itemsize])
         return extents, Frames(buffer.data, buffer.entries[: chunks.value * ENTRY_SIZE])
 
 

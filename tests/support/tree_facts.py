@@ -6,7 +6,7 @@ from dataclasses import asdict
 from typing import Any
 
 from cw_snapshot.snapshot.files.records import FileRecord
-from cw_snapshot.snapshot.images.metadata.describe import SCHEMA
+from cw_snapshot.snapshot.images.metadata.schema import SCHEMA
 
 
 def tree_facts(**others: Any) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from benchmarks.hollow.scenario import COMMAND, RANKS
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.restore.rules import FileAction, FileDecision
 from cw_snapshot.snapshot.findings import Finding
-from cw_snapshot.snapshot.images.metadata.describe import CONTAINER_SCHEMA, SCHEMA
+from cw_snapshot.snapshot.images.metadata.schema import CONTAINER_SCHEMA, SCHEMA
 from cw_snapshot.snapshot.network.socket_peers import TcpConnection
 from cw_snapshot.snapshot.preflight.job import socket_findings
 from cw_snapshot.snapshot.preflight.prediction.predict import TreeSize

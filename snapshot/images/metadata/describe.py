@@ -23,17 +23,13 @@ from cw_snapshot.snapshot.files.proc_sys import cgroup_files, open_files
 from cw_snapshot.snapshot.files.records import FileRecord, directories
 from cw_snapshot.snapshot.files.take.required_paths import TEMPORARY_KEY, RequiredPath
 from cw_snapshot.snapshot.images.metadata import platform_info, privileges
+from cw_snapshot.snapshot.images.metadata.schema import SCHEMA
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.net import queues
 from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
 from cw_snapshot.snapshot.memory.families import ForkFamily
 from cw_snapshot.snapshot.network.socket_peers import streaming_inodes
 
-SCHEMA = "cw-snapshot/tree/1"
-CONTAINER_SCHEMA = "cw-snapshot/tree/2"
-"""The format version in the metadata of a tree that ran in a container. Old releases, which would restore
-such a tree on the host, don't know it and refuse.
-"""
 BEGAN = "CW_JOB_BEGAN"
 """The environment variable in which a restored job's cw-init keeps the time when the job first started, which
 /proc no longer shows.

@@ -18,8 +18,13 @@ from cw_snapshot.snapshot.files.proc_sys.cgroup_files import TOP
 from cw_snapshot.snapshot.files.proc_sys.open_files import KernelFileKind
 from cw_snapshot.snapshot.files.records import FileRecord
 from cw_snapshot.snapshot.files.take.required_paths import PathKind
-from cw_snapshot.snapshot.images.metadata.describe import CONTAINER_SCHEMA, SCHEMA
 from cw_snapshot.snapshot.process.attributes.records import MAX_CPUS, MAX_NUMA_NODES
+
+SCHEMA = "cw-snapshot/tree/1"
+CONTAINER_SCHEMA = "cw-snapshot/tree/2"
+"""The format version in the metadata of a tree that ran in a container. Old releases, which would restore
+such a tree on the host, don't know it and refuse.
+"""
 
 _LARGEST = (1 << 63) - 1
 _NANOSECONDS = 10**9

@@ -16,7 +16,6 @@ from typing import Any
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.kernel.net.tcp_diag import RECEIVING
-from cw_snapshot.snapshot.network import lock
 from cw_snapshot.snapshot.network.addresses import Address, from_words, unmapped
 from cw_snapshot.snapshot.network.tcp import in_transit
 from cw_snapshot.snapshot.network.tcp.in_transit import PortPair
@@ -43,6 +42,9 @@ def reset(folder: Path, connections: Collection[PortPair]) -> Iterator[str]:
 
     :returns: a message for the user about each connection that could not be reset.
     """
+    # Late: a coordinator needs only `external_connections`, and starts sooner without this.
+    from cw_snapshot.snapshot.network import lock
+
     for isk in in_transit.tcp_sockets_in_images(folder) if connections else ():
         local, remote = from_words(isk.src_addr), from_words(isk.dst_addr)
         if not (local and remote and isk.state in RECEIVING and (isk.src_port, isk.dst_port) in connections):

@@ -225,7 +225,8 @@ def restore_command(
     request = RestoreRequest(
         ref, policy, folder, assume_dead, targets, lease=timedelta() if no_lease else None
     )
-    site = executor_on(nodes, store, context.settings)
+    with heavy_imports():  # gRPC for the agents, or numpy without them
+        site = executor_on(nodes, store, context.settings)
     with TerminalProgress() as display:
         report = restore(request, site, repository, display, plan_only=plan)
     for line in start_findings.warnings(report.job, report.start_findings):

@@ -14,7 +14,7 @@ from cw_snapshot.storage.encryption.keys import KeyFile, Passphrase, Secret
 from cw_snapshot.storage.format.commit import Commit, snapshot_time
 from cw_snapshot.storage.maintenance.rebuild_index import rebuild_index
 from cw_snapshot.storage.maintenance.verify import verify_snapshot
-from cw_snapshot.storage.read.reader import load_metadata
+from cw_snapshot.storage.read.metadata import load_metadata
 from tests.support.storage.doubles import MemoryBackend, PageRecorder, pour, random_pages, run_prune, sound
 from tests.support.storage.job_takes import reads_index, store_job, upgraded_and_pruned, watched
 

@@ -13,7 +13,8 @@ from cw_snapshot.storage.catalog.locations import ChunkSearch, object_sizes, rea
 from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.errors import ObjectMissingError
 from cw_snapshot.storage.format.commit import Commit
-from cw_snapshot.storage.read.reader import TreeReader, load_manifest, load_metadata
+from cw_snapshot.storage.read.metadata import load_metadata
+from cw_snapshot.storage.read.reader import TreeReader, load_manifest
 from cw_snapshot.storage.write import writer
 from tests.support.storage.doubles import MemoryBackend, PageRecorder, pages_of, random_pages, run_prune
 from tests.support.storage.job_takes import holds, reads_index, store_job, watched
