@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Callable, Iterator, Sequence
+from itertools import chain
 
 import numpy as np
 import numpy.typing as npt
@@ -39,7 +40,8 @@ class Ranges:
     @classmethod
     def of(cls, runs: Sequence[tuple[int, int]]) -> Ranges:
         """Return the set of addresses that these (start address, size in bytes) ranges cover."""
-        starts, sizes = np.array(runs, np.int64).reshape(-1, 2).T
+        # Flattened, because np.array would first inspect each pair for its shape.
+        starts, sizes = np.fromiter(chain.from_iterable(runs), np.int64).reshape(-1, 2).T
         return cls.between(starts, starts + sizes)
 
     @classmethod

@@ -118,6 +118,11 @@ def select_rows(table: ChunkTable, rows: NDArray[np.int64]) -> ChunkTable:
     return ChunkTable(**{field.name: getattr(table, field.name)[rows] for field in fields(table)})
 
 
+def _data_extents(extents: Extents) -> Extents:
+    """Leave out the runs of zeros. For whole rows, `compress` is several times as fast as indexing."""
+    return extents.compress(extents["chunk"] != ZERO)
+
+
 def find_wrong_length(
     streams: Sequence[Extents], known: NDArray[np.int64], raw: NDArray[np.uint32]
 ) -> int | None:
@@ -130,8 +135,8 @@ def find_wrong_length(
     is_known = np.zeros(len(raw), dtype=np.bool_)
     is_known[known] = True
     for extents in streams:
-        data = extents[extents["chunk"] != ZERO]
-        data = data[is_known[data["chunk"]]]
+        data = _data_extents(extents)
+        data = data.compress(is_known[data["chunk"]])
         wrong = np.flatnonzero(raw[data["chunk"]] != data["pages"].astype(np.uint64) * PAGE_SIZE)
         if len(wrong):
             return int(data["chunk"][wrong[0]])
@@ -180,7 +185,7 @@ def plan_places(streams: Sequence[Extents], table: ChunkTable, chunk_count: int)
     """
     row_of = np.zeros(chunk_count, dtype=np.int64)
     row_of[table.number] = np.arange(len(table))
-    data = [extents[extents["chunk"] != ZERO] for extents in streams]
+    data = [_data_extents(extents) for extents in streams]
     stream = np.repeat(np.arange(len(data)), [len(extents) for extents in data])
     start = np.concatenate([np.zeros(0, np.uint64), *(extents["start"] for extents in data)])
     chunk = np.concatenate([np.zeros(0, np.uint32), *(extents["chunk"] for extents in data)])
@@ -197,4 +202,4 @@ def page_runs(extents: Extents) -> tuple[RunArray, RunArray]:
     runs[:, 0], runs[:, 1] = extents["start"], extents["pages"]
     runs[:, 1] *= PAGE_SIZE
     zero = extents["chunk"] == ZERO
-    return runs[~zero], runs[zero]
+    return runs.compress(~zero, axis=0), runs.compress(zero, axis=0)
