@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any
 
 from cw_snapshot.coordinator.cluster import mirrors
-from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all
+from cw_snapshot.coordinator.cluster.agents import DIRECT_NODES, Cluster, answers_of, ask_all
 from cw_snapshot.coordinator.cluster.jobs import (
     ClusterJobRunsError,
     describe_nodes,
@@ -91,6 +91,19 @@ def running_trees(caller: StandbyClient) -> list[tuple[int, str]]:
     """Return each running tree of the job with its node, in order. Silent nodes are left out."""
     awake = _responding(describe_nodes(caller.job, cluster_of(caller), [caller.node]))
     return sorted((tree, node) for node, facts in awake.items() for tree in facts.running_trees)
+
+
+def can_skip_survey(caller: StandbyClient, cluster: Cluster) -> bool:
+    """Return whether the job is large, and is being restored on this node.
+
+    A survey would find only that. It would burden the relays and the arbiter throughout the restore.
+    """
+    if caller.request.trees <= DIRECT_NODES or not caller.is_busy():
+        return False
+    own = cluster.only([caller.node])
+    return any(
+        facts.restores for facts in _responding(describe_nodes(caller.job, own, [*own.nodes])).values()
+    )
 
 
 def set_up_mirror(caller: StandbyClient, job: ClusterJob) -> None:

@@ -9,10 +9,10 @@ from __future__ import annotations
 import json
 import logging
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Generic, TypeVar, cast
 
-from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.agents import DIRECT_NODES, Cluster
 from cw_snapshot.coordinator.cluster.loss.evidence import marked_off
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
@@ -31,6 +31,13 @@ _ARBITERS = 3
 """How many agents are tried before a standby surveys without a turn."""
 _SummaryT = TypeVar("_SummaryT", bound=Mapping[str, Any])
 _log = logging.getLogger(__name__)
+
+
+def arbiters_among(nodes: Sequence[str]) -> Sequence[str]:
+    """Return nodes that are far apart in the cluster file, since neighbours often fail together."""
+    # In a large cluster, the first nodes are busy in a restore: as witnesses, and as the relay of rank 0.
+    first = math.isqrt(len(nodes)) // 2 if len(nodes) > DIRECT_NODES else 0
+    return nodes[first :: math.ceil(len(nodes) / _ARBITERS) or 1]
 
 
 class SharedSurvey(Generic[_SummaryT]):
@@ -92,10 +99,8 @@ class SharedSurvey(Generic[_SummaryT]):
     def _ask_for_turn(self, cluster: Cluster) -> TurnAnswer | None:
         """Return the answer of the first arbiter that gives one. An agent of an older release gives none."""
         nodes = list(cluster.nodes)
-        # Far apart in the cluster file, since neighbours often fail together.
-        arbiters = nodes[:: math.ceil(len(nodes) / _ARBITERS) or 1]
         # The one that has answered last comes first, so that a dead one delays only one look.
-        for arbiter in sorted(arbiters, key=lambda node: node != self._arbiter):
+        for arbiter in sorted(arbiters_among(nodes), key=lambda node: node != self._arbiter):
             if marked_off(self._caller.settings, [arbiter]):
                 continue
             turn = self._ask(cluster, arbiter, deadlines.survey_turn_seconds(len(nodes)))

@@ -24,7 +24,7 @@ from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError
 from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.standby.client import StandbyClient
-from cw_snapshot.coordinator.standby.peers import cluster_of
+from cw_snapshot.coordinator.standby.peers import can_skip_survey, cluster_of
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError
 from cw_snapshot.coordinator.standby.shared_survey import SharedSurvey
 from cw_snapshot.errors import CwError
@@ -137,6 +137,8 @@ class SpareWatch:
             cluster = cluster_of(self._caller)
         except CwError:  # the file is being replaced, or its store is away
             return self._sight if self._sight is not ObservedJobState.ABSENT else ObservedJobState.SILENT
+        if can_skip_survey(self._caller, cluster):
+            return ObservedJobState.GATHERS
         if self._sight is ObservedJobState.RUNS:
             asked = [node for node in self._hosts if node in cluster.nodes][:1]
             if _presence_in(spare, describe_nodes(job, cluster.only(asked), asked))["running"]:

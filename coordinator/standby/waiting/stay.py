@@ -42,7 +42,7 @@ from cw_snapshot.coordinator.recovery.same_step import has_hook
 from cw_snapshot.coordinator.standby import container_lease
 from cw_snapshot.coordinator.standby.cached_restore import own_snapshots
 from cw_snapshot.coordinator.standby.client import StandbyClient
-from cw_snapshot.coordinator.standby.peers import cluster_of
+from cw_snapshot.coordinator.standby.peers import can_skip_survey, cluster_of
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError
 from cw_snapshot.coordinator.standby.shared_survey import SharedSurvey
 from cw_snapshot.coordinator.standby.waiting.same_step import StandbyReplay
@@ -152,7 +152,9 @@ def watch_for_loss(caller: StandbyClient) -> Iterator[None]:
             try:
                 cluster = cluster_of(caller)
                 pause = deadlines.loss_poll_seconds(looks, len(cluster.nodes))
-                summary = shared.look(cluster, lambda: _survey_and_act(caller), pause)
+                summary = None
+                if not can_skip_survey(caller, cluster):
+                    summary = shared.look(cluster, lambda: _survey_and_act(caller), pause)
                 obstacle = _follow(caller, summary, is_own=shared.is_surveyor) if summary else logged
             except CwError as error:
                 obstacle = str(error)

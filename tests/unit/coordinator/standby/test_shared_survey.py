@@ -7,11 +7,14 @@ from unittest.mock import MagicMock
 import pytest
 
 from cw_snapshot.coordinator.cluster.agents import NodeUnreachableError
+from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node.topics import UnknownTopicError
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.surveys import NoticeSummary
+from cw_snapshot.coordinator.protocol.wire.agent_pb2 import NodeFacts
 from cw_snapshot.coordinator.standby import peers
-from cw_snapshot.coordinator.standby.shared_survey import SharedSurvey
+from cw_snapshot.coordinator.standby.shared_survey import SharedSurvey, arbiters_among
+from cw_snapshot.coordinator.standby.waiting import spare, stay
 from tests.support.coordinator.arbiters import Arbiters, caller_on
 
 PAUSE = 5
@@ -82,6 +85,39 @@ def test_arbiters_that_are_silent_or_off_are_passed_over(cluster):
     first, second = (standby(cluster, node) for node in ("n2", "n3"))
     assert [first(), second(), first(), second()] == ["n2"] * 4
     assert [node for node in cluster.asked if node != "n7"] == ["n1", "n1"]
+
+
+def test_a_large_clusters_arbiter_is_none_of_its_first_nodes():
+    assert arbiters_among([f"n{number}" for number in range(2048)]) == ["n22", "n705", "n1388"]
+
+
+@pytest.mark.parametrize(
+    ("trees", "answer", "surveys"),
+    [
+        (129, NodeFacts(restores=["r"]), 0),
+        (128, NodeFacts(restores=["r"]), 2),
+        (129, NodeFacts(), 2),
+        (129, SILENT, 2),
+    ],
+)
+def test_a_large_job_is_not_surveyed_during_its_restore(monkeypatch, trees, answer, surveys):
+    caller = MagicMock()
+    caller.request.trees = trees
+    caller.standbys.pop_answer.return_value = None
+    caller.standbys.hosts.return_value = []
+    shared = MagicMock()
+    shared().look.return_value = None
+    for module in (spare, stay):
+        monkeypatch.setattr(module, "SharedSurvey", shared)
+        monkeypatch.setattr(module, "cluster_of", MagicMock())
+    monkeypatch.setattr(peers, "describe_nodes", lambda *_: {"n1": answer})
+    # The watch looks once, in this thread.
+    monkeypatch.setattr(runtime, "new_event", MagicMock())
+    monkeypatch.setattr(runtime, "start_thread", lambda work, **_: work())
+    with stay.watch_for_loss(caller):
+        sight = spare.SpareWatch(caller, 0).look(PAUSE)
+    assert shared().look.call_count == surveys
+    assert sight is (None if surveys else spare.ObservedJobState.GATHERS)
 
 
 def test_with_older_agents_each_surveys(cluster):
