@@ -7,18 +7,15 @@ coordinator share the processors of this machine.
 
 from __future__ import annotations
 
-import json
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import asdict
 from datetime import timedelta
 from pathlib import Path
 from statistics import median
 
-from benchmarks.barrier_agents import SimulatedAgents
 from benchmarks.report import Report, Row, arguments, at_most
 from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all
 from cw_snapshot.coordinator.host.resource_limits import raise_descriptor_limit
@@ -39,48 +36,25 @@ MOST_MS = 1000.0
 
 
 @contextmanager
-def agents(nodes: int, behaviour: SimulatedAgents) -> Iterator[tuple[Cluster, Callable[[], tuple[int, int]]]]:
-    """A cluster of so many simulated agents, and a function that returns the number and the bytes of the
-    messages that they have sent and received since its last call.
-    """
+def agents(nodes: int) -> Iterator[Cluster]:
+    """A cluster of so many simulated agents."""
     with tempfile.TemporaryDirectory(prefix="cw-bench-") as made, ExitStack() as stack:
         folder = Path(made)
         domains = [f"p{number}.bench" for number in range(min(PROCESSES, nodes))]
         certificates.write_certificates("bench", {f"*.{domain}": "127.0.0.1" for domain in domains}, folder)
-        ports, pipes = {}, []
-        for number, domain in enumerate(domains):
+        ports = {}
+        for domain in domains:
             pair = [folder / f"*.{domain}.{kind}" for kind in ("pem", "key")]
+            words = [sys.executable, "-m", "benchmarks.barrier_agents", folder / "ca.pem", *pair]
             process = stack.enter_context(
-                subprocess.Popen(
-                    [
-                        sys.executable,
-                        "-m",
-                        "benchmarks.barrier_agents",
-                        folder / "ca.pem",
-                        *pair,
-                        str(number),
-                    ],
-                    stdin=subprocess.PIPE,
-                    stdout=subprocess.PIPE,
-                    text=True,
-                )
+                subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
             )
-            assert process.stdin is not None and process.stdout is not None
-            print(json.dumps(asdict(behaviour)), file=process.stdin, flush=True)
-            pipes.append((process.stdin, process.stdout))
-        for domain, (_, output) in zip(domains, pipes, strict=True):
-            ports[domain] = int(output.readline())
-
-        def traffic() -> tuple[int, int]:
-            for questions, _ in pipes:
-                print(file=questions, flush=True)
-            messages, nbytes = zip(*(json.loads(output.readline()) for _, output in pipes), strict=True)
-            return sum(messages), sum(nbytes)
-
+            assert process.stdout is not None
+            ports[domain] = int(process.stdout.readline())
         names = (f"a{number}.{domains[number % len(domains)]}" for number in range(nodes))
         identity = TlsIdentity(folder / "ca.pem", folder / "coordinator.pem", folder / "coordinator.key")
         addresses = {name: f"127.0.0.1:{ports[name.partition('.')[2]]}" for name in names}
-        yield Cluster(addresses, identity), traffic
+        yield Cluster(addresses, identity)
 
 
 def one(cluster: Cluster, epoch: int) -> tuple[float, float, float]:
@@ -118,7 +92,7 @@ def main() -> int:
     report = Report("barrier")
     whole = {}
     for nodes in NODES[:2] if options.quick else NODES:
-        with agents(nodes, SimulatedAgents()) as (cluster, _):
+        with agents(nodes) as cluster:
             runs = [one(cluster, epoch) for epoch in range(1, 3 if options.quick else 6)]
         vote, whole[nodes], still = (median(values) for values in zip(*runs, strict=True))
         notes = f"last vote on STOP {vote:.0f}, a node still {still:.0f}"

@@ -69,7 +69,7 @@ def _rows(cost: StepCost) -> Iterator[Row]:
             return at_most(name, value, unit=unit, most=_GOALS[name], notes=notes)
         return Row(name, value, unit, notes=notes)
 
-    leader = "runner" if cost.step == "watch" else "coordinator"
+    leader = "coordinator" if "coordinator" in cost.cpu_seconds else "runner"
     for what, seconds in (("cpu", cost.cpu_seconds), ("pause_cpu", cost.cpu_in_pause)):
         if seconds:
             yield row(

@@ -18,6 +18,7 @@ from benchmarks.hollow.nodes import host, replacements
 from benchmarks.hollow.nodes.host import NodeHost
 from benchmarks.hollow.scenario import FOLDER, PORT, Scenario, node_address, node_name
 from cw_snapshot.coordinator.config.cluster_file import STORE_SCHEMA
+from cw_snapshot.coordinator.standby.shared_survey import arbiters_among
 from cw_snapshot.lab.certificates import write_certificates
 from cw_snapshot.lab.etcd import ROOT, LabEtcd
 from cw_snapshot.snapshot.native import tool
@@ -53,9 +54,7 @@ class HollowCluster:
         slurm_commands.install()
         measured.measure_children()
         replacements.import_ahead()
-        firsts = {0, *range(1, scenario.nodes, host.NODES_A_HOST), scenario.nodes, scenario.cluster_size}
-        for first, end in pairwise(sorted(firsts)):  # the first relay, the job's other nodes, and the spares
-            self._start_host(range(first, end))
+        self._start_hosts()
         etcd.create(authentication=False)
         self.on_hosts(NodeHost.report)
 
@@ -87,9 +86,21 @@ class HollowCluster:
             "CW_SNAPSHOT_NCCL_TIMEOUT": f"{scenario.patience}m",
         }
 
-    def _start_host(self, numbers: range) -> None:
+    def _start_hosts(self) -> None:
+        """Start the agents. A measured node has a process of its own, and the spares share one."""
+        scenario = self.scenario
+        # No relay does more than the first node, which is also a witness and has rank 0.
+        roles = {0: "relay"}
+        if scenario.kind == "containers":
+            roles.setdefault(arbiters_among(range(scenario.cluster_size))[0], "arbiter")
+        bounds = {*range(0, scenario.nodes, host.NODES_A_HOST), scenario.nodes, scenario.cluster_size}
+        bounds |= {*roles, *(number + 1 for number in roles)}
+        for first, end in pairwise(sorted(bounds)):
+            self._start_host(range(first, end), roles.get(first, ""))
+
+    def _start_host(self, numbers: range, role: str) -> None:
         ours, theirs = multiprocessing.Pipe()
-        arguments = (self.scenario, numbers, theirs)
+        arguments = (self.scenario, numbers, role, theirs)
         with theirs:
             multiprocessing.get_context("fork").Process(
                 target=host.serve, args=arguments, daemon=True

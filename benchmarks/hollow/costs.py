@@ -14,7 +14,7 @@ Readings = Mapping[str, Reading]
 
 @dataclass(frozen=True)
 class StepCost:
-    """CPU seconds, memory and threads are by role: `coordinator`, `relay`, `spare` and `runner`."""
+    """CPU seconds, memory and threads are by role: coordinator, relay, spare, arbiter and runner."""
 
     step: str
     failure: str

@@ -32,7 +32,7 @@ CHUNKS = NODE_GB * 1e9 / MAX_NEW_AVERAGE
 STORED_GB = STORED_SHARE * NODE_GB
 PACK_BYTES = {"ordinary": WriterSizes.pack_target, "large": LARGEST_PACK_TARGET}
 PACK_CHUNKS = {"ordinary": SMALL_PACK_CHUNKS, "large": LARGE_PACK_CHUNKS}
-PARTS = {"s3", "locations", "coordinator", "maintenance", "large_repository"}
+PARTS = {"s3", "locations", "maintenance", "large_repository"}
 """The parts whose costs the calculation needs."""
 
 
@@ -63,7 +63,7 @@ def table(costs: Sequence[Cost]) -> list[list[str]]:
     lines = []
     for command in ("take", "restore"):
         pages, tables = f"{command}, S3 over TLS", f"a {command}'s manifest and locations"
-        coordinator, serial = f"coordinator: {command}", CHUNKS * each(tables, "cpu")
+        serial = CHUNKS * each(tables, "cpu")
         cpu, stored = NODE_GB * each(pages, "cpu"), STORED_SHARE * NODE_GB
         on_node = max(cpu / CORES, NODE_GB * each(pages, "gil") / RANKS, stored / LINK_GB_S)
         requests = NODE_GB * each(pages, "requests") + CHUNKS * each(tables, "requests")
@@ -76,8 +76,6 @@ def table(costs: Sequence[Cost]) -> list[list[str]]:
             ),
             line("… memory, without buffers", _bytes, CHUNKS * each(tables, "memory")),
             line(f"{command}, all nodes: requests", _count, per_node=requests),
-            line(f"{command}, coordinator: processor time", _seconds, per_node=each(coordinator, "cpu")),
-            line("… memory", _bytes, per_node=each(coordinator, "memory")),
         ]
     few, many = sorted((cost for cost in costs if cost.name == "prune"), key=lambda cost: cost.count)
     bytes_a_pack = (many.memory - few.memory) / (many.count - few.count)

@@ -28,10 +28,6 @@ from cw_snapshot.coordinator.node.agent import Agent
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.records.directory import make_private_dir
 
-FIRST_RELAY = range(1)
-"""This node has a process of its own, which is measured. It is the busiest relay if a job has relays: its
-group is a full one, and it is also a witness and the node of rank 0.
-"""
 NODES_A_HOST = 64
 _CACHE_BYTES = 1 << 30
 
@@ -48,16 +44,17 @@ class HostReport:
 
 
 class NodeHost:
-    def __init__(self, scenario: Scenario, numbers: range) -> None:
+    def __init__(self, scenario: Scenario, numbers: range, role: str) -> None:
         self._nodes: dict[int, HollowNode] = {}
         self._servers: defaultdict[int, SharedServer] = defaultdict(SharedServer)
         self._reported_cpu = 0.0
         settings = replace(load_settings(os.environ, {}), cache_size=_CACHE_BYTES, threads=1)
         self._write_profile = None
-        if numbers == FIRST_RELAY:
-            meters.register("relay")
+        if role:
+            meters.register(role)
             self._write_profile = measured.start_profile() if scenario.profiles else None
         self._scenario = scenario
+        self._role = role
         let_threads_inherit_nodes()
         limits.stretch(scenario)
         replacements.make_hollow(scenario.patience)
@@ -96,9 +93,7 @@ class NodeHost:
             node.step += 1
             node.faults.clear()
         if self._write_profile:
-            self._write_profile(
-                Path(self._scenario.profiles, f"relay.until-step-{self._nodes[0].step - 1}.prof")
-            )
+            self._write_profile(Path(self._scenario.profiles, f"{self._role}.prof"))
         gc.collect()
         self._reported_cpu = time.process_time()
         return report
@@ -134,10 +129,13 @@ class NodeHost:
             self.end_processes(number)
 
 
-def serve(scenario: Scenario, numbers: range, orders: Connection) -> None:
-    """Start these nodes, and then answer each order, which is a method of `NodeHost` and its arguments."""
+def serve(scenario: Scenario, numbers: range, role: str, orders: Connection) -> None:
+    """Start these nodes, and then answer each order, which is a method of `NodeHost` and its arguments.
+
+    :param role: the name of this process's meter; empty if it is not measured.
+    """
     gc.freeze()
-    if numbers != FIRST_RELAY and numbers.start < scenario.nodes:
+    if not role and numbers.start < scenario.nodes:
         # The measured processes would have machines of their own, so they must not wait for a processor.
         os.nice(10)
         # Each of the hundreds of threads that wait for the GIL would otherwise wake up every 5 ms.
@@ -148,7 +146,7 @@ def serve(scenario: Scenario, numbers: range, orders: Connection) -> None:
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
         gc.set_threshold(100_000)
     logging.basicConfig(level=logging.WARNING)
-    host = NodeHost(scenario, numbers)
+    host = NodeHost(scenario, numbers, role)
     while True:
         method, *arguments = orders.recv()
         orders.send(method(host, *arguments))

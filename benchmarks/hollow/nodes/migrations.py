@@ -91,11 +91,14 @@ class HollowRoutes:
         self._top = top
 
     def read_former(self) -> Mapping[str, str]:
-        return {}
+        return {
+            old: new for old, new in find(self._top).former.items() if " " not in old
+        }  # without single ports
 
     def switch(self, changes: Mapping[str, Any]) -> None:
         tree = find(self._top)
         tree.state = tree.state.after(changes["moves"])
+        tree.former = changes["former"]
 
 
 def page_link(*_: object) -> SimpleNamespace:

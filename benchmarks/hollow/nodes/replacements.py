@@ -24,6 +24,7 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.node import topics, worker
 from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.node_requests import AddressTables
 from cw_snapshot.coordinator.records.operations.recording import Operation
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.preflight.prediction.predict import Calibration
@@ -87,6 +88,11 @@ def _make_folder(folder: Path) -> Path:
     if not folder.is_dir():
         folder.mkdir(parents=True, exist_ok=True)
     return folder
+
+
+def _remember_addresses(_participant: object, addresses: AddressTables) -> None:
+    for tree in trees.trees_here():
+        tree.former = addresses.former
 
 
 def _healthy_readings(*_: object) -> dict[str, object]:
@@ -229,6 +235,6 @@ def make_hollow(patience: int) -> None:
     pids.show_to_product()
     for module in ("restore", "migration.destination"):
         product(f"coordinator.node.phases.{module}").AddressMap = lambda _own, peers, _endpoints: peers
-    product("coordinator.node.phases.restore:RestoreParticipant")._translate_addresses = nothing
+    product("coordinator.node.phases.restore:RestoreParticipant")._translate_addresses = _remember_addresses
     # A real tree has so many chunks that its metadata is also an object of its own.
     product("storage.write.writer").LARGE_MANIFEST = 0

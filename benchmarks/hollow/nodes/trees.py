@@ -117,6 +117,8 @@ class HollowTree(HollowProcess):
         self.launched = LaunchedTree(self.pid, self.pid, pids.ROOT_PID)
         self.lease: Mapping[str, Any] | None = None
         self.container: Any = None
+        self.former: Mapping[str, str] = {}
+        """Where the job's former addresses lead."""
         self.runs = False
         trees = self.node.scenario.nodes
         address = node_address(self.node.number)

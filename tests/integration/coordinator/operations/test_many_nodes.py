@@ -1,31 +1,70 @@
-"""What the coordinator sends and receives for each node of a job, with simulated agents."""
+"""What a command costs each node does not grow with the job (P12), on the hollow nodes of the benchmark."""
 
 from __future__ import annotations
 
-from dataclasses import replace
-from pathlib import Path
+from collections import Counter
 
-from benchmarks.scale.coordinator import operations, store_tree
-from benchmarks.scale.costs import Cost
+import pytest
 
+from benchmarks.hollow.costs import StepCost
+from benchmarks.hollow.run import run
+from benchmarks.hollow.scenario import Scenario
 
-def traffic(cost: Cost) -> tuple[float, float]:
-    """The messages for each node, and their bytes."""
-    assert cost.requests and cost.transferred
-    return cost.requests / cost.count, cost.transferred / cost.count
+pytestmark = pytest.mark.root
 
 
-def test_messages_depend_neither_on_the_bytes_nor_on_the_nodes(tmp_path: Path) -> None:
-    small = operations(8, tmp_path / "small", store_tree(tmp_path / "small", 640))
-    large = operations(40, tmp_path / "large", store_tree(tmp_path / "large", 6400))
-    for command in ("take", "ps", "restore"):
-        assert traffic(large[command])[0] == traffic(small[command])[0]
-    assert traffic(large["take"])[1] < 1.1 * traffic(small["take"])[1]
-    # Every node needs all addresses, of which each node has 16.
-    assert traffic(large["restore"])[1] - traffic(small["restore"])[1] < (40 - 8) * 16 * 8
+def costs_of(nodes: int, *steps: str, **options) -> list[StepCost]:
+    costs = list(run(Scenario(nodes, ("run", *steps), **{"sockets": 16, **options})))
+    assert [cost.failure for cost in costs] == [""] * (1 + len(steps))
+    return costs
 
 
-def test_older_agents_still_get_their_claims_answered_and_all_addresses(tmp_path: Path) -> None:
-    costs = operations(8, tmp_path / "stored", replace(store_tree(tmp_path / "stored", 6400), old=True))
-    assert traffic(costs["take"])[1] > 6400 * 33
-    assert traffic(costs["restore"])[1] > 8 * 16 * 2 * 20
+def assert_equal_for_each_node(small: StepCost, large: StepCost) -> None:
+    few = small.median_traffic()
+    many = large.median_traffic()
+    assert few["connections"] and few.keys() == many.keys()
+    more_nodes = len(large.traffic) - len(small.traffic)
+    for name, count in few.items():
+        if name in ("bytes addresses", "bytes reply"):
+            # The addresses of the nodes' NICs, and those of NCCL's roots in the last reply of the cut.
+            assert many[name] - count < 32 * more_nodes, (small.step, name)
+        elif name == "bytes command rebuild":
+            # In a larger job, a node has fewer of its connections with the one that moves.
+            assert many[name] <= count
+        elif name.startswith("bytes"):
+            # Ranks and times have more digits.
+            assert many[name] == pytest.approx(count, rel=0.03, abs=24), (small.step, name)
+        else:
+            assert many[name] == count, (small.step, name)
+
+
+def test_a_node_gets_the_same_calls_connections_and_bytes_among_16_and_128() -> None:
+    steps = ("take", "recover")
+    for small, large in zip(costs_of(16, *steps), costs_of(128, *steps), strict=True):
+        assert_equal_for_each_node(small, large)
+
+
+@pytest.mark.slow
+def test_the_same_holds_for_a_job_that_has_moved() -> None:
+    steps = ("ps", "take", "recover", "migrate", "take")
+    # With its spares, the cluster stays below the size from which some calls take a second way, by relays.
+    for small, large in zip(costs_of(16, *steps), costs_of(96, *steps), strict=True):
+        assert_equal_for_each_node(small, large)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("kind", "step"), [("plain", "heal"), ("containers", "recover"), ("slurm", "recover")]
+)
+def test_the_process_that_restores_a_job_is_measured(kind: str, step: str) -> None:
+    _, take, recovery = costs_of(6, "take", step, kind=kind)
+    assert 0 < take.cpu_in_pause["coordinator"] < take.cpu_seconds["coordinator"]
+    assert recovery.median_traffic()["calls Operate"] == 1
+    assert 0 < recovery.cpu_until["plan"]["coordinator"] < recovery.cpu_until["complete"]["coordinator"]
+
+
+@pytest.mark.slow
+def test_late_nodes_and_failed_uploads_cost_no_second_pause() -> None:
+    _, take = costs_of(8, "take", late_share=0.1, late_seconds=1, failing_share=0.5)
+    assert Counter(take.faults) >= Counter({"late phases": 1, "failed uploads": 1})
+    assert take.median_traffic()["calls Operate"] == 1
