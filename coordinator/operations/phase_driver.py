@@ -15,7 +15,7 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError, defer_signals, raise_if_interrupted
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.barrier import ENDINGS, RESTORE, Barrier, BarrierOutcome, Phase
+from cw_snapshot.coordinator.protocol.barrier import ENDINGS, PAUSING, RESTORE, Barrier, BarrierOutcome, Phase
 from cw_snapshot.coordinator.protocol.messages.phase_keys import JsonObject, PhaseKey, ResultT
 from cw_snapshot.coordinator.protocol.messages.quiesce import QuiesceReply, QuiesceReport
 from cw_snapshot.coordinator.protocol.transport import (
@@ -164,12 +164,12 @@ class PhaseDriver:
             _log.info("phase %s begins", phase)
             before(phase)
             raise_if_interrupted()
-            if phase is Phase.STOP:
-                gc.disable()  # with thousands of nodes a collection walks all their messages, in the pause
+            if phase in PAUSING:
+                gc.disable()  # with thousands of nodes a collection walks all their messages
+            else:
+                gc.enable()
             self._transport.send_phase(phase)
             following = self._await(phase)
-            if phase is Phase.GO:
-                gc.enable()
             self.result.times[phase.value] = round(runtime.monotonic() - begun, 6)
             phase = following
 

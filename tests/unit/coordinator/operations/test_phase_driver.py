@@ -18,7 +18,7 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError, interruptible
 from cw_snapshot.coordinator.operations.phase_driver import PhaseDriver
 from cw_snapshot.coordinator.protocol import deadlines
-from cw_snapshot.coordinator.protocol.barrier import RESTORE, TAKE, Barrier, BarrierOutcome, Phase
+from cw_snapshot.coordinator.protocol.barrier import NCCL_TAKE, RESTORE, TAKE, Barrier, BarrierOutcome, Phase
 from cw_snapshot.coordinator.protocol.transport import BytesDone, InboxMessage, RoundReport, StreamEnded
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire.node_requests import answer_of
@@ -27,7 +27,6 @@ from cw_snapshot.errors import InternalError, UsageError
 
 EPOCH = 7
 NODES = ("n1", "n2")
-PAUSE = (Phase.STOP, Phase.SKELETON, Phase.SHADOW, Phase.GO)
 
 Answer = Callable[[str, Phase], list[wire.Vote | StreamEnded]]
 
@@ -93,8 +92,9 @@ def test_all_phases_in_order_and_what_each_node_told() -> None:
 
 def test_nothing_is_collected_in_the_pause() -> None:
     links = Links()
-    lead(links)[0].run()
-    assert links.collecting == {phase: phase not in PAUSE for phase in TAKE}
+    limits = dict.fromkeys(NCCL_TAKE, timedelta(seconds=5))
+    PhaseDriver(Barrier(EPOCH, NODES, NCCL_TAKE), links, limits, lambda *_: None).run()
+    assert links.collecting == {phase: phase in (Phase.PLAN, Phase.PAGES) for phase in NCCL_TAKE}
 
 
 @pytest.mark.parametrize("phase", TAKE, ids=str)
