@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import subprocess
+import sys
 import time
 from collections import Counter
 from collections.abc import Iterator
@@ -121,15 +122,25 @@ def test_a_job_on_two_nodes_comes_back_from_a_bucket(
         assert cluster.finish()
 
 
+_WITH_BALLAST = """import os, runpy, sys
+ballast = []
+os.register_at_fork(after_in_parent=lambda: ballast.append(os.urandom(24 << 20)))
+del sys.argv[0]
+runpy.run_path(sys.argv[0], run_name="__main__")"""
+"""Gives a rank so much memory that only its own pack is large. No page worker would store memory that the
+rank shares with its child.
+"""
+
+
 class OnePackFails(Fault):
-    """The uploads of the first pack of more than 2 MiB fail so many times. Only one node has that pack."""
+    """The uploads of the first pack of more than 16 MiB fail so many times. Only one node has that pack."""
 
     def __init__(self, times: int) -> None:
         self._times = times
         self.uploads = Counter[bytes]()
 
     def before(self, request: bytes) -> bytes | None:
-        if int(re.search(rb"(?i)content-length: (\d+)", request)[1]) < 2 << 20:
+        if int(re.search(rb"(?i)content-length: (\d+)", request)[1]) < 16 << 20:
             return None
         pack = request.split()[1]
         self.uploads[pack] += 1
@@ -141,7 +152,7 @@ class OnePackFails(Fault):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
-    [{}, {"CACHE_SIZE": "1G"}, {"PAGE_WORKER_SIZE": "1M", "LIBRARY_COPIES": "0"}],
+    [{}, {"CACHE_SIZE": "1G"}, {"PAGE_WORKER_SIZE": "16M"}],
     ids=["from-the-worker", "from-the-cache", "from-a-page-worker"],
 )
 def test_a_node_repeats_its_own_failed_upload(
@@ -159,7 +170,7 @@ def test_a_node_repeats_its_own_failed_upload(
     cluster = Cluster(engine, make_lab(nodes=2, nics=1), EXCHANGE)
     with closing(Proxy(seaweedfs.port, str(cluster.lab.plan.host_address.ip))) as proxy:
         use(engine, f"s3://{BUCKET}/{place}/lost?endpoint={proxy.endpoint}&patience=0")
-        cluster.train("n1,n2", run=("--nproc-per-node", "1"))
+        cluster.train("n1,n2", sys.executable, "-uc", _WITH_BALLAST, run=("--nproc-per-node", "1"))
         proxy.inject(*[OnePackFails(1000)] * 1000, into=is_pack)
         lost = engine.run("take", "train")
         assert lost.code == ExitCode.LOST and "has begun this request 3 times" in lost.err, lost.err

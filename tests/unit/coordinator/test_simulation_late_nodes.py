@@ -12,7 +12,7 @@ from tests.support.simulation.seeds import require_success, simulate
 
 
 def test_nodes_are_late_in_every_phase_and_fail_uploads() -> None:
-    results = require_success("late-cpu:0", "relayed-late-gpu:0")
+    results = require_success("late-cpu:0", "relayed-late-gpu:1")
     struck = sum((Counter(result["faults"]) for result in results), Counter())
     assert struck.keys() >= {*NCCL_TAKE, "failed upload"}
 
