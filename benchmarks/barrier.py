@@ -17,7 +17,8 @@ from pathlib import Path
 from statistics import median
 
 from benchmarks.report import Report, Row, arguments, at_most
-from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_all
 from cw_snapshot.coordinator.host.resource_limits import raise_descriptor_limit
 from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
 from cw_snapshot.coordinator.operations.phase_driver import PhaseDriver

@@ -11,8 +11,8 @@ from grpc.aio._channel import UnaryUnaryMultiCallable
 from benchmarks.hollow.scenario import Scenario
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.relay import service as relay_service
 from cw_snapshot.coordinator.protocol.wire import service
-from cw_snapshot.coordinator.relay import service as relay_service
 
 _PINGS = ("grpc.keepalive_time_ms", "grpc.keepalive_timeout_ms", "grpc.http2.ping_timeout_ms")
 _CONNECT_MS = 20_000

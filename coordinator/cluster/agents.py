@@ -7,8 +7,8 @@ import json
 import logging
 import re
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
@@ -24,18 +24,17 @@ from cw_snapshot.coordinator.host.logs.operation_id import current_operation
 from cw_snapshot.coordinator.node.jobs.logs import LogBlock
 from cw_snapshot.coordinator.protocol.messages.checks import check, type_arguments
 from cw_snapshot.coordinator.protocol.messages.topics import AnswerT, QuestionT, Topic
-from cw_snapshot.coordinator.protocol.port_probe import ProbeResult, probe
+from cw_snapshot.coordinator.protocol.relay.relay_pb2 import RelayedCall, RelayedEnd
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.records.requester import identify_requester, origin
-from cw_snapshot.coordinator.relay.relay_pb2 import RelayedCall, RelayedEnd
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError, ExitCode
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.relay.groups import RelayGroup, RelayRoutes
-    from cw_snapshot.coordinator.relay.link import RelayedStream, RelayLink
+    from cw_snapshot.coordinator.protocol.relay.groups import RelayRoutes
+    from cw_snapshot.coordinator.protocol.relay.link import RelayedStream, RelayLink
 
 _log = logging.getLogger(__name__)
 CALL_TIMEOUT = timedelta(seconds=10)
@@ -46,13 +45,6 @@ waiting for the other nodes' answers.
 """
 DIRECT_NODES = 128
 """The most nodes that are called without relays."""
-_DIALLED_AT_ONCE = 128
-"""With more direct calls at once, our own handshakes would use up their time limits."""
-_LONG_CALL = timedelta(minutes=1)
-"""Calls with this time limit or more all begin at once, because their nodes have work to do."""
-_THREADS = 64
-_IDEMPOTENT = ("Describe", "Job", "Links", "End", "Settle")
-_K = TypeVar("_K")
 _T = TypeVar("_T")
 _P = ParamSpec("_P")
 _WITNESSES = 5
@@ -229,7 +221,7 @@ class AgentCall(Generic[_T]):
     parse: Callable[[Any], _T] = _unchanged
 
     def __call__(self) -> _T:
-        _follow_renewal([self.client])
+        follow_renewal([self.client])
         return runtime.wait_for(self.directly())
 
     async def directly(self) -> _T:
@@ -489,7 +481,7 @@ def _failure_reason(details: str) -> str:
     return re.sub(r"(getsockopt\(SO_ERROR\)|connect): ", "", reason) or "no reason is given"
 
 
-def _follow_renewal(clients: Iterable[AgentClient]) -> None:
+def follow_renewal(clients: Iterable[AgentClient]) -> None:
     """Give the clients without a connection our newest certificates."""
     by_identity = defaultdict(list)
     for client in clients:
@@ -516,165 +508,8 @@ def relays_for(clients: Iterable[AgentClient]) -> RelayRoutes | None:
     nodes = {client.node: client.address for client in called}
     if len(nodes) <= DIRECT_NODES or called[0].identity is None:
         return None
-    from cw_snapshot.coordinator.relay.groups import RelayRoutes
+    from cw_snapshot.coordinator.protocol.relay.groups import RelayRoutes
 
     with dropping(CwError):  # the direct calls' own failure says more
         return RelayRoutes(nodes, called[0].identity, called[0].who)
     return None
-
-
-def ask_all(questions: Mapping[_K, Callable[[], _T]], *, only_reads: bool = False) -> dict[_K, _T | CwError]:
-    """Run calls to agents in parallel, and return an answer or an error for each.
-
-    :param questions: best are `AgentCall`s. Other functions need threads, and go to their agents directly.
-    :param only_reads: the calls may be repeated or abandoned. If a signal interrupts us, we need not wait for
-        them to end, which takes long with a dead node.
-    """
-    calls = [question for question in questions.values() if isinstance(question, AgentCall)]
-    if len(calls) < len(questions):
-        return _ask_in_threads(questions, only_reads=only_reads)
-    if not calls:
-        return {}
-    clients = [call.client for call in calls]
-    _follow_renewal(clients)
-    work = _CallRound(calls, only_reads=only_reads).run(relays_for(clients))
-    pool = runtime.thread_pool(1)
-    try:
-        return dict(zip(questions, pool.submit(runtime.wait_for, work).result(), strict=True))
-    finally:
-        pool.shutdown(wait=not only_reads)
-
-
-class _CallRound:
-    """Makes many calls, through relays if there are any.
-
-    Invariant: only a direct call finds a node silent, unless the call can't be repeated.
-    """
-
-    def __init__(self, calls: Sequence[AgentCall[Any]], *, only_reads: bool) -> None:
-        self._calls = calls
-        self._only_reads = only_reads
-        self._answers: list[Any] = [None] * len(calls)
-        self._turns = asyncio.Semaphore(_DIALLED_AT_ONCE)
-
-    async def run(self, routes: RelayRoutes | None) -> list[Any]:
-        """Return each call's answer or error."""
-        if routes is None:
-            await self._call_directly(range(len(self._calls)))
-        else:
-            groups = routes.divide({at: call.client.node for at, call in enumerate(self._calls)})
-            await asyncio.gather(
-                *(self._call_group(routes, group, positions) for group, positions in groups.items())
-            )
-        return self._answers
-
-    async def _call_directly(self, positions: Iterable[int]) -> None:
-        async def make(at: int) -> None:
-            call = self._calls[at]
-            async with self._turns if call.limit < _LONG_CALL else nullcontext():
-                self._answers[at] = await _answer_or_error(call.directly())
-
-        await asyncio.gather(*map(make, positions))
-
-    async def _call_group(
-        self, routes: RelayRoutes, group: RelayGroup | None, positions: Sequence[int]
-    ) -> None:
-        calls = [self._calls[at] for at in positions]
-        link = await routes.link_of(group, [call.client.node for call in calls])
-        if group is None or link is None:
-            await self._call_directly(positions)
-            return
-        ends = await link.call_all(
-            [
-                call.client.relayed_call(call.method, call.request, call.limit.total_seconds())
-                for call in calls
-            ]
-        )
-        again = []
-        for at, call, end in zip(positions, calls, ends, strict=True):
-            self._answers[at] = _relayed_answer(call, end, link)
-            if isinstance(self._answers[at], NodeUnreachableError):
-                _log.info("relay %s has not reached %s: %s", link.node, call.client.node, end.details)
-                group.avoid_for(call.client.node)
-                is_repeatable = self._only_reads or call.method in _IDEMPOTENT
-                if is_repeatable or end.not_begun:
-                    again.append(at)
-        await self._call_directly(again)
-
-
-def _relayed_answer(call: AgentCall[_T], end: RelayedEnd, link: RelayLink) -> _T | CwError:
-    if end.code:
-        return call.client.relayed_error(end, link)
-    try:
-        return call.parse(service.parse_reply(call.method, end.reply))
-    except CwError as error:
-        return error
-
-
-async def _answer_or_error(call: Awaitable[_T]) -> _T | CwError:
-    try:
-        return await call
-    except CwError as error:
-        return error
-
-
-def _ask_in_threads(questions: Mapping[_K, Callable[[], _T]], *, only_reads: bool) -> dict[_K, _T | CwError]:
-    def ask(question: Callable[[], _T]) -> _T | CwError:
-        try:
-            return question()
-        except CwError as error:
-            return error
-
-    pool = runtime.thread_pool(_THREADS)
-    try:
-        return dict(zip(questions, pool.map(ask, questions.values()), strict=True))
-    finally:
-        pool.shutdown(wait=not only_reads)
-
-
-def ask_at_once(calls: Mapping[_K, Awaitable[_T]]) -> dict[_K, _T | CwError]:
-    """As :func:`ask_all`, but begin all calls together, and without relays. So one timeout passes however
-    many nodes are silent.
-    """
-
-    async def every() -> list[_T | CwError]:
-        return await asyncio.gather(*map(_answer_or_error, calls.values()))
-
-    return dict(zip(calls, runtime.wait_for(every()), strict=True))
-
-
-def ask_each(
-    topic: Topic[QuestionT, AnswerT],
-    questions: Mapping[_K, tuple[AgentClient, QuestionT]],
-    limit: timedelta = CALL_TIMEOUT,
-    *,
-    only_reads: bool = False,
-) -> dict[_K, AnswerT | CwError]:
-    """Send each agent its own question of the kind `topic`, in parallel, and return an answer or an error for
-    each.
-    """
-    calls = {key: client.ask_call(topic, question, limit) for key, (client, question) in questions.items()}
-    return ask_all(calls, only_reads=only_reads)
-
-
-def slow_nodes(cluster: Cluster, answers: Mapping[str, object]) -> list[str]:
-    """Return the nodes that have not answered in time although their agents listen. Those are worth asking
-    again, while a dead node would only cost its time limit twice.
-    """
-    late = [
-        node
-        for node, answer in answers.items()
-        if isinstance(answer, NodeUnreachableError) and answer.timed_out
-    ]
-    signs = ask_all({node: partial(probe, cluster.address(node)) for node in late})
-    return [node for node in late if signs[node] is ProbeResult.LISTENS]
-
-
-def answers_of(answers: Mapping[_K, _T | CwError]) -> dict[_K, _T]:
-    """Return the answers of :func:`ask_all`, or raise the first error among them."""
-    found = {}
-    for key, answer in answers.items():
-        if isinstance(answer, CwError):
-            raise answer
-        found[key] = answer
-    return found

@@ -12,7 +12,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 
-from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, ask_all
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import ask_all
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_text

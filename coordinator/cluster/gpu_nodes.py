@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from datetime import timedelta
 
-from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, ask_each, is_too_old
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, is_too_old
+from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.protocol import deadlines

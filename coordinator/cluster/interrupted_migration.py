@@ -9,7 +9,8 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
 
-from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, ask_all
+from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import ask_all
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
 from cw_snapshot.coordinator.protocol import deadlines

@@ -10,15 +10,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from cw_snapshot.coordinator.cluster import leases, mirrors
-from cw_snapshot.coordinator.cluster.agents import (
-    CALL_TIMEOUT,
-    AgentClient,
-    Cluster,
-    NodeUnreachableError,
-    answers_of,
-    ask_all,
-    slow_nodes,
-)
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster, NodeUnreachableError
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_all, slow_nodes
 from cw_snapshot.coordinator.cluster.fencing import trees_of_copy
 from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndecidedError, current_record
 from cw_snapshot.coordinator.cluster.loss.assessment import assess

@@ -13,7 +13,8 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import partial
 
-from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, answers_of, ask_all, ask_each
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_all, ask_each
 from cw_snapshot.coordinator.cluster.lease_quorum import NoMajorityError, Quorum, WitnessReply, quorum_of
 from cw_snapshot.coordinator.cluster.witness_choice import for_new_lease, with_witnesses_of
 from cw_snapshot.coordinator.config.settings import Settings

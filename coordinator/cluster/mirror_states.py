@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from cw_snapshot._text import count_text
-from cw_snapshot.coordinator.cluster.agents import Cluster, ask_each, is_too_old
+from cw_snapshot.coordinator.cluster.agents import Cluster, is_too_old
+from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
 from cw_snapshot.coordinator.node.mirror.slots import mib_text
 from cw_snapshot.coordinator.protocol.messages.mirror import (
     MIRROR_STATE,

@@ -6,7 +6,8 @@ import hashlib
 from collections.abc import Collection, Mapping, Sequence
 from datetime import timedelta
 
-from cw_snapshot.coordinator.cluster.agents import AgentTooOldError, Cluster, ask_each, is_too_old
+from cw_snapshot.coordinator.cluster.agents import AgentTooOldError, Cluster, is_too_old
+from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
 from cw_snapshot.coordinator.protocol.messages import mirror as asked
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.errors import CwError

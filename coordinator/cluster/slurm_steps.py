@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
 
-from cw_snapshot.coordinator.cluster.agents import Cluster, ask_each
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
 from cw_snapshot.coordinator.protocol.messages.slurm import SLURM_TASKS, SlurmTasksQuestion, WrappedTask
 from cw_snapshot.coordinator.records.commands import digest
 from cw_snapshot.coordinator.records.unprotected import UnprotectedReason

@@ -20,7 +20,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 
 from cw_snapshot.coordinator.cluster import gpu_nodes
-from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes, vacant_nodes
 from cw_snapshot.coordinator.cluster.loss.node_survey import (
     NodeSurvey,

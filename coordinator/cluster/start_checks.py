@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from cw_snapshot.coordinator.cluster.agents import AgentCall, AgentClient, ask_all, is_too_old
+from cw_snapshot.coordinator.cluster.agents import AgentCall, AgentClient, is_too_old
+from cw_snapshot.coordinator.cluster.calls.rounds import ask_all
 from cw_snapshot.coordinator.node.jobs.start import StartRequest
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages import topics

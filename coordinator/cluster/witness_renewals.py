@@ -6,7 +6,8 @@ import logging
 from collections.abc import Collection, Sequence
 from functools import partial
 
-from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, ask_all, is_too_old
+from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, is_too_old
+from cw_snapshot.coordinator.cluster.calls.rounds import ask_all
 from cw_snapshot.coordinator.cluster.connections.reachability import skipping_unreachable
 from cw_snapshot.coordinator.cluster.lease_quorum import ask_witness
 from cw_snapshot.coordinator.node.lease_witness import renewals_json

@@ -12,7 +12,8 @@ from typing import TypeVar
 
 import grpc
 
-from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster, ask_at_once, close_all
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster, close_all
+from cw_snapshot.coordinator.cluster.calls.rounds import ask_at_once
 from cw_snapshot.coordinator.protocol.messages.checkup import (
     CHECKUP,
     PORTS,

@@ -13,7 +13,8 @@ from datetime import timedelta
 from functools import partial
 from pathlib import Path
 
-from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster, ask_all
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import ask_all
 from cw_snapshot.coordinator.node.monitoring.flow_probe import establish
 from cw_snapshot.coordinator.protocol.messages import topics
 from cw_snapshot.coordinator.protocol.messages.topics import FlowEchoQuestion

@@ -43,6 +43,8 @@ from cw_snapshot.coordinator.node.wire_checks import check_begin, check_folder
 from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.coordinator.protocol.messages.probes import ALWAYS_ON_FILE
 from cw_snapshot.coordinator.protocol.migration_outcome import MigrationOutcome
+from cw_snapshot.coordinator.protocol.relay import forwarder
+from cw_snapshot.coordinator.protocol.relay.relay_pb2 import FromRelay, ToRelay
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
 from cw_snapshot.coordinator.protocol.wire.frames import FramedSocket
@@ -63,8 +65,6 @@ from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry, pid_o
 from cw_snapshot.coordinator.records.jobs.termination import stop
 from cw_snapshot.coordinator.records.jobs.user_view import user_tree_store
 from cw_snapshot.coordinator.records.owners import of_uid
-from cw_snapshot.coordinator.relay import forwarder
-from cw_snapshot.coordinator.relay.relay_pb2 import FromRelay, ToRelay
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.snapshot.gpu.environment import WANTS_LIBRARIES

@@ -14,9 +14,9 @@ from cw_snapshot.coordinator.node.agent import CALLER, Agent
 from cw_snapshot.coordinator.node.monitoring import checkup
 from cw_snapshot.coordinator.node.phases.cleanup import recover_dead_operations
 from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE
+from cw_snapshot.coordinator.protocol.relay import service as relay_service
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import remote_errors, service
-from cw_snapshot.coordinator.relay import service as relay_service
 from cw_snapshot.errors import CwError, ExitCode
 
 _THREADS = 1 << 16

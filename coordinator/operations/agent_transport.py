@@ -36,7 +36,7 @@ from cw_snapshot.legacy.coordinator_claims import answer_claim
 from cw_snapshot.storage.interfaces import ChunkBroker
 
 if TYPE_CHECKING:
-    from cw_snapshot.coordinator.relay.link import RelayedStream, RelayLink
+    from cw_snapshot.coordinator.protocol.relay.link import RelayedStream, RelayLink
 
 _log = logging.getLogger(__name__)
 

@@ -4,6 +4,7 @@ agent.
 
 from __future__ import annotations
 
+import gc
 import json
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
@@ -13,14 +14,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
 from cw_snapshot.coordinator.cluster import leases, mirrors
-from cw_snapshot.coordinator.cluster.agents import (
-    AgentClient,
-    Cluster,
-    NoClusterError,
-    answers_of,
-    ask_all,
-    ask_each,
-)
+from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NoClusterError
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_all, ask_each
 from cw_snapshot.coordinator.cluster.connections.kept import KeptConnections
 from cw_snapshot.coordinator.cluster.fencing import trees_of_copy
 from cw_snapshot.coordinator.cluster.interrupted_migration import current_record
@@ -92,6 +87,8 @@ from cw_snapshot.storage.write.refusing_broker import RefusingBroker
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.caches.replication import Replication
 
+_OBJECTS_A_NODE = 100
+
 
 class ClusterExecutor(Executor):
     """Runs takes and restores of jobs on the nodes of a cluster, through their agents.
@@ -154,6 +151,7 @@ class ClusterExecutor(Executor):
         its node.
         """
         if not self._clients:
+            self._held.enter_context(_rare_collections(len(nodes)))
             self._clients = self._held.enter_context(self.cluster.with_own_connections().connect(nodes))
             self._held.callback(setattr, self, "_clients", {})
             self._facts = answers_of(ask_all({n: c.describe_call(job) for n, c in self._clients.items()}))
@@ -575,6 +573,19 @@ class ClusterExecutor(Executor):
             raise failures.restore_error(
                 job, done, self._kill(job, placed.incarnation, running)
             ) from done.raised
+
+
+@contextmanager
+def _rare_collections(nodes: int) -> Iterator[None]:
+    """Collect garbage less often the larger the job is. Its nodes' messages stay to the end, and each
+    collection would walk them in vain.
+    """
+    usual = gc.get_threshold()
+    gc.set_threshold(max(usual[0], _OBJECTS_A_NODE * nodes))
+    try:
+        yield
+    finally:
+        gc.set_threshold(*usual)
 
 
 def _old_trees(commit: Commit, outlines: Sequence[TreeOutline]) -> list[OldTree]:

@@ -17,6 +17,7 @@ import secrets
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import timedelta
+from functools import lru_cache
 from typing import Literal
 
 from cw_snapshot.coordinator.protocol import keeping, recreating
@@ -50,11 +51,7 @@ def unreached_targets(targets: Mapping[str, int], statuses: Sequence[RankStatus]
     communicator or by pair of sender and receiver.
     """
     # Plain loops: this runs in the pause, for every communicator of every rank.
-    pairs: dict[str, dict[int, CallCounts]] = defaultdict(lambda: defaultdict(dict))
-    for key, target in targets.items():
-        name, *ends = key.split(":")
-        for end in ends:
-            pairs[name][int(end)][key] = target
+    pairs = _keys_of_pairs(tuple(targets))
     unreached = []
     for status in statuses:
         counts = status["counts"]
@@ -64,11 +61,22 @@ def unreached_targets(targets: Mapping[str, int], statuses: Sequence[RankStatus]
             if counts.get(name, 0) < targets.get(name, 0):
                 lacking[name] = targets[name]
             if name in pairs:
-                for key, target in pairs[name][comm["rank"]].items():
-                    if counts.get(key, 0) < target:
-                        lacking[key] = target  # noqa: PERF403
+                for key in pairs[name].get(comm["rank"], ()):
+                    if counts.get(key, 0) < targets[key]:
+                        lacking[key] = targets[key]
         unreached.append(lacking)
     return unreached
+
+
+@lru_cache(maxsize=1)  # the keys rarely change between rounds
+def _keys_of_pairs(keys: tuple[str, ...]) -> Mapping[str, Mapping[int, Sequence[str]]]:
+    """Return the keys of sends and receives, by communicator and by the rank at either end."""
+    pairs: dict[str, dict[int, list[str]]] = defaultdict(lambda: defaultdict(list))
+    for key in keys:
+        name, *ends = key.split(":")
+        for end in ends:
+            pairs[name][int(end)].append(key)
+    return pairs
 
 
 def incomplete_communicators(statuses: Iterable[RankStatus]) -> dict[str, str]:
@@ -124,9 +132,10 @@ class QuiesceSearch:
             name: RankReply(step=step, values=[next(each) for _ in reports[name]["statuses"]])
             for name in sorted(reports)
         }
-        for name, reply in replies.items():
-            if step == "arm" and reports[name].get("joins_ids"):
-                recreating.name_ids_once(reply)
+        if step == "arm" and not keeping.all_can_keep(statuses):
+            for name, reply in replies.items():
+                if reports[name].get("joins_ids"):
+                    recreating.name_ids_once(reply)
         if step == "arm" and not_kept:
             replies[names[0]]["not_kept"] = not_kept
         return {**replies}

@@ -77,8 +77,10 @@ def name_ids_once(reply: RankReply) -> None:
     """Move the unique ids of an `arm` out of each process's arguments. Those of the largest communicator grow
     with the job, and all of a node's ranks get the same.
     """
-    ids = {name: text for own in reply["values"] for name, text in own.items() if isinstance(text, str)}
-    reply["values"] = [{name: "" if name in ids else own[name] for name in own} for own in reply["values"]]
+    ids: dict[str, int | str] = {}
+    for arguments in reply["values"]:
+        ids.update(arguments)
+    reply["values"] = [dict.fromkeys(arguments, "") for arguments in reply["values"]]
     reply["ids"] = ids
 
 

@@ -13,7 +13,8 @@ from datetime import timedelta
 from functools import cached_property
 
 from cw_snapshot.coordinator.cluster import gpu_nodes
-from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all, ask_each
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_all, ask_each
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes, nodes_that_may_run
 from cw_snapshot.coordinator.cluster.leases import LeaseStatus
 from cw_snapshot.coordinator.cluster.loss.assessment import JobAssessment, JobSurvey, assess

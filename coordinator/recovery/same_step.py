@@ -13,7 +13,8 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from datetime import timedelta
 
-from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_each
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_each
 from cw_snapshot.coordinator.cluster.hook_states import hook_states, note_refusal
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping

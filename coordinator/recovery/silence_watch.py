@@ -114,7 +114,8 @@ def ask_silent_nodes(settings: Settings, node: str) -> None:
     """Tell each node that was counted as dead to end its older copies, and forget the nodes that answer."""
     if not (pending := _pending(settings.state_dir)):
         return
-    from cw_snapshot.coordinator.cluster.agents import Cluster, ask_each  # gRPC is slow to import
+    from cw_snapshot.coordinator.cluster.agents import Cluster
+    from cw_snapshot.coordinator.cluster.calls.rounds import ask_each  # gRPC is slow to import
 
     assert settings.cluster is not None
     cluster = Cluster.load(settings.cluster)

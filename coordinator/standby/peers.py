@@ -7,7 +7,8 @@ from functools import partial
 from typing import Any
 
 from cw_snapshot.coordinator.cluster import mirrors
-from cw_snapshot.coordinator.cluster.agents import DIRECT_NODES, Cluster, answers_of, ask_all
+from cw_snapshot.coordinator.cluster.agents import DIRECT_NODES, Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_all
 from cw_snapshot.coordinator.cluster.jobs import (
     ClusterJobRunsError,
     describe_nodes,

@@ -24,7 +24,7 @@ import os
 from cw_snapshot.cli.main import run
 from cw_snapshot.coordinator.cluster import agents
 from cw_snapshot.coordinator.protocol.wire import service
-from cw_snapshot.coordinator.relay import service as relay_service
+from cw_snapshot.coordinator.protocol.relay import service as relay_service
 agents.DIRECT_NODES = 8
 relay_service.PATIENCE *= 15  # all nodes share this machine
 service.operate = lambda *_: os._exit(99)  # a direct stream

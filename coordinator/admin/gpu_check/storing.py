@@ -11,7 +11,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from cw_snapshot.coordinator.admin.gpu_check.questions import AFTER, BEFORE, CheckStep, KeepStepName
-from cw_snapshot.coordinator.cluster.agents import Cluster, ask_each
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
 from cw_snapshot.coordinator.host.trusted_paths import check_file
 from cw_snapshot.coordinator.node.gpu.choice import GpuAbility
 from cw_snapshot.coordinator.protocol.messages.checks import check

@@ -19,7 +19,8 @@ from cw_snapshot.coordinator.admin.status.outages import (
 from cw_snapshot.coordinator.admin.status.remote_status import JOBS_AT_ONCE, describe_error
 from cw_snapshot.coordinator.admin.status.risk import JobLoss, JobOverview
 from cw_snapshot.coordinator.cluster import leases
-from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError, ask_all
+from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
+from cw_snapshot.coordinator.cluster.calls.rounds import ask_all
 from cw_snapshot.coordinator.cluster.connections.reachability import for_each_job, without_asking
 from cw_snapshot.coordinator.cluster.hook_states import READY, readiness
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes, findings_of

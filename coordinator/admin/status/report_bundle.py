@@ -197,7 +197,8 @@ class _ReportBuilder:
         """Ask all nodes, not only the operation's: a witness or a cache may have failed it too."""
         if self._settings.cluster is None:
             return
-        from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, ask_at_once
+        from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster
+        from cw_snapshot.coordinator.cluster.calls.rounds import ask_at_once
 
         cluster = Cluster.load(self._settings.cluster)
         question = self._logs_question(len(cluster.nodes) or 1)

@@ -7,7 +7,8 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
 
-from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster, answers_of, ask_each, slow_nodes
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_each, slow_nodes
 from cw_snapshot.coordinator.dataplane.cache.pins import CachePin
 from cw_snapshot.coordinator.dataplane.cache.read_backend import CacheLocations
 from cw_snapshot.coordinator.dataplane.cache.shares import HeldShare

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError, ask_each
+from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError
+from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
 from cw_snapshot.coordinator.cluster.loss.assessment import JobAssessment, JobSurvey, assess
 from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord, current_trees
 from cw_snapshot.coordinator.host import runtime

@@ -18,7 +18,8 @@ from functools import cache
 from ipaddress import ip_address
 
 from cw_snapshot._system.threads import in_daemon_thread
-from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster, answers_of, ask_at_once
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_at_once
 from cw_snapshot.coordinator.config.cluster_file import ClusterFile, KubernetesConfig
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.diagnostics.fabric.clocks import one_way_delays, pair_lines

@@ -16,7 +16,8 @@ from functools import partial
 from itertools import cycle
 from typing import Any
 
-from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster, answers_of, ask_all
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_all
 from cw_snapshot.coordinator.diagnostics.links.faults import LinkFault, PathComparison, PathResult
 from cw_snapshot.coordinator.diagnostics.links.rounds import (
     Networks,

@@ -6,7 +6,8 @@ import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
-from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_each
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_each
 from cw_snapshot.coordinator.diagnostics.links.straggler_rules import (
     CollectiveMark,
     CommunicatorTimes,

@@ -12,7 +12,8 @@ from functools import cache, cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.cluster import gpu_nodes, jobs, mirrors, wait
-from cw_snapshot.coordinator.cluster.agents import Cluster, ask_all
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import ask_all
 from cw_snapshot.coordinator.cluster.fencing import doubt_about_copy, fence_nodes
 from cw_snapshot.coordinator.cluster.interrupted_migration import MigrationUndecidedError, current_record
 from cw_snapshot.coordinator.host import runtime

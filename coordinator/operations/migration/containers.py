@@ -9,7 +9,8 @@ from dataclasses import replace
 from typing import Any
 
 from cw_snapshot.coordinator.cluster import gpu_nodes
-from cw_snapshot.coordinator.cluster.agents import AgentTooOldError, Cluster, answers_of, ask_each
+from cw_snapshot.coordinator.cluster.agents import AgentTooOldError, Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_each
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes
 from cw_snapshot.coordinator.cluster.standbys import (
     OtherSlurmJobError,

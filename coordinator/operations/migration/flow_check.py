@@ -10,7 +10,8 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, ask_all
+from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import ask_all
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.containers import (

@@ -10,7 +10,8 @@ import json
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_each
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_each
 from cw_snapshot.coordinator.cluster.interrupted_migration import settle
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime

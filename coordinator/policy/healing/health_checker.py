@@ -12,7 +12,8 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 
 from cw_snapshot.coordinator.cluster import gpu_nodes, leases, spares
-from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NoClusterError, ask_all, ask_each
+from cw_snapshot.coordinator.cluster.agents import AgentClient, Cluster, NoClusterError
+from cw_snapshot.coordinator.cluster.calls.rounds import ask_all, ask_each
 from cw_snapshot.coordinator.cluster.connections.kept import KeptConnections
 from cw_snapshot.coordinator.cluster.hook_states import refusing_trees
 from cw_snapshot.coordinator.cluster.jobs import findings_of, record_end

@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
 
-from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_each
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_each
 from cw_snapshot.coordinator.cluster.slurm_steps import ANSWER_TIME, StepSurvey, survey_steps
 from cw_snapshot.coordinator.config import node_lists
 from cw_snapshot.coordinator.host import runtime

@@ -181,8 +181,8 @@ class RankReply(TypedDict):
     """For each of the node's processes, its arguments for the next step towards the quiesce point: the NCCL
     call counts to reach, or the ids of its new communicators.
     """
-    ids: NotRequired[dict[str, str]]
-    """With `arm`: by communicator, the ids that are left empty in `values`."""
+    ids: NotRequired[dict[str, int | str]]
+    """With an `arm` that recreates communicators: the arguments that are left empty in `values`."""
     not_kept: NotRequired[list[str]]
     """With `arm`: why the communicators are destroyed although the job has asked to keep them. Only one node
     gets this list, so that the user is warned once.

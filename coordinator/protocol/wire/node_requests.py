@@ -196,7 +196,8 @@ def answer_of(vote: wire.Vote, node: str) -> PhaseAnswer:
     :raises ValueError: the vote can't be read.
     """
     if vote.yes:
-        return PhaseAnswer(Vote(vote.epoch, node, Phase(vote.phase), True), json.loads(vote.json))
+        result = {} if vote.json == "{}" else json.loads(vote.json)  # most votes of a pause are empty
+        return PhaseAnswer(Vote(vote.epoch, node, Phase(vote.phase), True), result)
     error = remote_errors.from_text(vote.json, node)
     why = error.message.removeprefix(f"{node}: ")  # the barrier adds the name
     return PhaseAnswer(Vote(vote.epoch, node, Phase(vote.phase), False, why), error=error)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from typing import Any
 
 from cw_snapshot.coordinator.protocol.barrier import Phase
@@ -41,21 +42,22 @@ def check_result(begin: wire.Begin, phase: Phase, message: object, participant: 
     :param begin: the request that the participant was sent.
     :raises BadMessageError: it has not the declared type.
     """
-    declared = [type_arguments(key)[0] for key in _result_keys(begin) if key.phase is phase]
-    if begin.HasField("move"):
+    kind = begin.WhichOneof("kind")
+    for result_type in _result_types(kind, begin.move.role, phase, plan_only=begin.take.plan_only):
+        if result_type is not dict or not isinstance(message, dict):
+            check(message, result_type, f"The result of the phase {phase} from {participant}")
+
+
+@cache
+def _result_types(kind: str | None, role: str, phase: Phase, *, plan_only: bool) -> list[Any]:
+    keys: tuple[PhaseKey[Any], ...] = migration.RESULTS
+    if kind == "take":
+        keys = (take.PLAN,) if plan_only else take.RESULTS
+    elif kind == "restore":
+        keys = restore.RESULTS
+    elif role == MigrationRole.SOURCE:
+        keys = (*migration.SOURCE_RESULTS, *migration.RESULTS)
+    declared = [type_arguments(key)[0] for key in keys if key.phase is phase]
+    if kind == "move":
         declared.append(migration.PhaseFindings)
-    if not declared and message == {}:  # most votes of a pause
-        return
-    for result_type in declared or [dict]:
-        check(message, result_type, f"The result of the phase {phase} from {participant}")
-
-
-def _result_keys(begin: wire.Begin) -> tuple[PhaseKey[Any], ...]:
-    if begin.HasField("take"):
-        return (take.PLAN,) if begin.take.plan_only else take.RESULTS
-    if begin.HasField("restore"):
-        return restore.RESULTS
-    # A migration.
-    if begin.move.role == MigrationRole.SOURCE:
-        return (*migration.SOURCE_RESULTS, *migration.RESULTS)
-    return migration.RESULTS
+    return declared or [dict]

@@ -8,8 +8,9 @@ from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
 
-from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_all
+from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.caches.recoverable import RecoverySources
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_all
 from cw_snapshot.coordinator.cluster.fencing import fence_nodes
 from cw_snapshot.coordinator.cluster.interrupted_migration import settle
 from cw_snapshot.coordinator.cluster.loss.node_survey import survey_nodes

@@ -15,7 +15,8 @@ from datetime import timedelta
 from functools import partial
 from typing import Literal
 
-from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError, answers_of, ask_all
+from cw_snapshot.coordinator.cluster.agents import Cluster, NoClusterError
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_all
 from cw_snapshot.coordinator.cluster.slurm_steps import StepSurvey, survey_steps
 from cw_snapshot.coordinator.config import node_lists
 from cw_snapshot.coordinator.config.open_repository import open_repository

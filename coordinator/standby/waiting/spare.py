@@ -10,7 +10,8 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from enum import Enum, auto
 
-from cw_snapshot.coordinator.cluster.agents import Cluster, answers_of, ask_each
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_each
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes, describe_nodes_patiently
 from cw_snapshot.coordinator.cluster.standbys import OtherSlurmJobError, standbys_in
 from cw_snapshot.coordinator.host import runtime

@@ -69,7 +69,7 @@ def _remove_from_nodes(context: CommandContext, job: str) -> None:
 
     The job's record is removed last, so that the command can be repeated.
     """
-    from cw_snapshot.coordinator.cluster.agents import answers_of, ask_each
+    from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_each
     from cw_snapshot.coordinator.cluster.jobs import (
         ClusterJobRunsError,
         nodes_that_may_run,

@@ -19,8 +19,8 @@ from typing import Any
 import grpc
 
 from cw_snapshot._certificates import COORDINATOR
+from cw_snapshot.coordinator.protocol.relay.relay_pb2 import ToRelay
 from cw_snapshot.coordinator.protocol.wire.agent_pb2 import Question, ToNode
-from cw_snapshot.coordinator.relay.relay_pb2 import ToRelay
 from tests.support.simulation.scheduler import Machine, Process, scheduler
 from tests.support.simulation.threads import Queue
 

@@ -268,8 +268,10 @@ def _stand_ins() -> dict[str, object]:
         "coordinator.records.permissions:secure_state_dir": _nothing,
         "coordinator.host.trusted_paths:check_file": _nothing,
         "coordinator.protocol.tls:TlsIdentity": _returning(_NoIdentity()),
-        "coordinator.relay.proof:prove": lambda *_: _product("coordinator.relay.relay_pb2:FromRelay")(),
-        "coordinator.relay.proof:is_proven": _returning(True),
+        "coordinator.protocol.relay.proof:prove": lambda *_: _product(
+            "coordinator.protocol.relay.relay_pb2:FromRelay"
+        )(),
+        "coordinator.protocol.relay.proof:is_proven": _returning(True),
         # What only watches hardware, or writes to the machine's syslog.
         "coordinator.node.monitoring.nic_maintenance:keep_copying": _nothing,
         "coordinator.node.monitoring.checkup:note_listener": _nothing,

@@ -16,20 +16,21 @@ import grpc
 import pytest
 
 from cw_snapshot.coordinator.cluster import agents
-from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError, answers_of, ask_all
+from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError
 from cw_snapshot.coordinator.cluster.caches.inventory import CacheInventory
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_all
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.node import server
 from cw_snapshot.coordinator.node.agent import CALLER, Agent
 from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
 from cw_snapshot.coordinator.protocol.barrier import Phase
+from cw_snapshot.coordinator.protocol.relay import proof, service
+from cw_snapshot.coordinator.protocol.relay.relay_pb2 import ToRelay
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors
 from cw_snapshot.coordinator.records.directory import BusyError
-from cw_snapshot.coordinator.relay import proof, service
-from cw_snapshot.coordinator.relay.relay_pb2 import ToRelay
 from cw_snapshot.lab import certificates
 
 PATIENCE = 60

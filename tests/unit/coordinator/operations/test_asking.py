@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from cw_snapshot.coordinator.cluster.agents import ask_all
+from cw_snapshot.coordinator.cluster.calls.rounds import ask_all
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError, interruptible
 
 

@@ -91,4 +91,4 @@ def test_a_node_gets_each_id_once_and_an_older_node_as_before() -> None:
     replies = QuiesceSearch(timedelta(1), timedelta(1))(reports, 0)
     arguments = [*arguments_with_ids(replies["new"]), *replies["old"]["values"]]
     assert repr(arguments) == repr(prepare_or_arm(statuses)[1])  # with their order
-    assert {value for own in replies["new"]["values"] for value in own.values()} == {"", 1}
+    assert {value for own in replies["new"]["values"] for value in own.values()} == {""}

@@ -15,8 +15,8 @@ from functools import cache
 from typing import TypeVar
 
 from cw_snapshot.coordinator.host import runtime
+from cw_snapshot.coordinator.protocol.relay.link import RelayLink
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
-from cw_snapshot.coordinator.relay.link import RelayLink
 
 _K = TypeVar("_K")
 _AVOID = timedelta(minutes=10)

@@ -17,11 +17,11 @@ from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
+from cw_snapshot.coordinator.protocol.relay import proof, service
+from cw_snapshot.coordinator.protocol.relay.relay_pb2 import FromRelay, RelayedCall, RelayedEnd, ToRelay
 from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service as agent_service
-from cw_snapshot.coordinator.relay import proof, service
-from cw_snapshot.coordinator.relay.relay_pb2 import FromRelay, RelayedCall, RelayedEnd, ToRelay
 from cw_snapshot.errors import UsageError
 
 _NEED_AN_ANSWER = ("command", "reply", "finish")

@@ -15,8 +15,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from cw_snapshot._certificates import COORDINATOR, is_signed_by, load_key
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.protocol.relay.relay_pb2 import FromRelay
 from cw_snapshot.coordinator.protocol.tls import TlsFiles, common_names
-from cw_snapshot.coordinator.relay.relay_pb2 import FromRelay
 
 _PURPOSE = b"cw-snapshot relay\0"
 """Precedes the challenge, so that the signature is of no use in a TLS handshake."""

@@ -18,11 +18,11 @@ import grpc
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
+from cw_snapshot.coordinator.protocol.relay import proof, service
+from cw_snapshot.coordinator.protocol.relay.relay_pb2 import FromRelay, RelayedCall, RelayedEnd, ToRelay
 from cw_snapshot.coordinator.protocol.tls import TlsFiles
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import service as agent_service
-from cw_snapshot.coordinator.relay import proof, service
-from cw_snapshot.coordinator.relay.relay_pb2 import FromRelay, RelayedCall, RelayedEnd, ToRelay
 
 _log = logging.getLogger(__name__)
 _CHALLENGE_BYTES = 32

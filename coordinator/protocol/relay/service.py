@@ -8,7 +8,7 @@ from typing import Any
 
 import grpc
 
-from cw_snapshot.coordinator.relay.relay_pb2 import FromRelay, ToRelay
+from cw_snapshot.coordinator.protocol.relay.relay_pb2 import FromRelay, ToRelay
 
 PATIENCE = timedelta(seconds=2)
 """How long a relay may take to answer a challenge, or to begin a call. Then it is bypassed."""

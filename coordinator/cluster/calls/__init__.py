@@ -1,0 +1,1 @@
+"""Calls to many agents together. Start with `rounds`."""

@@ -1,0 +1,103 @@
+"""Sends each call of a round through its node's relay, or else directly (docs/internals/relays.md)."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Iterable, Sequence
+from contextlib import nullcontext
+from datetime import timedelta
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from cw_snapshot.coordinator.cluster.agents import (
+    AgentCall,
+    NodeUnreachableError,
+)
+from cw_snapshot.coordinator.protocol.relay.relay_pb2 import RelayedEnd
+from cw_snapshot.coordinator.protocol.wire import service
+from cw_snapshot.errors import CwError
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.protocol.relay.groups import RelayGroup, RelayRoutes
+    from cw_snapshot.coordinator.protocol.relay.link import RelayLink
+
+_log = logging.getLogger(__name__)
+_DIALLED_AT_ONCE = 128
+"""With more direct calls at once, our own handshakes would use up their time limits."""
+_LONG_CALL = timedelta(minutes=1)
+"""Calls with this time limit or more all begin at once, because their nodes have work to do."""
+_IDEMPOTENT = ("Describe", "Job", "Links", "End", "Settle")
+_T = TypeVar("_T")
+
+
+class CallRound:
+    """Makes many calls, through relays if there are any.
+
+    Invariant: only a direct call finds a node silent, unless the call can't be repeated.
+    """
+
+    def __init__(self, calls: Sequence[AgentCall[Any]], *, only_reads: bool) -> None:
+        self._calls = calls
+        self._only_reads = only_reads
+        self._answers: list[Any] = [None] * len(calls)
+        self._turns = asyncio.Semaphore(_DIALLED_AT_ONCE)
+
+    async def run(self, routes: RelayRoutes | None) -> list[Any]:
+        """Return each call's answer or error."""
+        if routes is None:
+            await self._call_directly(range(len(self._calls)))
+        else:
+            groups = routes.divide({at: call.client.node for at, call in enumerate(self._calls)})
+            await asyncio.gather(
+                *(self._call_group(routes, group, positions) for group, positions in groups.items())
+            )
+        return self._answers
+
+    async def _call_directly(self, positions: Iterable[int]) -> None:
+        async def make(at: int) -> None:
+            call = self._calls[at]
+            async with self._turns if call.limit < _LONG_CALL else nullcontext():
+                self._answers[at] = await answer_or_error(call.directly())
+
+        await asyncio.gather(*map(make, positions))
+
+    async def _call_group(
+        self, routes: RelayRoutes, group: RelayGroup | None, positions: Sequence[int]
+    ) -> None:
+        calls = [self._calls[at] for at in positions]
+        link = await routes.link_of(group, [call.client.node for call in calls])
+        if group is None or link is None:
+            await self._call_directly(positions)
+            return
+        ends = await link.call_all(
+            [
+                call.client.relayed_call(call.method, call.request, call.limit.total_seconds())
+                for call in calls
+            ]
+        )
+        again = []
+        for at, call, end in zip(positions, calls, ends, strict=True):
+            self._answers[at] = _relayed_answer(call, end, link)
+            if isinstance(self._answers[at], NodeUnreachableError):
+                _log.info("relay %s has not reached %s: %s", link.node, call.client.node, end.details)
+                group.avoid_for(call.client.node)
+                is_repeatable = self._only_reads or call.method in _IDEMPOTENT
+                if is_repeatable or end.not_begun:
+                    again.append(at)
+        await self._call_directly(again)
+
+
+def _relayed_answer(call: AgentCall[_T], end: RelayedEnd, link: RelayLink) -> _T | CwError:
+    if end.code:
+        return call.client.relayed_error(end, link)
+    try:
+        return call.parse(service.parse_reply(call.method, end.reply))
+    except CwError as error:
+        return error
+
+
+async def answer_or_error(call: Awaitable[_T]) -> _T | CwError:
+    try:
+        return await call
+    except CwError as error:
+        return error
