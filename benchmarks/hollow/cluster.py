@@ -17,6 +17,7 @@ from benchmarks.hollow.meters import METERS
 from benchmarks.hollow.nodes import host, replacements
 from benchmarks.hollow.nodes.host import NodeHost
 from benchmarks.hollow.scenario import FOLDER, PORT, Scenario, node_address, node_name
+from cw_snapshot.coordinator.cluster.agents import DIRECT_NODES
 from cw_snapshot.coordinator.config.cluster_file import STORE_SCHEMA
 from cw_snapshot.coordinator.standby.shared_survey import arbiters_among
 from cw_snapshot.lab.certificates import write_certificates
@@ -72,6 +73,9 @@ class HollowCluster:
             "node_states": "states",
             "store": {"etcd": {"endpoints": list(etcd.endpoints.values()), **tls}},
         }
+        if scenario.nodes > DIRECT_NODES:
+            # Not the measured relay. A witness's CPU time follows the clock, which one machine stretches.
+            cluster["witnesses"] = list(addresses)[1:6]
         (FOLDER / "cluster.json").write_text(json.dumps(cluster))
         (FOLDER / "config.yaml").write_text("{}")
         Repository.init(DirectoryBackend(FOLDER / "repository", create=True))
@@ -89,7 +93,7 @@ class HollowCluster:
     def _start_hosts(self) -> None:
         """Start the agents. A measured node has a process of its own, and the spares share one."""
         scenario = self.scenario
-        # No relay does more than the first node, which is also a witness and has rank 0.
+        # No relay does more than the first node, which has rank 0.
         roles = {0: "relay"}
         if scenario.kind == "containers":
             roles.setdefault(arbiters_among(range(scenario.cluster_size))[0], "arbiter")

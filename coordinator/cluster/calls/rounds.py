@@ -104,9 +104,9 @@ def slow_nodes(cluster: Cluster, answers: Mapping[str, object]) -> list[str]:
 
 def answers_of(answers: Mapping[_K, _T | CwError]) -> dict[_K, _T]:
     """Return the answers of :func:`ask_all`, or raise the first error among them."""
-    found = {}
+    given = {}
     for key, answer in answers.items():
         if isinstance(answer, CwError):
             raise answer
-        found[key] = answer
-    return found
+        given[key] = answer
+    return given
