@@ -552,7 +552,12 @@ def _start_trees(
             answers = ask_all(starts)
             answers_of(answers)
     except CwError:
-        started = {tree: record.nodes[tree] for tree in answers if not isinstance(answers[tree], CwError)}
+        # A tree may run although its answer was lost, as those of a whole group are with their relay.
+        started = {
+            tree: record.nodes[tree]
+            for tree, answer in answers.items()
+            if isinstance(answer, wire.JobFacts | NodeUnreachableError)
+        }
         ends = {
             tree: clients[node].end_call(record.id, tree, timedelta(), epoch=requests[node].epoch)
             for tree, node in started.items()

@@ -25,6 +25,7 @@ from cw_snapshot.coordinator.cluster.agents import (
 from cw_snapshot.coordinator.config.open_repository import repository_fingerprint
 from cw_snapshot.coordinator.diagnostics import node_checkups
 from cw_snapshot.coordinator.diagnostics.node_checkups import Clients, NodeCheckup, answered
+from cw_snapshot.coordinator.diagnostics.relay_check import relay_findings
 from cw_snapshot.coordinator.node.monitoring.checkup import certificates_json
 from cw_snapshot.coordinator.protocol.messages.checkup import CertificatesJson, PortsAnswer, RepositoryAnswer
 from cw_snapshot.coordinator.protocol.tls import common_names
@@ -84,6 +85,7 @@ def check_nodes(
         ports = {node: one.answer["port"] for node, one in checkups.items()}
         probed = node_checkups.probe_ports(current, ports, cluster.witnesses, limit)
         stores = repository_findings(current, repository, limit) if repository else None
+        relays = relay_findings(current)
     certificates = {_OURS: ours} | {node: one.answer["certificates"] for node, one in checkups.items()}
     first = min(one["expires"] for one in certificates.values())
     tested = f"{len(checkups)} node(s)"
@@ -103,7 +105,7 @@ def check_nodes(
         findings += summarize("ports", f"TCP and UDP pass between {tested}", _ports(probed))
     if checkups and stores is not None:
         findings += summarize("node-repository", f"{tested} can write to the same repository", stores.items())
-    return findings
+    return findings + relays
 
 
 def summarize(code: str, all_well: str, found: Iterable[tuple[str, Finding]]) -> list[Finding]:

@@ -21,7 +21,12 @@ def nodes_text(names: Collection[str], separator: str = ", ") -> str:
 
 
 def nodes_argument(names: Collection[str]) -> str:
-    """Return the names as one word of a shell command. Its ranges keep the order, which places the trees."""
+    """Return the names as one word of a shell command."""
+    return shlex.quote(nodes_in_order(names))
+
+
+def nodes_in_order(names: Collection[str]) -> str:
+    """Return many names as ranges that keep their order, which places the trees."""
     if len(names) <= SPELLED_OUT:
         return ",".join(names)
     runs: list[list[str]] = []
@@ -31,7 +36,7 @@ def nodes_argument(names: Collection[str]) -> str:
             runs[-1].append(name)
         else:
             runs.append([name])
-    return shlex.quote(",".join(map(compress, runs)))
+    return ",".join(map(compress, runs))
 
 
 def assume_dead_options(names: Collection[str]) -> str:

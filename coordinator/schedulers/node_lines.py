@@ -11,7 +11,7 @@ from copy import copy
 from dataclasses import replace
 
 from cw_snapshot._text import first_lines
-from cw_snapshot.coordinator.schedulers.host_lists import SPELLED_OUT, compress
+from cw_snapshot.coordinator.schedulers.host_lists import SPELLED_OUT, compress, nodes_in_order
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding, merge_similar
 
@@ -36,8 +36,19 @@ def merge_lines(lines: Iterable[str]) -> list[str]:
         if len(group) <= SPELLED_OUT:
             merged.append("".join(parts))
         elif parts is group[0]:
-            merged += _merge_group(group)
+            merged += [line for alike in _by_common_words(group) for line in _merge_group(alike)]
     return merged
+
+
+def _by_common_words(group: Sequence[list[str]]) -> list[list[list[str]]]:
+    """Divide similar lines by the words of which there are only a few, such as an error's number. Otherwise a
+    pid in each line would hide the node with another error.
+    """
+    places = [place for place, words in enumerate(zip(*group, strict=True)) if len(set(words)) <= _EXAMPLES]
+    divided: dict[tuple[str, ...], list[list[str]]] = {}
+    for parts in group:
+        divided.setdefault(tuple(parts[place] for place in places), []).append(parts)
+    return sorted(divided.values(), key=len, reverse=True)
 
 
 def _merge_group(group: Sequence[list[str]]) -> list[str]:
@@ -79,5 +90,5 @@ def error_text(error: CwError) -> str:
 def moves_text(moves: Mapping[str, str], arrow: str = "->") -> str:
     """Return which nodes were replaced by which: a few as pairs, and many as two ranges."""
     if len(moves) > SPELLED_OUT:
-        return f"{compress(moves)} {arrow} {compress(moves.values())}"
+        return f"{nodes_in_order(moves)} {arrow} {nodes_in_order(moves.values())}"
     return ", ".join(f"{source} {arrow} {target}" for source, target in moves.items())

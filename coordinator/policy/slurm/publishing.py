@@ -61,6 +61,9 @@ def send_rules(fleet: FleetDocument, cluster: Cluster) -> list[str]:
     question = SlurmRulesQuestion(text=plugin_text(fleet))
     with cluster.connect(list(cluster.nodes)) as clients:
         answers = ask_each(
-            SLURM_RULES, {node: (client, question) for node, client in clients.items()}, ANSWER_TIME
+            SLURM_RULES,
+            {node: (client, question) for node, client in clients.items()},
+            ANSWER_TIME,
+            only_reads=True,
         )
     return [node for node, answer in answers.items() if not isinstance(answer, CwError)]

@@ -27,7 +27,7 @@ _AVOID = timedelta(minutes=10)
 class RelayGroup:
     """Nodes of which one relays for all."""
 
-    link: RelayLink | None = None
+    links: list[RelayLink] = field(default_factory=list)
     failures: int = 0
     avoided_until: float = -math.inf
     direct_until: dict[str, float] = field(default_factory=dict)
@@ -81,23 +81,23 @@ class RelayRoutes:
     async def link_of(self, group: RelayGroup | None, members: Sequence[str]) -> RelayLink | None:
         """Return the connection to a group's relay, or None if its members must be called directly.
 
-        :param members: those that are about to be called. A new relay is one of them.
+        :param members: those that are about to be called. The relay is one of them, so that the reboot of a
+            spare or of a broken node ends no operation.
         """
         if group is None:
             return None
-        if group.link and group.link.failure:
-            group.link = None
+        if any(link.failure for link in group.links):
             group.failures += 1
             group.avoided_until = runtime.monotonic() + _AVOID.total_seconds()
+        # After a renewal of our certificates, an old connection closes once it is idle.
+        group.links = [link for link in group.links if not link.is_closed and link.ours is self._ours]
         if runtime.monotonic() < group.avoided_until:
             return None
-        link = group.link
-        # After a renewal of our certificates, the old connection closes once it is idle.
-        is_current = link and not link.is_closed and link.ours is self._ours
-        if link is None or not is_current:
+        link = next((link for link in group.links if link.node in members), None)
+        if link is None:
             relay = members[group.failures % len(members)]
             link = RelayLink(relay, self._nodes[relay], self._ours, self._who)
-            group.link = link
+            group.links.append(link)
         return link if await link.is_open() else None
 
 

@@ -122,7 +122,7 @@ def _with_measured(context: CommandContext, inputs: GoodputInputs, jobs: str) ->
 
 
 def _notes(inputs: GoodputInputs) -> list[str]:
-    notes = ["cw-snapshot has not been measured on GPUs, and migrates GPU jobs only by take and restore"]
+    notes = ["cw-snapshot has not been measured on GPUs, and the default migration is a take and a restore"]
     if inputs.example != "fleet":
         notes.append(f"the example {inputs.example} describes Clockwork's TorchPass, not cw-snapshot")
     elif inputs.values["checkpoint_pause"].origin == "assumption":

@@ -16,7 +16,7 @@ from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.records.jobs import lost_work, running_findings, start_findings
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob, ClusterJobStore, JobRecords
 from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobState, JobView, read_records, to_json
-from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
+from cw_snapshot.coordinator.schedulers.host_lists import nodes_in_order
 from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding
@@ -159,7 +159,7 @@ def _cluster_rows(jobs: list[ClusterJob], states: dict[str, str]) -> list[tuple[
             job.id,
             states[job.id],
             str(job.incarnation),
-            nodes_text(job.nodes, ","),
+            nodes_in_order(job.nodes),
             "-",
             job.started,
             truncate(" ".join(" ".join(job.command).split()), _LONGEST_COMMAND),

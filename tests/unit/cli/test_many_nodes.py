@@ -15,7 +15,7 @@ from cw_snapshot.coordinator.operations.reports import RestoreReport, TakePlan, 
 from cw_snapshot.coordinator.policy.event_text import event_text
 from cw_snapshot.coordinator.policy.healing.outages import NO_PROOF, Outage
 from cw_snapshot.coordinator.schedulers.host_lists import nodes_argument, nodes_text
-from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
+from cw_snapshot.coordinator.schedulers.node_lines import merge_lines, moves_text
 from cw_snapshot.snapshot.findings import Finding, Severity
 
 NODES = [f"gpu{number:04}" for number in range(2048)]
@@ -71,6 +71,16 @@ def test_lines_are_merged_only_if_there_are_many():
         "last",
     ]
     assert merge_lines(f"pid {pid} hangs" for pid in range(2048))[32:] == ["and 2,016 more"]
+
+
+def test_a_pid_in_each_line_does_not_hide_the_node_that_differs():
+    lines = merge_lines(f"{node}: pid {at} Xid {79 if at == 777 else 13}" for at, node in enumerate(NODES))
+    assert lines[4:] == ["gpu0777: pid 777 Xid 79"]
+
+
+def test_ranges_of_moves_keep_their_pairs():
+    moves = dict(zip(NODES[:9], [NODES[20], *NODES[12:20]], strict=True))
+    assert moves_text(moves) == "gpu[0000-0008] -> gpu0020,gpu[0012-0019]"
 
 
 def test_an_error_is_short_and_its_json_is_whole(capsys):

@@ -11,15 +11,17 @@ from contextlib import ExitStack
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
+from unittest.mock import Mock, patch
 
 import grpc
 import pytest
 
-from cw_snapshot.coordinator.cluster import agents
+from cw_snapshot.coordinator.cluster import agents, jobs
 from cw_snapshot.coordinator.cluster.agents import Cluster, NodeUnreachableError
 from cw_snapshot.coordinator.cluster.caches.inventory import CacheInventory
 from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_all
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.diagnostics.relay_check import relay_findings
 from cw_snapshot.coordinator.host import caller_context
 from cw_snapshot.coordinator.node import server
 from cw_snapshot.coordinator.node.agent import CALLER, Agent
@@ -31,6 +33,7 @@ from cw_snapshot.coordinator.protocol.tls import TlsIdentity
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.protocol.wire import remote_errors
 from cw_snapshot.coordinator.records.directory import BusyError
+from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.lab import certificates
 
 PATIENCE = 60
@@ -60,6 +63,10 @@ class Node(Agent):
         return wire.JobFacts(log=self._node)
 
     start = job
+
+    def end(self, request) -> wire.JobFacts:
+        self.events.put("tree ended")
+        return wire.JobFacts()
 
     def ask(self, request) -> wire.Reply:
         self.job(request)
@@ -317,3 +324,30 @@ def test_a_cache_that_answers_late_is_asked_again(scene: Scene) -> None:
     inventory = CacheInventory(scene.cluster, ["n1", "n2"], "job", timedelta(seconds=0.3))
     assert inventory.limits == {"n1": 5}
     assert isinstance(inventory.errors["n2"], NodeUnreachableError)
+
+
+def test_a_node_outside_an_operation_does_not_relay_it(scene: Scene, monkeypatch) -> None:
+    monkeypatch.setattr(agents, "DIRECT_NODES", 1)
+    answers_of(scene.ask())
+    del scene.clients["n3"]
+    transport = scene.operate()
+    scene.stop("n3")
+    transport.send_phase(Phase.STOP)
+    assert all(transport.inbox.get(timeout=PATIENCE).what.vote.yes for _ in scene.clients)
+
+
+def test_a_run_that_loses_a_relay_ends_the_trees_of_its_group(scene: Scene) -> None:
+    scene.nodes["n4"].before_answer = lambda: scene.servers["n3"].stop(None).wait()
+    requests = dict.fromkeys(NODES, wire.StartRequest())
+    job = ClusterJob("job", 0, NODES, [], "")
+    with pytest.raises(NodeUnreachableError), patch.object(jobs.leases, "leased_start"):
+        jobs._start_trees(
+            jobs=Mock(), record=job, clients=scene.clients, requests=requests, living=None, lease=None
+        )
+    assert scene.nodes["n4"].events.get_nowait() == "tree ended"
+
+
+def test_doctor_names_the_nodes_without_a_relay(scene: Scene) -> None:
+    (scene.folder / "n3.json").unlink()
+    (finding,) = relay_findings(scene.clients)
+    assert "no agent relays for n3, n4, n5," in str(finding)
