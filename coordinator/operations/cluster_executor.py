@@ -493,9 +493,10 @@ class ClusterExecutor(Executor):
         withdrawals.append(partial(leases.withdraw, quorum, lease))
         # Until this write, a recovery may go on without any proof. So no tree may get the lease before it.
         self.store.cluster.update(job, witnesses=job.witnesses, awaits_lease=False)
+        document = lease_json(lease)
         participants = zip(participant_names(job.nodes), job.nodes, strict=True)
         self._transport.attach_inputs(
-            {name: FetchInput(lease=lease_json(lease), node=node) for name, node in participants}
+            {name: FetchInput(lease=document, node=node) for name, node in participants}
         )
 
     def _place(self, request: RestoreRequest, commit: Commit, repository: Repository) -> RestorePlacement:
@@ -535,17 +536,19 @@ class ClusterExecutor(Executor):
         gpu_targets.require_verdicts(labels, self.cluster, sorted(set(nodes) - own), self.settings)
         gpu_targets.require_nvlink_domains(gpu_targets.domains_in(trees), self.cluster, nodes, self.settings)
 
-    def listeners(self, job: str, node: str, tree: int | None = None) -> list[str] | None:
-        """Return ADDRESS:PORT of the TCP listeners of one tree, or of all processes on a node that the job
-        does not run on. None if the node's agent is too old to tell.
+    def listeners(self, job: str, nodes: Collection[str], tree: int | None = None) -> dict[str, list[str]]:
+        """Return, by node, ADDRESS:PORT of the TCP listeners of one tree, or of all processes on nodes that
+        the job does not run on. A node whose agent is too old to tell is left out.
         """
-        try:
-            question = ListenersQuestion(job=job, tree=tree)
-            return self._clients[node].ask(topics.LISTENERS, question)["listeners"]
-        except CwError as error:
-            if error.code not in ("unknown-topic", "agent-too-old", "not-permitted"):
-                raise
-        return None
+        question = ListenersQuestion(job=job, tree=tree)
+        answers = ask_each(topics.LISTENERS, {node: (self._clients[node], question) for node in nodes})
+        listeners = {}
+        for node, answer in answers.items():
+            if not isinstance(answer, CwError):
+                listeners[node] = answer["listeners"]
+            elif answer.code not in ("unknown-topic", "agent-too-old", "not-permitted"):
+                raise answer
+        return listeners
 
     def ports_of_others(
         self, job: str, redirects: Sequence[Sequence[Any]], nodes: Sequence[str]
@@ -556,8 +559,9 @@ class ClusterExecutor(Executor):
         node_at = {a: n for n, nics in self.interfaces.items() for each in nics.values() for a in each}
         ports = [(node_at.get(a, ""), a, port) for kind, a, port, _ in redirects if kind == "tcp"]
         asked = {node for node, _, _ in ports}.intersection(nodes)
-        there = answers_of(ask_all({node: partial(self.listeners, job, node) for node in asked}))
-        taken = {(n, port) for n, a, port in ports if port in listening_ports(there.get(n) or (), [a])}
+        there = self.listeners(job, asked)
+        in_use = {a: listening_ports(there[n], [a]) for a, n in node_at.items() if n in there}
+        taken = {(n, port) for n, a, port in ports if port in in_use.get(a, ())}
         return [
             f"another program listens on port {port} of {node}, where the job expects one of its own trees"
             for node, port in sorted(taken)

@@ -116,7 +116,7 @@ class Placement:
         aliases = {tuple(alias[:3]): alias[3] for alias in job.aliases}
         ports = [(k, a, p, aliases.get((k, to, p), to)) for k, a, p, to in job.redirects]
         used = {address for tree in self.trees for address in tree.own.values()}
-        dialled, listening = _dialled_and_listening(old)
+        dialled, listening = _dialled_and_listening(old if ports or aliases else ())
         found = []
         endpoints = dict(self.endpoints)
         for kind, address, port, then in (*ports, *job.aliases):
@@ -165,6 +165,8 @@ def _translations(
             peers.setdefault(address, now)
     ports: dict[str, dict[str, str]] = {}
     for tree, before in zip(placed, old, strict=True):
+        if tree.own.items() <= peers.items():
+            continue
         for socket in before.sockets:
             host, _, port = socket["local"].rpartition(":")
             # Our net plugin listens on all addresses, and its peers dial it again after the restore.
@@ -275,6 +277,8 @@ def _collisions(old: Sequence[OldTree], placement: Placement) -> list[str]:
     """
     users: dict[tuple[str, str, str, str], list[int]] = {}
     trees_on = Counter(tree.node for tree in placement.trees)
+    if len(trees_on) == len(old):
+        return []
     peers = AddressMap({}, placement.peers, placement.endpoints)
     for number, tree in enumerate(old):
         node = placement.trees[number].node

@@ -70,6 +70,7 @@ def _notes_on_later_nodes(
 ) -> list[str]:
     """Warn of each listening tree whose last node, which was not its first, now runs another tree."""
     nodes = [tree.node for tree in placement.trees]
+    first_on = {tree.node: tree.tree for tree in reversed(placement.trees)}
     passed_on = []
     for address, now in placement.peers.items():
         node = node_at.get(address)
@@ -80,7 +81,7 @@ def _notes_on_later_nodes(
             passed_on.append((node, tree))
     return [
         f"tree {tree} ran on {node} for a time: if it announced that address then, "
-        f"new connections to it now reach tree {nodes.index(node)}"
+        f"new connections to it now reach tree {first_on[node]}"
         for node, tree in dict.fromkeys(passed_on)
     ]
 
@@ -95,8 +96,10 @@ def keep_remembered(
     :param job: its record at the take.
     :param interfaces: of each new node.
     """
-    nodes = [tree.node for tree in placement.trees]
-    node_at = _nodes_by_address(nodes, interfaces)
+    trees_on: dict[str, list[int]] = {}
+    for placed in placement.trees:
+        trees_on.setdefault(placed.node, []).append(placed.tree)
+    node_at = _nodes_by_address(trees_on, interfaces)
     tree_at = {now: tree.tree for tree in reversed(placement.trees) for now in tree.own.values()}
     listeners = [listeners_of(tree.sockets) for tree in old]
 
@@ -115,7 +118,7 @@ def keep_remembered(
     for address, tree, now in _first_addresses(placement, old, job, interfaces, tree_at):
         own = ports([tree], now)
         if (node := node_at.get(address)) is not None:
-            theirs = ports((t for t, n in enumerate(nodes) if n == node), address)
+            theirs = ports(trees_on[node], address)
             for port in sorted(own - theirs):
                 redirects.setdefault(("tcp", address, port), now)
             leads = {port for port in own if redirects.get(("tcp", address, port)) == now}

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import ipaddress
 import struct
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path
 
@@ -145,15 +145,13 @@ def rewrite(folder: Path, table: AddressMap) -> int:
     return changed
 
 
-def pair_addresses(old: Iterable[str], new: Iterable[str]) -> dict[str, str]:
+def pair_addresses(old: Sequence[str], new: Sequence[str]) -> dict[str, str]:
     """Return a dict from an interface's addresses at the take to those that replace them in a restore. They
     are paired in order within each IP version, and those left over are omitted.
     """
     table: dict[str, str] = {}
-    for version in (4, 6):
-        olds, news = (
-            [text for text in texts if ipaddress.ip_address(text).version == version]
-            for texts in (list(old), list(new))
-        )
+    for is_ipv6 in (False, True):  # to parse all addresses of a large job would take seconds
+        olds = [text for text in old if (":" in text) == is_ipv6]
+        news = [text for text in new if (":" in text) == is_ipv6]
         table |= dict(zip(olds, news, strict=False))
     return table

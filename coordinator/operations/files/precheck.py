@@ -6,7 +6,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
-from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.agents import Cluster, is_too_old
 from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
 from cw_snapshot.coordinator.config.open_repository import repository_url
 from cw_snapshot.coordinator.config.settings import Settings
@@ -119,7 +119,7 @@ def _stored_question(
 
 def _needs_metadata(answer: StoredFilesAnswer | CwError) -> bool:
     if isinstance(answer, CwError):
-        return answer.code == "unknown-topic"
+        return is_too_old(answer)
     return answer.get("needs_metadata", False)
 
 

@@ -190,7 +190,7 @@ class _Migration:
             containers.rerouting(facts) if containers else Rerouting(job, moves, executor.interfaces)
         )
         for tree in self._rerouting.known_at_destinations:
-            if (listeners := executor.listeners(job.id, job.nodes[tree], tree)) is not None:
+            for listeners in executor.listeners(job.id, [job.nodes[tree]], tree).values():
                 self._rerouting.keep_ports(tree, listeners)
         self._ports_of_others = executor.ports_of_others(
             job.id,

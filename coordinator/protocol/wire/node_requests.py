@@ -68,7 +68,8 @@ def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begi
         )
         if request.group:
             begin.protocol = service.GROUPS_PROTOCOL
-            begin.take.group.CopyFrom(wire.Group(**asdict(request.group)))
+            group = request.group
+            begin.take.group.CopyFrom(wire.Group(trees=group.trees, host=group.host, key=group.key))
         return begin
     if isinstance(request, NodeMigrationRequest):
         newer = request.gpu or request.containers
