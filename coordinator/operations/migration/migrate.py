@@ -201,7 +201,7 @@ class _Migration:
         participants = [*self._before, *(self._after[tree] for tree in self._to)]
         self._paths: dict[int, dict[str, str]] = {}
         node_requests = self._node_requests(facts)
-        self._sent_digest = {sent.tree for sent in node_requests if sent.former_digest}
+        self._requests = node_requests
         self._transport = executor.open_named_transport(participants, self._nodes, node_requests)
         barrier = Barrier(self._transport.epoch, participants, node_requests[0].phases)
         limits = deadlines.migration_phases(executor.settings.pause_limit)
@@ -470,7 +470,8 @@ class _Migration:
             raise connections.LateOutsideConnectionError(evidence=late)
         routes = partial(self._rerouting.routes, sockets=self._sockets)
         plans = self._done.results(migration_messages.STAYING_PLAN)
-        having = {tree for tree in self._sent_digest if not plans[self._before[tree]].get("lacks_former")}
+        asked = (request.tree for request in self._requests if request.former_digest)
+        having = {tree for tree in asked if not plans[self._before[tree]].get("lacks_former")}
         changes = {name: routes(tree, has_former=tree in having) for tree, name in enumerate(self._after)}
         inputs: dict[str, RebuildInput] = {
             name: {"routes": own, "unheld": [one for one in ends if one.remote in own["here"]]}
