@@ -18,6 +18,7 @@ from benchmarks.hollow.nodes.node import this_node
 from benchmarks.hollow.nodes.patching import multiply, nothing, product, rebind, returning
 from benchmarks.hollow.nodes.trees import HollowProcess, HollowTree, TreeState
 from benchmarks.hollow.scenario import COMMAND, JOB
+from cw_snapshot.coordinator.cluster.agents import DIRECT_NODES
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.standby import attendant as real_attendant
@@ -29,6 +30,8 @@ TETHER = 5
 """The descriptor that a standby or a task offers to a restore."""
 _NODES_AT_FULL_PACE = 16
 """How many waiting attendants this machine can afford, at 20 looks a second each."""
+_RARER_LOOKS = 4
+"""The waiting standbys of a large job together look for a loss 50 times a second, which would fill a core."""
 _log = logging.getLogger(__name__)
 
 
@@ -131,6 +134,9 @@ def replace_containers(nodes: int) -> None:
             "coordinator.node.phases.container_limits:ContainerLimits": returning(no_limits),
         }
     )
+    if nodes > DIRECT_NODES:
+        poll_seconds = deadlines.loss_poll_seconds
+        deadlines.loss_poll_seconds = lambda *arguments: _RARER_LOOKS * poll_seconds(*arguments)
     os.environ[NODE] = ""
     real_attendant.StandbyClient = lambda link, settings, _: StandbyClient(link, settings, this_node().name)
     signal.signal = nothing  # only a main thread may call it
