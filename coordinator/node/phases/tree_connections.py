@@ -20,6 +20,8 @@ class TreeConnections:
 
     def __init__(self) -> None:
         self._findings: list[Finding] = []
+        self._at_preflight: list[digests.ConnectionEnd] = []
+        """The connection of each finding."""
         self._dumped: list[digests.ConnectionEnd] = []
         self.unbalanced: Collection[int] = range(digests.COUNTERS)
         """The coordinator's answer to the digests. Without one, every connection is reported."""
@@ -27,20 +29,21 @@ class TreeConnections:
     def hold_back(self, findings: Sequence[Finding]) -> list[Finding]:
         """Keep preflight's findings about connections that leave this tree, and return the others."""
         self._findings = [finding for finding in findings if finding.code == TCP_OUTSIDE]
+        self._at_preflight = [connection_ends(finding.evidence) for finding in self._findings]
         return [finding for finding in findings if finding.code != TCP_OUTSIDE]
 
     def digest(self, dumped: Iterable[SocketJson]) -> str:
         """Return the digest of those connections, and of the ones in criu's images."""
         self._dumped = [(sock["local"], sock["remote"]) for sock in dumped if sock["state"] == "established"]
-        at_preflight = (connection_ends(finding.evidence) for finding in self._findings)
-        return digests.digest_of(at_preflight, self._dumped)
+        self._at_preflight = _with_real_peers(self._at_preflight, self._dumped)
+        return digests.digest_of(self._at_preflight, self._dumped)
 
     def unmatched_findings(self) -> list[Finding]:
         """Return the findings that were held back, but for those that the digests have shown to be wrong."""
         return [
             finding
-            for finding in self._findings
-            if not digests.is_matched(connection_ends(finding.evidence), self.unbalanced)
+            for finding, end in zip(self._findings, self._at_preflight, strict=True)
+            if not digests.is_matched(end, self.unbalanced)
         ]
 
     def outline(self, metadata: Mapping[str, Any]) -> TreeOutline:
@@ -48,3 +51,19 @@ class TreeConnections:
         own = set(self._dumped)
         inner = {end for end in own if end[::-1] in own or digests.is_matched(end, self.unbalanced)}
         return outline_of(metadata, inner)
+
+
+def _with_real_peers(
+    at_preflight: Sequence[digests.ConnectionEnd], dumped: Sequence[digests.ConnectionEnd]
+) -> list[digests.ConnectionEnd]:
+    """Return preflight's connections as the images name them. A socket still shows the old address of a peer
+    that has migrated, and would never cancel that peer's end.
+    """
+
+    def without_peer(end: digests.ConnectionEnd) -> tuple[str, str]:
+        local, remote = end
+        return local, remote.rpartition(":")[2]
+
+    unchanged = set(dumped).intersection(at_preflight)
+    renamed = {without_peer(end): end for end in dumped if end not in unchanged}
+    return [end if end in unchanged else renamed.get(without_peer(end), end) for end in at_preflight]

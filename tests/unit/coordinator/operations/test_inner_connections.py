@@ -132,3 +132,11 @@ def test_metadata_is_read_only_without_usable_outlines(monkeypatch: pytest.Monke
     assert read() == "from the metadata"
     for bad in ("AAAA", 7, outlines.encode_outlines([{}, {}]), outlines.encode_outlines(outlined[:1])):
         assert read(outlines=bad) == "from the metadata"
+
+
+def test_connections_to_a_tree_that_has_migrated_stay_on_their_nodes() -> None:
+    real = mesh(8, 2000)
+    shown = [[(local, remote.replace("10.0.0.3:", "10.0.0.19:")) for local, remote in ends] for ends in real]
+    findings, outlined = take(shown, real)
+    assert not any(findings)
+    assert not any(outline["sockets"] for outline in outlined)
