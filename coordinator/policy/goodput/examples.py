@@ -37,8 +37,8 @@ _BENCHMARK = "Clockwork, Keeping Distributed Training Running Through Failures"
 _COSTS = "Clockwork's cost example for 1,024 GPUs"
 _UNMEASURED = "not measured on GPUs"
 
-COORDINATOR_PAUSE = GoodputInput("2s@2048", "assumption", "our goal for a GPU job")
-COORDINATOR_RESTART = GoodputInput("10s@2048", "assumption", "our goal")
+COORDINATOR_PAUSE = GoodputInput("4s@2048", "assumption", "CPU time with hollow nodes, for a GPU job")
+COORDINATOR_RESTART = GoodputInput("9s@2048", "assumption", "CPU time with hollow nodes")
 """What the coordinator adds to a pause and to a recovery. A test holds docs/guides/goodput.md to them."""
 
 # Our benchmarks have no data loader, no GPU and little state, so their figures would favour same-step.
