@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, Cluster
+from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentCall, Cluster
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.errors import CwError
 from cw_snapshot.lab import labs, namespaces
@@ -35,7 +35,7 @@ def test_a_report_has_the_tracebacks_and_phases_of_all_nodes(
     # No coordinator sends damaged JSON, so neither the agent nor its worker expects it.
     with Cluster.load(lab.cluster_file).connect(["n2"]) as clients:
         with pytest.raises(CwError, match="Internal error"):
-            clients["n2"]._call("Ask", wire.Question(topic="trees", json="{"), CALL_TIMEOUT)
+            AgentCall(clients["n2"], "Ask", wire.Question(topic="trees", json="{"), CALL_TIMEOUT)()
         restore = wire.BeginRestore(snapshot="s", manifest="m", whereabouts="{", files="refuse", record="{}")
         begin = wire.Begin(epoch=1, operation=operation, job="idle", restore=restore)
         assert refused(clients["n2"], begin).code == "internal"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import random
 from collections import Counter
@@ -79,9 +78,9 @@ class SimulatedNodes:
     @contextmanager
     def connect(self, nodes: Sequence[str]) -> Iterator[dict[str, Any]]:
         def ask(node: str, _topic: object, question: Any, _limit: object) -> Any:
-            return asyncio.to_thread(self._ask, node, question)
+            return partial(self._ask, node, question)
 
-        yield {node: SimpleNamespace(ask_async=partial(ask, node)) for node in nodes}
+        yield {node: SimpleNamespace(ask_call=partial(ask, node)) for node in nodes}
 
     def _ask(self, node: str, question: Any) -> Any:
         asked = json.dumps(question)
