@@ -232,7 +232,7 @@ class TreeReader:
         fetchers = max(threads, _MIN_FETCHERS)
         # The buffers that no read uses at present. This thread allocates the first: malloc keeps freed memory
         # in each thread's arena, so a caller that reads in many steps would fill one arena after the other.
-        rooms = [page_buffer(longest) for _ in reads[:_MIN_FETCHERS]]
+        rooms = [page_buffer(longest) for _ in reads[: _MIN_FETCHERS + 1]]  # all that one thread needs
         window = TimedRequestWindow(
             max(fetchers, min(downloads, memory // max(longest, 1) - threads)), first_downloads
         )
