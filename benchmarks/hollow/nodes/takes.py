@@ -44,7 +44,7 @@ BARE_METADATA = {
     "stdio": {},
 }
 """The least metadata of a tree that a restore accepts."""
-_LOG = FileRecord(1, "/work/output.log", os.O_WRONLY | os.O_APPEND, 0, 0, 0o644)
+_LOG = FileRecord(1, "/data/output.log", os.O_WRONLY | os.O_APPEND, 0, 0, 0o644)
 _LIBRARIES = [
     FileRecord(
         number, f"/opt/conda/lib/lib{number}.so", 0, 0, 1 << 20, 0o755, build_id=f"{number:040}", mapped=True
@@ -239,7 +239,7 @@ class HollowRestore(TreeBuilder):
 
     def later_files(self, *_: object) -> SimpleNamespace:
         moves = SimpleNamespace(finish=nothing)
-        entries = [SimpleNamespace(path="/work/events.1", is_checkpoint=False)]
+        entries = [SimpleNamespace(path="/data/events.1", is_checkpoint=False)]
         return SimpleNamespace(
             put_back=list, search=nothing, set_aside=no_findings, entries=entries, unfinished=[], moves=moves
         )
