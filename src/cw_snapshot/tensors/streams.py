@@ -26,7 +26,7 @@ from cw_snapshot.storage.format.commit import NodeManifest, node_manifests
 from cw_snapshot.storage.format.compression import Compression
 from cw_snapshot.storage.format.index import ChunkIndex
 from cw_snapshot.storage.format.manifest import Manifest, ManifestRef
-from cw_snapshot.storage.interfaces import ChunkBroker, PageSink
+from cw_snapshot.storage.interfaces import ChunkBroker
 from cw_snapshot.storage.pages import PAGE_SIZE, round_up
 from cw_snapshot.storage.read.bytes_streams import BytesSource
 from cw_snapshot.storage.read.reader import TreeReader, load_manifest
@@ -271,7 +271,8 @@ class RankReader:
             return
         if not all(array.flags.c_contiguous and array.flags.writeable for _, array in spans):
             raise InternalError(what="tensors can be read only into contiguous, writable arrays")
-        self._deliver([(at, len(array)) for at, array in spans], _SpanSink(spans), threads)
+        part = self._part([(at, len(array)) for at, array in spans])
+        self._with_tree(part, lambda tree: tree.restore_pages({_STREAM: _SpanSink(spans)}, threads=threads))
 
     def fill_holes(self, holes: Mapping[int, Sequence[Route]]) -> None:
         """Write ranges of the stream straight into files, which must hold only zeros there. All are verified.
@@ -279,10 +280,10 @@ class RankReader:
         :param holes: by file descriptor, in the order of the stream.
         """
         ranges = [(at, size) for routes in holes.values() for at, size, _ in routes]
-        self._deliver(ranges, _HoleSink(holes), threads=1)
+        self._with_tree(self._part(ranges), lambda tree: tree.copy_pages({_STREAM: _HoleSink(holes)}))
 
-    def _deliver(self, ranges: Sequence[tuple[int, int]], sink: PageSink, threads: int) -> None:
-        """Give `sink` the chunks that these ranges of the stream touch. Each is a position and a size."""
+    def _part(self, ranges: Sequence[tuple[int, int]]) -> Manifest:
+        """Return a manifest with only the chunks that these ranges touch. Each is a position and a size."""
         stream = self._manifest.streams[_STREAM]
         starts = stream.extents["start"].astype(np.int64)
         wanted = np.zeros(len(starts), np.bool_)
@@ -291,8 +292,7 @@ class RankReader:
         lasts = starts.searchsorted([at + size for at, size in ranges])
         for first, last in zip(firsts.tolist(), lasts.tolist(), strict=True):
             wanted[first:last] = True
-        part = replace(self._manifest, streams={_STREAM: replace(stream, extents=stream.extents[wanted])})
-        self._with_tree(part, lambda tree: tree.restore_pages({_STREAM: sink}, threads=threads))
+        return replace(self._manifest, streams={_STREAM: replace(stream, extents=stream.extents[wanted])})
 
     def files(self) -> dict[str, bytes]:
         """Return the small files that were stored with the pieces, by name."""

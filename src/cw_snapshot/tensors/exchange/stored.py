@@ -31,7 +31,8 @@ RANKS_AT_ONCE = 32
 """The most ranks that are read at once, if each has little."""
 _FILES_AT_ONCE = 16
 """The most files that one thread holds open, so that all stay below the usual limit of 1,024."""
-_FEWEST_THREADS = 4
+_FEWEST_THREADS = 8
+"""Each makes one request at a time, and a few requests do not saturate a network."""
 _CHECKED_AT_ONCE = 1 << 20
 
 
