@@ -201,8 +201,17 @@ class TreeReader:
         :raises StreamMissingError: there is no stream of that name.
         :raises IntegrityError: what is stored can't be trusted.
         """
+        streams = [self._stream(name).extents for name in sinks]
         index = self._load_index()
-        table, delivery, zero_bytes = self._prepare_sinks(sinks, index)
+        table = self._locate(streams, index)
+        destinations, zero_bytes = [], 0
+        for sink, extents in zip(sinks.values(), streams, strict=True):
+            data, zeros = page_runs(extents)
+            destinations.append(sink.destinations(data))
+            if len(zeros):
+                sink.zero(zeros)
+                zero_bytes += int(zeros[:, 1].sum())
+        delivery = Delivery(table, plan_places(streams, table, len(self._manifest.chunks)), destinations)
         decoded = prefetcher.hand_over(table) if prefetcher else {}
         if limits is None:  # what was prefetched is of use only with the same reads
             limits = (
@@ -262,37 +271,6 @@ class TreeReader:
             threads=threads,
             worker_init=worker_init,
         )
-
-    def copy_pages(self, sinks: Mapping[str, PageSink]) -> None:
-        """Do what :meth:`restore_pages` does, in this thread and with one buffer.
-
-        It is for callers that have threads of their own, whose number then bounds the memory.
-        """
-        repository = self._repository
-        index = self._load_index()
-        table, delivery, _ = self._prepare_sinks(sinks, index)
-        reads = plan_reads(table, ReadLimits())
-        room = page_buffer(max((read.length for read in reads), default=0))
-        fetcher = ChunkFetcher(repository.backend, index, table, repository.config.key, repository.cipher)
-        for read in reads:
-            fetcher.deliver(read, read_stored(repository.backend, index, read, room), delivery)
-
-    def _prepare_sinks(
-        self, sinks: Mapping[str, PageSink], index: ChunkIndex
-    ) -> tuple[ChunkTable, Delivery, int]:
-        """Write the zero pages. Return the chunks to read, their destinations, and the bytes of zeros."""
-        streams = [self._stream(name).extents for name in sinks]
-        table = self._locate(streams, index)
-        destinations = []
-        zero_bytes = 0
-        for sink, extents in zip(sinks.values(), streams, strict=True):
-            data, zeros = page_runs(extents)
-            destinations.append(sink.destinations(data))
-            if len(zeros):
-                sink.zero(zeros)
-                zero_bytes += int(zeros[:, 1].sum())
-        places = plan_places(streams, table, len(self._manifest.chunks))
-        return table, Delivery(table, places, destinations), zero_bytes
 
     def _read_limits(self, table: ChunkTable, threads: int, memory: int) -> ReadLimits:
         """Return limits that make reads longer than the default only as far as those of `threads` threads

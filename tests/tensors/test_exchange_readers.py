@@ -34,6 +34,7 @@ from cw_snapshot.tensors.exchange.importing import import_checkpoint
 from cw_snapshot.tensors.exchange.inputs import FileShard, FileTensor, InputFile
 from cw_snapshot.tensors.layout import Piece
 from cw_snapshot.tensors.series import Series
+from cw_snapshot.tensors.streams import write_rank
 from tests.tensors.arrays import CountingBackend, cut
 
 WEIGHT = np.arange(24, dtype=np.float32).reshape(4, 6)
@@ -297,7 +298,8 @@ def save_grid(repository: Repository, rows: int, columns: int) -> dict[str, byte
 
 @pytest.mark.parametrize("grid", [(8, 1), (1, 8), (2, 4)])
 def test_an_export_reads_each_rank_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, grid: Any) -> None:
-    monkeypatch.setattr(stored, "WINDOW", 20_000)
+    monkeypatch.setattr(stored, "WINDOW", 40_000)  # a batch holds all of a rank
+    monkeypatch.setattr(stored, "_PLANS_AT_ONCE", 3)
     backend = CountingBackend(tmp_path / "repository")
     repository = Repository.init(backend)
     tensors = save_grid(repository, *grid)
@@ -306,6 +308,22 @@ def test_an_export_reads_each_rank_once(tmp_path: Path, monkeypatch: pytest.Monk
         export_checkpoint(repository, "run", tmp_path / form, to=form)
         assert backend.requests.count(("get_range_into", "packs")) == 8
         assert read_all(tmp_path / form) == tensors
+
+
+def test_an_export_finds_chunks_that_have_moved(tmp_path: Path) -> None:
+    backend = CountingBackend(tmp_path / "repository")
+    repository = Repository.init(backend)
+    series = Series(repository, "run", EntryKind.CHECKPOINT)
+    size = 1 << 16
+    tensors = dict(zip("ab", np.random.default_rng(0).integers(0, 256, (2, size), np.uint8), strict=True))
+    pieces = {Piece(name, "uint8", (size,), (0,), (size,)): tensor for name, tensor in tensors.items()}
+    values = {"objects": {}, "paths": {}}
+    series.commit([series.write(0, pieces, values)], None)
+    (pack,) = (path for path in (tmp_path / "repository/packs").rglob("*") if path.is_file())
+    write_rank(repository, 0, pieces, values, history=None, files={"more": b"makes it another pack"})
+    pack.unlink()
+    export_checkpoint(repository, "run", tmp_path / "out", to="torch")
+    assert read_all(tmp_path / "out") == {name: tensor.tobytes() for name, tensor in tensors.items()}
 
 
 @pytest.mark.parametrize("form", ["torch", "dcp", "pretrained"])

@@ -7,7 +7,7 @@ begin on pages, so that an unchanged one gives the same chunks again.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
@@ -29,6 +29,7 @@ from cw_snapshot.storage.format.manifest import Manifest, ManifestRef
 from cw_snapshot.storage.interfaces import ChunkBroker
 from cw_snapshot.storage.pages import PAGE_SIZE, round_up
 from cw_snapshot.storage.read.bytes_streams import BytesSource
+from cw_snapshot.storage.read.planned_copy import PlannedCopy
 from cw_snapshot.storage.read.reader import TreeReader, load_manifest
 from cw_snapshot.storage.write.broker import LocalBroker
 from cw_snapshot.storage.write.known_chunks import KnownChunks, TreeHistory
@@ -203,19 +204,6 @@ class _SpanSink:
                 array[max(starts[row] - at, 0) : ends[row] - at] = 0
 
 
-@dataclass
-class _HoleSink:
-    """A `PageSink` for the holes of files, by descriptor."""
-
-    holes: Mapping[int, Sequence[Route]]
-
-    def destinations(self, data: RunArray) -> Sequence[Destination]:
-        return [to for descriptor, routes in self.holes.items() for to in _destinations(routes, descriptor)]
-
-    def zero(self, runs: RunArray) -> None:
-        """Do nothing, since a hole reads as zeros."""
-
-
 def _destinations(routes: Sequence[Route], descriptor: int = -1) -> list[Destination]:
     """Divide sorted routes among destinations, since those of one may not overlap in the stream."""
     layers: list[list[Route]] = []
@@ -274,13 +262,23 @@ class RankReader:
         part = self._part([(at, len(array)) for at, array in spans])
         self._with_tree(part, lambda tree: tree.restore_pages({_STREAM: _SpanSink(spans)}, threads=threads))
 
-    def fill_holes(self, holes: Mapping[int, Sequence[Route]]) -> None:
+    def plan(self, routes: Iterable[Route]) -> PlannedCopy:
+        """Plan the reads for a later :meth:`fill_holes` with these routes."""
+        part = self._part([(at, size) for at, size, _ in routes])
+        return self._with_tree(part, lambda tree: PlannedCopy(self._repository, tree))
+
+    def fill_holes(self, plan: PlannedCopy, holes: Mapping[int, Sequence[Route]]) -> None:
         """Write ranges of the stream straight into files, which must hold only zeros there. All are verified.
 
         :param holes: by file descriptor, in the order of the stream.
         """
-        ranges = [(at, size) for routes in holes.values() for at, size, _ in routes]
-        self._with_tree(self._part(ranges), lambda tree: tree.copy_pages({_STREAM: _HoleSink(holes)}))
+        destinations = [to for file, routes in holes.items() for to in _destinations(routes, file)]
+        try:
+            plan.run(destinations)
+        except IntegrityError:  # a prune may have moved the chunks
+            part = self._part([(at, size) for routes in holes.values() for at, size, _ in routes])
+            tree = TreeReader(self._repository, self._ref, manifest=part)
+            PlannedCopy(self._repository, tree).run(destinations)
 
     def _part(self, ranges: Sequence[tuple[int, int]]) -> Manifest:
         """Return a manifest with only the chunks that these ranges touch. Each is a position and a size."""

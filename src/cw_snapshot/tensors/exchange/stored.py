@@ -12,12 +12,14 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from itertools import groupby
+from dataclasses import dataclass, field
+from itertools import chain, groupby
 from typing import NamedTuple
 
 import numpy as np
 
 from cw_snapshot.storage.documents import JsonFields
+from cw_snapshot.storage.read.planned_copy import PlannedCopy
 from cw_snapshot.tensors.entries import Entry
 from cw_snapshot.tensors.exchange.archives import FileGap
 from cw_snapshot.tensors.exchange.boxes import BoxIndex, check_cover, cut, dense_strides, position
@@ -33,6 +35,8 @@ _FILES_AT_ONCE = 16
 """The most files that one thread holds open, so that all stay below the usual limit of 1,024."""
 _FEWEST_THREADS = 8
 """Each makes one request at a time, and a few requests do not saturate a network."""
+_PLANS_AT_ONCE = 256
+"""A plan has a row for each of its chunks, so those of a whole checkpoint would be large."""
 _CHECKED_AT_ONCE = 1 << 20
 
 
@@ -43,6 +47,15 @@ class _RangeCopy(NamedTuple):
     size: int
     file: str
     at: int
+
+
+@dataclass
+class _Batch:
+    """Ranges of one rank's stream, by the name of the file that gets them."""
+
+    rank: RankReader
+    routes: dict[str, list[Route]] = field(default_factory=dict)
+    nbytes: int = 0
 
 
 class _Interleaving(NamedTuple):
@@ -93,11 +106,11 @@ class StoredState:
         """
         copies: dict[RankReader, list[_RangeCopy]] = defaultdict(list)
         interleavings = [self._plan(gap, copies) for gap in gaps]
-        batches = [(rank, batch) for rank, own in copies.items() for batch in _batches(own)]
-        largest = max((sum(copy.size for copy in batch) for _, batch in batches), default=1)
+        batches = [batch for rank, own in copies.items() for batch in _batches(rank, own)]
+        largest = max((batch.nbytes for batch in batches), default=1)
         unreported = 0
         with _threads(min(WINDOW // largest, RANKS_AT_ONCE)) as pool:
-            for nbytes in pool.map(lambda task: _copy(*task), batches):
+            for nbytes in _copy_all(batches, pool):
                 unreported += nbytes
                 if unreported >= WINDOW:
                     self._progress(unreported)
@@ -151,37 +164,37 @@ def _threads(count: int) -> Iterator[ThreadPoolExecutor]:
         pool.shutdown(cancel_futures=True)
 
 
-def _batches(copies: Iterable[_RangeCopy]) -> Iterator[list[_RangeCopy]]:
-    """Divide a rank's copies into what one thread holds at once, in the order of the stream."""
+def _batches(rank: RankReader, copies: Iterable[_RangeCopy]) -> Iterator[_Batch]:
+    """Divide a rank's copies into what one thread does at once, in the order of the stream."""
     limit = WINDOW // _FEWEST_THREADS
-    batch: list[_RangeCopy] = []
-    room = limit
+    batch = _Batch(rank)
     for copy in sorted(copies):
         done = 0
         while done < copy.size:
-            size = min(copy.size - done, room)
-            batch.append(_RangeCopy(copy.source + done, size, copy.file, copy.at + done))
+            size = min(copy.size - done, limit - batch.nbytes)
+            batch.routes.setdefault(copy.file, []).append((copy.source + done, size, copy.at + done))
+            batch.nbytes += size
             done += size
-            room -= size
-            if not room:
+            if batch.nbytes == limit or len(batch.routes) == _FILES_AT_ONCE:
                 yield batch
-                batch = []
-                room = limit
-    if batch:
+                batch = _Batch(rank)
+    if batch.nbytes:
         yield batch
 
 
-def _copy(rank: RankReader, batch: Sequence[_RangeCopy]) -> int:
-    """Fetch and write a batch, and return its number of bytes."""
-    routes: dict[str, list[Route]] = defaultdict(list)
-    for copy in batch:
-        routes[copy.file].append((copy.source, copy.size, copy.at))
-    names = list(routes)
-    for first in range(0, len(names), _FILES_AT_ONCE):
-        with ExitStack() as files:
-            chosen = names[first : first + _FILES_AT_ONCE]
-            rank.fill_holes({files.enter_context(_opened(name)): routes[name] for name in chosen})
-    return sum(copy.size for copy in batch)
+def _copy_all(batches: Sequence[_Batch], pool: ThreadPoolExecutor) -> Iterator[int]:
+    """Fetch and write the batches, and yield the number of bytes of each."""
+    for first in range(0, len(batches), _PLANS_AT_ONCE):
+        chosen = batches[first : first + _PLANS_AT_ONCE]
+        plans = [batch.rank.plan(chain(*batch.routes.values())) for batch in chosen]
+        yield from pool.map(_copy, chosen, plans)
+
+
+def _copy(batch: _Batch, plan: PlannedCopy) -> int:
+    with ExitStack() as files:
+        holes = {files.enter_context(_opened(name)): routes for name, routes in batch.routes.items()}
+        batch.rank.fill_holes(plan, holes)
+    return batch.nbytes
 
 
 _Unfinished = tuple[FileGap, Sequence[_Interleaving]]
