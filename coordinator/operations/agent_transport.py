@@ -7,8 +7,8 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-from collections.abc import Mapping
-from functools import partial
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import grpc
@@ -59,6 +59,7 @@ class AgentTransport(Transport):
         self.epoch = next(iter(begins.values())).epoch
         self._broker = broker
         self._begins = begins
+        self._is_migration = next(iter(begins.values())).HasField("move")
         self._outboxes: dict[str, asyncio.Queue[wire.ToNode | None] | RelayedStream] = {}
         self._ended: set[str] = set()
         self._shared = wire.ToNode(begin=shared).SerializeToString()
@@ -109,8 +110,14 @@ class AgentTransport(Transport):
         runtime.event_loop().call_soon_threadsafe(self._put, message, instead or {})
 
     def _put(self, message: wire.ToNode | None, instead: Mapping[str, wire.ToNode]) -> None:
+        relayed: dict[RelayLink, list[int]] = defaultdict(list)
         for participant, outbox in self._outboxes.items():
-            outbox.put_nowait(instead.get(participant, message))
+            if participant in instead or isinstance(outbox, asyncio.Queue):
+                outbox.put_nowait(instead.get(participant, message))
+            else:
+                relayed[outbox.link].append(outbox.number)
+        for link, numbers in relayed.items():
+            link.write(numbers, message)
 
     async def _start(self, clients: Mapping[str, AgentClient], begins: Mapping[str, wire.Begin]) -> None:
         links = {}
@@ -136,7 +143,8 @@ class AgentTransport(Transport):
             stream = link.operate(
                 client.relayed_call("Operate", first),
                 self._shared,
-                partial(self._receive, participant),
+                participant,
+                self._receive,
                 lambda end: self._end(participant, client.relayed_error(end, link) if end.code else None),
             )
             self._outboxes[participant] = stream
@@ -145,7 +153,7 @@ class AgentTransport(Transport):
     async def _read_stream(self, call: Any, participant: str, client: AgentClient) -> None:
         try:
             async for message in call:
-                self._receive(participant, message)
+                self._receive([participant], message)
         except grpc.RpcError as failure:
             self._end(participant, client.error_of(failure))
         else:
@@ -156,24 +164,32 @@ class AgentTransport(Transport):
             self._ended.add(participant)
             self.inbox.put(InboxMessage(participant, StreamEnded(error)))
 
-    def _receive(self, participant: str, message: wire.FromNode) -> None:
-        if participant in self._ended:
+    def _receive(self, senders: Sequence[str], message: wire.FromNode) -> None:
+        """Handle a message that each of these participants has sent."""
+        participants = [name for name in senders if name not in self._ended]
+        # In a migration, the type of a result depends on the participant's role.
+        if participants and message.vote.yes and not self._is_migration:
+            self._handle_or_end(participants[0], message, participants[1:])
             return
+        for participant in participants:
+            self._handle_or_end(participant, message)
+
+    def _handle_or_end(self, participant: str, message: wire.FromNode, agreeing: Sequence[str] = ()) -> None:
         try:
-            self._handle(participant, message)
+            self._handle(participant, message, agreeing)
         except BadMessageError as refused:
             self._end(participant, refused)
         except ValueError as unreadable:
             what = f"{participant} sent a vote that can't be read: {unreadable}"
             self._end(participant, InternalError(what=what))
 
-    def _handle(self, participant: str, message: wire.FromNode) -> None:
+    def _handle(self, participant: str, message: wire.FromNode, agreeing: Sequence[str]) -> None:
         kind = message.WhichOneof("body")
         if kind == "vote":
             answer = answer_of(message.vote, participant)
             if answer.vote.yes:
                 check_result(self._begins[participant], answer.vote.phase, answer.result, participant)
-            self.inbox.put(InboxMessage(participant, answer))
+            self.inbox.put(InboxMessage(participant, answer, agreeing))
         elif kind == "progress":
             done = BytesDone(message.progress.done_bytes, message.progress.total_bytes)
             self.inbox.put(InboxMessage(participant, done))

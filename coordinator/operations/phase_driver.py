@@ -214,10 +214,11 @@ class PhaseDriver:
             return self._barrier.fail(f"{node}: {why}")
         self._extend_deadline(deadlines.NETWORK)
         if what.vote.yes:
-            self.result.by_phase.setdefault(what.vote.phase, {})[node] = what.result
+            results = self.result.by_phase.setdefault(what.vote.phase, {})
+            results.update(dict.fromkeys((node, *arrived.agreeing), what.result))
         elif what.error is not None:
             self._record_error(node, what.error)
-        return self._barrier.vote(what.vote)
+        return self._barrier.vote(what.vote, arrived.agreeing)
 
     def _extend_deadline(self, at_least: timedelta) -> None:
         self._deadline = max(self._deadline, runtime.monotonic() + at_least.total_seconds())

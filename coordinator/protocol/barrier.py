@@ -167,9 +167,11 @@ class Barrier:
     def begin(self) -> Phase:
         return self.phase
 
-    def vote(self, vote: Vote) -> Phase | None:
+    def vote(self, vote: Vote, agreeing: Iterable[str] = ()) -> Phase | None:
         """Handle a node's report of whether a phase succeeded. Reports of other operations or finished phases
         are ignored, but a late failure still counts, because that node has left the operation.
+
+        :param agreeing: other nodes that have sent the same yes.
         """
         if self.outcome or vote.epoch != self.epoch or vote.node not in self.nodes:
             return None
@@ -178,6 +180,7 @@ class Barrier:
         if vote.phase is not self.phase:
             return None
         self._yes.add(vote.node)
+        self._yes.update(agreeing)
         if self._yes != self.nodes:
             return None
         if self._at + 1 == len(self.phases):

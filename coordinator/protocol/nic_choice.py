@@ -151,13 +151,14 @@ class QuiesceRounds:
         self._step_end = StepEndSearch(step_wait)
         self._groups: dict[str, list[_RankGroup]] = {}
         self._rings: list[_Ring] = []
+        self._has_sought = False
 
     def __call__(self, reports: Mapping[str, QuiesceReport], now: float) -> Mapping[str, QuiesceReply]:
         if any("sites" in report for report in reports.values()):
             self._begin(reports)
             return self._probe(reports)
         if any("seeking" in report for report in reports.values()):
-            return self._replies(reports, self._step_end(reports, now))
+            return self._replies(reports, self._seek(reports, now))
         if not any("reached" in report for report in reports.values()):
             return self._search(reports, now)
         for participant, groups in self._groups.items():
@@ -169,6 +170,17 @@ class QuiesceRounds:
         if any(ring.nics for ring in self._rings):
             return self._probe(reports)
         return self._replies(reports, self._bindings())
+
+    def _seek(self, reports: Mapping[str, QuiesceReport], now: float) -> dict[str, QuiesceReply]:
+        if not self._has_sought:  # only in this round do all ranks still run
+            self._has_sought = True
+            seeking = {name: report["seeking"] for name, report in reports.items() if "seeking" in report}
+            self._search.learn({name: own["ranks"] for name, own in seeking.items()})
+        replies = self._step_end(reports, now)
+        for reply in replies.values():
+            if reply["step"] == "sought":
+                reply["takes_brief"] = True
+        return replies
 
     def _bindings(self) -> dict[str, BindReply]:
         """Return the NIC that each participant's groups have found to work."""

@@ -14,27 +14,31 @@ has been destroyed. This module does no I/O, and its tests search all interleavi
 from __future__ import annotations
 
 import secrets
+import sys
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import timedelta
 from functools import lru_cache
-from typing import Literal
+from itertools import chain, islice
 
-from cw_snapshot.coordinator.protocol import keeping, recreating
+from cw_snapshot.coordinator.protocol import keeping
+from cw_snapshot.coordinator.protocol.brief_statuses import brief_of
 from cw_snapshot.coordinator.protocol.messages.quiesce import (
+    BriefStatuses,
     FailureReply,
     QuiesceReply,
     QuiesceReport,
     RankReply,
     RankStatus,
-    RankStep,
 )
+from cw_snapshot.coordinator.protocol.recreating import RecreationPlan, arguments_with_ids
 
 CallCounts = dict[str, int]
 
 
 _TRIES = 4
 _MAX_REASONS = 8
+_UNREACHABLE = 1 << 64
 
 
 def raise_targets(targets: Mapping[str, int], statuses: Iterable[RankStatus]) -> CallCounts:
@@ -50,7 +54,7 @@ def unreached_targets(targets: Mapping[str, int], statuses: Sequence[RankStatus]
     """Return, for each process, the NCCL call counts that it has yet to reach for the quiesce point, by
     communicator or by pair of sender and receiver.
     """
-    # Plain loops: this runs in the pause, for every communicator of every rank.
+    # Plain loops: this runs for every communicator of every rank.
     pairs = _keys_of_pairs(tuple(targets))
     unreached = []
     for status in statuses:
@@ -94,6 +98,61 @@ def incomplete_communicators(statuses: Iterable[RankStatus]) -> dict[str, str]:
     }
 
 
+class _TreeKeys:
+    """Says what the call counts in one tree's brief statuses mean.
+
+    :param relevant: for each process, the keys whose targets it must reach.
+    """
+
+    def __init__(self, statuses: Sequence[RankStatus], relevant: Iterable[Iterable[str]]) -> None:
+        # Keys are interned, so that a lookup in the pause compares no text.
+        self._keys: list[str] = []
+        self._positions: list[dict[str, int]] = []
+        """For each process and relevant key, the position of its count; -1 before its first such call."""
+        for status, keys in zip(statuses, relevant, strict=True):
+            counted = {key: at for at, key in enumerate(sorted(status["counts"]), len(self._keys))}
+            self._keys += map(sys.intern, counted)
+            self._positions.append({sys.intern(key): counted.get(key, -1) for key in keys})
+
+    def raise_targets(self, targets: CallCounts, counts: Sequence[int]) -> None:
+        for key, count in zip(self._keys, counts, strict=True):
+            if count > targets[key]:
+                targets[key] = count
+
+    def unreached(self, targets: CallCounts, counts: Sequence[int]) -> list[CallCounts]:
+        """Return what `unreached_targets` would for the whole statuses."""
+        made = [*counts, 0]
+        return [
+            {key: targets[key] for key, at in positions.items() if made[at] < targets[key]}
+            for positions in self._positions
+        ]
+
+    def count_of(self, process: int, key: str, counts: Sequence[int]) -> int:
+        return [*counts, 0][self._positions[process][key]]
+
+
+class _JobLayout:
+    """All that follows from the ranks' communicators alone, whatever their call counts are.
+
+    :param trees: the statuses of each participant's processes.
+    :param earlier_keys: those that have a target already, which stays when a rank no longer reports the key.
+    """
+
+    def __init__(self, trees: Mapping[str, list[RankStatus]], earlier_keys: Iterable[str] = ()) -> None:
+        self.trees = dict(sorted(trees.items()))
+        names = [name for name, own in self.trees.items() for _ in own]
+        statuses = list(chain(*self.trees.values()))
+        self.incomplete = incomplete_communicators(statuses)
+        self.not_kept = keeping.obstacles(names, statuses)[:_MAX_REASONS]
+        self.needs_keeping = keeping.need_keeping(statuses)
+        self.recreation = None if keeping.all_can_keep(statuses) else RecreationPlan(self.trees)
+        keys = dict.fromkeys(chain(earlier_keys, self.incomplete, *(status["counts"] for status in statuses)))
+        self.zero_targets = dict.fromkeys(map(sys.intern, keys), 0)
+        # Targets that nobody can have reached show which keys are relevant to each process.
+        relevant = iter(unreached_targets(dict.fromkeys(keys, _UNREACHABLE), statuses))
+        self.keys = {name: _TreeKeys(own, islice(relevant, len(own))) for name, own in self.trees.items()}
+
+
 class QuiesceSearch:
     """The coordinator's side of the search for a quiesce point. In each round, it gets the NCCL call counts
     of all processes, and returns what they are to do next.
@@ -108,8 +167,22 @@ class QuiesceSearch:
         self._tries = 1
         self._take = 1 + secrets.randbelow((1 << 32) - 1)
         self._targets: CallCounts = {}
-        self._last: list[RankStatus] | None = None
+        self._layout = _JobLayout({})
+        self._last: dict[str, BriefStatuses] = {}
+        """The reports of this try's last round."""
         self._begun = self._changed = self._nudged = 0.0
+
+    def learn(self, trees: Mapping[str, list[RankStatus]]) -> bool:
+        """Keep these participants' whole statuses for their brief ones, and return whether any is new.
+
+        This is most of the search's work, so call it before the pause too.
+        """
+        known = self._layout.trees
+        if all(statuses == known.get(name) for name, statuses in trees.items()):
+            return False
+        self._layout = _JobLayout({**known, **trees}, self._targets)
+        self._targets = self._layout.zero_targets | self._targets
+        return True
 
     def __call__(self, reports: Mapping[str, QuiesceReport], now: float) -> dict[str, QuiesceReply]:
         """Return what each participant is to do next to reach the quiesce point, given the NCCL call counts
@@ -118,67 +191,73 @@ class QuiesceSearch:
         :param reports: by participant.
         :param now: seconds on a monotonic clock.
         """
-        names = [name for name in sorted(reports) for _ in reports[name]["statuses"]]
-        statuses = [status for name in sorted(reports) for status in reports[name]["statuses"]]
-        not_kept = keeping.obstacles(names, statuses)[:_MAX_REASONS]
-        if not_kept and keeping.need_keeping(statuses):
-            return dict.fromkeys(sorted(reports), FailureReply(step="refuse", why=not_kept))
-        step, values = self._decide(statuses, now)
-        if step == "fail":
-            failure: FailureReply = {"step": step, "why": self._failure_reasons(names, statuses)}
-            return dict.fromkeys(sorted(reports), failure)
-        each = iter(values or [{}] * len(statuses))
-        replies = {
-            name: RankReply(step=step, values=[next(each) for _ in reports[name]["statuses"]])
-            for name in sorted(reports)
-        }
-        if step == "arm" and not keeping.all_can_keep(statuses):
-            for name, reply in replies.items():
-                if reports[name].get("joins_ids"):
-                    recreating.name_ids_once(reply)
-        if step == "arm" and not_kept:
-            replies[names[0]]["not_kept"] = not_kept
-        return {**replies}
-
-    def _decide(
-        self, statuses: list[RankStatus], now: float
-    ) -> tuple[RankStep | Literal["fail"], Sequence[Mapping[str, int | str]]]:
-        if self._last is None:
-            self._begun = self._nudged = now
-        partial = incomplete_communicators(statuses)
-        if statuses != self._last and not (partial and self._last):
-            self._changed = now
-        self._last = statuses
-        self._targets = raise_targets(self._targets, statuses)
+        whole = {name: report["statuses"] for name, report in reports.items() if "statuses" in report}
+        is_new = self.learn(whole)
+        layout = self._layout
+        if layout.not_kept and layout.needs_keeping:
+            return dict.fromkeys(layout.trees, FailureReply(step="refuse", why=layout.not_kept))
+        briefs = {name: reports[name].get("brief") or brief_of(whole[name]) for name in layout.trees}
+        self._note_round(briefs, now, has_changed=is_new or briefs != self._last)
         if now - self._changed > self._patience or now - self._begun > self._longest:
-            return self._try_again(), []
-        if partial and now - max(self._changed, self._nudged) > self._patience / 8:
+            return self._try_again()
+        if layout.incomplete and now - max(self._changed, self._nudged) > self._patience / 8:
             # Some ranks may have destroyed it and taken their counts along: let the others follow.
-            self._targets |= {comm: self._targets.get(comm, 0) + 1 for comm in partial}
+            self._targets |= {comm: self._targets[comm] + 1 for comm in layout.incomplete}
             self._nudged = now
-        lagging = unreached_targets(self._targets, statuses)
-        if partial or any(lagging) or any(status["busy"] for status in statuses):
-            return "target", lagging
-        if keeping.all_can_keep(statuses):
-            return "arm", keeping.arm_arguments(self._take, statuses)
-        return recreating.prepare_or_arm(statuses)
+        if layout.incomplete or not self._all_stand():
+            return {name: RankReply(step="target", values=self._unreached(name)) for name in briefs}
+        return {**self._prepare_or_arm(reports)}
 
-    def _try_again(self) -> Literal["retry", "fail"]:
+    def _note_round(self, briefs: dict[str, BriefStatuses], now: float, *, has_changed: bool) -> None:
+        if not self._last:
+            self._begun = self._changed = self._nudged = now
+        elif has_changed and not self._layout.incomplete:  # or our own nudges would count as progress
+            self._changed = now
+        self._last = briefs
+        for name, brief in briefs.items():
+            self._layout.keys[name].raise_targets(self._targets, brief["counts"])
+
+    def _unreached(self, participant: str) -> list[CallCounts]:
+        return self._layout.keys[participant].unreached(self._targets, self._last[participant]["counts"])
+
+    def _all_stand(self) -> bool:
+        return not any(brief["busy"] or any(self._unreached(name)) for name, brief in self._last.items())
+
+    def _prepare_or_arm(self, reports: Mapping[str, QuiesceReport]) -> dict[str, RankReply]:
+        layout = self._layout
+        if layout.recreation is None:
+            return {
+                name: RankReply(step="arm", values=keeping.arm_arguments(self._take, statuses))
+                for name, statuses in layout.trees.items()
+            }
+        replies = layout.recreation.prepare_or_arm(chain(*(brief["fresh"] for brief in self._last.values())))
+        for name, reply in replies.items():
+            if "ids" in reply and not reports[name].get("joins_ids"):
+                replies[name] = RankReply(step="arm", values=arguments_with_ids(reply))
+        with_ranks = next(reply for reply in replies.values() if reply["values"])
+        if with_ranks["step"] == "arm" and layout.not_kept:
+            with_ranks["not_kept"] = layout.not_kept
+        return replies
+
+    def _try_again(self) -> dict[str, QuiesceReply]:
+        trees = self._layout.trees
         if self._tries == _TRIES:
-            return "fail"
+            why = list(islice(self._failure_reasons(), _MAX_REASONS))
+            return dict.fromkeys(trees, FailureReply(step="fail", why=why))
         self._tries += 1
         self._patience *= 2
-        self._targets, self._last = {}, None
-        return "retry"
+        self._targets = dict(self._layout.zero_targets)
+        self._last = {}
+        return {name: RankReply(step="retry", values=[{}] * len(own)) for name, own in trees.items()}
 
-    def _failure_reasons(self, participants: Sequence[str], statuses: Sequence[RankStatus]) -> list[str]:
-        found = list(incomplete_communicators(statuses).values())
-        lagging = unreached_targets(self._targets, statuses)
-        for participant, status, lacks in zip(participants, statuses, lagging, strict=True):
-            who = f"{participant} pid {status['pid']}".strip()
-            found += [
-                f"{who} made {status['counts'].get(k, 0)} of {n} calls on communicator {k}"
-                for k, n in lacks.items()
-            ]
-            found += [f"{who} is inside an NCCL call or group, or a graph's capture"] * status["busy"]
-        return found[:_MAX_REASONS]
+    def _failure_reasons(self) -> Iterator[str]:
+        layout = self._layout
+        yield from layout.incomplete.values()
+        for name, brief in self._last.items():
+            for process, unreached in enumerate(self._unreached(name)):
+                who = f"{name} pid {layout.trees[name][process]['pid']}".strip()
+                for key, target in unreached.items():
+                    made = layout.keys[name].count_of(process, key, brief["counts"])
+                    yield f"{who} made {made} of {target} calls on communicator {key}"
+                if process in brief["busy"]:
+                    yield f"{who} is inside an NCCL call or group, or a graph's capture"

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import itertools
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
-from cw_snapshot.coordinator.protocol.messages.quiesce import RankReply, RankStatus, RankStep
+from cw_snapshot.coordinator.protocol.messages.quiesce import RankReply, RankStatus
 
 
 def levels(statuses: Sequence[RankStatus]) -> dict[str, int]:
@@ -49,39 +49,52 @@ def _ids_argument(ids: Sequence[str]) -> str:
     return ",".join(bytes.fromhex(unique).rstrip(b"\0").hex() for unique in ids)
 
 
-def prepare_or_arm(statuses: Sequence[RankStatus]) -> tuple[RankStep, Sequence[Mapping[str, int | str]]]:
-    """Return the next step for ranks that all stand at the quiesce point, with each process's arguments."""
-    per_root = _ranks_per_root(statuses)
-    roots: dict[str, dict[int, str]] = defaultdict(dict)
-    for status in statuses:
-        for comm in status["comms"]:
-            if comm["rank"] % (per_root or comm["size"]) == 0:
-                roots[comm["id"]][comm["rank"]] = comm.get("fresh", "")
-    if not all(all(by_rank.values()) for by_rank in roots.values()):
-        wish = {"ranks_per_root": per_root} if per_root else {}
-        return "prepare", [wish if status["comms"] else {} for status in statuses]
-    ids = {
-        name: _ids_argument([by_rank[rank] for rank in sorted(by_rank)]) for name, by_rank in roots.items()
-    }
-    # A rank that connects its peers in UP would wait in vain for one with an older library.
-    connects: list[bool] = [status.get("connects", False) for status in statuses]
-    how: dict[str, int | str] = {"connect": 1} if all(connects) else {}
-    level_of = levels(statuses)
-    orders = [
-        sorted((comm["id"] for comm in status["comms"]), key=level_of.__getitem__) for status in statuses
-    ]
-    return "arm", [how | {name: ids[name] for name in order} for order in orders]
+class RecreationPlan:
+    """The roots of each communicator and the order of each process, which can be found before the pause.
 
-
-def name_ids_once(reply: RankReply) -> None:
-    """Move the unique ids of an `arm` out of each process's arguments. Those of the largest communicator grow
-    with the job, and all of a node's ranks get the same.
+    :param trees: the statuses of each participant's processes.
     """
-    ids: dict[str, int | str] = {}
-    for arguments in reply["values"]:
-        ids.update(arguments)
-    reply["values"] = [dict.fromkeys(arguments, "") for arguments in reply["values"]]
-    reply["ids"] = ids
+
+    def __init__(self, trees: Mapping[str, Sequence[RankStatus]]) -> None:
+        statuses = list(itertools.chain(*trees.values()))
+        per_root = _ranks_per_root(statuses)
+        sizes = {comm["id"]: comm["size"] for status in statuses for comm in status["comms"]}
+        self._roots = {name: range(0, size, per_root or size) for name, size in sizes.items()}
+        # A rank that connects its peers in UP would wait in vain for one with an older library.
+        connects: list[bool] = [status.get("connects", False) for status in statuses]
+        self._how: dict[str, int | str] = {"connect": 1} if all(connects) else {}
+        level_of = levels(statuses)
+
+        def empty_arguments(status: RankStatus) -> dict[str, str]:
+            order = sorted((comm["id"] for comm in status["comms"]), key=level_of.__getitem__)
+            return dict.fromkeys([*self._how, *order], "")
+
+        self._orders = {name: list(map(empty_arguments, own)) for name, own in trees.items()}
+        self._needed = {name: sorted(set().union(*orders)) for name, orders in self._orders.items()}
+        wish = {"ranks_per_root": per_root} if per_root else {}
+        self._preparations = {
+            name: RankReply(step="prepare", values=[wish if status["comms"] else {} for status in own])
+            for name, own in trees.items()
+        }
+
+    def prepare_or_arm(self, fresh: Iterable[tuple[str, int, str]]) -> dict[str, RankReply]:
+        """Return each participant's next step, once all ranks stand at the quiesce point.
+
+        An `arm` names each unique id once, since those of the largest communicator grow with the job.
+
+        :param fresh: the unique ids that the roots have made, as in `BriefStatuses`.
+        """
+        made = {(name, rank): unique_id for name, rank, unique_id in fresh}
+        ids = dict(self._how)
+        for name, roots in self._roots.items():
+            of_roots = [made.get((name, rank), "") for rank in roots]
+            if not all(of_roots):
+                return self._preparations
+            ids[name] = _ids_argument(of_roots)
+        return {
+            name: {"step": "arm", "values": orders, "ids": {key: ids[key] for key in self._needed[name]}}
+            for name, orders in self._orders.items()
+        }
 
 
 def arguments_with_ids(reply: RankReply) -> list[dict[str, int | str]]:

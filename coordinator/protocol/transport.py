@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import queue
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 
 from cw_snapshot.coordinator.protocol.barrier import Phase, Vote
@@ -60,6 +60,8 @@ class InboxMessage:
 
     node: str
     what: PhaseAnswer | RoundReport | BytesDone | StreamEnded
+    agreeing: Sequence[str] = ()
+    """Other participants that have sent the same yes, with the same result. They share that object."""
 
 
 class Transport(ABC):

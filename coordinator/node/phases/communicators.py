@@ -13,13 +13,13 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.gpu import choice
 from cw_snapshot.coordinator.node.phases.refusals import remaining_refusals
-from cw_snapshot.coordinator.node.phases.step_ends import TreeStepEnd
+from cw_snapshot.coordinator.node.phases.step_ends import TreeStepEnd, for_coordinator
 from cw_snapshot.coordinator.protocol import deadlines
+from cw_snapshot.coordinator.protocol.brief_statuses import StatusReporter
 from cw_snapshot.coordinator.protocol.messages.quiesce import (
     QuiesceReply,
     QuiesceReport,
     RankGroupJson,
-    RankStatus,
     wants_between_steps,
 )
 from cw_snapshot.coordinator.protocol.nic_choice import BUSY_REPORT, QuiesceRounds
@@ -226,13 +226,12 @@ class TreeCommunicators:
 
         :param gpu_bytes: the GPU memory that a tree may have to get back before its ranks can come up.
         """
+        reporter = StatusReporter(self._step_end.known_to_coordinator)
         statuses = self._freeze()
         self.marks["frozen"] = self._step_end.stands_since or self.marks["frozen"]
         while True:
             _expect(statuses, "frozen")
-            reply = self._confer(
-                {"statuses": [_for_coordinator(status) for status in statuses], "joins_ids": True}
-            )
+            reply = self._confer(reporter.report(for_coordinator(statuses)))
             if reply["step"] == "fail":
                 raise NoQuiescePointError(evidence=reply["why"])
             if reply["step"] == "refuse":
@@ -376,13 +375,6 @@ class TreeCommunicators:
 
 def _ms(time_: timedelta) -> int:
     return round(time_.total_seconds() * 1000)
-
-
-def _for_coordinator(status: NcclStatus) -> RankStatus:
-    """Return only what the coordinator reads, since it parses the statuses of all ranks in the pause."""
-    return cast(
-        RankStatus, {name: value for name, value in status.items() if name in RankStatus.__annotations__}
-    )
 
 
 def _expect(statuses: list[NcclStatus], state: str) -> None:

@@ -24,6 +24,13 @@ _EXPAND = "to copy less, start the job with PYTORCH_CUDA_ALLOC_CONF=expandable_s
 _LEFT = "the ranks had to leave the end of their step to reach a common point in their NCCL calls"
 
 
+def for_coordinator(statuses: list[NcclStatus]) -> list[RankStatus]:
+    """Return only the fields that the coordinator reads, since it parses the statuses of all ranks."""
+    fields = RankStatus.__annotations__
+    told = [{name: value for name, value in status.items() if name in fields} for status in statuses]
+    return cast("list[RankStatus]", told)
+
+
 class TreeStepEnd:
     """One tree's part in a cut between two steps. A tree whose job has not asked for that takes part too,
     since only the coordinator knows about the other trees.
@@ -36,21 +43,26 @@ class TreeStepEnd:
         self._why = ["the take did not look for the end of a step"]
         self.stands_since: float | None = None
         """When (CLOCK_MONOTONIC) the first rank was seen at the end of the step at which all stand."""
+        self.known_to_coordinator: list[RankStatus] | None = None
+        """The statuses that the coordinator has kept from this search, unless it is too old for that."""
 
     def seek(self, ranks: NcclRanks, confer: Callable[[QuiesceReport], QuiesceReply], lease_ms: int) -> None:
         """Return when all ranks of the job stand at the end of a step, or all run freely again."""
         statuses, asked = ranks.send("status"), False
+        first_told = for_coordinator(statuses)
         seen: dict[tuple[int, int], float] = {}
         while True:
             now = runtime.monotonic()
             seen = {key: seen.get(key, now) for key in _standing(statuses)}
-            told = [cast(RankStatus, {**one, "settings": {}}) for one in statuses]
+            told = for_coordinator(statuses)
             reply = confer({**BUSY_REPORT, "seeking": {"wanted": self._wanted, "ranks": told}})
             if reply["step"] != "seek":
                 break
             runtime.sleep(POLL_SECONDS)
             statuses, asked = ranks.send(f"seek {lease_ms}", reply["values"]), True
         self._why = reply["why"] if reply["step"] == "sought" else ["the command is older than its agents"]
+        if reply.get("takes_brief"):
+            self.known_to_coordinator = first_told
         if not self._why:
             self.stands_since = min(seen.values(), default=None)
         elif asked:

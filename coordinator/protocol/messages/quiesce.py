@@ -95,6 +95,21 @@ class RankStatus(TypedDict):
     """Only from a process that was started with `--keep-communicators`, through an agent that knows it."""
 
 
+class BriefStatuses(TypedDict):
+    """What changes in the statuses of a node's processes from round to round. The rest is as in the last
+    whole statuses (`brief_statuses.py`).
+    """
+
+    counts: list[int]
+    """The call counts of one process after the other, each in the order of its sorted keys."""
+    busy: list[int]
+    """The positions of the processes that are busy."""
+    steps: int
+    """The sum of their steps, since a rank that trains without NCCL calls is not stuck."""
+    fresh: list[tuple[str, int, str]]
+    """A communicator, a root's rank in it, and that root's ncclUniqueId."""
+
+
 class StepEndReport(TypedDict):
     wanted: bool
     """The node's tree was started with `--between-steps`."""
@@ -124,6 +139,8 @@ class QuiesceReport(TypedDict, total=False):
     """A node's report to the coordinator in one round of choosing NICs or searching for a quiesce point."""
 
     statuses: list[RankStatus]
+    brief: BriefStatuses
+    """In place of `statuses`, if the coordinator has allowed it and nothing else has changed."""
     joins_ids: bool
     """The node understands `RankReply.ids`."""
     sites: list[RankGroupJson]
@@ -207,6 +224,8 @@ class StepEndOutcome(TypedDict):
     step: Literal["sought"]
     why: list[str]
     """Why the job is cut wherever it is; empty if all ranks stand at the end of a step."""
+    takes_brief: NotRequired[bool]
+    """The coordinator has kept the statuses of this search's first round, and understands `BriefStatuses`."""
 
 
 QuiesceReply = ProbeReply | BindReply | StepEndOrders | StepEndOutcome | RankReply | FailureReply

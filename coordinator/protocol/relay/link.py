@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import count
 from typing import Any
@@ -26,6 +26,8 @@ from cw_snapshot.coordinator.protocol.wire import service as agent_service
 
 _log = logging.getLogger(__name__)
 _CHALLENGE_BYTES = 32
+OnMessage = Callable[[Sequence[str], wire.FromNode], None]
+"""Gets the names of the streams on which a message has arrived, so that equal votes are read only once."""
 
 
 class RelayLink:
@@ -41,11 +43,10 @@ class RelayLink:
         self._opened = asyncio.Event()
         self._numbers = count()
         self._on_end: dict[int, Callable[[RelayedEnd], None]] = {}
-        self._on_message: dict[int, Callable[[wire.FromNode], None]] = {}
+        self._on_message: dict[int, tuple[OnMessage, str]] = {}
         self._unsent: deque[ToRelay] = deque()
-        # Of the last unsent batch: its bytes, its last message, and what its calls share.
+        # Of the last unsent batch: its bytes, and what its calls share.
         self._last_size = 0
-        self._last_message: bytes | None = None
         self._last_shared = b""
         self._has_unsent = asyncio.Event()
         self._clock_offset = float("-inf")
@@ -79,7 +80,8 @@ class RelayLink:
         self,
         call: RelayedCall,
         shared: bytes,
-        on_message: Callable[[wire.FromNode], None],
+        name: str,
+        on_message: OnMessage,
         on_end: Callable[[RelayedEnd], None],
     ) -> RelayedStream:
         """Begin a call of `Operate`.
@@ -87,22 +89,19 @@ class RelayLink:
         :param shared: a serialized `ToNode` that completes the first message, and is sent once a batch.
         """
         number = self._begin(call, on_end, shared)
-        self._on_message[number] = on_message
+        self._on_message[number] = (on_message, name)
         return RelayedStream(self, number)
 
-    def write(self, number: int, message: wire.ToNode | None) -> None:
-        """Send a message on a stream. None says that no more will follow."""
-        if number not in self._on_end:
+    def write(self, numbers: Iterable[int], message: wire.ToNode | None) -> None:
+        """Send a message on these streams. None says that no more will follow."""
+        still_open = [number for number in numbers if number in self._on_end]
+        if not still_open:
             return
         if message is None:
-            self._with_room(0).closed.append(number)
+            self._with_room(0).closed.extend(still_open)
             return
         data = message.SerializeToString()
-        if self._unsent and data == self._last_message:
-            self._unsent[-1].messages[-1].numbers.append(number)
-        else:
-            self._with_room(len(data)).messages.add(numbers=[number], message=data)
-            self._last_message = data
+        self._with_room(len(data)).messages.add(numbers=still_open, message=data)
 
     def cancel(self, number: int) -> None:
         if number in self._on_end:
@@ -130,7 +129,6 @@ class RelayLink:
     def _begin_batch(self) -> None:
         self._unsent.append(ToRelay())
         self._last_size = 0
-        self._last_message = None
         self._has_unsent.set()
 
     async def _run(self, who: str) -> None:
@@ -189,8 +187,12 @@ class RelayLink:
         self._clock_offset = max(self._clock_offset, batch.clock - runtime.boottime())
         for relayed in batch.messages:
             message = wire.FromNode.FromString(relayed.message)
+            senders: dict[OnMessage, list[str]] = defaultdict(list)
             for number in relayed.numbers:
-                self._on_message[number](message)
+                on_message, name = self._on_message[number]
+                senders[on_message].append(name)
+            for on_message, names in senders.items():
+                on_message(names, message)
         for end in batch.ends:
             self._end(end)
 
@@ -207,7 +209,7 @@ class RelayedStream:
     number: int
 
     def put_nowait(self, message: wire.ToNode | None) -> None:
-        self.link.write(self.number, message)
+        self.link.write([self.number], message)
 
     def cancel(self) -> None:
         self.link.cancel(self.number)

@@ -265,6 +265,12 @@ def test_an_idle_relay_is_released_and_found_again(scene: Scene, monkeypatch) ->
     assert not scene.dialled
 
 
+def voters(transport, groups: int) -> list[str]:
+    messages = [transport.inbox.get(timeout=PATIENCE) for _ in range(groups)]
+    assert all(message.what.vote.yes for message in messages)
+    return sorted(node for message in messages for node in (message.node, *message.agreeing))
+
+
 def test_a_phase_is_one_message_each_way_and_shared_fields_travel_once(scene: Scene) -> None:
     table = b"addresses" * 1000
     transport = scene.operate(wire.Begin(restore={"job_addresses": table}))
@@ -273,7 +279,7 @@ def test_a_phase_is_one_message_each_way_and_shared_fields_travel_once(scene: Sc
             snapshot=name, job_addresses=table
         )
     transport.send_phase(Phase.STOP)
-    assert sorted(transport.inbox.get(timeout=PATIENCE).what.vote.node for _ in NODES) == NODES
+    assert voters(transport, groups=3) == NODES
     transport.close()
     assert [transport.inbox.get(timeout=PATIENCE).what.error for _ in NODES] == [None] * len(NODES)
     relay = scene.nodes["n3"]
@@ -333,7 +339,7 @@ def test_a_node_outside_an_operation_does_not_relay_it(scene: Scene, monkeypatch
     transport = scene.operate()
     scene.stop("n3")
     transport.send_phase(Phase.STOP)
-    assert all(transport.inbox.get(timeout=PATIENCE).what.vote.yes for _ in scene.clients)
+    assert voters(transport, groups=3) == sorted(scene.clients)
 
 
 def test_a_run_that_loses_a_relay_ends_the_trees_of_its_group(scene: Scene) -> None:

@@ -12,7 +12,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cw_snapshot.coordinator.protocol.quiesce import QuiesceSearch
-from cw_snapshot.coordinator.protocol.recreating import arguments_with_ids, prepare_or_arm
+from cw_snapshot.coordinator.protocol.recreating import arguments_with_ids
+
+
+def prepare_or_arm(statuses: list[dict]) -> tuple[str, list]:
+    standing = [status | {"counts": {}, "busy": False} for status in statuses]
+    reply = QuiesceSearch(timedelta(1), timedelta(1))({"n": {"statuses": standing}}, 0)["n"]
+    return reply["step"], reply["values"]
 
 
 def statuses_of(groups: list[list[int]], per_root: int = 128) -> list[dict]:

@@ -78,7 +78,7 @@ def test_all_ranks_stand_at_the_same_step_soon(with_nccl: bool, most_alone: int)
                 one.sought = True
                 one.stands &= order.get("pass") != one.steps + one.alone
                 run()
-        assert replies["0"] == {"step": "sought", "why": []}, seed
+        assert replies["0"] == {"step": "sought", "why": [], "takes_brief": True}, seed
         assert {(one.stands, one.steps) for one in ranks} == {(True, ranks[0].steps)}, seed
         assert ranks[0].steps <= begun + 5, seed
 
