@@ -10,8 +10,12 @@ import pytest
 _SERVER_STOPS_IN_A_CALL = """
 import concurrent.futures, os, grpc
 from cw_snapshot.coordinator.cluster.agents import AgentClient
+from cw_snapshot.coordinator.host import runtime
 
 client = AgentClient("n1", "127.0.0.1:0", grpc.ssl_channel_credentials())  # never connects
+async def open_channel():
+    return client.channel
+runtime.wait_for(open_channel())
 print(os.environ.get("GRPC_VERBOSITY"))
 stop = grpc.unary_unary_rpc_method_handler(lambda *_: server.stop(0) and server.wait_for_termination(1))
 handler = grpc.method_handlers_generic_handler("a", {"b": stop})
