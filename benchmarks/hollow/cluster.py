@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from benchmarks.hollow import measured, slurm_commands
 from benchmarks.hollow.meters import METERS
-from benchmarks.hollow.nodes import host, replacements
+from benchmarks.hollow.nodes import host, replacements, trees
 from benchmarks.hollow.nodes.host import NodeHost
 from benchmarks.hollow.scenario import FOLDER, PORT, Scenario, node_address, node_name
 from cw_snapshot.coordinator.cluster.agents import DIRECT_NODES
@@ -55,6 +55,7 @@ class HollowCluster:
         slurm_commands.install()
         measured.measure_children()
         replacements.import_ahead()
+        trees.init_barrier(scenario.nodes)
         self._start_hosts()
         etcd.create(authentication=False)
         self.on_hosts(NodeHost.report)

@@ -27,13 +27,15 @@ from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
 if TYPE_CHECKING:
     from asyncio import AbstractEventLoop
     from concurrent.futures import Future, ThreadPoolExecutor
-    from queue import Queue as Queue  # these four are for the callers' annotations
+    from queue import SimpleQueue
     from random import Random
-    from threading import Event as Event
+    from threading import Event as Event  # these four are for the callers' annotations
     from threading import Thread as Thread
     from threading import Timer as Timer
 
     import grpc
+
+    Queue = SimpleQueue
 
 _T = TypeVar("_T")
 _starting_loop = threading.Lock()
@@ -170,9 +172,9 @@ def new_lock() -> threading.Lock:
 
 
 def new_queue() -> Queue[Any]:
-    from queue import Queue
+    from queue import SimpleQueue
 
-    return Queue()
+    return SimpleQueue()
 
 
 def run_main(work: Coroutine[Any, Any, _T]) -> _T:

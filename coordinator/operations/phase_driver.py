@@ -169,6 +169,8 @@ class PhaseDriver:
             else:
                 gc.enable()
             self._transport.send_phase(phase)
+            if phase is Phase.PAGES:
+                self._round_handler = None  # frees all ranks' statuses, now that the job runs
             following = self._await(phase)
             self.result.times[phase.value] = round(runtime.monotonic() - begun, 6)
             phase = following

@@ -70,7 +70,7 @@ class Transport(ABC):
     """
 
     epoch: int
-    inbox: queue.Queue[InboxMessage]
+    inbox: queue.SimpleQueue[InboxMessage]
     cause: Exception | None = None
     """The error, such as a signal, that made the coordinator abandon the operation; None if there is none. A
     participant in the same process gets it when it undoes its part, to attach details such as criu's log.

@@ -28,6 +28,8 @@ class HollowNode:
     """The number of the scenario's step that is under way."""
     faults: Counter[str] = field(default_factory=Counter)
     """Those that have struck in this step."""
+    is_coming_up: bool = False
+    """The node is in the phase UP, as all the job's nodes are or will be."""
 
     @property
     def name(self) -> str:

@@ -207,6 +207,7 @@ def _inject_faults() -> None:
     def run_phase_late(self: worker.OperationWorker, participant: Any, phase: Phase) -> Any:
         timeline.note_first(phase.value)
         node = this_node()
+        node.is_coming_up = phase is Phase.UP
         chance = node.chance(phase)
         if chance.random() < node.scenario.late_share:
             node.faults["late phases"] += 1

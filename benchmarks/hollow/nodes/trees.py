@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import itertools
+import multiprocessing
 import signal
 import threading
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
+from functools import cache
+from multiprocessing.synchronize import Barrier
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -23,6 +26,7 @@ from cw_snapshot.snapshot.preflight.prediction.predict import TreeSize
 from cw_snapshot.snapshot.process.launch import LaunchedTree
 
 _STORE_PORT = 29400
+_INIT_SECONDS = 300
 processes: dict[int, Any] = {}
 """The living hollow processes of all nodes of this host, by pid."""
 Endpoint = tuple[str, int]
@@ -173,6 +177,12 @@ def answer_listeners(*_: object) -> dict[str, list[str]]:
     return {"listeners": [f"{host}:{port}" for tree in trees_here() for host, port in tree.state.listeners()]}
 
 
+@cache
+def init_barrier(nodes: int) -> Barrier:
+    """Return the barrier of all hosts. The first call must come before they are forked."""
+    return multiprocessing.get_context("fork").Barrier(nodes)
+
+
 class HollowNcclRanks:
     """Stands in for `NcclRanks`. The job is paused while its ranks hold back their calls."""
 
@@ -194,6 +204,10 @@ class HollowNcclRanks:
 
     def resume(self, _limit: object) -> list[object]:
         self.send("resume")
+        node = this_node()
+        if self.pids and node.is_coming_up:
+            # NCCL's init is collective: it ends on no node before the last has begun it.
+            init_barrier(node.scenario.nodes).wait(_INIT_SECONDS)
         return []
 
     def lease_renewed(self, _every: object) -> AbstractContextManager[None]:

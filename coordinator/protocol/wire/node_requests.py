@@ -9,6 +9,8 @@ from dataclasses import asdict
 from datetime import timedelta
 from pathlib import Path
 
+import msgspec
+
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase, Vote
@@ -197,7 +199,10 @@ def answer_of(vote: wire.Vote, node: str) -> PhaseAnswer:
     :raises ValueError: the vote can't be read.
     """
     if vote.yes:
-        result = {} if vote.json == "{}" else json.loads(vote.json)  # most votes of a pause are empty
+        try:
+            result = msgspec.json.decode(vote.json)  # twice as fast, and the job may be paused
+        except msgspec.DecodeError:  # NaN, or a file name that is not UTF-8
+            result = json.loads(vote.json)
         return PhaseAnswer(Vote(vote.epoch, node, Phase(vote.phase), True), result)
     error = remote_errors.from_text(vote.json, node)
     why = error.message.removeprefix(f"{node}: ")  # the barrier adds the name

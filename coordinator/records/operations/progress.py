@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 from datetime import timedelta
 from pathlib import Path
@@ -9,7 +10,6 @@ from typing import Any
 
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping, log_dropped
-from cw_snapshot.coordinator.host.json_text import indented_json
 from cw_snapshot.coordinator.records.jobs.local import now_text
 
 EVERY = timedelta(seconds=1)
@@ -83,7 +83,7 @@ class ProgressFile:
         try:
             fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
             with os.fdopen(fd, "w") as file:
-                file.write(indented_json(document))
+                file.write(json.dumps(document))  # indenting costs five times as much
             temporary.replace(self._path)
         except OSError as error:  # a full disk must not fail a take
             log_dropped(error)
