@@ -103,12 +103,20 @@ def test_the_slower_of_two_machines_leaves_the_job_alone(engine, make_lab):
 
 def test_a_failed_recovery_is_still_due_when_the_cut_heals(engine, make_lab):
     cluster = Cluster(engine, make_lab(nodes=3, nics=1), ())
-    (data := engine.folder / "data").write_text("one")
+    data = engine.folder / "data"
+    data.write_bytes(bytes(2 << 20))  # a restore would put a small file back
     taken(cluster, script=f"exec sleep 1000 3<{data}")
     cluster.lab.isolate("n2")
+    # The file changes after the check that would refuse the recovery and leave the survivor alone.
+    held = [sys.executable, FAULTS, "command", "hang", "before", "call=End"]
+    words = [*held, "recover", "train", "--assume-dead", "n2", "--json"]
+    recovery = engine.other_process(words, env=engine.environment, stdout=subprocess.PIPE)
+    assert os.WIFSTOPPED(os.waitpid(recovery.pid, os.WUNTRACED)[1])
     aside = data.rename(engine.folder / "aside")
     data.write_text("another")
-    assert engine.run("recover", "train", "--assume-dead", "n2", "--json").json["code"] == "files-differ"
+    recovery.send_signal(signal.SIGCONT)
+    assert json.loads(recovery.communicate(timeout=100)[0])["code"] == "files-differ"
+    assert not has_tree(cluster, "n1")
     aside.rename(data)
     cluster.lab.revive("n2")
     assert places(recover(cluster)) == ["n1", "n2"]
