@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from difflib import get_close_matches
+from functools import lru_cache
 from ipaddress import ip_interface
 from json import JSONDecodeError
 from pathlib import Path
@@ -19,7 +20,12 @@ from typing import Any
 
 from cw_snapshot._system.given_path import given_path
 from cw_snapshot.coordinator.config import node_lists
-from cw_snapshot.coordinator.config.input_files import MAX_LISTED_ERRORS, first_errors, read_cluster_file
+from cw_snapshot.coordinator.config.input_files import (
+    CLUSTER,
+    MAX_LISTED_ERRORS,
+    first_errors,
+    read_cluster_file,
+)
 from cw_snapshot.coordinator.host.trusted_paths import check_file, warn_once
 from cw_snapshot.errors import CwError, ExitCode
 
@@ -137,7 +143,11 @@ class ClusterFile:
 
         :raises ClusterFileError: lists all errors.
         """
-        return cls.parse(None, path)
+        try:
+            data = CLUSTER.read(path)
+        except OSError as error:
+            raise ClusterFileError(path=path, why=error.strerror) from error
+        return _parse_once(data, path)
 
     @classmethod
     def parse(cls, data: bytes | None, path: Path) -> ClusterFile:
@@ -150,6 +160,12 @@ class ClusterFile:
         if parser.errors:
             raise ClusterFileError.listing(path, [*parser.errors, *parser.warnings])
         return file
+
+
+@lru_cache(maxsize=1)
+def _parse_once(data: bytes, path: Path) -> ClusterFile:
+    """A recovery reads the file dozens of times, and it may list thousands of nodes."""
+    return ClusterFile.parse(data, path)
 
 
 @dataclass

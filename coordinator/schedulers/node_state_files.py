@@ -9,6 +9,7 @@ until it is deleted. `NODE.drain` says that jobs should leave the node. Each hol
 from __future__ import annotations
 
 import time
+from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -26,6 +27,8 @@ _SKEW_SECONDS = 5.0
 prove that the node is powered off. A file server's clock may be ahead of this machine's.
 """
 _REASON_BYTES = 500
+_LISTED_FROM_NODES = 32
+"""For fewer nodes, looking up their files is cheaper than listing those of the whole cluster."""
 
 
 class NodeStatesError(CwError):
@@ -57,6 +60,18 @@ class NodeStateFiles:
         :raises NodeStatesError: a file exists but can't be read.
         """
         return bool(self._why_off(node))
+
+    def may_have_files(self, nodes: Collection[str]) -> Collection[str]:
+        """Return these nodes without those that one listing of the folder rules out."""
+        if len(nodes) < _LISTED_FROM_NODES:
+            return nodes
+        try:
+            named = {path.stem for path in self.folder.iterdir()}
+        except FileNotFoundError:
+            return ()
+        except OSError:  # its files may still be readable
+            return nodes
+        return [node for node in nodes if node in named]
 
     def _why_off(self, node: str) -> str:
         return self._read(f"{node}.fenced") or self._read(f"{node}.off", expires=True)

@@ -28,7 +28,7 @@ def marked_off(settings: Settings, nodes: Iterable[str]) -> set[str]:
         warn_once(error.message)
         return set()
     off = set()
-    for node in dict.fromkeys(nodes):
+    for node in marks.may_have_files(dict.fromkeys(nodes)):
         try:
             if marks.is_off(node):
                 off.add(node)

@@ -164,3 +164,12 @@ def test_a_range_does_not_multiply_a_long_name() -> None:
 
 def test_a_range_as_the_name_of_a_node() -> None:
     assert "is read as one node" in parsed(nodes={"gpu[01-08]": "gpu:7431"}).warnings[0]
+
+
+def test_a_file_is_parsed_again_only_when_its_content_changes(tmp_path):
+    path = tmp_path / "cluster.json"
+    for node in ("n1", "n2"):
+        path.write_text(json.dumps(USUAL | {"nodes": {node: "host:1"}}))
+        file = ClusterFile.load(path)
+        assert list(file.nodes) == [node]
+        assert ClusterFile.load(path) is file

@@ -10,17 +10,32 @@ from cw_snapshot.coordinator.cluster.loss.node_survey import NodeSurvey
 from cw_snapshot.coordinator.cluster.loss.proofs import JobKind, SilentNode
 from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
 from cw_snapshot.coordinator.schedulers.kubernetes import dead_nodes
+from cw_snapshot.coordinator.schedulers.node_state_files import NodeStateFiles
 from cw_snapshot.errors import UsageError
 
 UNREADABLE = UsageError(what="unreadable")
 
 
 def test_an_unreadable_mark_is_a_warning_and_cancels_no_other(monkeypatch):
-    members = Mock(**{"marks.is_off.side_effect": [UNREADABLE, True, False]})
+    members = Mock(**{"marks.is_off.side_effect": [UNREADABLE, True, False], "marks.may_have_files": list})
     monkeypatch.setattr(evidence.Membership, "of", Mock(side_effect=[members, UNREADABLE]))
     monkeypatch.setattr(evidence, "warn_once", Mock())
     assert [evidence.marked_off(Mock(), "abc") for _ in range(2)] == [{"b"}, set()]
     assert evidence.warn_once.call_count == 2
+
+
+def test_of_many_nodes_only_those_with_files_are_looked_up(monkeypatch, tmp_path):
+    marks = NodeStateFiles(tmp_path / "states")
+    monkeypatch.setattr(evidence.Membership, "of", lambda _: Mock(marks=marks))
+    nodes = [f"n{number}.rack" for number in range(40)]
+    assert not evidence.marked_off(Mock(), nodes)
+    marks.drain("n1.rack", "hot")
+    for name in ("n2.rack.off", "n3.rack.fenced", "other.fenced"):
+        (marks.folder / name).touch(0o644)
+    assert marks.may_have_files(nodes) == nodes[1:4]
+    assert evidence.marked_off(Mock(), nodes) == {"n2.rack", "n3.rack"}
+    monkeypatch.setattr("pathlib.Path.iterdir", Mock(side_effect=PermissionError))
+    assert evidence.marked_off(Mock(), nodes) == {"n2.rack", "n3.rack"}
 
 
 @pytest.mark.parametrize(
