@@ -4,7 +4,6 @@ agent.
 
 from __future__ import annotations
 
-import gc
 import json
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
@@ -27,6 +26,7 @@ from cw_snapshot.coordinator.dataplane.cache.repository import CachedRepository
 from cw_snapshot.coordinator.dataplane.outlines import outlines_of_trees, whole_outlines
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
+from cw_snapshot.coordinator.host.garbage_collection import rare_collections
 from cw_snapshot.coordinator.host.signals import InterruptedBySignalError
 from cw_snapshot.coordinator.operations import failures, gpu_targets, incarnations
 from cw_snapshot.coordinator.operations.agent_transport import AgentTransport
@@ -86,8 +86,6 @@ from cw_snapshot.storage.write.refusing_broker import RefusingBroker
 
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.caches.replication import Replication
-
-_OBJECTS_A_NODE = 100
 
 
 class ClusterExecutor(Executor):
@@ -151,7 +149,7 @@ class ClusterExecutor(Executor):
         its node.
         """
         if not self._clients:
-            self._held.enter_context(_rare_collections(len(nodes)))
+            self._held.enter_context(rare_collections(len(nodes)))
             self._clients = self._held.enter_context(self.cluster.with_own_connections().connect(nodes))
             self._held.callback(setattr, self, "_clients", {})
             self._facts = answers_of(ask_all({n: c.describe_call(job) for n, c in self._clients.items()}))
@@ -577,19 +575,6 @@ class ClusterExecutor(Executor):
             raise failures.restore_error(
                 job, done, self._kill(job, placed.incarnation, running)
             ) from done.raised
-
-
-@contextmanager
-def _rare_collections(nodes: int) -> Iterator[None]:
-    """Collect garbage less often the larger the job is. Its nodes' messages stay to the end, and each
-    collection would walk them in vain.
-    """
-    usual = gc.get_threshold()
-    gc.set_threshold(max(usual[0], _OBJECTS_A_NODE * nodes))
-    try:
-        yield
-    finally:
-        gc.set_threshold(*usual)
 
 
 def _old_trees(commit: Commit, outlines: Sequence[TreeOutline]) -> list[OldTree]:

@@ -10,6 +10,8 @@ import socket
 import sys
 
 from cw_snapshot.coordinator.config.settings import load_settings
+from cw_snapshot.coordinator.host.garbage_collection import rare_collections
+from cw_snapshot.coordinator.host.lazy_dataclasses import compile_methods_lazily
 from cw_snapshot.coordinator.host.logs.setup import set_up_logging
 from cw_snapshot.coordinator.host.resource_limits import raise_descriptor_limit
 from cw_snapshot.coordinator.host.unexpected_errors import log_unexpected
@@ -34,10 +36,11 @@ def _serve(caller: StandbyClient) -> None:
         caller.log(str(error))  # without `refused`, the standby asks again
         return
     if caller.request.kind == "begin":
-        from cw_snapshot.coordinator.standby.on_begin import handle_begin
-
         check_job_limit(caller.settings, caller.container.owner, caller.job)
-        handle_begin(caller)
+        with rare_collections(caller.request.trees):
+            from cw_snapshot.coordinator.standby.on_begin import handle_begin
+
+            handle_begin(caller)
     elif caller.request.kind == "adopt":
         from cw_snapshot.coordinator.standby.unchanged.on_adopt import handle_adopt
 
@@ -83,7 +86,12 @@ def main(connection: socket.socket) -> None:
         connection.shutdown(socket.SHUT_WR)
 
 
-if __name__ == "__main__":
+def set_up_process() -> None:
     set_up_logging("attendant")
     raise_descriptor_limit()
+    compile_methods_lazily()  # a rollback waits for the handlers' imports
+
+
+if __name__ == "__main__":
+    set_up_process()
     main(socket.socket(fileno=int(sys.argv[1])))

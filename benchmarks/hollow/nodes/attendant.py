@@ -9,7 +9,6 @@ from types import SimpleNamespace
 from benchmarks.hollow.nodes import pids
 from benchmarks.hollow.nodes.patching import multiply, no_findings, nothing, product, rebind
 from benchmarks.hollow.scenario import Scenario
-from cw_snapshot.coordinator.host.logs.setup import set_up_logging
 from cw_snapshot.coordinator.node.local_socket import SocketPeer
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.standby import attendant, client
@@ -65,7 +64,7 @@ def replace_runtime(nodes: int) -> None:
 
 
 if __name__ == "__main__":
-    set_up_logging("attendant")
+    attendant.set_up_process()
     pids.show_to_product()
     replace_runtime(Scenario.current().nodes)
     attendant.main(StandbySocket(int(sys.argv[1]), int(sys.argv[2])))

@@ -59,7 +59,7 @@ def test_version(run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> N
 def test_our_dataclasses_behave_the_same_when_compiled_lazily() -> None:
     script = """
 import dataclasses, pickle, sys, pytest
-from cw_snapshot.cli.base.lazy_dataclasses import compile_methods_lazily
+from cw_snapshot.coordinator.host.lazy_dataclasses import compile_methods_lazily
 compile_methods_lazily()
 from cw_snapshot.snapshot.findings import Finding, Severity
 assert (Finding.__init__.__module__ == compile_methods_lazily.__module__) == (sys.version_info < (3, 13))

@@ -1,0 +1,22 @@
+"""How often a process that calls many nodes searches for garbage."""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+_OBJECTS_A_NODE = 100
+
+
+@contextmanager
+def rare_collections(nodes: int) -> Iterator[None]:
+    """Collect garbage less often the larger the job is. Its nodes' messages stay to the end, and each
+    collection would walk them in vain.
+    """
+    usual = gc.get_threshold()
+    gc.set_threshold(max(usual[0], _OBJECTS_A_NODE * nodes))
+    try:
+        yield
+    finally:
+        gc.set_threshold(*usual)
