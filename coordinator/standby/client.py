@@ -7,7 +7,7 @@ import socket
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from cw_snapshot.coordinator.config.settings import (
     Settings,
@@ -45,6 +45,9 @@ from cw_snapshot.snapshot.gpu.environment import for_snapshots
 from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.runtimes.slurm_tasks import step_of
 from cw_snapshot.storage.format.commit import Commit
+
+if TYPE_CHECKING:
+    from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord
 
 
 def send(connection: socket.socket, message: str) -> None:
@@ -89,6 +92,8 @@ class StandbyClient:
         """The tree whose rollback this standby waits for. A spare that has had one waits with its rank."""
         self.is_first_replacement = False
         """Whether the job's last survey gives this standby the first of the lost trees."""
+        self.late_trees: Sequence[TreeRecord] = ()
+        """Some of the survivors whose standbys did not wait yet when this one last tried a rollback."""
         self.afterwards: Callable[[], None] = lambda: None
         """What is left to do once the standby has its job."""
         for tree, store, view in self._records() if request.stay or request.run else ():

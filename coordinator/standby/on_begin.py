@@ -205,6 +205,8 @@ class _Attempts:
         """Since when no node has run the job, on the monotonic clock."""
         self._unproven: list[str] = []
         """The nodes that the last attempt has counted as dead only because they are silent."""
+        self._unused = 0
+        """An incarnation above those on all nodes, if the last attempt has learnt one; otherwise 0."""
 
     def succeeds(self, last: Callable[[], bool]) -> bool:
         """Try once, and return whether the job runs in this standby's container now.
@@ -216,7 +218,9 @@ class _Attempts:
             with caller.standbys.announced(first := replace(caller.standby, tree=0, deciding=True)):
                 standbys, spares, silent = self._gather(first)
                 used = caller.request.stay and (self._rolls_back or bool(caller.stayed))
-                _resume_or_start(caller, standbys, spares, silent, used=used, unproven=self._unproven)
+                _resume_or_start(
+                    caller, standbys, spares, silent, used=used, unproven=self._unproven, least=self._unused
+                )
                 return True
         except CwError as error:
             if error.code in ("job-runs", "cluster-job-runs"):
@@ -242,21 +246,27 @@ class _Attempts:
         hosts = PodHosts.read(caller.settings, caller.job) if in_pod else None
         self._down_since = self._down_since or runtime.monotonic()
         self._unproven = []
+        self._unused = 0
         if caller.settings.cluster is None:
             standbys, spares = self._choose(first, waiting, [])
             return standbys, spares, []
         from cw_snapshot.coordinator.standby import container_lease, peers  # gRPC is slow to import
 
+        if caller.late_trees:  # before the lease, which lists every tree
+            from cw_snapshot.coordinator.standby.waiting.stay import require_late_standbys
+
+            require_late_standbys(caller)
         lease = container_lease.read(caller)
         if caller.request.stay:
             # gRPC is slow to import.
             from cw_snapshot.coordinator.standby.waiting.stay import gather_for_rollback
 
             if rollback := gather_for_rollback(caller, lease):
-                standbys, silent = rollback
-                self._end_earlier_claims(standbys, silent, hosts, lease)
+                standbys, survey = rollback
+                self._end_earlier_claims(standbys, survey.silent, hosts, lease)
                 self._rolls_back = True
-                return standbys, [], silent
+                self._unused = survey.unused
+                return standbys, [], survey.silent
         others, silent = peers.find_remote_standbys(caller, self._silence, hosts, lease)
         standbys, spares = self._choose(first, [*waiting, *others], silent)
         if _uses_spare(caller, standbys) and not hosts:
@@ -395,10 +405,12 @@ def _resume_or_start(
     *,
     used: bool,
     unproven: Sequence[str] = (),
+    least: int = 0,
 ) -> None:
     """Restore the job, or else start it from the beginning.
 
     :param silent: the nodes that count as dead; `unproven` has those for which silence is the only reason.
+    :param least: an incarnation above those on all nodes; 0 if they have not been asked for it.
     """
     # Only around the last step. A container that is stopped while it looks for snapshots has replaced nobody.
     replacing = partial(
@@ -407,11 +419,11 @@ def _resume_or_start(
     job, settings, known = caller.job, caller.settings, caller.records.cluster.find(caller.job)
     nodes, targets = [one.node for one in standbys], [one.target for one in standbys]
     dead = [*silent, *(known.nodes if known else ())]  # nodes may have left the cluster, too
-    found, least = findings_of(caller, standbys), 0
+    found = findings_of(caller, standbys)
     if caller.request.stay:
         from cw_snapshot.coordinator.standby.waiting import stay
 
-        least = stay.unused_incarnation(caller, list(silent))
+        least = least or stay.unused_incarnation(caller, list(silent))
 
     def bring_back(ref: SnapshotRef, repository: Repository) -> None:
         # A restore looks for the others itself, but can't know that a standby lacks --gpu.

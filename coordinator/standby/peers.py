@@ -6,9 +6,9 @@ from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
 
-from cw_snapshot.coordinator.cluster import mirrors
-from cw_snapshot.coordinator.cluster.agents import DIRECT_NODES, Cluster
-from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_all
+from cw_snapshot.coordinator.cluster import agents, mirrors
+from cw_snapshot.coordinator.cluster.agents import Cluster
+from cw_snapshot.coordinator.cluster.calls.rounds import answers_of, ask_all, ask_each
 from cw_snapshot.coordinator.cluster.jobs import (
     ClusterJobRunsError,
     describe_nodes,
@@ -18,7 +18,9 @@ from cw_snapshot.coordinator.cluster.jobs import (
 from cw_snapshot.coordinator.cluster.leases import LeaseStatus
 from cw_snapshot.coordinator.cluster.loss.silence import SilentNodes
 from cw_snapshot.coordinator.cluster.standbys import standbys_in
+from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.surveys import NoticeSummary
+from cw_snapshot.coordinator.protocol.messages.topics import CONTAINERS, ContainerTreesAnswer, JobQuestion
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
@@ -94,12 +96,25 @@ def running_trees(caller: StandbyClient) -> list[tuple[int, str]]:
     return sorted((tree, node) for node, facts in awake.items() for tree in facts.running_trees)
 
 
+def has_large_job(caller: StandbyClient) -> bool:
+    """Return whether the job is large enough for relays, so that each survey of it delays a restore."""
+    return caller.request.trees > agents.DIRECT_NODES
+
+
+def container_answers(job: str, cluster: Cluster, nodes: Collection[str]) -> dict[str, ContainerTreesAnswer]:
+    """Ask a few nodes for a job's containers. Silent nodes are left out."""
+    with cluster.connect([node for node in nodes if node in cluster.nodes]) as clients:
+        questions = {node: (client, JobQuestion(job=job)) for node, client in clients.items()}
+        answers = ask_each(CONTAINERS, questions, deadlines.SILENCE, only_reads=True)
+    return {node: answer for node, answer in answers.items() if not isinstance(answer, CwError)}
+
+
 def can_skip_survey(caller: StandbyClient, cluster: Cluster) -> bool:
     """Return whether the job is large, and is being restored on this node.
 
     A survey would find only that. It would burden the relays and the arbiter throughout the restore.
     """
-    if caller.request.trees <= DIRECT_NODES or not caller.is_busy():
+    if not (has_large_job(caller) and caller.is_busy()):
         return False
     own = cluster.only([caller.node])
     return any(

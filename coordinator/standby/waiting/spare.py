@@ -25,7 +25,12 @@ from cw_snapshot.coordinator.protocol.wire.remote_errors import RemoteError
 from cw_snapshot.coordinator.records.jobs.errors import NodesMayRunJobError
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.coordinator.standby.client import StandbyClient
-from cw_snapshot.coordinator.standby.peers import can_skip_survey, cluster_of
+from cw_snapshot.coordinator.standby.peers import (
+    can_skip_survey,
+    cluster_of,
+    container_answers,
+    has_large_job,
+)
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError
 from cw_snapshot.coordinator.standby.shared_survey import SharedSurvey
 from cw_snapshot.errors import CwError
@@ -86,6 +91,8 @@ class SpareWatch:
         self._sight, self._hosts = ObservedJobState.ABSENT, list[str]()
         self.since = runtime.monotonic()
         """Since when the job has been as it was last seen, on the monotonic clock."""
+        self._first_nodes: list[str] = []
+        """Where tree 0 was last seen to run."""
         self._shared = self._new_survey()
         self._saw(caller.standbys.hosts(caller.key))
 
@@ -145,6 +152,8 @@ class SpareWatch:
             if _presence_in(spare, describe_nodes(job, cluster.only(asked), asked))["running"]:
                 self._shared = self._new_survey()  # all surveys until now are out of date
                 return ObservedJobState.RUNS
+        if self._first_standby_stays(cluster):
+            return ObservedJobState.GATHERS
         presence = self._shared.look(
             cluster, lambda: _presence_in(spare, describe_nodes_patiently(job, cluster)[0]), pause
         )
@@ -152,8 +161,22 @@ class SpareWatch:
             return None
         for node in presence["first_nodes"]:
             self._require_same_slurm_job(cluster, node)
+        self._first_nodes = presence["first_nodes"] or self._first_nodes
         self._saw(presence["running"])
         return _sight_of(presence, self._hosts)
+
+    def _first_standby_stays(self, cluster: Cluster) -> bool:
+        """Return whether tree 0 of a large job has ended in a container that stays, and will restore it."""
+        caller = self._caller
+        if not (self._first_nodes and has_large_job(caller)):
+            return False
+        # The job may have gone on without that container, which only a survey shows.
+        if runtime.monotonic() - self._shared.began > deadlines.ROLLBACK.total_seconds():
+            return False
+        answers = container_answers(caller.job, cluster, self._first_nodes).values()
+        staying = (tree for answer in answers for tree in answer["trees"] if tree["standby"])
+        ours = (tree for tree in staying if tree["owner"] == caller.container.owner)
+        return any(tree["tree"] == 0 and tree["state"] != "running" for tree in ours)
 
     def _require_same_slurm_job(self, cluster: Cluster, first_node: str) -> None:
         caller = self._caller

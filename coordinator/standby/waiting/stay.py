@@ -16,12 +16,14 @@ from typing import Any
 
 from cw_snapshot.coordinator.cluster.leases import LeaseStatus
 from cw_snapshot.coordinator.cluster.loss.assessment import JobAssessment
+from cw_snapshot.coordinator.cluster.loss.trees import TreeRecord
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.node.same_step.answers import replay_refusal
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.coordinator.protocol.messages.surveys import LossSummary
+from cw_snapshot.coordinator.protocol.messages.topics import ContainerTreesAnswer
 from cw_snapshot.coordinator.protocol.wire.remote_errors import error_document
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.jobs.local import JobRecord
@@ -42,13 +44,21 @@ from cw_snapshot.coordinator.recovery.same_step import has_hook
 from cw_snapshot.coordinator.standby import container_lease
 from cw_snapshot.coordinator.standby.cached_restore import own_snapshots
 from cw_snapshot.coordinator.standby.client import StandbyClient
-from cw_snapshot.coordinator.standby.peers import can_skip_survey, cluster_of
+from cw_snapshot.coordinator.standby.peers import (
+    can_skip_survey,
+    cluster_of,
+    container_answers,
+    has_large_job,
+)
 from cw_snapshot.coordinator.standby.rendezvous import ContainersIncompleteError
 from cw_snapshot.coordinator.standby.shared_survey import SharedSurvey
 from cw_snapshot.coordinator.standby.waiting.same_step import StandbyReplay
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.commit import Commit
+
+_LATE_TREES_POLLED = 16
+"""Once so many of the late standbys wait, nearly all do."""
 
 
 class NoRollbackError(CwError):
@@ -148,6 +158,9 @@ def watch_for_loss(caller: StandbyClient) -> Iterator[None]:
         shared = _loss_survey(caller)
         logged = ""
         pause = deadlines.loss_poll_seconds(0, caller.request.trees)
+        # Thousands were ended at once, and the restore would wait while the arbiter answers them all.
+        if has_large_job(caller) and _was_ended_by_order(caller) and over.wait(pause):
+            return
         for looks in itertools.count():
             try:
                 cluster = cluster_of(caller)
@@ -171,6 +184,13 @@ def watch_for_loss(caller: StandbyClient) -> Iterator[None]:
         over.set()
 
 
+def _was_ended_by_order(caller: StandbyClient) -> bool:
+    """A tree that has failed by itself has an empty order. The survivors are then still to be ended."""
+    with dropping(CwError):
+        return bool(caller.stayed and rollback_order(caller.stayed.record))
+    return False
+
+
 def _follow(caller: StandbyClient, summary: LossSummary, *, is_own: bool) -> str:
     """Do a waiting standby's part after a survey, and return what holds up the rollback, or ""."""
     caller.is_first_replacement = summary["first_replacement"] == caller.place
@@ -184,9 +204,13 @@ def _follow(caller: StandbyClient, summary: LossSummary, *, is_own: bool) -> str
     return summary["obstacle"]
 
 
+def _has_changed(rollback: ContainerRollback, survey: ContainerSurvey) -> bool:
+    return rollback.survey(survey.silent).seen != survey.seen
+
+
 def _is_changing(rollback: ContainerRollback, survey: ContainerSurvey) -> bool:
     """Return whether a tree is being restored, or has been restored or migrated since a survey."""
-    return rollback.is_restoring(survey) or rollback.survey(survey.silent).seen != survey.seen
+    return rollback.is_restoring(survey) or _has_changed(rollback, survey)
 
 
 class _StandbySteps(Party, Effects):
@@ -217,22 +241,40 @@ class _StandbySteps(Party, Effects):
         self._rollback.require_proof(self.latest)
 
     def settle(self, known: Knowledge) -> None:
+        """A restore that has ended since the survey is left to `confirm`, before anything is killed."""
+        if known.others_end_survivors:
+            return
         job = self._caller.job
-        survey = self.latest
-        if _is_changing(self._rollback, survey):
-            raise JobChangedError
-        if survey.migrating and not known.others_end_survivors:
+        self._require_no_restore()
+        if self.latest.migrating:
+            self._require_same_trees()
             error = NoRollbackError(job=job, why="the outcome of an interrupted migration is not known yet")
             error.fix = f"`cw-snapshot recover {job}` finishes or undoes the migration."
             raise error
 
     def choose_replacements(self, known: Knowledge) -> None:
-        self._rollback.plan(self.latest)
+        try:
+            self._rollback.plan(self.latest)
+        except CwError:
+            if known.others_end_survivors:  # otherwise `settle` has asked
+                self._require_no_restore()
+            self._require_same_trees()
+            raise
+
+    def _require_no_restore(self) -> None:
+        if self._rollback.is_restoring(self.latest):
+            raise JobChangedError
+
+    def _require_same_trees(self) -> None:
+        """Call this before reporting an obstacle: a job that is just starting seems to have lost trees."""
+        if _has_changed(self._rollback, self.latest):
+            raise JobChangedError
 
     def choose_snapshot(self, known: Knowledge) -> Knowledge:
         with own_snapshots(self._caller, self.latest.silent) as offered:
             sizes = {len(offer.commit.nodes) for offer in offered.snapshots}
             if offered.outdated or self._rollback.trees not in sizes:
+                self._require_same_trees()
                 why = "it has no snapshot within reach"
                 raise NoRollbackError(job=self._caller.job, why=why, evidence=offered.notes)
             self._newest = offered.snapshots[0].commit
@@ -284,8 +326,8 @@ def _survey_and_act(caller: StandbyClient) -> LossSummary:
 
 def gather_for_rollback(
     caller: StandbyClient, lease: LeaseStatus | None
-) -> tuple[list[Standby], list[str]] | None:
-    """If a rollback is under way, return the standby of each tree, and the silent nodes; otherwise None.
+) -> tuple[list[Standby], ContainerSurvey] | None:
+    """If a rollback is under way, return the standby of each tree, and the survey; otherwise None.
 
     A new container does not prove a silent node dead here: it may be a migration's destination.
 
@@ -302,6 +344,10 @@ def gather_for_rollback(
         if not one.runs and (stayed := waiting.get((one.node, one.standby))):
             chosen[tree] = stayed
     faults = [f"rank {tree} does not wait yet" for tree in range(rollback.trees) if tree not in chosen]
+    if has_large_job(caller):
+        # Trees are ended in the order of their nodes, so the last are likely to be the latest.
+        late = [tree for number, tree in loss.survivors.items() if number not in chosen]
+        caller.late_trees = late[-_LATE_TREES_POLLED:]
     if not faults and chosen[0].place != caller.place:
         faults = [f"rank 0 goes to another container, on {chosen[0].node}"]
     # The lease may be that of a rival's restore. To fence it would kill the job that the rival brings back.
@@ -312,7 +358,28 @@ def gather_for_rollback(
         raise ContainersIncompleteError(job=caller.job, trees=rollback.trees, evidence=faults[:8])
     if loss.order and loss.order.get("files"):
         caller.request = replace(caller.request, files=_file_policy(loss.order))
-    return [chosen[tree] for tree in range(rollback.trees)], found.silent
+    return [chosen[tree] for tree in range(rollback.trees)], found
+
+
+def require_late_standbys(caller: StandbyClient) -> None:
+    """Ask only the nodes that have held up the last attempt. While one still does, a survey is in vain.
+
+    :raises ContainersIncompleteError: a standby does not wait yet.
+    """
+    answers = container_answers(caller.job, cluster_of(caller), [tree.node for tree in caller.late_trees])
+    heard = [tree for tree in caller.late_trees if tree.node in answers]
+    caller.late_trees = [tree for tree in heard if _is_still_late(tree, answers[tree.node])]
+    if caller.late_trees:
+        faults = [f"rank {tree.tree} does not wait yet" for tree in caller.late_trees]
+        raise ContainersIncompleteError(job=caller.job, trees=caller.request.trees, evidence=faults[:8])
+
+
+def _is_still_late(tree: TreeRecord, answer: ContainerTreesAnswer) -> bool:
+    if any(Standby.from_json(entry).target.key == tree.standby for entry in answer["waiting"]):
+        return False
+    # A new order may declare its node broken, and the rollback then goes on without it.
+    before = (tree.standby, tree.incarnation, tree.order)
+    return any((now["standby"], now["incarnation"], now["order"]) == before for now in answer["trees"])
 
 
 def _file_policy(order: Mapping[str, Any]) -> FilePolicy:

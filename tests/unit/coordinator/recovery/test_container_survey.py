@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, replace
+from dataclasses import replace
 from datetime import timedelta
 from types import SimpleNamespace
 from unittest.mock import MagicMock
@@ -10,30 +10,12 @@ from unittest.mock import MagicMock
 import pytest
 
 from cw_snapshot.coordinator.cluster.agents import NodeUnreachableError
-from cw_snapshot.coordinator.host.slurm_allocation import JOB_LABEL
-from cw_snapshot.coordinator.records.jobs.standbys import Standby, TargetContainer
 from cw_snapshot.coordinator.recovery import container_rollback
 from cw_snapshot.coordinator.recovery.container_rollback import ContainerRollback
 from cw_snapshot.errors import CwError
-from cw_snapshot.snapshot.containers.placeholder import Placeholder
+from tests.support.coordinator.container_answers import OWNER, answer, tree, waiting
 from tests.support.coordinator.index import on_nodes
 from tests.support.coordinator.scripted_agents import ScriptedAgents
-
-OWNER = "uid:7"
-
-
-def tree(number, **fields):
-    usual = {"incarnation": 3, "own_incarnation": 4, "state": "running", "owner": OWNER}
-    return {"tree": number, "standby": "7-1", "trees": 3, **usual, **fields}
-
-
-def waiting(node, rank, *, trees=3, owner=OWNER, slurm_job=""):
-    target = TargetContainer(Placeholder(8, 1), owner, None, {JOB_LABEL: slurm_job} if slurm_job else {})
-    return asdict(Standby("a", rank, trees, node, target))
-
-
-def answer(*trees, **fields):
-    return {"trees": trees, "waiting": [], "migrating": False, "unused": 0, **fields}
 
 
 @pytest.fixture

@@ -101,7 +101,7 @@ def test_a_large_clusters_arbiter_is_none_of_its_first_nodes():
     ],
 )
 def test_a_large_job_is_not_surveyed_during_its_restore(monkeypatch, trees, answer, surveys):
-    caller = MagicMock()
+    caller = MagicMock(stayed=None)
     caller.request.trees = trees
     caller.standbys.pop_answer.return_value = None
     caller.standbys.hosts.return_value = []
