@@ -155,7 +155,9 @@ def _wait_for_decision(caller: StandbyClient, arrival: ArrivalWatch, deadline: f
 
 def _coordinate(caller: StandbyClient, arrival: ArrivalWatch, deadline: float) -> None:
     attempts, begun, pause = _Attempts(caller), runtime.monotonic(), 0.0
-    while not arrival.wait(pause):
+    # Like a spare, one that has stayed expects a tree already, and need not notice its arrival at once.
+    interval = deadlines.SPARE_POLL if caller.stayed else deadlines.POLL
+    while not arrival.wait(pause, interval):
         if "error" in (answer := caller.standbys.pop_answer(caller.key) or {}):
             raise RemoteError(answer["error"], caller.node)
         if attempts.succeeds(last=lambda: runtime.monotonic() > deadline and not arrival.is_under_way()):
