@@ -88,10 +88,11 @@ class AgentTransport(Transport):
         self._send(command(""), {name: command(json.dumps(one)) for name, one in inputs.items()})
 
     def reply(self, replies: Mapping[str, QuiesceReply]) -> None:
-        self._send(
-            wire.ToNode(),
-            {m: wire.ToNode(reply=msgspec.json.encode(reply).decode()) for m, reply in replies.items()},
-        )
+        texts = {name: msgspec.json.encode(reply).decode() for name, reply in replies.items()}
+        # In most rounds many nodes get the same reply, which a relay needs only once.
+        usual = next(iter(texts.values()))
+        others = {name: wire.ToNode(reply=text) for name, text in texts.items() if text != usual}
+        self._send(wire.ToNode(reply=usual), others)
 
     def others_advance(self) -> None:
         self._send(wire.ToNode(others_advance=wire.Nothing()))

@@ -113,6 +113,15 @@ class _TreeKeys:
             counted = {key: at for at, key in enumerate(sorted(status["counts"]), len(self._keys))}
             self._keys += map(sys.intern, counted)
             self._positions.append({sys.intern(key): counted.get(key, -1) for key in keys})
+        self._uncounted = [key for own in self._positions for key, at in own.items() if at < 0]
+
+    def stands_at(self, targets: CallCounts, counts: list[int]) -> bool:
+        """Return whether no process is behind its targets, or ahead of them."""
+        if counts == list(map(targets.get, self._keys)):
+            return not any(map(targets.get, self._uncounted))
+        # A process may count calls on a communicator that it no longer has, and need not follow there.
+        is_ahead = any(count > targets[key] for key, count in zip(self._keys, counts, strict=True))
+        return not is_ahead and not any(self.unreached(targets, counts))
 
     def raise_targets(self, targets: CallCounts, counts: Sequence[int]) -> None:
         for key, count in zip(self._keys, counts, strict=True):
@@ -198,13 +207,18 @@ class QuiesceSearch:
             return dict.fromkeys(layout.trees, FailureReply(step="refuse", why=layout.not_kept))
         briefs = {name: reports[name].get("brief") or brief_of(whole[name]) for name in layout.trees}
         self._note_round(briefs, now, has_changed=is_new or briefs != self._last)
+        all_stand = self._all_stand()
+        if not all_stand:
+            for name, brief in briefs.items():
+                layout.keys[name].raise_targets(self._targets, brief["counts"])
+            all_stand = self._all_stand()
         if now - self._changed > self._patience or now - self._begun > self._longest:
             return self._try_again()
         if layout.incomplete and now - max(self._changed, self._nudged) > self._patience / 8:
             # Some ranks may have destroyed it and taken their counts along: let the others follow.
             self._targets |= {comm: self._targets[comm] + 1 for comm in layout.incomplete}
             self._nudged = now
-        if layout.incomplete or not self._all_stand():
+        if layout.incomplete or not all_stand:
             return {name: RankReply(step="target", values=self._unreached(name)) for name in briefs}
         return {**self._prepare_or_arm(reports)}
 
@@ -214,14 +228,15 @@ class QuiesceSearch:
         elif has_changed and not self._layout.incomplete:  # or our own nudges would count as progress
             self._changed = now
         self._last = briefs
-        for name, brief in briefs.items():
-            self._layout.keys[name].raise_targets(self._targets, brief["counts"])
 
     def _unreached(self, participant: str) -> list[CallCounts]:
         return self._layout.keys[participant].unreached(self._targets, self._last[participant]["counts"])
 
     def _all_stand(self) -> bool:
-        return not any(brief["busy"] or any(self._unreached(name)) for name, brief in self._last.items())
+        return all(
+            not brief["busy"] and self._layout.keys[name].stands_at(self._targets, brief["counts"])
+            for name, brief in self._last.items()
+        )
 
     def _prepare_or_arm(self, reports: Mapping[str, QuiesceReport]) -> dict[str, RankReply]:
         layout = self._layout

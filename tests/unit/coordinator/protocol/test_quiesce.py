@@ -152,6 +152,12 @@ def test_the_steps_of_a_cut(cut):
     assert rounds(cut, 3, {"fresh": "ff"}, {}) == {"step": "arm", "values": [{"A": "ff"}]}
 
 
+def test_a_rank_that_moves_after_all_have_stood_moves_the_cut(cut):
+    assert rounds(cut, 0, {}, {})["step"] == "prepare"
+    ahead = {"fresh": "ff", "counts": {"A": 4}}
+    assert rounds(cut, 1, ahead, {}) == {"step": "target", "values": [{"A": 4}]}
+
+
 def test_ranks_that_stick_are_thawed_and_in_the_end_named(cut):
     told = [rounds(cut, now, {}, {"counts": {"A": 2}}) for now in range(38)]
     assert [t["step"] for t in told if t["step"] != "target"] == ["retry"] * 3 + ["fail"]
