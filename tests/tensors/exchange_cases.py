@@ -33,7 +33,7 @@ from torch.distributed.checkpoint.state_dict import get_state_dict
 from cw_snapshot.errors import CwError
 from cw_snapshot.storage.backends.urls import open_backend
 from cw_snapshot.storage.catalog.repository import Repository
-from cw_snapshot.tensors.exchange import archives, dcp_folder, stored
+from cw_snapshot.tensors.exchange import archives, dcp_folder, pretrained, saved_names, stored
 from cw_snapshot.tensors.exchange.exporting import export_checkpoint
 from cw_snapshot.tensors.exchange.importing import import_checkpoint
 from cw_snapshot.tensors.layout import DTYPES
@@ -308,18 +308,45 @@ def slow_case_from_pretrained(repository: Repository, folder: Path) -> None:
         assert "config.json" in refusal("export-refused", *export, to="pretrained")
         export_checkpoint(*export[1:], to="pretrained", files=stock)
         assert_loads_as(out, model)
-        import_checkpoint(repository, "back", out)
-        assert_reader_gives(repository, "back", {"model": model.state_dict()})
 
         model.save_pretrained(stock, max_shard_size="4KB")
         import_checkpoint(repository, "stock", stock)
         saved = {key: one for file in stock.glob("*.safetensors") for key, one in load_file(file).items()}
         assert_reader_gives(repository, "stock", {"model": saved})
+        assert load_file(out / "model.safetensors").keys() == saved.keys()
+        import_checkpoint(repository, "back", out)
+        assert_reader_gives(repository, "back", {"model": saved})
         export_checkpoint(
             repository, "stock", again := folder / f"{name}-again", to="pretrained", check=False
         )
         assert_loads_as(again, model)
         assert (again / "config.json").read_bytes() == (stock / "config.json").read_bytes()
+
+
+def _ask_in_this_process(tensors: dict[str, Any], config: bytes, _python: None) -> Any:
+    dtypes = {(name, piece.shape): piece.dtype for name, piece in tensors.items()}
+    return json.loads(json.dumps(saved_names.answer(config.decode(), dtypes)))
+
+
+def case_names_of_save_pretrained(repository: Repository, folder: Path) -> None:
+    from safetensors.torch import load_file
+
+    experts = {"moe_intermediate_size": 8, "num_key_value_heads": 2, "num_experts": 3}
+    model = tiny("qwen3_moe", tie_word_embeddings=True, num_experts_per_tok=2, **experts)
+    model.save_pretrained(folder / "stock")
+    saved = load_file(folder / "stock/model.safetensors")
+    untied = {"lm_head.weight": model.lm_head.weight.detach() + 1}
+    cases = {
+        "in-memory": (model.state_dict(), saved),
+        "saved": (saved, saved),
+        "untied": (model.state_dict() | untied, saved | untied),
+    }
+    for name, (state, expected) in cases.items():
+        dcp.save({"model": state}, storage_writer=Writer(repository, name))
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(pretrained, "_ask_transformers", _ask_in_this_process)
+            export_checkpoint(repository, name, folder / name, to="pretrained", files=folder / "stock")
+        torch.testing.assert_close(load_file(folder / name / "model.safetensors"), expected, rtol=0, atol=0)
 
 
 def slow_case_no_folder_of_random_weights(repository: Repository, folder: Path) -> None:
@@ -510,6 +537,7 @@ def large_case_ten_times_the_size(_: Repository, folder: Path) -> None:
 
 def _main() -> None:
     """Run the cases that are named, and print for each its traceback or null."""
+    os.environ.update(HF_HUB_OFFLINE="1", USE_HUB_KERNELS="NO")  # as for the program that asks transformers
     warnings.simplefilter("ignore")
     torch.set_num_threads(1)
     results: dict[str, str | None] = {}

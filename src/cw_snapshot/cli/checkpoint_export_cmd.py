@@ -36,7 +36,7 @@ _MEANINGS = {
 @click.option(
     "--python", metavar="PROGRAM", help="For pretrained: check the names with this Python's transformers."
 )
-@click.option("--no-check", is_flag=True, help="For pretrained: don't check the tensors' names.")
+@click.option("--no-check", is_flag=True, help="For pretrained: don't check or convert the tensors' names.")
 @click.option(
     "--follow-links", is_flag=True, help="Follow links out of --files, as Hugging Face's cache has them."
 )

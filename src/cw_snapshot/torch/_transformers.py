@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import torch
-from torch.utils._python_dispatch import TorchDispatchMode
 
-from cw_snapshot.tensors.engine_names import MODEL_CONFIG, EngineNames, Part
+from cw_snapshot.tensors.engine_names import MODEL_CONFIG, EngineNames
+from cw_snapshot.tensors.exchange.saved_names import saved_parts
 
 _log = logging.getLogger("cw_snapshot")
 
@@ -42,9 +42,7 @@ def model_facts(files: Mapping[str, bytes], dtype: torch.dtype | None) -> ModelF
         in_float32 = [*(getattr(model, "_keep_in_fp32_modules_strict", None) or ())]
         if dtype is torch.float16:
             in_float32 += getattr(model, "_keep_in_fp32_modules", None) or ()
-        # Before version 5, the names in memory are the saved ones.
-        converts = int(transformers.__version__.split(".")[0]) >= 5
-        return ModelFacts(_saved_names(model) if converts else EngineNames(), in_float32)
+        return ModelFacts(EngineNames(*saved_parts(model)), in_float32)
     except Exception as error:
         _log.warning(
             "transformers could not say which tensor names it saves for this config.json (%s: %s). Replicas' "
@@ -64,46 +62,3 @@ def _model_on_meta(transformers: Any, config: Mapping[str, Any]) -> Any:
     build = next(filter(None, kinds), transformers.AutoModelForCausalLM.from_config)
     with torch.device("meta"), torch.random.fork_rng(devices=()):
         return build(parsed)
-
-
-class _CopiesAsViews(TorchDispatchMode):  # type: ignore[misc]
-    """Makes a copy the tensor itself, so that a result still shows from which bytes it comes."""
-
-    def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if operator is torch.ops.aten.clone.default:
-            return args[0].detach()
-        return operator(*args, **(kwargs or {}))
-
-
-def _saved_names(model: Any) -> EngineNames:
-    from transformers.core_model_loading import revert_weight_conversion
-
-    # New tensors, since tied ones would share a storage.
-    state = {name: torch.empty(one.shape, device="meta") for name, one in model.state_dict().items()}
-    with _CopiesAsViews():
-        saved = revert_weight_conversion(model, dict(state))
-    by_storage: dict[int, list[tuple[str, torch.Tensor]]] = {}
-    for name, tensor in saved.items():
-        by_storage.setdefault(tensor.untyped_storage()._cdata, []).append((name, tensor))
-    parts: dict[Part, Sequence[Part]] = {}
-    unconverted = []
-    for name, tensor in state.items():
-        whole = (name, tuple(tensor.shape))
-        found = _consecutive_parts(by_storage.get(tensor.untyped_storage()._cdata, []), tensor.numel())
-        if found is None:
-            unconverted.append(name)
-        elif found != [whole]:
-            parts[whole] = found
-    return EngineNames(parts, unconverted)
-
-
-def _consecutive_parts(views: Sequence[tuple[str, torch.Tensor]], elements: int) -> list[Part] | None:
-    """Return the views in the order of their bytes. None unless they have each element once, in order."""
-    parts = []
-    covered = 0
-    for name, view in sorted(views, key=lambda named: named[1].storage_offset()):
-        if view.storage_offset() != covered or not view.is_contiguous():
-            return None
-        covered += view.numel()
-        parts.append((name, tuple(view.shape)))
-    return parts if parts and covered == elements else None

@@ -13,7 +13,7 @@ from typing import Any, BinaryIO
 
 from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.catalog.kinds import EntryKind, tensor_summary
-from cw_snapshot.tensors.engine_names import ADAPTER_CONFIG, MODEL_CONFIG, EngineNames, is_adapter
+from cw_snapshot.tensors.engine_names import ADAPTER_CONFIG, MODEL_CONFIG, is_adapter
 from cw_snapshot.tensors.entries import Entry
 from cw_snapshot.tensors.errors import TensorsDamagedError
 from cw_snapshot.tensors.exchange import pretrained
@@ -90,7 +90,8 @@ def export_checkpoint(
         else all tensors.
     :param files: for "pretrained", a folder with the config and the tokenizer. Its files replace those that
         the checkpoint has.
-    :param check: for "pretrained", refuse if transformers would not find all of the model's weights.
+    :param check: for "pretrained", ask transformers for the names that `save_pretrained` writes, and refuse
+        if it would not find all of the model's weights.
     :param python: for that check, a Python that has transformers. The default is this Python.
     :param skip_unsupported: leave out the entries that can't be written, instead of refusing.
     :param follow_links: follow symbolic links that lead out of the folder `files`.
@@ -194,15 +195,20 @@ def _plan_pretrained(
     key = pretrained.MODEL_KEY
     own_names = key in fields_of(state) and prefix in (None, key, f"{key}.")
     trusted = own_names and own.get(config) == files[config]
+    saved = pretrained.SavedForm()
     if check and config == MODEL_CONFIG:
-        pretrained.check_names(tensors, files[config], python, trusted=trusted)
+        saved = pretrained.check_names(tensors, files[config], python, trusted=trusted)
     elif check and not trusted:
         raise ExportRefusedError(
             what=f"its adapter was not saved with this {config}, and peft makes up missing tensors",
             fix="if that is the training's configuration, add --no-check",
         )
+    for name, original in saved.tied.items():
+        # A training may have untied them, whatever its config says.
+        if {name, original} <= tensors.keys() and stored.are_equal(tensors[name], tensors[original]):
+            del tensors[name]
     layout = SafetensorsLayout([replace(tensor, name=name) for name, tensor in tensors.items()])
-    header = layout.new_header(EngineNames())
+    header = layout.new_header(saved.names)
     ordered = [tensors[tensor.name] for tensor in layout.tensors]
 
     def write(path: Path) -> None:

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import base64
 import json
+import logging
 import os
 import re
 import struct
 import subprocess
 import sys
 from collections.abc import Mapping
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ from cw_snapshot.storage.documents import JsonFields, parse_object
 from cw_snapshot.tensors.engine_names import (
     ADAPTER_CONFIG,
     MODEL_CONFIG,
+    EngineNames,
     adapter_names,
     is_adapter,
     unmerged_adapter_name,
@@ -68,6 +70,7 @@ _DTYPES = {dtype.safetensors: name for name, dtype in DTYPES.items()}
 _PEFT_NAME = re.compile(r"base_model\.|prompt_embeddings$")
 _UNSAVED_PEFT_NAME = re.compile(r"\.(modules_to_save|original_module|lora_magnitude_vector\.[^.]+)\.")
 _CHECK_SECONDS = 600
+_log = logging.getLogger("cw_snapshot")
 
 
 # --- reading ------------------------------------------------------------------------------------
@@ -277,10 +280,20 @@ def as_loaded(tensors: Mapping[str, Piece], files: dict[str, bytes]) -> dict[str
     return saved
 
 
+@dataclass(frozen=True)
+class SavedForm:
+    """How `save_pretrained` would write a model's tensors."""
+
+    names: EngineNames = field(default_factory=EngineNames)
+    tied: Mapping[str, str] = field(default_factory=dict)
+    """The weights that it leaves out, each with the weight that it is tied to."""
+
+
 def check_names(
     tensors: Mapping[str, Piece], config: bytes, python: str | os.PathLike[str] | None, *, trusted: bool
-) -> None:
-    """Refuse unless transformers finds all of the model's weights among these tensors.
+) -> SavedForm:
+    """Refuse unless transformers finds all of the model's weights among these tensors. Return how it would
+    save them.
 
     transformers makes up the weights that it does not find, and only warns. It is asked in another process,
     which builds the model on the meta device.
@@ -307,6 +320,25 @@ def check_names(
             "look at `missing_keys` of `from_pretrained(..., output_loading_info=True)` yourself",
             evidence=[f"transformers could not be asked: {answer['error'][:300]!a}"],
         )
+    if "missing" not in answer:
+        _log.warning(
+            "warning: transformers could not be asked (%a), so the tensors keep their names from the "
+            "training, which only its version of transformers may read. Name its Python with --python.",
+            answer["error"][:300],
+        )
+        return SavedForm()
+    if answer["unconverted"]:
+        _log.warning(
+            "warning: %d tensors, such as %a, may not be as save_pretrained writes them. For another "
+            "program than this transformers, load the export and call save_pretrained.",
+            len(answer["unconverted"]),
+            answer["unconverted"][0][:200],
+        )
+    parts = {
+        (name, tuple(shape)): [(part, tuple(sizes)) for part, sizes in rows]
+        for (name, shape), rows in answer["parts"]
+    }
+    return SavedForm(EngineNames(parts), answer["tied"])
 
 
 def _ask_transformers(
@@ -321,7 +353,7 @@ def _ask_transformers(
     isolated = ["-I"] if sys.flags.isolated and python is None else []
     try:
         done = subprocess.run(
-            [python or sys.executable, *isolated, Path(__file__).with_name("missing_weights.py")],
+            [python or sys.executable, *isolated, Path(__file__).with_name("saved_names.py")],
             input=json.dumps(question).encode(),
             # Kernels from the hub are downloaded code, and refuse the meta device.
             env=os.environ | {"HF_HUB_OFFLINE": "1", "USE_HUB_KERNELS": "NO"},
@@ -332,6 +364,7 @@ def _ask_transformers(
         if done.returncode:
             lines = done.stderr.decode(errors="replace").strip().splitlines()
             return {"error": lines[-1] if lines else f"status {done.returncode}"}
-        return {"missing": JsonFields(parse_object(done.stdout)).sequence("missing")}
+        answer = parse_object(done.stdout)
+        return answer | {"missing": JsonFields(answer).sequence("missing")}
     except (OSError, ValueError, subprocess.TimeoutExpired) as error:
         return {"error": str(error)}

@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain, groupby
 from typing import NamedTuple
 
@@ -99,6 +99,25 @@ class StoredState:
     def shards(self, name: str) -> list[Piece]:
         """Return the pieces of a tensor that the ranks have stored, without empty pieces."""
         return list(self._places[name])
+
+    def are_equal(self, first: Piece, second: Piece) -> bool:
+        """Return whether two tensors have the same shards with the same bytes. This fetches both."""
+        places = self._places[first.name]
+        others = {
+            replace(shard, name=first.name): place for shard, place in self._places[second.name].items()
+        }
+        step = WINDOW // (2 * _FEWEST_THREADS)
+
+        def has_equal_bytes(task: tuple[Piece, int]) -> bool:
+            shard, offset = task
+            both = np.empty((2, min(step, shard.nbytes - offset)), np.uint8)
+            for (rank, at), into in zip((places[shard], others[shard]), both, strict=True):
+                rank.read([(at + offset, into)], threads=1)
+            return np.array_equal(both[0], both[1])
+
+        tasks = [(shard, offset) for shard in places for offset in range(0, shard.nbytes, step)]
+        with _threads(_FEWEST_THREADS) as pool:
+            return places.keys() == others.keys() and all(pool.map(has_equal_bytes, tasks))
 
     def fill(self, gaps: Sequence[FileGap]) -> None:
         """Write the tensors' bytes and their checksums into closed files, which have their full size and
