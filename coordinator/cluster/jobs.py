@@ -486,7 +486,7 @@ def start(
                 should_run=True,
             )
             try:
-                mirrors.set_up(record, cluster)
+                mirrors.set_up(record, cluster, check_budget=request.needs_mirror)
             except CwError as error:
                 mirrors.close(record, nodes, cluster, for_good=False)
                 if request.needs_mirror:

@@ -11,6 +11,7 @@ from cw_snapshot.coordinator.cluster.agents import Cluster, is_too_old
 from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
 from cw_snapshot.coordinator.node.mirror.slots import mib_text
 from cw_snapshot.coordinator.protocol.messages.mirror import (
+    AUTO_BUDGET,
     MIRROR_STATE,
     MirrorStateQuestion,
     TreeMirrorJson,
@@ -38,7 +39,9 @@ class MirrorState:
             return f"off: {self.problem}"
         every = "every step" if self.every_steps <= 1 else f"every {self.every_steps} steps"
         again = count_text(self.most_steps_again, "step")
-        memory = f"{mib_text(self.used_bytes)} of {mib_text(self.budget_bytes)}"
+        memory = mib_text(self.used_bytes)
+        if self.budget_bytes != AUTO_BUDGET:
+            memory += f" of {mib_text(self.budget_bytes)}"
         return (
             f"{every}, at most {again} computed again; each copy stalls its step for "
             f"{self.stall_seconds * 1e3:.1f} ms; {memory} on the fullest node"

@@ -10,7 +10,7 @@ from cw_snapshot.coordinator.cluster.agents import AgentTooOldError, Cluster, is
 from cw_snapshot.coordinator.cluster.calls.rounds import ask_each
 from cw_snapshot.coordinator.protocol.messages import mirror as asked
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
-from cw_snapshot.errors import CwError
+from cw_snapshot.errors import CwError, UsageError
 from cw_snapshot.same_step.plan import failure_domains, neighbours_of_all
 
 _CLOSE_TIMEOUT = timedelta(seconds=2)
@@ -31,9 +31,11 @@ def holders_of(nodes: Sequence[str], zones: Mapping[str, str]) -> dict[str, str]
     }
 
 
-def set_up(job: ClusterJob, cluster: Cluster) -> None:
+def set_up(job: ClusterJob, cluster: Cluster, *, check_budget: bool = False) -> None:
     """Set up a job's mirror on its nodes, if it has one. Nodes that are set up already keep their slots.
 
+    :param check_budget: refuse a budget that a node does not have. Not for a job that runs, or for a policy's
+        budget: what the ranks really need may fit.
     :raises CwError: a node is silent, or its agent is too old. All others are set up as far as possible.
     """
     if not (budget := asked.mirror_budget(job.labels)):
@@ -51,6 +53,8 @@ def set_up(job: ClusterJob, cluster: Cluster) -> None:
         opened = ask_each(
             asked.OPEN_MIRROR, {to: (clients[to], opening(to, node)) for node, to in holders.items()}
         )
+        if check_budget and budget != asked.AUTO_BUDGET:
+            _refuse_beyond_capacity(budget, opened)
         questions = {}
         for node, to in holders.items():
             if not isinstance(answer := opened[to], CwError) and not isinstance(opened[node], CwError):
@@ -61,6 +65,15 @@ def set_up(job: ClusterJob, cluster: Cluster) -> None:
     for node, error in (*opened.items(), *told.items()):
         if isinstance(error, CwError):
             raise AgentTooOldError(node=node, evidence=["it has no mirror"]) if is_too_old(error) else error
+
+
+def _refuse_beyond_capacity(budget: int, opened: Mapping[str, asked.OpenMirrorAnswer | CwError]) -> None:
+    for node, answer in opened.items():
+        if not isinstance(answer, CwError) and answer.get("capacity", budget) < budget:
+            raise UsageError(
+                what=f"--mirror asks for {budget >> 20} MiB, and {node} has {answer['capacity'] >> 20} MiB "
+                "for it; give --mirror auto, or enlarge /dev/shm or the tmpfs of its agent's cache_dir"
+            )
 
 
 def try_to_set_up(job: ClusterJob, cluster: Cluster) -> list[str]:

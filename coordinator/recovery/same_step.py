@@ -19,6 +19,7 @@ from cw_snapshot.coordinator.cluster.hook_states import hook_states, note_refusa
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.signals import causing_signal, raise_if_interrupted
+from cw_snapshot.coordinator.host.trusted_paths import warn_once
 from cw_snapshot.coordinator.node.same_step.plan_excerpts import excerpt_of
 from cw_snapshot.coordinator.protocol.messages import same_step as asked
 from cw_snapshot.coordinator.protocol.messages.same_step import (
@@ -198,6 +199,9 @@ class SameStepRecovery:
                 self.report.reason = f"{node}: {saved.message}"
             else:
                 self._holders.note_offered(node, saved["files"])
+                for rank in saved.get("damaged", ()):
+                    self.report.reason = f"the mirror's copy of rank {rank} on {node} fails its checksum"
+                    warn_once(f"{self.report.reason}; test that node's memory")
 
     def _plan_for(self, node: str, ranks: Iterable[int]) -> StoredReplayPlan:
         assert self._kept is not None

@@ -13,7 +13,7 @@ from cw_snapshot.coordinator.node.jobs.set_aside import put_back_in_container
 from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 from cw_snapshot.coordinator.node.same_step.injection import with_hooks, zone_variables
 from cw_snapshot.coordinator.policy.jobs.starts import mirror_policy, same_step_policy
-from cw_snapshot.coordinator.protocol.messages.mirror import with_mirror
+from cw_snapshot.coordinator.protocol.messages.mirror import AUTO_BUDGET, with_mirror
 from cw_snapshot.coordinator.protocol.messages.same_step import with_same_step
 from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.directory import job_lock
@@ -60,13 +60,14 @@ def with_its_mirror(caller: StandbyClient, standbys: Sequence[Standby], job: Clu
     try:
         if len(set(job.nodes)) < 2:
             raise UsageError(what=f"--mirror needs another node, and all containers are on {job.nodes[0]}")
-        peers.set_up_mirror(caller, mirrored)
+        peers.set_up_mirror(caller, mirrored, check_budget=bool(asked))
     except CwError as error:
         if asked:
             raise
         caller.log(f"warning: the job starts without the mirror that its policy asks for: {error.message}")
         return job
-    caller.log(f"the mirror may use {budget >> 20} MiB on each node")
+    memory = "what it needs" if budget == AUTO_BUDGET else f"{budget >> 20} MiB"
+    caller.log(f"the mirror may use {memory} on each node")
     return mirrored
 
 

@@ -26,7 +26,7 @@ static const char help[] =
 	"  --same-step        With --stay: journal the steps of a data-parallel torch job, so that it\n"
 	"                     loses none of them then.\n"
 	"  --mirror SIZE      As --same-step, and also for state without a replica: it is copied to\n"
-	"                     another node, and uses at most this much memory on each.\n"
+	"                     another node. SIZE is auto, or the most memory for that on each.\n"
 	"  --require-proof    Wait until a silent node that may run the job is marked as off or fenced.\n"
 	"                     Without it, such a node counts as dead after 15s.\n"
 	"  --lease TIME       As --require-proof, but the end of the job's lease is proof too. A job\n"

@@ -137,7 +137,7 @@ def run(
     when the job runs.
 
     :param nodes: start on these nodes of the cluster; None for this machine.
-    :param mirror: the most memory for the job's mirror on each node, in bytes or as a size such as "60G".
+    :param mirror: the most memory for the job's mirror on each node: "auto", bytes, or a size such as "60G".
     :raises CwError: the job was refused, or could not start.
     """
     _refuse_strings(command=command, nodes=nodes)

@@ -154,6 +154,8 @@ def test_the_holder_is_in_another_zone_and_the_job_knows_its_own(engine, make_la
         "needs another node"
         in engine.run("run", "--job-id", "one", "--nodes", "n1", "--mirror", "1G", *job).err
     )
+    too_much = engine.run("run", "--job-id", "train", "--nodes", "n1,n2", "--mirror", "900T", *job)
+    assert "give --mirror auto" in too_much.err
     engine.ok("run", "--job-id", "train", "--nodes", ",".join(zones), "--mirror", "1G", *job)
     for tree, (node, zone) in enumerate(zones.items()):
         told = engine.folder / str(tree)

@@ -241,7 +241,7 @@ def test_the_command_and_the_spare_die_in_the_replay(engine, make_lab, undisturb
 
 
 def mirrored(engine, lab) -> Cluster:
-    return protected(engine, lab, (*TRAINING, "--fsdp"), ("--mirror", "64MiB"))
+    return protected(engine, lab, (*TRAINING, "--fsdp"), ("--mirror", "auto"))
 
 
 @pytest.mark.slow

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from cw_snapshot.coordinator.node.gpu import choice
-from cw_snapshot.coordinator.protocol.messages.mirror import mirror_budget
+from cw_snapshot.coordinator.protocol.messages.mirror import AUTO_BUDGET, mirror_budget
 from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.gpu.nccl.control import GRAPHS, NcclStatus, can_keep, nccl_versions
@@ -57,7 +57,7 @@ def findings(tree: GpuTreeFacts) -> Iterator[Finding]:
             option = "--mirror" if mirror else "--same-step"
             yield _untested(f"{option} with {used}", "try a recovery on a job that you can afford to lose")
     # The check of free memory counts only what the mirror has taken so far.
-    if mirror and tree.gpu_bytes and mirror + tree.gpu_bytes > tree.host_bytes:
+    if 0 < mirror < AUTO_BUDGET and tree.gpu_bytes and mirror + tree.gpu_bytes > tree.host_bytes:
         yield Finding(
             "gpu-mirror-memory",
             Severity.WARNING,

@@ -33,6 +33,7 @@ from cw_snapshot.coordinator.records.directory import make_private_dir, read_jso
 from cw_snapshot.coordinator.records.jobs.local import JobState, check_name, tree_stores
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.files.contents import on_tmpfs
+from cw_snapshot.snapshot.kernel.procfs import meminfo
 from cw_snapshot.snapshot.network.translation import old_addresses
 from cw_snapshot.storage.backends.schemes import STORE_VARIABLES
 
@@ -67,7 +68,13 @@ def open_mirror(node: str, settings: Settings, question: asked.OpenMirrorQuestio
                 write_json(live / ORDER, order, durable=False)
                 _spawn(state_dir, live, listener)
     keep_tending(state_dir)
-    return {"port": order["port"], "key": order["key"]}
+    return {"port": order["port"], "key": order["key"], "capacity": _capacity(live.parent)}
+
+
+def _capacity(folder: Path) -> int:
+    memory = meminfo()["MemTotal"]
+    room = os.statvfs(folder)
+    return min(memory, room.f_blocks * room.f_frsize or memory)  # a tmpfs without a limit has no blocks
 
 
 def set_holder(_node: str, settings: Settings, question: asked.HolderQuestion) -> NoAnswer:

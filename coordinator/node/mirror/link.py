@@ -17,6 +17,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from datetime import timedelta
 from enum import IntEnum
 
+from cw_snapshot.coordinator.node.mirror.checksums import add_checksum
 from cw_snapshot.coordinator.node.mirror.folders import stamp_of_rank
 from cw_snapshot.coordinator.node.mirror.slots import NoRoomForSlotsError, SlotFiles
 from cw_snapshot.coordinator.protocol.acceptor import HANDSHAKE, Acceptor
@@ -103,6 +104,7 @@ class VersionSender:
             raise OSError("a slot was truncated")
         if not (stamp := stamp_of_rank(slot, self._rank)):
             return None
+        add_checksum(slot, self._views[number], stamp)
         connection.send(_MirrorFrame.OFFER, bytes([number]) + stamp.pack())
         if _expect(connection, _MirrorFrame.GO_ON, _MirrorFrame.HELD)[0] == _MirrorFrame.GO_ON:
             for at in range(STAMP_BYTES, self._size, _FRAME_BYTES):

@@ -10,6 +10,7 @@ from typing import Any, cast
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.caller_context import ordinary_uid
+from cw_snapshot.coordinator.node.mirror.checksums import is_damaged
 from cw_snapshot.coordinator.node.mirror.folders import take_away, whole_slots
 from cw_snapshot.coordinator.node.same_step import transfer
 from cw_snapshot.coordinator.node.same_step.files import RescueFolder, drop_rescues, rescue_costs
@@ -171,23 +172,37 @@ def save(_node: str, settings: Settings, question: asked.SaveQuestion) -> asked.
     """Put the state after the plan's target into the rescue, as far as this node has it."""
     kept = question["kept"]
     folder = RescueFolder(settings.state_dir, question["job"], kept["number"])
+    damaged = []
     if kept["plan"].get("mirrored"):
-        _link_versions(settings, question, folder)
+        damaged = _link_versions(settings, question, folder)
     else:
         _write_tensors(settings, question, folder)
     folder.keep_plan(kept)
-    return {"files": folder.names()}
+    return {"files": folder.names(), "damaged": damaged}
 
 
-def _link_versions(settings: Settings, question: asked.SaveQuestion, folder: RescueFolder) -> None:
-    """Link the plan's versions. Those of other nodes' ranks let the rescue outlive another death."""
+def _link_versions(settings: Settings, question: asked.SaveQuestion, folder: RescueFolder) -> list[int]:
+    """Link the plan's versions, and return the ranks whose version here is damaged.
+
+    Those of other nodes' ranks let the rescue outlive another death.
+    """
     kept = question["kept"]
     slots = whole_slots(settings.state_dir, question["job"])
     parts = parts_of(kept, [slot.stamp.rank for slot in slots])
+    planned = []
     for slot in slots:
         rank, step, token = slot.stamp
         if rank in parts and (step, token) == (kept["plan"]["target"], parts[rank].get("token")):
-            folder.link(f"tensors-{rank}", slot.path)
+            planned.append(slot)
+    with ThreadPoolExecutor(len(planned) or 1) as threads:
+        verdicts = list(threads.map(lambda slot: is_damaged(slot.path, slot.stamp), planned))
+    damaged = []
+    for slot, has_changed in zip(planned, verdicts, strict=True):
+        if has_changed:  # the rank then gets its other copy, if that node lives
+            damaged.append(slot.stamp.rank)
+        else:
+            folder.link(f"tensors-{slot.stamp.rank}", slot.path)
+    return damaged
 
 
 def _write_tensors(settings: Settings, question: asked.SaveQuestion, folder: RescueFolder) -> None:

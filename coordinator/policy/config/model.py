@@ -344,7 +344,7 @@ class PolicyOptions(_Section):
     same_step: bool | None = None
     """The jobs start as with `--same-step`, and one that could not go on at the same step is reported."""
     mirror: Annotated[int, BeforeValidator(parse_budget), _duration_schema("60G")] | None = None
-    """The jobs start as with `--mirror` and this size. It implies `same_step`, unless that is false."""
+    """The jobs start as with `--mirror` and this size or `auto`. It implies `same_step`, unless false."""
     migrate: MigrateConfig | None = None
     spares: _Nodes | None = None
     """The only nodes that recoveries and migrations may use as targets. By default, the scheduler chooses."""

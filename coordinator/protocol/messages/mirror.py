@@ -12,6 +12,8 @@ from cw_snapshot.errors import UsageError
 
 LABEL = "same-step-mirror"
 """The label with the bytes that a job's mirror may use on each node. Snapshots and restores keep labels."""
+AUTO_BUDGET = 1 << 50
+"""For `--mirror auto`. Nodes of all releases allocate only what the ranks need and their memory allows."""
 _LEAST_BUDGET = 1 << 20
 
 
@@ -28,11 +30,14 @@ def with_mirror(labels: Mapping[str, str], budget: int) -> dict[str, str]:
 
 
 def parse_budget(text: object) -> int:
-    """Parse a budget such as `60G`.
+    """Parse a budget such as `60G`, or `auto`.
 
     :raises ValueError: it is no size, or so small that its unit is probably missing.
     """
-    if (budget := parse_size(text)) < _LEAST_BUDGET:
+    if str(text).strip().lower() == "auto":
+        return AUTO_BUDGET
+    budget = parse_size(text)
+    if budget < _LEAST_BUDGET:
         raise ValueError(f"{text!r} is less than 1M; give the memory for each node with a unit, such as 60G")
     return budget
 
@@ -42,7 +47,7 @@ def parse_mirror_option(text: str | None) -> int:
     try:
         return 0 if text is None else parse_budget(text)
     except ValueError as error:
-        raise UsageError(what=f"--mirror: {error}") from error
+        raise UsageError(what=f"--mirror: {error}, or auto") from error
 
 
 class OpenMirrorQuestion(JobQuestion):
@@ -55,6 +60,8 @@ class OpenMirrorAnswer(TypedDict):
     port: int
     key: str
     """Hexadecimal. It authenticates and encrypts the connections to that port."""
+    capacity: NotRequired[int]
+    """The most bytes that slots could ever have on the node."""
 
 
 class HolderJson(OpenMirrorAnswer):

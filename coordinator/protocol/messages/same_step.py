@@ -129,6 +129,8 @@ class SaveQuestion(JobQuestion):
 
 class FilesAnswer(TypedDict):
     files: list[str]
+    damaged: NotRequired[list[int]]
+    """The ranks whose version on this node fails its checksum, and so is not among the files."""
 
 
 class OfferQuestion(JobQuestion):

@@ -1,6 +1,7 @@
 """The format of a slot: a file in memory that holds one version of a rank's state. Agents read it too.
 
     0              the stamp, or zeros
+    STAMP_BYTES    the stamp again and the body's checksum, which the node adds (node/mirror/checksums.py)
     BODY_OFFSET    the entries of a file of tensors (`TrainingState.save`), without checksums
     the end        their offsets, as `rescue.read_offsets` reads them
 

@@ -87,8 +87,8 @@ _OPTIONS = (
         "--mirror",
         metavar="SIZE",
         help="As --same-step, and also for state without a replica, as with FSDP2 or ZeRO: each rank's state "
-        "is copied to another node's memory. SIZE is the most memory for that on each node; it needs four "
-        "times the state of a node's ranks.",
+        "is copied to another node's memory. That takes four times the state of a node's ranks. SIZE is "
+        "auto, or the most memory for it on each node.",
     ),
     click.option(
         "--hide-gap",

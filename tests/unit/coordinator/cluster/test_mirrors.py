@@ -41,6 +41,22 @@ def test_an_older_agent_refuses_a_start_but_no_running_job():
     assert "too old" in mirrors.try_to_set_up(job, cluster)[0]
 
 
+def test_a_size_that_a_node_lacks_refuses_only_a_start_that_names_it():
+    client = preparing(MagicMock())
+    client.ask.return_value = {"port": 1, "key": "", "capacity": 1 << 30}
+    cluster = MagicMock(zones={})
+    cluster.connect.return_value.__enter__.return_value = {"a": client, "b": client}
+
+    def job(size: str) -> ClusterJob:
+        return ClusterJob("job", 0, ["a", "b"], [], "", labels={LABEL: str(parse_mirror_option(size))})
+
+    with pytest.raises(UsageError, match="asks for 2048 MiB, and b has 1024 MiB"):
+        mirrors.set_up(job("2G"), cluster, check_budget=True)
+    assert mirrors.try_to_set_up(job("2G"), cluster) == []
+    for size in ("1G", "auto"):
+        mirrors.set_up(job(size), cluster, check_budget=True)
+
+
 @pytest.mark.parametrize(
     ("nodes", "holders", "budget", "problem"),
     [

@@ -10,11 +10,14 @@ from pathlib import Path
 
 import pytest
 
+from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.node.mirror import folders
+from cw_snapshot.coordinator.node.mirror.checksums import is_damaged
 from cw_snapshot.coordinator.node.mirror.link import VersionHolder, VersionSender
 from cw_snapshot.coordinator.node.mirror.slots import NoRoomForSlotsError, SlotFiles
+from cw_snapshot.coordinator.node.same_step import answers
 from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConnection
-from cw_snapshot.same_step.slot import STAMP_BYTES, VersionStamp
+from cw_snapshot.same_step.slot import BODY_OFFSET, STAMP_BYTES, VersionStamp
 
 SIZE = 700_000
 KEY = bytes(range(32))
@@ -80,6 +83,29 @@ def test_announced_slots_are_copied_and_acknowledged(nodes):
         ranks.send(b"\7")
         serving.join(10)
         assert not serving.is_alive()
+
+
+@pytest.mark.parametrize("damage", [BODY_OFFSET, SIZE - 1, "shorter", "longer"])
+def test_a_rescue_leaves_out_a_version_that_has_changed(nodes, damage):
+    sender = nodes.sender()
+    for step in (4, 5):  # the second finds the checksum of the first in its slot
+        os.pwrite(nodes.slots[0], os.urandom(SIZE - BODY_OFFSET), BODY_OFFSET)
+        os.pwrite(nodes.slots[0], VersionStamp(RANK, step, 77).pack(), 0)
+        stamp = sender.send(0)
+
+    def rescue(number: int) -> dict:
+        plan = {"mirrored": True, "target": 5}
+        question = {"job": "job", "kept": {"number": number, "plan": plan, "parts": {"3": {"token": 77}}}}
+        return answers.save("n2", Settings(state_dir=nodes.holder_state), question)
+
+    assert rescue(1) == {"files": ["tensors-3"], "damaged": []}
+    with (nodes.held / "held-3-0").open("r+b", buffering=0) as file:
+        if isinstance(damage, int):
+            os.pwrite(file.fileno(), bytes([os.pread(file.fileno(), 1, damage)[0] ^ 1]), damage)
+        else:
+            file.truncate(SIZE - 1 if damage == "shorter" else 1 << 40)
+    assert rescue(2) == {"files": [], "damaged": [RANK]}
+    assert not is_damaged(nodes.own_files.folder / "own-3-0", stamp)
 
 
 def test_a_version_that_the_holder_has_is_not_cleared_again(nodes, monkeypatch):
