@@ -130,9 +130,9 @@ class _TreeKeys:
 
     def unreached(self, targets: CallCounts, counts: Sequence[int]) -> list[CallCounts]:
         """Return what `unreached_targets` would for the whole statuses."""
-        made = [*counts, 0]
+        padded = [*counts, 0]
         return [
-            {key: targets[key] for key, at in positions.items() if made[at] < targets[key]}
+            {key: targets[key] for key, at in positions.items() if padded[at] < targets[key]}
             for positions in self._positions
         ]
 
@@ -272,7 +272,7 @@ class QuiesceSearch:
             for process, unreached in enumerate(self._unreached(name)):
                 who = f"{name} pid {layout.trees[name][process]['pid']}".strip()
                 for key, target in unreached.items():
-                    made = layout.keys[name].count_of(process, key, brief["counts"])
-                    yield f"{who} made {made} of {target} calls on communicator {key}"
+                    count = layout.keys[name].count_of(process, key, brief["counts"])
+                    yield f"{who} made {count} of {target} calls on communicator {key}"
                 if process in brief["busy"]:
                     yield f"{who} is inside an NCCL call or group, or a graph's capture"

@@ -84,10 +84,10 @@ class RecreationPlan:
 
         :param fresh: the unique ids that the roots have made, as in `BriefStatuses`.
         """
-        made = {(name, rank): unique_id for name, rank, unique_id in fresh}
+        by_root = {(name, rank): unique_id for name, rank, unique_id in fresh}
         ids = dict(self._how)
         for name, roots in self._roots.items():
-            of_roots = [made.get((name, rank), "") for rank in roots]
+            of_roots = [by_root.get((name, rank), "") for rank in roots]
             if not all(of_roots):
                 return self._preparations
             ids[name] = _ids_argument(of_roots)
