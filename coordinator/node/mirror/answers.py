@@ -64,7 +64,8 @@ def open_mirror(node: str, settings: Settings, question: asked.OpenMirrorQuestio
             folder = make_private_dir(folders.make_memory_folder(state_dir, node, parent) / job)
             live = make_private_dir(folder / f"live-{secrets.token_hex(8)}")
             with _listen(0) as listener:
-                order = {**question, "port": listener.getsockname()[1], "key": secrets.token_hex(32)}
+                access = asked.OpenMirrorAnswer(port=listener.getsockname()[1], key=secrets.token_hex(32))
+                order = {**question, **access}
                 write_json(live / ORDER, order, durable=False)
                 _spawn(state_dir, live, listener)
     keep_tending(state_dir)
