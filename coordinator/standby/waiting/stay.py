@@ -344,10 +344,7 @@ def gather_for_rollback(
         if not one.runs and (stayed := waiting.get((one.node, one.standby))):
             chosen[tree] = stayed
     faults = [f"rank {tree} does not wait yet" for tree in range(rollback.trees) if tree not in chosen]
-    if has_large_job(caller):
-        # Trees are ended in the order of their nodes, so the last are likely to be the latest.
-        late = [tree for number, tree in loss.survivors.items() if number not in chosen]
-        caller.late_trees = late[-_LATE_TREES_POLLED:]
+    _note_late_trees(caller, loss, chosen)
     if not faults and chosen[0].place != caller.place:
         faults = [f"rank 0 goes to another container, on {chosen[0].node}"]
     # The lease may be that of a rival's restore. To fence it would kill the job that the rival brings back.
@@ -359,6 +356,13 @@ def gather_for_rollback(
     if loss.order and loss.order.get("files"):
         caller.request = replace(caller.request, files=_file_policy(loss.order))
     return [chosen[tree] for tree in range(rollback.trees)], found
+
+
+def _note_late_trees(caller: StandbyClient, loss: JobAssessment, waiting: Mapping[int, Standby]) -> None:
+    if has_large_job(caller):
+        # Trees are ended in the order of their nodes, so the last are likely to be the latest.
+        late = [tree for number, tree in loss.survivors.items() if number not in waiting]
+        caller.late_trees = late[-_LATE_TREES_POLLED:]
 
 
 def require_late_standbys(caller: StandbyClient) -> None:
