@@ -142,6 +142,8 @@ def guard(node: str, settings: Settings, question: GuardQuestion) -> NoAnswer:
     lease, tree = question["lease"], question["tree"]
     job = lease["job"]
     store = _store_of(settings, job, tree)
+    if question.get("for_standby"):
+        store.running(job)  # a standby that has yet to start its tree would fail if we held the lock
     with job_lock(store.lock_path(job), job):  # a migration under way would leave the guard behind
         try:
             record = store.running(job)
