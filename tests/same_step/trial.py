@@ -55,6 +55,7 @@ MOMENTS = {
 IMPORTS = {
     "trainer.py": ["transformers.trainer", "transformers.models.gpt2.modeling_gpt2"],
     "lightning_module.py": ["lightning"],
+    "parallel.py": [f"torch.distributed.{name}" for name in ("fsdp", "pipelining", "tensor.parallel")],
     "metric": ["torchmetrics"],
     "fsdp": ["torch.distributed.fsdp", "torch.distributed.tensor"],
     "hsdp": ["torch.distributed.fsdp", "torch.distributed.tensor"],
@@ -81,7 +82,7 @@ class Trial:
         self.folder, self.habits, self.moment = Path(folder), habits, moment
         named = habits and habits[0].endswith(".py")
         self.script, self.words = (HERE / habits[0], habits[1:]) if named else (HERE / "training.py", habits)
-        self.world = 4 if "hsdp" in habits else 3 if {"held", "three"} & set(habits) else 2
+        self.world = 4 if {"hsdp", "four"} & set(habits) else 3 if {"held", "three"} & set(habits) else 2
         self.victim, self.settle = 1, SETTLE_SECONDS
         self.mirrored = bool({"mirror", "MIRROR=1"} & set(habits))
         self.lag = 2 if "slow-link" in habits else 0
