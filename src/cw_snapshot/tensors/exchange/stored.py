@@ -50,7 +50,7 @@ class _RangeCopy(NamedTuple):
 
 
 @dataclass
-class _Batch:
+class _RankBatch:
     """Ranges of one rank's stream, by the name of the file that gets them."""
 
     rank: RankReader
@@ -183,10 +183,10 @@ def _threads(count: int) -> Iterator[ThreadPoolExecutor]:
         pool.shutdown(cancel_futures=True)
 
 
-def _batches(rank: RankReader, copies: Iterable[_RangeCopy]) -> Iterator[_Batch]:
+def _batches(rank: RankReader, copies: Iterable[_RangeCopy]) -> Iterator[_RankBatch]:
     """Divide a rank's copies into what one thread does at once, in the order of the stream."""
     limit = WINDOW // _FEWEST_THREADS
-    batch = _Batch(rank)
+    batch = _RankBatch(rank)
     for copy in sorted(copies):
         done = 0
         while done < copy.size:
@@ -196,12 +196,12 @@ def _batches(rank: RankReader, copies: Iterable[_RangeCopy]) -> Iterator[_Batch]
             done += size
             if batch.nbytes == limit or len(batch.routes) == _FILES_AT_ONCE:
                 yield batch
-                batch = _Batch(rank)
+                batch = _RankBatch(rank)
     if batch.nbytes:
         yield batch
 
 
-def _copy_all(batches: Sequence[_Batch], pool: ThreadPoolExecutor) -> Iterator[int]:
+def _copy_all(batches: Sequence[_RankBatch], pool: ThreadPoolExecutor) -> Iterator[int]:
     """Fetch and write the batches, and yield the number of bytes of each."""
     for first in range(0, len(batches), _PLANS_AT_ONCE):
         chosen = batches[first : first + _PLANS_AT_ONCE]
@@ -209,7 +209,7 @@ def _copy_all(batches: Sequence[_Batch], pool: ThreadPoolExecutor) -> Iterator[i
         yield from pool.map(_copy, chosen, plans)
 
 
-def _copy(batch: _Batch, plan: PlannedCopy) -> int:
+def _copy(batch: _RankBatch, plan: PlannedCopy) -> int:
     with ExitStack() as files:
         holes = {files.enter_context(_opened(name)): routes for name, routes in batch.routes.items()}
         batch.rank.fill_holes(plan, holes)
