@@ -190,6 +190,18 @@ class UnsupportedTrainerError(CwError):
     exit_code = ExitCode.REFUSED
 
 
+class OtherRunError(CwError):
+    """This run would train no step, and end with the model of {which}. That checkpoint was saved with other
+    arguments: {differences}.
+
+    Fix: give a new run a name of its own in the repository. To train the saved run further, raise its number
+    of steps or epochs.
+    """
+
+    code = "other-run"
+    exit_code = ExitCode.REFUSED
+
+
 class StoredClassError(CwError):
     """The checkpoint has a value of the class {name}, but {what}.
 

@@ -1,0 +1,72 @@
+"""Tells a resumed run from another run that was given the same name in the repository.
+
+A framework keeps runs apart by their folders. A sweep changes that folder, and easily forgets our name.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from enum import Enum
+from numbers import Real
+
+from cw_snapshot.tensors.errors import OtherRunError
+
+_log = logging.getLogger("cw_snapshot")
+
+
+def run_arguments(arguments: Mapping[str, object]) -> dict[str, str]:
+    """Return the arguments that define a run as they are stored: as text that is equal in each process."""
+    return {name: _text(value) for name, value in arguments.items()}
+
+
+def check_resume(
+    name: str,
+    label: str,
+    id_: str,
+    step: int,
+    *,
+    saved: Mapping[str, str] | None,
+    current: Mapping[str, str],
+    is_finished: bool,
+    is_main: bool,
+) -> None:
+    """Log which checkpoint is resumed, and warn if other arguments have made it.
+
+    :param saved: None for a checkpoint of a release that stored no arguments.
+    :param is_finished: this run would train no step after the checkpoint's.
+    :param is_main: whether this rank is the one that logs.
+    :raises OtherRunError: the run would end at once, with another run's model.
+    """
+    which = f"{label} of {name} ({id_})"
+    # An argument that only one side has comes from another version of a library.
+    differences = [
+        f"{argument} was {value} and is {current[argument]}"
+        for argument, value in (saved or {}).items()
+        if current.get(argument, value) != value
+    ]
+    if differences and is_finished:
+        raise OtherRunError(which=which, differences="; ".join(differences))
+    if not is_main:
+        return
+    _log.info("Resuming %s at step %d.%s", which, step, " No step is left to train." if is_finished else "")
+    if differences:
+        _log.warning(
+            "This run resumes %s, which was saved with other arguments: %s. If it is meant to be a new run, "
+            "give it a name of its own in the repository.",
+            which,
+            "; ".join(differences),
+        )
+
+
+def _text(value: object) -> str:
+    if isinstance(value, Enum):
+        return _text(value.value)
+    if value is None or isinstance(value, str | Real):
+        # A parser gives 3.0 where a script has 3.
+        return repr(value) if isinstance(value, str) else str(value).removesuffix(".0")
+    if isinstance(value, Mapping):
+        return "{" + ", ".join(sorted(f"{key}: {_text(item)}" for key, item in value.items())) + "}"
+    if isinstance(value, list | tuple):
+        return "[" + ", ".join(map(_text, value)) + "]"
+    return type(value).__name__  # its repr may have an address
