@@ -2,6 +2,7 @@
 
 # ruff: noqa: S311
 
+import contextlib
 import json
 import logging
 import os
@@ -32,7 +33,8 @@ from transformers import (
 
 from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.tensors.series import Series
-from cw_snapshot.torch import Reader
+from cw_snapshot.torch import Reader, export_checkpoint
+from cw_snapshot.torch._trainer import callback_files
 from cw_snapshot.torch.transformers import TrainerCheckpoints
 
 DISTILGPT2 = "distilbert/distilgpt2"
@@ -166,6 +168,145 @@ def case_a_save_runs_beside_the_training_and_counts_only_when_durable():
     assert labels() == named(2) and "checkpoint-2" in folders()
     losses(adapted(callbacks=[steps := Steps()], save_total_limit=1), True)
     assert steps.seen[0] == 3 and labels() == folders() == named(8)
+
+
+@contextlib.contextmanager
+def logged(level=logging.WARNING):
+    """Yield a list that gets our messages."""
+    messages = []
+    handler = logging.Handler(level)
+    handler.emit = lambda record: messages.append(record.getMessage())
+    logger = logging.getLogger("cw_snapshot")
+    logger.setLevel(level)
+    logging.disable(logging.NOTSET)
+    with mock.patch.object(logger, "handlers", [handler]):
+        yield messages
+    logging.disable(logging.WARNING)
+
+
+@contextlib.contextmanager
+def warned(*texts):
+    """Expect one warning for each text, and no other."""
+    with logged() as messages:
+        yield
+    assert len(messages) == len(texts) and all(map(str.__contains__, messages, texts)), messages
+
+
+def folder_of(args, state):
+    return Path(args.output_dir, f"checkpoint-{state.global_step}")
+
+
+class Diary(TrainerCallback):
+    """Keeps the numbers of all steps in a file of each checkpoint."""
+
+    def __init__(self, name="notes/diary.bin", steps=b""):
+        self.name = name
+        self.steps = steps
+
+    def on_train_begin(self, args, state, control, **_):
+        if state.global_step:
+            self.steps = (folder_of(args, state) / self.name).read_bytes()
+
+    def on_step_end(self, args, state, control, **_):
+        self.steps += bytes([state.global_step])
+
+    def on_save(self, args, state, control, **_):
+        time.sleep(0.05)  # a save that did not wait would miss the file
+        path = folder_of(args, state) / self.name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(self.steps)
+
+
+class AtSave(TrainerCallback):
+    def __init__(self, act):
+        self.act = act
+
+    def on_save(self, args, state, control, **_):
+        self.act()
+
+
+def case_the_files_of_callbacks_come_back_and_the_weights_are_those_before_them():
+    class Early(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            folder_of(args, state).mkdir()
+            (folder_of(args, state) / "empty").touch()
+
+    model = tiny()
+    large = bytes(17 << 20)
+    spoil = AtSave(lambda: model.lm_head.weight.data.fill_(torch.nan))
+    diary = Diary()
+    with warned():
+        losses(adapted(model, callbacks=[Early(), Diary(steps=large), spoil, StopAt(2)]))
+        shutil.rmtree("out")
+        resumed = adapted(callbacks=[diary, StopAt(3)])
+        losses(resumed, True)
+    assert diary.steps == large + bytes([1, 2, 3]) and Path("out/checkpoint-2/empty").exists()
+    assert resumed.model.lm_head.weight.isfinite().all()
+
+
+def slow_case_a_callback_may_wait_for_the_save():
+    def wait_in_the_adapter():
+        trainer._cw_checkpoints.wait()
+
+    for wait in (wait_in_the_adapter, Reader(REPOSITORY, NAME).find):
+        trainer = adapted(callbacks=[Diary("first"), AtSave(wait), Diary("second"), StopAt(2)])
+        with warned("lacks second"):
+            losses(trainer)
+        assert {name for name in stored_names() if "callback" in name} == {"callback_files.0.first"}
+    export_checkpoint(REPOSITORY, NAME, "exported", to="pretrained", check=False)
+    assert_same(GPT2LMHeadModel.from_pretrained("exported").state_dict(), trainer.model.state_dict())
+
+
+def slow_case_a_resume_leaves_only_the_callbacks_files_of_durable_saves():
+    losses(adapted(callbacks=[Diary(), StopAt(6)], **BEST))
+    with mock.patch.object(Series, "commit", side_effect=OSError("is full")), refused("save-failed"):
+        losses(adapted(callbacks=[Diary()], **BEST), True)
+    shutil.rmtree("out/checkpoint-4")
+    Path("out/checkpoint-6/cw-snapshot.json").unlink()
+    Path("out/checkpoint-6/notes/diary.bin").write_bytes(b"of another save")
+    losses(adapted(callbacks=[StopAt(7)], **BEST), True)
+    assert folders() == named(2, 4, 6)
+    for step in (4, 6):
+        assert list(Path(f"out/checkpoint-{step}/notes/diary.bin").read_bytes()) == [*range(1, step + 1)]
+
+
+def case_another_run_under_the_same_name_is_warned_of_or_refused():
+    data = samples(8)
+    losses(adapted(data=data, max_steps=2))
+    with logged(logging.INFO) as messages:
+        losses(adapted(data=data, max_steps=2, logging_steps=5), True)
+    (message,) = messages
+    assert f"checkpoint-2 of {NAME}" in message and "No step is left" in message
+    with refused("other-run", "output_dir was 'out' and is 'other'; learning_rate was 0.01 and is 0.5"):
+        losses(adapted(data=data, max_steps=2, output_dir="other", learning_rate=0.5), True)
+    with warned("max_steps was 2 and is 3"):
+        assert len(losses(adapted(data=data, max_steps=3), True)) == 3
+
+
+def case_a_resume_on_other_data_is_warned_of():
+    losses(adapted(callbacks=[StopAt(2)]))
+    with warned("The data does not go on where checkpoint-2"):
+        losses(adapted(data=samples()[::-1], callbacks=[StopAt(3)]), True)
+
+
+def slow_case_a_subclass_that_fetches_its_own_batches_gets_none_twice():
+    class Fetching(Trainer):
+        def get_batch_samples(self, batches, count, device):
+            return Trainer.get_batch_samples(self, batches, count, device)
+
+    expected = losses(adapted())
+    assert losses(adapted(kind=Fetching), "checkpoint-2") == expected
+
+
+def case_a_save_that_a_restart_could_not_load_is_warned_of():
+    class Grow(TrainerCallback):
+        def on_train_begin(self, args, state, control, model, **_):
+            model.register_buffer("added", torch.ones(1))
+
+    with warned("the model lacks model.added"):
+        losses(adapted(callbacks=[Grow(), StopAt(2)], save_steps=1))
+    with refused("tensor-mismatch", "the model lacks model.added"):
+        losses(adapted(callbacks=[Grow()]), True)
 
 
 def slow_case_the_options_keep_what_a_stock_trainer_keeps():
@@ -394,6 +535,29 @@ def slow_case_ddp_resumes_on_nodes_that_share_no_output_dir():
 
     on_ranks(2, work)
     assert labels() == named(4, 8)
+
+
+def slow_case_each_ranks_callback_gets_its_file_back():
+    def work(rank):
+        def wait_on_rank_0():
+            if rank == 0:
+                first._cw_checkpoints.wait()
+            dist.barrier()
+
+        for name, output_dir in ((NAME, "shared"), ("apart", f"node{rank}")):
+            callbacks = [Diary(f"of{rank}", bytes([rank])), AtSave(wait_on_rank_0), StopAt(2)]
+            first = adapted(callbacks=callbacks, name=name, output_dir=output_dir)
+            with mock.patch.object(callback_files, "_HURRIED_SECONDS", 1):
+                losses(first)
+            shutil.rmtree(output_dir, ignore_errors=True)
+            dist.barrier()
+            diary = Diary(f"of{rank}")
+            with warned():
+                losses(adapted(callbacks=[diary, StopAt(4)], name=name, output_dir=output_dir), True)
+            assert list(diary.steps) == [rank, 1, 2, 3, 4]
+
+    on_ranks(2, work)
+    assert len([name for name in stored_names() if "callback" in name]) == 2
 
 
 def with_fsdp2(trainer):

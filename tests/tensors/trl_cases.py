@@ -6,6 +6,7 @@ import json
 import os
 import sys
 from pathlib import Path
+from unittest import mock
 
 os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"  # the hub's client reads it at its import
 # transformers imports torchvision wherever it finds it, and the survey's is built for torch with CUDA.
@@ -17,7 +18,7 @@ import peft
 import torch
 import torch.distributed as dist
 import transformers
-from checkpoint_cases import NAME, REPOSITORY, assert_same, load, refused
+from checkpoint_cases import NAME, REPOSITORY, assert_same, load, on_ranks, refused
 from hf_trainer_cases import (
     ARGUMENTS,
     BEST,
@@ -31,12 +32,15 @@ from hf_trainer_cases import (
     stored_names,
     tiny,
     trainer_of,
+    warned,
     with_fsdp2,
 )
 from safetensors.torch import load_file
 from transformers import AutoTokenizer, GPT2LMHeadModel
 from trl import DPOConfig, DPOTrainer, SFTConfig, SFTTrainer
 
+from cw_snapshot.torch import export_checkpoint
+from cw_snapshot.torch._model_parts import AdapterCapture, NamedCapture
 from cw_snapshot.torch.transformers import TrainerCheckpoints
 
 
@@ -107,6 +111,53 @@ def slow_case_parameters_that_are_trained_beside_an_adapter_are_resumed():
     expected = losses(trainer_of(make(0), output_dir="stock"))
     losses(adapted(make(0), callbacks=[StopAt(4)]))
     assert losses(adapted(make(1)), True) == expected
+
+
+def slow_case_an_adapters_checkpoint_is_exported_for_peft():
+    prompt = peft.PromptEncoderConfig(task_type="CAUSAL_LM", num_virtual_tokens=2, encoder_hidden_size=4)
+    tokens = samples()[0]["input_ids"][None]
+    for name, config in (("lora", lora()), ("prompt", prompt)):
+        model = peft.get_peft_model(tiny(n_positions=10), config)
+        losses(adapted(model, name=name, max_steps=2))
+        export_checkpoint(REPOSITORY, name, name, to="pretrained")
+        exported = peft.PeftModel.from_pretrained(tiny(n_positions=10), name)
+        assert_same(exported.eval()(tokens).logits, model.eval()(tokens).logits)
+
+
+def slow_case_a_checkpoint_with_only_pefts_file_is_resumed():
+    expected = losses(trainer_of(with_lora(0), output_dir="stock"))
+    with mock.patch.object(NamedCapture, "of", AdapterCapture().of):
+        losses(adapted(with_lora(0), callbacks=[StopAt(4)]))
+    with warned():
+        assert losses(adapted(with_lora(1)), True) == expected
+
+
+def slow_case_other_frozen_weights_are_warned_of():
+    class Merge(transformers.TrainerCallback):
+        def on_step_end(self, args, state, control, model, **_):
+            model.transformer.wpe.weight.data += 1
+
+    with warned("has changed frozen weights, such as base_model.model.transformer.wpe.weight"):
+        losses(adapted(with_lora(0), callbacks=[Merge(), StopAt(4)]))
+    model = with_lora(0)
+    model.transformer.h[0].mlp.c_fc.weight.data[3, 5] += 1e-6
+    with warned("1 differ, such as base_model.model.transformer.h.0.mlp.c_fc.weight"):
+        losses(adapted(model), True)
+
+
+def slow_case_a_frozen_weight_that_changes_on_one_rank_is_stored_by_all():
+    def work(rank):
+        model = with_lora(0)
+        capture = NamedCapture(store_changed=True)
+        unsharded = capture.of(model)
+        dist.fsdp.fully_shard(model)
+        assert capture.other_frozen(model, unsharded["frozen"]) == []
+        model.load_state_dict(model.state_dict())  # a write that changes nothing
+        model.transformer.wpe.weight.to_local().data += rank
+        added = capture.of(model)["named"].keys() - unsharded["named"].keys()
+        assert added == {"base_model.model.transformer.wpe.weight"}
+
+    on_ranks(2, work)
 
 
 def slow_case_dpo_resumes_with_its_reference_adapter():

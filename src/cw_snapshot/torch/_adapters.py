@@ -21,6 +21,7 @@ from torch.distributed.checkpoint._async_thread_executor import _ThreadBasedAsyn
 
 from cw_snapshot.storage.format.commit import SnapshotRef
 from cw_snapshot.torch._checkpoints import Reader, Writer
+from cw_snapshot.torch._saves import LateEntries
 from cw_snapshot.torch._values import encode_value
 
 Place = tuple[Any, ...]
@@ -67,13 +68,18 @@ def put_together(outline: Any, places: Mapping[str, Place], tensors: Mapping[str
     return outline
 
 
-def start_save(writer: Writer, state: Mapping[str, Any], label: str, group: Any) -> Future[Any]:
+def start_save(
+    writer: Writer, state: Mapping[str, Any], label: str, group: Any, late: LateEntries | None = None
+) -> Future[Any]:
     """Copy the state, and save it in the background with the other ranks of `group`, or alone for None.
 
     This is what `dcp.async_save` does. That refuses a default group with only NCCL, even with `no_dist`.
     """
+    staged = writer._stage(state, alone=group is None)
+    if late:
+        staged.add_later(late)
     saving: Future[Any] = _ThreadBasedAsyncCheckpointExecutor().execute_save(
-        writer._stage(state, alone=group is None),
+        staged,
         storage_writer=writer,
         checkpoint_id=label,
         process_group=group,

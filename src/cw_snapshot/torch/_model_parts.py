@@ -1,16 +1,37 @@
-"""What the adapters save of a transformers or peft model: its adapters' tensors, and its configuration."""
+"""What the adapters save of a transformers or peft model: its tensors, and its configuration.
+
+peft's file is made for inference: it has a prompt encoder's output instead of its weights, and no statistics
+of a BatchNorm. So a checkpoint has that file's tensors for exports, and all that a training changes by the
+names of the model's state_dict. A tensor that is in both is copied once.
+"""
 
 from __future__ import annotations
 
 import copy
 import importlib
+import itertools
+import json
+import logging
+import operator
 import tempfile
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import torch
+import torch.distributed as dist
+import xxhash
+from torch.distributed.tensor import DTensor
 from transformers import PreTrainedModel
 
+from cw_snapshot.torch._staging import bytes_of, local_tensor
+
 PEFT_PREFIX = "base_model.model."
+_SMALL_BUFFER = 1 << 14
+"""A buffer of up to so many elements is always stored. A larger one may be a quantized frozen weight."""
+_SAMPLES = 16
+"""The elements of each frozen tensor that a save looks at."""
+_log = logging.getLogger("cw_snapshot")
 
 
 class AdapterCapture:
@@ -20,14 +41,128 @@ class AdapterCapture:
         self._with_embeddings: dict[str, bool] = {}
         """By adapter. peft may ask the model hub to decide that, so it is asked once."""
 
-    def of(self, model: Any) -> dict[str, Any]:
+    def of(self, model: Any, state: Mapping[str, Any] | None = None) -> dict[str, Any]:
+        """:param state: the model's `state_dict(keep_vars=True)`, if the caller has it."""
+        state = state or model.state_dict(keep_vars=True)
         names = adapter_names(model)
-        found = {}
+        files = {}
         for name in names:
-            found[name] = adapter_state(model, name, self._with_embeddings.get(name, "auto"))
-            if name not in self._with_embeddings:
-                self._with_embeddings[name] = len(found[name]) > len(adapter_state(model, name, False))
-        return {"model": found.pop(names[0]), "adapters": found, "unfrozen": unfrozen_parameters(model)}
+            files[name] = adapter_state(model, state, name, self._with_embeddings.get(name, "auto"))
+            if name in self._with_embeddings:
+                continue
+            if model.peft_config[name].is_prompt_learning:
+                # peft runs the prompt encoder at each call, and its dropout draws random numbers.
+                self._with_embeddings[name] = any(key in state for key in files[name])
+            else:
+                self._with_embeddings[name] = len(files[name]) > len(adapter_state(model, state, name, False))
+        unfrozen = unfrozen_parameters(model, state)
+        return {"model": files.pop(names[0]), "adapters": files, "unfrozen": unfrozen}
+
+
+class NamedCapture:
+    """Collects and restores what a training changes in a peft model. Make each call on all ranks.
+
+    :param store_changed: store a frozen weight once it has changed, instead of warning. That may be the whole
+        model: merging an adapter and taking it out again rounds the weights.
+    """
+
+    def __init__(self, *, store_changed: bool) -> None:
+        self._store_changed = store_changed
+        self._adapters = AdapterCapture()
+        self._has_begun = False
+        self._restored: set[str] = set()
+        self._buffers: set[str] = set()
+        self._digests: dict[str, str] = {}
+        """Of the tensors that are left out."""
+        self._marks: dict[str, list[Any]] = {}
+        """Of those among them that are watched for changes."""
+
+    def begin(self, model: Any) -> None:
+        """Hash the frozen weights. That reads them all, so it belongs before the training."""
+        state = model.state_dict(keep_vars=True)
+        buffers = {id(buffer) for buffer in model.buffers()}
+        self._buffers = {name for name, value in state.items() if id(value) in buffers}
+        small = {name for name in self._buffers if state[name].numel() <= _SMALL_BUFFER}
+        trained = {name for name, value in state.items() if getattr(value, "requires_grad", False)}
+        stored = self._restored | small | trained | adapter_tensor_names(model, state)
+        frozen = {
+            name: value
+            for name, value in state.items()
+            if isinstance(value, torch.Tensor) and not (name in stored or name.endswith("_extra_state"))
+        }
+        self._digests = {name: _digest(tensor) for name, tensor in frozen.items()}
+        self._marks = _marks(frozen)
+        self._has_begun = True
+
+    def of(self, model: Any) -> dict[str, Any]:
+        """Return the parts of an `AdapterCapture`, the tensors `named`, and the digests `frozen`."""
+        if not self._has_begun:
+            self.begin(model)
+        state = model.state_dict(keep_vars=True)
+        for name in [name for name in self._digests if name not in state or state[name].requires_grad]:
+            self._store_from_now(name)
+        self._note_changes(state)
+        named = {name: _detached(value) for name, value in state.items() if name not in self._digests}
+        return {**self._adapters.of(model, state), "named": named, "frozen": json.dumps(self._digests)}
+
+    def targets(self, model: Any, saved_names: Collection[str]) -> dict[str, Any]:
+        """Return the part `named` as a checkpoint must have it, with tensors that a load may fill.
+
+        A load through peft overwrites the model's own tensors, so these are others.
+        """
+        state = model.state_dict(keep_vars=True)
+        # A parameter that is unfrozen only now has its first value still.
+        wanted = {*saved_names} | adapter_tensor_names(model, state)
+        return {"named": {name: _empty_like(value) for name, value in state.items() if name in wanted}}
+
+    def restore(self, model: Any, parts: Mapping[str, Any]) -> None:
+        # peft's file may have more than the state_dict, such as SHiRA's indexes.
+        for name, file in {adapter_names(model)[0]: parts["model"], **parts["adapters"]}.items():
+            if model.peft_config[name].is_prompt_learning:
+                # Only resized embeddings. peft would take the encoder's output for its weights.
+                model.load_state_dict(file, strict=False)
+            else:
+                load_adapter_state(model, name, file)
+        model.load_state_dict(parts["named"], strict=False)
+        self._restored = {*parts["named"]}
+        self._has_begun = False
+
+    def other_frozen(self, model: Any, saved: str) -> list[str]:
+        """Begin after a restore, and return the names of the weights that the saved run had otherwise."""
+        self.begin(model)
+        state = model.state_dict(keep_vars=True)
+        return [
+            name
+            for name, digest in json.loads(saved).items()
+            # A trained copy replaces such a module. It is often a new head, with random weights.
+            if ".original_module." not in name
+            and (name not in state or (self._digests.get(name) or _digest(state[name])) != digest)
+        ]
+
+    def _note_changes(self, state: Mapping[str, Any]) -> None:
+        watched = {name: state[name] for name in self._marks}
+        marks = _marks(watched)
+        are_touched = _on_any_shard([marks[name] != self._marks[name] for name in watched], watched.values())
+        self._marks = marks
+        for name in itertools.compress(watched, are_touched):
+            if name not in self._marks:
+                continue
+            has_changed = _digest(state[name]) != self._digests[name]
+            if not _on_any_shard([has_changed], watched.values())[0]:
+                continue
+            if self._store_changed or name in self._buffers:
+                self._store_from_now(name)
+                continue
+            _log.warning(
+                "The training has changed frozen weights, such as %s. Like peft's own checkpoints, those in "
+                "the repository lack them. If a resume needs the change, save it in a callback.",
+                name,
+            )
+            self._marks = {name: mark for name, mark in self._marks.items() if name in self._buffers}
+
+    def _store_from_now(self, name: str) -> None:
+        del self._digests[name]
+        self._marks.pop(name, None)
 
 
 def peft_module() -> Any:
@@ -45,21 +180,33 @@ def adapter_names(model: Any) -> list[str]:
     return sorted(configs, key=lambda name: (name != "default", name))
 
 
-def adapter_state(model: Any, name: str, embeddings: bool | str) -> dict[str, Any]:
-    state = peft_module().get_peft_model_state_dict(
-        model, adapter_name=name, save_embedding_layers=embeddings
-    )
-    prefix = PEFT_PREFIX if isinstance(model, PreTrainedModel) else ""  # after `model.add_adapter`
-    return {prefix + key: one for key, one in state.items()}
+def adapter_state(model: Any, state: Mapping[str, Any], name: str, embeddings: bool | str) -> dict[str, Any]:
+    """Return the tensors of peft's file, out of the model's `state`."""
+    with torch.no_grad():
+        file = peft_module().get_peft_model_state_dict(
+            model, dict(state), adapter_name=name, save_embedding_layers=embeddings
+        )
+    return {_file_prefix(model) + key: _detached(value) for key, value in file.items()}
 
 
-def unfrozen_parameters(model: Any) -> dict[str, Any]:
+def load_adapter_state(model: Any, name: str, file: Mapping[str, Any]) -> list[str]:
+    """Undo `adapter_state`, and return the keys for which the model's state_dict has no place."""
+    own = {key.removeprefix(_file_prefix(model)): value for key, value in file.items()}
+    return list(peft_module().set_peft_model_state_dict(model, own, name).unexpected_keys)
+
+
+def adapter_tensor_names(model: Any, state: Mapping[str, Any]) -> set[str]:
+    adapters = set(model.peft_config)
+    return {name for name in state if not adapters.isdisjoint(name.split("."))}
+
+
+def unfrozen_parameters(model: Any, state: Mapping[str, Any]) -> dict[str, Any]:
     """Return the trained parameters that belong to no adapter. peft's file leaves them out."""
     adapters = set(model.peft_config)
     return {
-        name: one.detach()
-        for name, one in model.state_dict(keep_vars=True).items()
-        if getattr(one, "requires_grad", False) and adapters.isdisjoint(name.split("."))
+        name: value.detach()
+        for name, value in state.items()
+        if getattr(value, "requires_grad", False) and adapters.isdisjoint(name.split("."))
     }
 
 
@@ -80,3 +227,76 @@ def pretrained_files(model: Any) -> tuple[tuple[str, bytes], ...]:
     if model.can_generate():
         configs["generation_config.json"] = model.generation_config
     return tuple((name, one.to_json_string().encode()) for name, one in configs.items())
+
+
+def _file_prefix(model: Any) -> str:
+    return PEFT_PREFIX if isinstance(model, PreTrainedModel) else ""  # after `model.add_adapter`
+
+
+def _detached(value: Any) -> Any:
+    return value.detach() if isinstance(value, torch.Tensor) else value
+
+
+def _empty_like(value: Any) -> Any:
+    """Return room for a tensor; in host memory, unless it is sharded or quantized."""
+    if type(value) in (torch.Tensor, torch.nn.Parameter):
+        return torch.empty_like(value, device="cpu")
+    return value.detach().clone() if isinstance(value, torch.Tensor) else value
+
+
+def _plain_parts(tensor: torch.Tensor) -> Iterator[torch.Tensor]:
+    """Yield the dense tensors that hold this rank's values. A weight that is offloaded to disk has none."""
+    tensor = local_tensor(tensor)
+    if hasattr(tensor, "__tensor_flatten__"):
+        for name in tensor.__tensor_flatten__()[0]:
+            yield from _plain_parts(getattr(tensor, name))
+    elif tensor.is_quantized:
+        yield tensor.int_repr()
+    elif tensor.layout is torch.strided and not tensor.is_meta:
+        yield tensor.data
+
+
+def _digest(tensor: torch.Tensor) -> str:
+    """Hash the whole tensor, so that the number of ranks does not matter."""
+    hasher = xxhash.xxh3_64()
+    for part in _plain_parts(tensor.detach().full_tensor() if isinstance(tensor, DTensor) else tensor):
+        hasher.update(bytes_of(part.cpu()).data)
+    return hasher.hexdigest()
+
+
+def _marks(tensors: Mapping[str, torch.Tensor]) -> dict[str, list[Any]]:
+    """Return a cheap sign of each tensor's changes: torch's count of them, and some elements.
+
+    torch does not count a change through `.data`, which is how peft merges an adapter.
+    """
+    marks: dict[str, list[Any]] = {}
+    groups: dict[Any, list[tuple[str, torch.Tensor]]] = {}
+    for name, tensor in tensors.items():
+        marks[name] = [0 if tensor.is_inference() else tensor._version]
+        for part in _plain_parts(tensor):
+            if part.numel():
+                groups.setdefault((part.device, part.dtype), []).append((name, _sample(part)))
+    # One transfer from each GPU.
+    for group in groups.values():
+        rows = bytes_of(torch.cat([sample for _, sample in group]).cpu()).reshape(len(group), -1)
+        for (name, _), row in zip(group, rows, strict=True):
+            marks[name].append(row.tobytes())
+    return marks
+
+
+def _sample(tensor: torch.Tensor) -> torch.Tensor:
+    """Return a view of `_SAMPLES` elements that are spread over the tensor's memory."""
+    if tensor.is_contiguous():
+        return tensor.as_strided((_SAMPLES,), ((tensor.numel() - 1) // (_SAMPLES - 1),))
+    steps = [(size - 1) // (_SAMPLES - 1) for size in tensor.shape]
+    return tensor.as_strided((_SAMPLES,), (sum(map(operator.mul, steps, tensor.stride())),))
+
+
+def _on_any_shard(flags: list[bool], tensors: Iterable[torch.Tensor]) -> list[bool]:
+    """Make the ranks of a sharded model agree: all must hash and store the same tensors."""
+    sharded = next((tensor for tensor in tensors if isinstance(tensor, DTensor)), None)
+    if sharded is None:
+        return flags
+    counts = torch.tensor(flags, dtype=torch.int32, device=sharded.device_mesh.device_type)
+    dist.all_reduce(counts)
+    return [count > 0 for count in counts.tolist()]

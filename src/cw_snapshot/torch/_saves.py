@@ -14,7 +14,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from functools import cache, partial
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Protocol
 
 import torch
 from torch.distributed._shard.sharded_tensor import ShardedTensor
@@ -143,6 +143,16 @@ class SaveInProgress(threading.local):
         vars(other).update(vars(SaveInProgress()))
 
 
+class LateEntries(Protocol):
+    """Entries of a state that exist only after its save has begun."""
+
+    def collect(self) -> Mapping[str, Any]:
+        """Wait for the entries, in the save's thread and before its collectives. They are not copied."""
+
+    def hurry(self) -> None:
+        """Make `collect` return soon, since the caller waits for the save."""
+
+
 class StagedState(Mapping[str, Any]):
     """A state as it was when this was made. The thread that reads it first waits for the copy, and saves it.
 
@@ -167,6 +177,7 @@ class StagedState(Mapping[str, Any]):
         self._caller = threading.get_ident()
         self._state: dict[str, Any] | None = None
         self._error: Exception | None = None
+        self._late: LateEntries | None = None
         self.turn = saves().turns.take()
         # DCP may fail before it reads this.
         self._release = weakref.finalize(self, self.turn.end)
@@ -177,6 +188,10 @@ class StagedState(Mapping[str, Any]):
             saves().skipped_calls[name] += 1
             self._release()
             raise
+
+    def add_later(self, late: LateEntries) -> None:
+        self._late = late
+        self.turn.hurry = late.hurry
 
     def __getitem__(self, key: str) -> Any:
         return self._read()[key]
@@ -208,9 +223,10 @@ class StagedState(Mapping[str, Any]):
             self._state = {}
             self._begin_save()
             try:
+                late = self._late.collect() if self._late else {}
                 if self._error:
                     raise self._error
-                self._state = self._build(self._copied.result())
+                self._state = {**self._build(self._copied.result()), **late}
             except Exception as error:
                 # The Writer raises it in a step whose errors DCP tells the other ranks.
                 self._save.error = error

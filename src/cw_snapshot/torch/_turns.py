@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import inspect
 import threading
+from collections.abc import Callable
 
 from cw_snapshot.errors import UsageError
 
@@ -29,6 +30,8 @@ class Turn:
         self.interrupts = False
         """Whether this runs in a signal handler, while the interrupted call has the turn."""
         self.ended = threading.Event()
+        self.hurry: Callable[[], None] = lambda: None
+        """Called by whoever waits for this save, which may itself be waiting for that caller."""
 
     def hand_over(self) -> None:
         """Note that another thread goes on with the save, so that the caller can wait for it."""
@@ -56,6 +59,7 @@ class TurnQueue:
         _refuse_within_lock()
         turn = Turn(self)
         while (holder := self._holder.setdefault(None, turn)) is not turn:
+            holder.hurry()
             if not holder.ended.wait(_INTERRUPTED_SECONDS) and holder.caller == turn.caller:
                 turn.interrupts = True
                 break

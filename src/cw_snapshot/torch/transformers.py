@@ -26,8 +26,11 @@ from cw_snapshot.tensors.errors import NoTrainerCheckpointError, UnsupportedTrai
 from cw_snapshot.tensors.series import RepositoryLike, Series
 from cw_snapshot.torch._adapters import saved_id, start_save
 from cw_snapshot.torch._checkpoints import Reader, Writer
+from cw_snapshot.torch._runs import check_resume
 from cw_snapshot.torch._trainer import folders
-from cw_snapshot.torch._trainer.hooks import adapt
+from cw_snapshot.torch._trainer.callback_files import CallbackFiles
+from cw_snapshot.torch._trainer.hooks import TrainingBegins, adapt
+from cw_snapshot.torch._trainer.run import DataCheck, arguments_of
 from cw_snapshot.torch._trainer.state import StateCapture, StoredCheckpoint
 from cw_snapshot.torch._trainer.support import refuse_unsupported
 
@@ -42,8 +45,8 @@ class TrainerCheckpoints:
     """Makes `trainer` save its checkpoints under `name`, in the background. Make it on every rank.
 
     The Trainer's arguments still decide when to save, what to keep and which model is the best. `train`
-    returns when the last checkpoint is durable. `save_model` writes a folder, as before. Small files that a
-    subclass adds in `_save_checkpoint` are stored too; those of a callback's `on_save` are not.
+    returns when the last checkpoint is durable. `save_model` writes a folder, as before. The files that a
+    subclass or a callback adds to a checkpoint's folder are stored too.
 
     The other arguments are a `Writer`'s.
     """
@@ -67,6 +70,12 @@ class TrainerCheckpoints:
         self._writer = Writer(self._series.repository, name, defer=defer)
         self._rotation = folders.CheckpointRotation(self._series)
         self._capture = StateCapture()
+        self._data = DataCheck()
+        self._callback_files: CallbackFiles | None = None
+        """Of the save whose callbacks are running."""
+        self._will_run_callbacks = False
+        self._earlier_files: dict[Path, dict[str, folders.FileStamp]] = {}
+        """What the checkpoints' folders had when the training began."""
         self._finishing: Future[None] | None = None
         self._folder_being_saved: Path | None = None
         self._resumed: dict[str, StoredCheckpoint] = {}
@@ -94,6 +103,8 @@ class TrainerCheckpoints:
 
     def wait(self) -> None:
         """Return when the last save has ended, and raise its failure."""
+        if self._callback_files:
+            self._callback_files.hurry()
         finishing = self._finishing
         self._finishing = None
         if finishing:
@@ -110,13 +121,22 @@ class TrainerCheckpoints:
             raise NoTrainerCheckpointError(which=f"the latest checkpoint of {self._series.name}")
         path = os.fspath(resume) if resume else None
         ref = self._from_rank_0(partial(self._resolve, path)) if path else None
+        stored = self._stored(ref) if ref else None
+        self._capture.before_training(self._trainer)
+        callback = TrainingBegins(partial(self._begin, ref, stored))
         with tempfile.TemporaryDirectory(prefix="cw-snapshot-") as temporary:
+            self._trainer.add_callback(callback)
             try:
-                if ref:
-                    path = self._unpack(ref, Path(temporary))
+                if ref and stored:
+                    path = self._unpack(ref, stored, Path(temporary))
+                elif path:
+                    _log.info("Resuming %s, which the Trainer has saved by itself.", path)
                 self._from_rank_0(lambda: self._refuse_later_stock(path))
+                earlier = self._output_dir.glob("checkpoint-*") if self._is_first_of_node else ()
+                self._earlier_files = {folder: folders.stamps(folder, but={}) for folder in earlier}
                 yield path
             finally:
+                self._trainer.pop_callback(callback)
                 self._resumed.clear()
         self.wait()
         best = self._best_label()
@@ -125,14 +145,30 @@ class TrainerCheckpoints:
             self._from_rank_0(lambda: self._keep_only(best))
 
     @contextmanager
+    def _running_callbacks(self) -> Iterator[None]:
+        """Make a save that begins in here wait for the files that are written until the end."""
+        self._will_run_callbacks = True
+        try:
+            yield
+        finally:
+            self._will_run_callbacks = False
+            if self._callback_files:
+                self._callback_files.end()
+            self._callback_files = None
+
+    @contextmanager
     def _saving(self) -> Iterator[None]:
         """Let the Trainer write its small files into a fresh folder, and then begin the save."""
         args = self._trainer.args
         folder = self._output_dir / f"checkpoint-{self._trainer.state.global_step}"
-        is_first_of_node = args.local_process_index == 0 or args.process_index == 0
+        is_first_of_node = self._is_first_of_node
         self.wait()
+        early = {}
         if is_first_of_node:
-            folders.remove(folder)
+            # A callback may have written its files already, in `on_step_end` or `on_evaluate`.
+            earlier = self._earlier_files.pop(folder, {})
+            early = folders.stamps(folder, but=earlier)
+            folders.clear(folder, earlier.keys() - early.keys())
         self._barrier()
         folders.create(folder)
         self._folder_being_saved = folder
@@ -142,12 +178,20 @@ class TrainerCheckpoints:
             self._folder_being_saved = None
         self._barrier()
         state = self._capture.of(self._trainer)
+        rank = args.process_index
+        state[f"batch.{rank}"] = self._data.digest_at(self._trainer.state.global_step)
+        small = None
         if is_first_of_node:
-            files = folders.read_files(folder, with_state=args.process_index == 0)
-            state[f"files.{args.process_index}"] = files
+            small = folders.stamps(folder, but=early)
+            state[f"files.{rank}"] = folders.read_files(folder, small, with_state=rank == 0)
         # No rank may add a file in `on_save` while another reads the folder.
         self._barrier()
-        saving = start_save(self._writer, state, folder.name, self._group)
+        late = CallbackFiles(folder, small, rank, self._group)
+        if self._will_run_callbacks:
+            self._callback_files = late
+        else:
+            late.end()
+        saving = start_save(self._writer, state, folder.name, self._group, late)
         if is_first_of_node:
             pool = ThreadPoolExecutor(1, "cw-snapshot transformers")
             self._finishing = pool.submit(self._finish, saving, folder, self._best_label())
@@ -170,11 +214,40 @@ class TrainerCheckpoints:
     def _output_dir(self) -> Path:
         return Path(self._trainer.args.output_dir).absolute()
 
+    @property
+    def _is_first_of_node(self) -> bool:
+        return 0 in (self._trainer.args.local_process_index, self._trainer.args.process_index)
+
+    def _begin(self, ref: SnapshotRef | None, resumed: StoredCheckpoint | None) -> None:
+        """Check that a resumed checkpoint is of this run, and note what this run's checkpoints need."""
+        trainer = self._trainer
+        args = trainer.args
+        arguments = self._from_rank_0(partial(arguments_of, trainer))
+        self._data = DataCheck()
+        if ref and resumed:
+            check_resume(
+                ref.job,
+                resumed.label,
+                ref.snapshot,
+                trainer.state.global_step,
+                saved=resumed.arguments,
+                current=arguments,
+                is_finished=trainer.state.global_step >= trainer.state.max_steps,
+                is_main=args.process_index == 0,
+            )
+            division = (args.world_size, args.gradient_accumulation_steps)
+            masks_at_random = getattr(trainer.data_collator, "mlm", False)
+            is_comparable = division == (resumed.ranks, resumed.accumulation) and not masks_at_random
+            if resumed.last_batch and is_comparable:
+                self._data.expect(resumed.last_batch, resumed.label)
+        self._capture.begin(trainer, arguments, resumed)
+
     def _reader(self, name: str) -> Reader:
         return Reader(self._series.repository, name)
 
     def _stored(self, ref: SnapshotRef) -> StoredCheckpoint:
-        return StoredCheckpoint(self._reader(ref.job), ref.snapshot, self._trainer.args.process_index)
+        rank = self._trainer.args.process_index
+        return StoredCheckpoint(self._reader(ref.job), ref.snapshot, rank, self._capture.named)
 
     def _best_label(self) -> str | None:
         best = self._trainer.state.best_model_checkpoint
@@ -222,9 +295,8 @@ class TrainerCheckpoints:
             raise NoTrainerCheckpointError(which=path)
         return SnapshotRef(name, found)
 
-    def _unpack(self, ref: SnapshotRef, temporary: Path) -> str:
+    def _unpack(self, ref: SnapshotRef, stored: StoredCheckpoint, temporary: Path) -> str:
         """Write a checkpoint's small files, which the Trainer reads by itself, and return their folder."""
-        stored = self._stored(ref)
         self._refuse_other_step_size(stored)
         if not stored.has_optimizer:
             _log.warning("%s has only the model, so the optimizer and scheduler start afresh.", stored.label)
@@ -233,8 +305,39 @@ class TrainerCheckpoints:
             state["best_model_checkpoint"] = self._bring_back(best, ref.job)
         folder = temporary / f"checkpoint-{int(state['global_step'])}"
         folders.write_files(folder, {**stored.files, folders.STATE_FILE: json.dumps(state).encode()})
+        # Callbacks are not told the resumed folder, and look where they have written.
+        home = self._output_dir / folder.name
+        self._restore_callback_files(ref, stored, home)
+        for name in stored.callback_files:
+            link = folders.place_for(folder, name)
+            link.unlink(missing_ok=True)
+            link.symlink_to(home / name)
+        if self._is_first_of_node:
+            folders.remove_interrupted(self._output_dir, state["global_step"])
+        self._barrier()
         self._resumed[str(folder)] = stored
         return str(folder)
+
+    def _restore_callback_files(self, ref: SnapshotRef, stored: StoredCheckpoint, folder: Path) -> None:
+        def restore() -> None:
+            if folders.is_stock(folder):
+                raise folders.in_the_way(folder)
+            # Without this entry's pointer, the files may be those of another save at the same step.
+            is_current = folders.read_pointer(folder) == ref
+            folders.create(folder)
+            if not is_current:
+                folders.write_files(folder, stored.files)
+            for name in stored.callback_files:
+                if not (is_current and (folder / name).exists()):
+                    folders.write_files(folder, {name: stored.read_callback_file(name)})
+            folders.write_pointer(folder, ref)
+
+        if stored.callback_files:
+            # First rank 0, so that the other nodes of a shared file system have nothing to fetch.
+            self._from_rank_0(restore)
+            if self._is_first_of_node:
+                restore()
+            self._barrier()
 
     def _bring_back(self, best: str, name: str) -> str:
         """Give the best checkpoint a folder on each node, or the Trainer would forget it. Return the path."""
@@ -252,6 +355,7 @@ class TrainerCheckpoints:
         ref = self._from_rank_0(find)
         if ref is None:
             return best
+        self._restore_callback_files(ref, self._stored(ref), folder)
         folders.create(folder)
         folders.write_pointer(folder, ref)
         return str(folder)

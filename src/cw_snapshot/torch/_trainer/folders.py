@@ -1,12 +1,13 @@
 """The Hugging Face Trainer's `checkpoint-N` folders, and which entries they stand for.
 
 The repository alone says which checkpoints exist: a node may have lost its output_dir, or have an old one.
-A folder has a note from its first moment, the small files of the Trainer and its subclasses, and a pointer
-once the entry is durable. A folder without the note is the Trainer's own checkpoint, and is never changed.
+A folder has a note from its first moment, the files of the Trainer, its subclasses and callbacks, and a
+pointer once the entry is durable. One without the note is the Trainer's own checkpoint, and is never changed.
 """
 
 from __future__ import annotations
 
+import os
 import re
 import secrets
 import shutil
@@ -31,6 +32,11 @@ _POINTER_SCHEMA = "cw-snapshot/transformers/1"
 _LABEL = re.compile(r"checkpoint-([0-9]+)")
 _MOST_FILE_BYTES = 16 << 20
 """For the files of subclasses. They are stored in a manifest, which each rank of a load reads."""
+_NOT_STORED = (_NOTE, _POINTER, "checkpoint-is-incomplete.txt")
+"""The last is the Trainer's mark during a save on SIGTERM."""
+
+FileStamp = tuple[int, int]
+"""A file's size, and the nanosecond of its last change."""
 
 
 def step_of(label: str) -> int | None:
@@ -44,6 +50,10 @@ def is_stock(folder: Path) -> bool:
     return not (folder / _NOTE).exists() and (folder / STATE_FILE).is_file()
 
 
+def is_ours(folder: Path) -> bool:
+    return (folder / _NOTE).exists()
+
+
 def newest_stock(output_dir: Path) -> Path | None:
     steps = {step_of(one.name): one for one in output_dir.glob("checkpoint-*") if is_stock(one)}
     newest = max((step for step in steps if step is not None), default=None)
@@ -55,18 +65,38 @@ def create(folder: Path) -> None:
     (folder / _NOTE).write_text(_NOTE_TEXT)
 
 
+def in_the_way(folder: Path) -> UsageError:
+    return UsageError(what=f"{folder} was saved without a repository, and is in the way: move it.")
+
+
 def remove(folder: Path) -> None:
     """Remove a folder of ours, or what an interrupted save has left. Several ranks may do so at once."""
     if is_stock(folder):
-        raise UsageError(what=f"{folder} was saved without a repository, and is in the way: move it.")
+        raise in_the_way(folder)
     # First, since the folder would pass for the Trainer's own if it had this file and no note.
     (folder / STATE_FILE).unlink(missing_ok=True)
     shutil.rmtree(folder, ignore_errors=True)
 
 
+def clear(folder: Path, names: Collection[str]) -> None:
+    """Remove these files, and what makes the folder stand for an earlier save."""
+    if is_stock(folder):
+        raise in_the_way(folder)
+    for name in (_POINTER, STATE_FILE, *names):
+        (folder / name).unlink(missing_ok=True)
+
+
 def remove_all_but(output_dir: Path, labels: Collection[str | None]) -> None:
     for folder in output_dir.glob("checkpoint-*"):
-        if step_of(folder.name) is not None and folder.name not in labels and (folder / _NOTE).exists():
+        if step_of(folder.name) is not None and folder.name not in labels and is_ours(folder):
+            remove(folder)
+
+
+def remove_interrupted(output_dir: Path, step: int) -> None:
+    """Remove what saves after `step` have left. A callback may take the last folder for the resumed one."""
+    for folder in output_dir.glob("checkpoint-*"):
+        is_later = (step_of(folder.name) or 0) > step
+        if is_later and is_ours(folder) and not (folder / _POINTER).exists():
             remove(folder)
 
 
@@ -88,10 +118,21 @@ def read_pointer(folder: Path) -> SnapshotRef | None:
         ) from error
 
 
-def read_files(folder: Path, *, with_state: bool) -> tuple[tuple[str, bytes], ...]:
+def stamps(folder: Path, but: Mapping[str, FileStamp]) -> dict[str, FileStamp]:
+    """Return the files of subclasses and callbacks by their paths in the folder, unless `but` has them so."""
+    files = {}
+    for path in sorted(Path(parent, name) for parent, _, names in os.walk(folder) for name in names):
+        name = path.relative_to(folder).as_posix()
+        with suppress(FileNotFoundError):  # a temporary file
+            status = path.stat()
+            if path.is_file() and name not in (STATE_FILE, *_NOT_STORED):
+                files[name] = (status.st_size, status.st_mtime_ns)
+    return {name: stamp for name, stamp in files.items() if but.get(name) != stamp}
+
+
+def read_files(folder: Path, names: Collection[str], *, with_state: bool) -> tuple[tuple[str, bytes], ...]:
     """Return the files that the Trainer and its subclasses have written, by their paths in the folder."""
-    paths = {one.relative_to(folder).as_posix(): one for one in sorted(folder.rglob("*")) if one.is_file()}
-    others = {name: path for name, path in paths.items() if name not in (_NOTE, STATE_FILE)}
+    others = {name: folder / name for name in names}
     if sum(path.stat().st_size for path in others.values()) > _MOST_FILE_BYTES:
         raise UsageError(
             what=f"The Trainer's subclass has written more than {_MOST_FILE_BYTES >> 20} MiB into {folder}: "
@@ -103,12 +144,21 @@ def read_files(folder: Path, *, with_state: bool) -> tuple[tuple[str, bytes], ..
     return tuple((name, path.read_bytes()) for name, path in others.items())
 
 
-def write_files(folder: Path, files: Mapping[str, bytes]) -> None:
+def place_for(folder: Path, name: str) -> Path:
+    """Return the path for a stored file, and make its parents."""
+    if name.startswith("/") or ".." in PurePosixPath(name).parts:
+        raise UsageError(what=f"The checkpoint names a file outside its folder: {name[:200]!r}.")
+    (folder / name).parent.mkdir(parents=True, exist_ok=True)
+    return folder / name
+
+
+def write_files(folder: Path, files: Mapping[str, bytes | memoryview]) -> None:
     for name, data in files.items():
-        if name.startswith("/") or ".." in PurePosixPath(name).parts:
-            raise UsageError(what=f"The checkpoint names a file outside its folder: {name[:200]!r}.")
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        (folder / name).write_bytes(data)
+        path = place_for(folder, name)
+        # A file that exists must be whole, whoever is killed or writes it too.
+        part = path.with_name(f".cw-snapshot.{secrets.token_hex(4)}")
+        part.write_bytes(data)
+        part.replace(path)
 
 
 class CheckpointRotation:

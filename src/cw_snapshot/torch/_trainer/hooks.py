@@ -7,10 +7,10 @@ replacements come after any subclass, whose methods therefore still run, and rea
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
-from transformers import Trainer
+from transformers import Trainer, TrainerCallback
 
 from cw_snapshot.tensors.errors import UnsupportedTrainerError
 from cw_snapshot.torch._trainer.state import StoredCheckpoint
@@ -37,6 +37,16 @@ def adapt(trainer: Any, checkpoints: Any) -> None:
     trainer.__class__ = type(own.__name__, bases, {"__module__": own.__module__})
 
 
+class TrainingBegins(TrainerCallback):  # type: ignore[misc]
+    """Calls `begin` once the model is on its devices, and the Trainer knows its number of steps."""
+
+    def __init__(self, begin: Callable[[], None]) -> None:
+        self._begin = begin
+
+    def on_train_begin(self, *_: object, **__: object) -> None:
+        self._begin()
+
+
 class _BeforeSubclasses(Trainer):  # type: ignore[misc]
     def train(self, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any) -> Any:
         if (args[0] if args else kwargs.get("trial")) is not None:
@@ -60,6 +70,11 @@ class _BeforeSubclasses(Trainer):  # type: ignore[misc]
                     what="its _save_checkpoint changes the parameters after it has called the Trainer's",
                     fix="keep averaged weights in the model's state_dict, and don't swap them for a save.",
                 )
+
+    def _maybe_log_save_evaluate(self, *args: Any, **kwargs: Any) -> Any:
+        # This calls `on_save` after `_save_checkpoint`.
+        with self._cw_checkpoints._running_callbacks():
+            return super()._maybe_log_save_evaluate(*args, **kwargs)
 
     def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
         # The Trainer goes on to remove folders, and to tell the callbacks that the training has ended.
@@ -96,6 +111,27 @@ class _AfterSubclasses(Trainer):  # type: ignore[misc]
             best.load_model(self)
         else:
             super()._load_best_model()
+
+    def get_resumed_dataloader(self, dataloader: Any, num_batches: int) -> Any:
+        if _fetches_as_usual(self):
+            num_batches = self._cw_checkpoints._data.batches_to_skip(num_batches)
+        return super().get_resumed_dataloader(dataloader, num_batches)
+
+    def get_batch_samples(self, epoch_iterator: Iterator[Any], *args: Any, **kwargs: Any) -> Any:
+        data = self._cw_checkpoints._data
+        data.compare(epoch_iterator)
+        batches, count = super().get_batch_samples(epoch_iterator, *args, **kwargs)
+        if batches:
+            data.note(self.state.global_step + 1, batches[-1])
+        return batches, count
+
+
+def _fetches_as_usual(trainer: Any) -> bool:
+    """Return whether our `get_batch_samples` is sure to get the resumed loader's first batch."""
+    return all(
+        getattr(getattr(trainer, name, None), "__func__", None) is getattr(_AfterSubclasses, name, None)
+        for name in ("_run_epoch", "get_resumed_dataloader", "get_batch_samples")
+    )
 
 
 def _parameter_versions(model: Any) -> list[tuple[int, int]]:

@@ -3,10 +3,14 @@
     model.NAME          the model's state_dict, or an adapter's tensors as peft's file names them
     adapters.A.NAME     further adapters, such as TRL's reference
     unfrozen.NAME       parameters that are trained beside an adapter
+    named.NAME          with adapters: all that a training changes, by the names of the model's state_dict
     optimizer.state...  the optimizer's state_dict
-    transformers        all of these that is no tensor, the scheduler, the scaler and the size of a step
+    transformers        all of these that is no tensor, the scheduler, the scaler, the size of a step,
+                        the run's arguments and the digests of frozen weights
     pretrained_files    (name, bytes) of config.json and the like
     files.RANK          (name, bytes) of the checkpoint's folder on each node
+    callback_files.RANK.NAME    the bytes of a file that a callback has written there
+    batch.RANK          the digest of each rank's last batch
     random.RANK         each rank's random generators
 
 Rank 0 gives all tensors that are not sharded, so the other ranks of DDP need no memory for a copy.
@@ -15,44 +19,111 @@ Rank 0 gives all tensors that are not sharded, so the other ranks of DDP need no
 from __future__ import annotations
 
 import copy
+import logging
 import random
-from collections.abc import Callable, Collection, Mapping
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch.distributed.tensor import DTensor
-from transformers import PreTrainedModel
 
 from cw_snapshot.errors import UsageError
 from cw_snapshot.tensors.errors import TensorMismatchError, UnsupportedTrainerError
 from cw_snapshot.torch._adapters import load_flat, parameters_of, put_together, take_apart
 from cw_snapshot.torch._checkpoints import Reader
 from cw_snapshot.torch._model_parts import (
-    PEFT_PREFIX,
-    AdapterCapture,
+    NamedCapture,
     adapter_names,
     adapter_state,
-    peft_module,
+    adapter_tensor_names,
+    load_adapter_state,
     pretrained_files,
     unfrozen_parameters,
 )
-from cw_snapshot.torch._staging import local_tensor
+from cw_snapshot.torch._staging import bytes_of, local_tensor
+from cw_snapshot.torch._trainer import callback_files
 
 _OUTLINE = "transformers"
+_log = logging.getLogger("cw_snapshot")
+
+
+class _Loadable(NamedTuple):
+    """The shapes of the tensors that a model can load, by their names in a checkpoint."""
+
+    required: dict[str, Any]
+    optional: dict[str, Any]
+    part: str
+    """The part of a checkpoint that must have no other tensors."""
+
+    @classmethod
+    def of(cls, model: Any, *, by_name: bool = True) -> _Loadable:
+        """:param by_name: False for a checkpoint of a release that had no part `named`."""
+        state = model.state_dict(keep_vars=True)
+        names = adapter_names(model)
+        if not names:
+            return cls(_shapes({"model": state}), {}, "model")
+        loaded = [name for name in names if not (by_name and model.peft_config[name].is_prompt_learning)]
+        # The checkpoint may also have the embeddings, which peft adds if they were resized.
+        files = {name: adapter_state(model, state, name, False) for name in loaded}
+        parts = {"model": files.pop(names[0], {}), "adapters": files}
+        if not by_name:
+            return cls(_shapes({**parts, "unfrozen": unfrozen_parameters(model, state)}), {}, "unfrozen")
+        parts["named"] = {name: state[name] for name in sorted(adapter_tensor_names(model, state))}
+        return cls(_shapes(parts), _shapes({"named": state}), "named")
+
+    def faults(self, saved: Mapping[str, Any]) -> list[str]:
+        """:param saved: the checkpoint's shapes. None for what is stored as several tensors."""
+        own = self.required | self.optional
+        faults = []
+        for name, shape in saved.items():
+            if name not in own:
+                if name.startswith(f"{self.part}."):
+                    faults.append(f"the model lacks {name}")
+            elif shape not in (None, own[name]):
+                faults.append(f"{name} is {list(own[name])} in the model, and was saved as {list(shape)}")
+        return faults + [f"the checkpoint lacks {name}" for name in self.required if name not in saved]
 
 
 class StateCapture:
     """Collects this rank's part of a Trainer's checkpoints."""
 
     def __init__(self) -> None:
-        self._adapters = AdapterCapture()
+        self.named = NamedCapture(store_changed=False)
+        self._arguments: dict[str, str] | None = None
+        self._loadable: _Loadable | None = None
+
+    def before_training(self, trainer: Any) -> None:
+        """Note what the model can load as the script has built it, since a restart builds it so again."""
+        self._loadable = _Loadable.of(_model_of(trainer))
+
+    def begin(self, trainer: Any, arguments: dict[str, str], resumed: StoredCheckpoint | None) -> None:
+        """Hash the frozen weights, now that all ranks have the same, and compare them with the saved ones."""
+        self._arguments = arguments
+        model = _model_of(trainer)
+        if not adapter_names(model):
+            return
+        if resumed is None or resumed.frozen is None:
+            self.named.begin(model)
+            return
+        others = self.named.other_frozen(model, resumed.frozen)
+        # No refusal: a base that PiSSA or a quantizer computes has other bits on another processor.
+        if others and trainer.args.process_index == 0:
+            _log.warning(
+                "The adapter of %s in the repository was trained on other frozen weights: %d differ, such as "
+                "%s. Load the saved run's base model, and call set_seed before you build the model.",
+                resumed.label,
+                len(others),
+                others[0],
+            )
 
     def of(self, trainer: Any) -> dict[str, Any]:
         args = trainer.args
         model = _model_of(trainer)
-        nested = self._adapters.of(model) if adapter_names(model) else {"model": model.state_dict()}
+        nested = self.named.of(model) if adapter_names(model) else {"model": model.state_dict()}
         nested["step_size"] = (args.world_size, trainer.get_total_train_batch_size(args))
+        nested["accumulation"] = args.gradient_accumulation_steps
+        nested["arguments"] = self._arguments
         if not args.save_only_model:
             scaler = trainer.accelerator.scaler
             nested["optimizer"] = trainer.optimizer.state_dict()
@@ -61,6 +132,7 @@ class StateCapture:
             _refuse_other_shards(nested["optimizer"], parameters_of(trainer.optimizer))
         outline, places, state = take_apart(nested)
         if args.process_index == 0:
+            self._warn_unless_loadable(state)
             state[_OUTLINE] = (outline, places, getattr(nested["model"], "_metadata", None))
             state["pretrained_files"] = pretrained_files(model)
         else:
@@ -69,11 +141,25 @@ class StateCapture:
             state[f"random.{args.process_index}"] = _random_state(args)
         return state
 
+    def _warn_unless_loadable(self, tensors: Mapping[str, Any]) -> None:
+        """The save goes on: it can be exported, and a script may rebuild the changed model for a resume."""
+        if self._loadable is None:
+            return
+        faults = self._loadable.faults({name: tensor.shape for name, tensor in tensors.items()})
+        if faults:
+            self._loadable = None
+            _log.warning(
+                "A restart could not resume this checkpoint from the repository, since the training has "
+                "changed the model's tensors: %s. To resume, make that change before you call train.",
+                "; ".join(faults[:3]),
+            )
+
 
 class StoredCheckpoint:
     """A checkpoint that is being loaded. Each rank loads alone, so all must be given the same id."""
 
-    def __init__(self, reader: Reader, id_: str, rank: int) -> None:
+    def __init__(self, reader: Reader, id_: str, rank: int, named: NamedCapture) -> None:
+        self._named = named
         self._reader = reader
         reader.reset(id_)
         self._stored = reader.read_metadata()
@@ -85,21 +171,37 @@ class StoredCheckpoint:
                 "Trainer saved by itself, don't import it: pass its folder as resume_from_checkpoint."
             )
         own = f"random.{rank}"
-        values = self._load({}, lambda name: name in (_OUTLINE, own) or name.startswith("files."))
+        batch = f"batch.{rank}"
+        values = self._load({}, lambda name: name in (_OUTLINE, own, batch) or name.startswith("files."))
+        self.last_batch: str | None = values.pop(batch, None)
         self._outline, self._places, self._module_versions = values.pop(_OUTLINE)
         self._random = values.pop(own, None)
         # Rank 0's come last, and replace those of other nodes.
         self.files = {name: data for key in sorted(values, reverse=True) for name, data in values[key]}
         self.ranks, self.samples_per_step = self._outline["step_size"]
         self.has_optimizer = "optimizer" in self._outline
+        self.accumulation: int | None = self._outline.get("accumulation")
+        self.arguments: dict[str, str] | None = self._outline.get("arguments")
+        self.frozen: str | None = self._outline.get("frozen")
+        keys = [key for key in self._stored.state_dict_metadata if key.startswith(f"{callback_files.KEY}.")]
+        self.callback_files = {key.split(".", 2)[2]: key for key in sorted(keys, reverse=True)}
+        """Each file's key, by its path in the folder."""
+
+    def read_callback_file(self, name: str) -> memoryview:
+        key = self.callback_files[name]
+        return bytes_of(self._load({}, lambda other: other == key)[key]).data
 
     def load_model(self, trainer: Any) -> None:
         model = _model_of(trainer)
+        entries = self._stored.state_dict_metadata
+        shapes = {name: getattr(entries.get(name), "size", None) for name in self._places}
+        faults = _Loadable.of(model, by_name="named" in self._outline).faults(shapes)
+        if faults:
+            raise self._mismatch(faults)
         if names := adapter_names(model):
             self._load_adapters(model, names)
             return
         own = take_apart({"model": model.state_dict()})[2]
-        self._require(own, ["model"])
         weights = self._part(["model"], own)["model"]
         if self._module_versions is not None:
             weights._metadata = self._module_versions
@@ -139,41 +241,20 @@ class StoredCheckpoint:
 
     def _load_adapters(self, model: Any, names: list[str]) -> None:
         first, *others = names
-        own = {
-            "model": adapter_state(model, first, False),
-            "adapters": {name: adapter_state(model, name, False) for name in others},
-            "unfrozen": unfrozen_parameters(model),
-        }
-        # The checkpoint may also have the embeddings, which peft adds if they were resized.
-        self._require(take_apart(own)[2], ["unfrozen"])
         if list(self._outline.get("adapters", [None])) != others:
             raise self._mismatch([f"the model has the adapters {names}, and the checkpoint has others"])
-        loaded = self._part(list(own), take_apart({"unfrozen": own["unfrozen"]})[2])
-        for name, state in {first: loaded["model"], **loaded["adapters"]}.items():
-            if isinstance(model, PreTrainedModel):
-                state = {key.removeprefix(PEFT_PREFIX): one for key, one in state.items()}
-            if unused := peft_module().set_peft_model_state_dict(model, state, name).unexpected_keys:
+        if "named" in self._outline:
+            targets = take_apart(self._named.targets(model, self._outline["named"]))[2]
+            self._named.restore(model, self._part(["model", "adapters", "named"], targets))
+            return
+        unfrozen = unfrozen_parameters(model, model.state_dict(keep_vars=True))
+        loaded = self._part(["model", "adapters", "unfrozen"], take_apart({"unfrozen": unfrozen})[2])
+        for name, file in {first: loaded["model"], **loaded["adapters"]}.items():
+            if unused := load_adapter_state(model, name, file):
                 raise UsageError(
                     what=f"The adapter of {self.label} has tensors that the model lacks, such as "
                     f"{unused[0]}. Give the model the peft configuration of the saved run."
                 )
-
-    def _require(self, own: Mapping[str, Any], whole_parts: Collection[str]) -> None:
-        """Refuse unless the checkpoint has all of `own`, and in `whole_parts` nothing else."""
-        faults = [
-            f"the model lacks {name}"
-            for name, place in self._places.items()
-            if place[0] in whole_parts and name not in own
-        ]
-        for name, tensor in own.items():
-            if name not in self._places:
-                faults.append(f"the checkpoint lacks {name}")
-            elif (size := getattr(self._stored.state_dict_metadata.get(name), "size", None)) is None:
-                continue  # stored as several tensors
-            elif size != tensor.shape:
-                faults.append(f"{name} is {list(tensor.shape)} in the model, and was saved as {list(size)}")
-        if faults:
-            raise self._mismatch(faults)
 
     def _mismatch(self, faults: list[str]) -> TensorMismatchError:
         return TensorMismatchError(
@@ -193,6 +274,11 @@ class StoredCheckpoint:
 
 def _model_of(trainer: Any) -> Any:
     return trainer.accelerator.unwrap_model(trainer.model, keep_torch_compile=False)
+
+
+def _shapes(nested: Mapping[str, Any]) -> dict[str, Any]:
+    # `shape` would raise for a lazy module's parameter.
+    return {name: tensor.size() for name, tensor in take_apart(nested)[2].items()}
 
 
 def _refuse_other_shards(optimizer_state: Mapping[str, Any], parameters: list[Any]) -> None:
