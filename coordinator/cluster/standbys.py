@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Mapping
 
 from cw_snapshot.coordinator.cluster.agents import Cluster
 from cw_snapshot.coordinator.cluster.jobs import describe_nodes_patiently
+from cw_snapshot.coordinator.host.json_text import parse_json
 from cw_snapshot.coordinator.protocol.wire import agent_pb2 as wire
 from cw_snapshot.coordinator.records.jobs.standbys import Standby
 from cw_snapshot.errors import CwError, ExitCode
@@ -26,7 +26,7 @@ class OtherSlurmJobError(CwError):
 def standbys_in(answers: Mapping[str, wire.NodeFacts | CwError]) -> list[Standby]:
     """Return the waiting standbys that nodes have named in their answers to `Describe`."""
     facts = (answer for answer in answers.values() if not isinstance(answer, CwError))
-    return [Standby.from_json(json.loads(one)) for answer in facts for one in answer.standbys]
+    return [Standby.from_json(parse_json(one)) for answer in facts for one in answer.standbys]
 
 
 def waiting_standbys(job: str, cluster: Cluster, nodes: Iterable[str] | None = None) -> list[Standby]:

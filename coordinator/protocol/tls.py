@@ -5,10 +5,11 @@ from __future__ import annotations
 import codecs
 import stat
 import threading
+import time
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
-from functools import cached_property
+from functools import cached_property, lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -63,6 +64,7 @@ class TlsFiles:
 
 
 _in_use: dict[TlsIdentity, TlsFiles] = {}
+_COARSEST_TICK_SECONDS = 2
 _reloading = threading.Lock()
 
 
@@ -152,7 +154,7 @@ class TlsIdentity:
         return self.current().client
 
     def _content(self) -> tuple[bytes, ...]:
-        return tuple(map(read_pem, (self.authority, self.certificate, self.key)))
+        return tuple(map(_read_if_changed, (self.authority, self.certificate, self.key)))
 
     def _parse(self, content: tuple[bytes, ...]) -> TlsFiles:
         authorities = _certificates(self.authority, content[0])
@@ -206,6 +208,21 @@ def _certificates(path: Path, pem: bytes) -> list[x509.Certificate]:
     if pem.count(b"-----BEGIN ") > pem.count(b"-----END "):
         raise CertificateError(path=path, why="it ends in the middle of a certificate")
     return found
+
+
+def _read_if_changed(path: Path) -> bytes:
+    """As `read_pem`. Each call to a store or a node comes here, and checking the path costs more than it."""
+    with suppress(OSError):  # `read_pem` names the cause
+        seen = path.stat()
+        # A second write within one tick of the file system's clock would leave the time as it is.
+        if time.time() - seen.st_ctime > _COARSEST_TICK_SECONDS:
+            return _read_version(path, (seen.st_dev, seen.st_ino, seen.st_ctime_ns))
+    return read_pem(path)
+
+
+@lru_cache(maxsize=16)
+def _read_version(path: Path, _version: tuple[int, int, int]) -> bytes:
+    return read_pem(path)
 
 
 def read_pem(path: Path) -> bytes:

@@ -9,9 +9,8 @@ from dataclasses import asdict
 from datetime import timedelta
 from pathlib import Path
 
-import msgspec
-
 from cw_snapshot.coordinator.config.settings import Settings
+from cw_snapshot.coordinator.host.json_text import parse_json
 from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.protocol.barrier import Phase, Vote
 from cw_snapshot.coordinator.protocol.migration_outcome import DecidingNode
@@ -199,11 +198,7 @@ def answer_of(vote: wire.Vote, node: str) -> PhaseAnswer:
     :raises ValueError: the vote can't be read.
     """
     if vote.yes:
-        try:
-            result = msgspec.json.decode(vote.json)  # twice as fast, and the job may be paused
-        except msgspec.DecodeError:  # NaN, or a file name that is not UTF-8
-            result = json.loads(vote.json)
-        return PhaseAnswer(Vote(vote.epoch, node, Phase(vote.phase), True), result)
+        return PhaseAnswer(Vote(vote.epoch, node, Phase(vote.phase), True), parse_json(vote.json))
     error = remote_errors.from_text(vote.json, node)
     why = error.message.removeprefix(f"{node}: ")  # the barrier adds the name
     return PhaseAnswer(Vote(vote.epoch, node, Phase(vote.phase), False, why), error=error)

@@ -6,6 +6,7 @@ import codecs
 import subprocess
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -110,6 +111,20 @@ def test_bad_files_leave_the_good_ones_in_use(
     assert identity.client() is first and "stay in use" in caplog.text
     written(tmp_path, new.node("n1"), new)
     assert identity.client() is identity.client() is not first
+
+
+def test_old_files_are_read_only_when_they_change(tmp_path: Path, authority, monkeypatch) -> None:
+    monkeypatch.setattr(tls, "_COARSEST_TICK_SECONDS", -1)
+    pair = authority.node("n1")
+    identity = written(tmp_path, pair, authority)
+    first = identity.current()
+    monkeypatch.setattr(tls, "read_pem", Mock(wraps=tls.read_pem))
+    assert identity.current() is first
+    changed = identity.certificate.stat().st_ctime_ns
+    while identity.certificate.stat().st_ctime_ns == changed:
+        identity.certificate.write_bytes(authority.node("n1", key=pair.key).certificate_pem)
+    assert identity.current() is not first
+    tls.read_pem.assert_called_once_with(identity.certificate)
 
 
 def test_what_is_kept_expires_too(
