@@ -37,7 +37,7 @@ _BENCHMARK = "Clockwork, Keeping Distributed Training Running Through Failures"
 _COSTS = "Clockwork's cost example for 1,024 GPUs"
 _UNMEASURED = "not measured on GPUs"
 
-COORDINATOR_PAUSE = GoodputInput("4s@2048", "assumption", "CPU time with hollow nodes, for a GPU job")
+COORDINATOR_PAUSE = GoodputInput("2s@2048", "assumption", "CPU time with hollow nodes, for a GPU job")
 COORDINATOR_RESTART = GoodputInput("9s@2048", "assumption", "CPU time with hollow nodes")
 """What the coordinator adds to a pause and to a recovery. A test holds docs/guides/goodput.md to them."""
 
