@@ -189,6 +189,8 @@ def train(log):
     print("final", hashlib.sha256(state).hexdigest(), file=log)
 
 
+# This fills `torch.empty`. A stage learns its shapes from such inputs, and the experts count them.
+torch.set_deterministic_debug_mode("warn")
 dist.init_process_group("gloo")
 with (out / f"losses.{dist.get_rank()}").open("w", buffering=1) as file:
     train(file)

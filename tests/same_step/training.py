@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 from torch.optim import swa_utils
+from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.flop_counter import FlopCounterMode
 
 out, has = Path(sys.argv[1]), set(sys.argv[2:]).__contains__
@@ -159,7 +160,14 @@ else:
 if has("optimizer-counter"):
     optimizer.state["k"] = torch.zeros(1)  # as MADGRAD has it
 if has("step-hook"):
-    optimizer.register_step_post_hook(lambda *_: module.layers[1].running_mean.mul_(0.5))
+    register_optimizer_step_post_hook(lambda *_: module.layers[1].running_mean.mul_(0.5))
+if has("pre-hook-descends"):
+
+    @torch.no_grad()
+    def descend(*_):
+        module.layers[0].weight.sub_(module.layers[0].weight.grad)
+
+    optimizer.register_step_pre_hook(descend)
 if has("by-parameter"):
     sums = {one: torch.zeros(2) for one in module.parameters()}
 

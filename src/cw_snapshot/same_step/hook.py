@@ -11,7 +11,7 @@ from typing import Any, Callable, Protocol
 
 import torch
 
-from . import frameworks, step_hooks
+from . import frameworks
 from .gate.step_gate import NOT_READY, StepGate
 from .glue import JournalingMode
 from .journal import StepRecord
@@ -23,8 +23,10 @@ from .slot import VersionStamp
 from .state import devices, marks, results
 from .state.group_counters import assign_counters
 from .state.kept import KeptTensors
+from .state.pipelines import PipelineSchedules
 from .state.training_state import TrainingState
 from .state.watch import Found, StateWatch, find_state, users_globals
+from .step_hooks import StepHooks
 from .step_log import StepLog
 from .waiting import await_if_peer_lost, say
 
@@ -87,8 +89,8 @@ class RankHook:
         self._found: Found = {}
         self._next_search = UNWATCHED_STEPS - 1
         self._late: Counter[str] = Counter()
-        self.hooks_as_glue: set[int] = set()
-        """The ids of the optimizers whose post-step hooks run after the step (`step_hooks.py`)."""
+        self.step_hooks = StepHooks(self.log)
+        self.schedules = PipelineSchedules()
         self._writes_between_updates = False
         """Whether the script has ever written its state outside the optimizer's step. A GPU must then end the
         mirror's copy before the next forward pass.
@@ -253,6 +255,9 @@ class RankHook:
     def _stops(self) -> list[tuple[int, str]]:
         """Return the steps that this one shows to be unskippable, each with the reason."""
         log = self.log
+        changed_schedule = self.schedules.end_step()
+        if changed_schedule:
+            log.cannot_skip(changed_schedule)
         stops = [(log.step, log.stop)] if log.stop else []
         steps = (one.cw_step for one in list(results.large_results) if not hasattr(one, "cw_role"))
         if kept := max((step for step in steps if step < log.step - 1), default=0):
@@ -282,7 +287,7 @@ class RankHook:
                 # In the first step only the optimizer knows the parameters.
                 devices.wait_for_streams(state.parameters or optimizer.param_groups[0]["params"])
                 if self.kept.search_due or (log.step >= self._next_search and not self._found):
-                    self.kept.search(state.own_tensors())
+                    self.kept.search(state.own_tensors(), self.schedules.scratch_tensors())
                 if (unexplained := self.kept.unexplained()) and not log.stop:
                     stops.insert(0, (log.step, unexplained))
                 prints = state.fingerprints(log.step, of_all=log.step <= UNWATCHED_STEPS)
@@ -312,27 +317,16 @@ class RankHook:
             with log.guard:
                 with self.state.groups_before.restored():
                     assigned = self.regions.changes_since(STEP, before)
-                if log.stop and self._moves_hooks(optimizer):
+                if buffers and buffers != self.state.buffer_versions():  # the record has the earlier values
+                    log.cannot_skip(f"{STEP} changes a model's buffers")
+                if log.stop and self.step_hooks.move_post_hooks(optimizer):
                     log.stop = ""
                 for at, name in assigned:
                     log.forbid(f"{STEP} changes {type(self.state.modules[at]).__name__}.{name}")
                 if generators and results.changed_random_states(generators):
                     log.forbid("the optimizer draws random numbers")
-                if buffers and buffers != self.state.buffer_versions():  # the record has the earlier values
-                    log.forbid(f"{STEP} changes a model's buffers")
-                log.ban = log.ban or log.stop
-
-    def _moves_hooks(self, optimizer: Any) -> bool:
-        """Run the optimizer's hooks as glue from now on, if they may be what has changed other state.
-
-        Only in the first steps: no replay skips those, and this step's record has no stop.
-        """
-        if id(optimizer) in self.hooks_as_glue or self.log.step > UNWATCHED_STEPS:
-            return False
-        if not step_hooks.can_move(optimizer):
-            return False
-        self.hooks_as_glue.add(id(optimizer))
-        return True
+                if log.stop:
+                    log.forbid(log.stop, at_line=False)
 
     def _after_update(self) -> str:
         """Look for new state. Return why the next step can't be skipped, or ""."""

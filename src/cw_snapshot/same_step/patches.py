@@ -18,10 +18,9 @@ from .frameworks import prepare_step
 from .glue import is_running_value
 from .hook import STEP, RankHook
 from .readers.libraries import LibraryPatches, compares_addresses, has_callbacks
-from .regions import CLIPPING, COMPILED, FORWARD
-from .state import marks
+from .regions import CLIPPING, COMPILED, FORWARD, PIPELINE
+from .state import marks, pipelines
 from .state.call_values import flatten
-from .step_hooks import step_then_hooks
 from .waiting import await_if_peer_lost
 
 _READERS = ("numpy", "tolist", "data_ptr", "untyped_storage", "__dlpack__", "__repr__", "retain_grad")
@@ -40,7 +39,7 @@ class _Patches:
         self.running = ""
         """The kind of the region that runs."""
         self._wrappers: set[types.CodeType] = set()
-        self._libraries = LibraryPatches(self.as_save, self.as_generate)
+        self._libraries = LibraryPatches(self.as_save, self.as_generate, self.as_schedule)
         self._deepspeed = DeepSpeedPatches(self)
 
     @property
@@ -161,9 +160,9 @@ class _Patches:
             if _is_traced():
                 self.hook.log.ban = f"{STEP} is compiled"
                 return plain(optimizer, *args, **kwargs)
-            if id(optimizer) in self.hook.hooks_as_glue:
-                step = functools.partial(self._step, plain, optimizer, args, kwargs)
-                return step_then_hooks(step, optimizer, args, kwargs)
+            if self.in_glue and _is_distributed():
+                step = functools.partial(self._step, plain, optimizer)
+                return self.hook.step_hooks.run(step, optimizer, args, kwargs)
             return self._step(plain, optimizer, args, kwargs)
 
         return patched
@@ -258,6 +257,42 @@ class _Patches:
             return self._run(FORWARD, plain, args, kwargs, [args[0]])
 
         return patched
+
+    def as_schedule(self, plain: Callable[..., Any]) -> Any:
+        """One region for all microbatches, whose activations and gradients go from rank to rank."""
+
+        @self._wraps(plain)
+        def patched(schedule: Any, *args: Any, **kwargs: Any) -> Any:
+            if _is_traced() or not self.in_glue or self.hook.ban:
+                return plain(schedule, *args, **kwargs)
+            with self.region(PIPELINE):
+                return self._run_schedule(plain, schedule, args, kwargs)
+
+        return patched
+
+    def _run_schedule(self, plain: Callable[..., Any], schedule: Any, args: Any, kwargs: Any) -> Any:
+        hook = self.hook
+        with hook.log.guard:
+            for model in pipelines.models_of(schedule):
+                hook.meet(model)
+            trains = hook.schedules.note_call(schedule)
+            callbacks = pipelines.callbacks_of(schedule)
+        hook.check_length()
+        if hook.ban or not self.journals:
+            return plain(schedule, *args, **kwargs)
+        # The last stage fills the script's list. A region must not change its inputs, so it returns a list.
+        losses = kwargs.pop("losses") if isinstance(kwargs.get("losses"), list) else None
+
+        def call() -> Any:
+            filled: dict[str, Any] = {} if losses is None else {"losses": []}
+            return plain(schedule, *args, **kwargs, **filled), filled.get("losses")
+
+        outputs, new_losses = hook.regions.run(PIPELINE, call, (args, kwargs, trains), callbacks)
+        if losses is not None and new_losses:
+            losses[:] = new_losses
+        with hook.log.guard:
+            pipelines.mark_outputs(schedule, skipped=hook.log.skipping)
+        return outputs
 
     def as_data(self, plain: Any) -> property:
         """`Tensor.data` gives an alias whose writes leave the tensor's version as it is."""

@@ -1,11 +1,11 @@
-"""Regions: outermost model calls, backward passes and gradient clipping. A replay skips each one whole."""
+"""Regions: outermost model calls, backward passes, clipping and pipelines' steps. A replay skips each."""
 
 from __future__ import annotations
 
 import functools
 import io
 import types
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any, Callable, NamedTuple
 
@@ -26,6 +26,8 @@ from .step_log import StepLog
 FORWARD, COMPILED, CLIPPING = "forward", "a compiled function", "clipping"
 SHARDED_UPDATE = "the update of sharded weights"
 """The only region that may change the weights and the optimizer's state."""
+PIPELINE = "a pipeline's step"
+_WITH_BACKWARD = ("backward", PIPELINE)
 _DDP = torch.nn.parallel.DistributedDataParallel
 _MOST_TRACES = 8
 """A traced region is slow."""
@@ -43,6 +45,8 @@ class RegionRunner:
     def __init__(self, log: StepLog, state: TrainingState, late: ReadsAfterStep, kept: KeptTensors) -> None:
         self._log, self._state, self._late, self._kept = log, state, late, kept
         self._kinds_of_calls: set[tuple[Any, ...]] = set()
+        self._meshes: list[Any] = []
+        """The device meshes of the results so far. The journal names them by position."""
         self.watch = StateWatch()
         self.hollow_gradients: dict[int, Any] = {}
         self.repeated_calls: list[tuple[Any, str, Any, Any]] = []
@@ -134,10 +138,11 @@ class RegionRunner:
             log.cannot_skip(f"{kind} changes the weights")
             log.unusable = log.stop
         self._unchecked_weights = None
-        if kind == "backward" and self._state.has_other_gradients():
-            log.cannot_skip("backward computes the gradient of a tensor that is not a parameter")
+        if kind in _WITH_BACKWARD and self._state.has_other_gradients():
+            log.cannot_skip(f"{kind} computes the gradient of a tensor that is not a parameter")
 
-    def run(self, kind: str, call: Callable[[], Any], arguments: Any) -> Any:
+    def run(self, kind: str, call: Callable[[], Any], arguments: Any, callbacks: Sequence[Any] = ()) -> Any:
+        """:param callbacks: as for `StateWatch.read`."""
         log, state = self._log, self._state
         stale = StaleGradients(())
         with log.guard:
@@ -154,7 +159,7 @@ class RegionRunner:
             stale = self._before_real_call(kind, inputs)
             users_code, versions = kind != CLIPPING, _versions(inputs)
             generators = results.random_states() if users_code else None
-            before = self.watch.read(users_code=users_code)
+            before = self.watch.read(users_code=users_code, callbacks=callbacks)
             call = self._traced_if_sought(kind, call, before)
             self.repeated_calls, self._running = [], (key, before)
             self._note_kind_of_call(kind)
@@ -181,7 +186,7 @@ class RegionRunner:
                 produced = self._describe(kind, (result, assigned, self.repeated_calls), generators)
                 if kind == CLIPPING:
                     self.require_computed(kind, stale.written())
-                stale.keep_hollow(accumulated=kind == "backward")
+                stale.keep_hollow(accumulated=kind in _WITH_BACKWARD)
                 if note and note[1:] != produced[1:]:
                     log.refuse(f"{kind} gives another result than in the first run")
                 log.notes.append((key, produced))
@@ -222,7 +227,7 @@ class RegionRunner:
         )
         if kind != FORWARD:
             self._state.order.note_change_of_gradients()
-        if kind in ("backward", "autograd.grad"):
+        if kind in (*_WITH_BACKWARD, "autograd.grad"):
             self._state.order.note_backward(inputs)
         return StaleGradients(self._state.parameters if is_proof and kind != FORWARD else ())
 
@@ -237,12 +242,15 @@ class RegionRunner:
 
     def _describe(self, kind: str, outcome: Any, generators: dict[str, Any] | None) -> tuple[Any, ...]:
         log, pickled, gradients = self._log, io.BytesIO(), []
-        pickler = ResultPickler(pickled, self._state)
+        pickler = ResultPickler(pickled, self._state, self._meshes)
+        known_meshes = len(self._meshes)
         try:
             pickler.dump(outcome)
         except Exception as error:  # a class's own `__reduce__` may raise anything
             log.cannot_skip(f"the result of {kind} can't be recorded in the journal: {error}")
-        if kind in ("backward", COMPILED):
+        if len(self._meshes) > known_meshes:
+            log.cannot_skip(f"{kind} returns the first DTensor of a device mesh")
+        if kind in (*_WITH_BACKWARD, COMPILED):
             for at, parameter in enumerate(self._state.parameters):
                 if (gradient := parameter.grad) is not None:
                     gradients.append(at)
@@ -262,7 +270,7 @@ class RegionRunner:
         note = len(self._log.notes) - 1
         made = [results.rebuild(entry, step, (note, at), with_graph=True) for at, entry in enumerate(entries)]
         self._kept.add(made, is_result=True)
-        result, assigned, calls = ResultUnpickler(pickled, state, made).load()
+        result, assigned, calls = ResultUnpickler(pickled, state, self._meshes, made).load()
         for (at, name), value in assigned.items():
             vars(state.modules[at])[name] = value
             if value is ABSENT:

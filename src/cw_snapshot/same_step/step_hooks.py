@@ -1,30 +1,98 @@
-"""Runs an optimizer's post-step hooks as glue, for those that keep an average, as ema-pytorch's does.
+"""Runs an optimizer's hooks as glue, so that they run in a replay, which skips the optimizer's step.
 
-A replay skips the optimizer's step, and with it the hooks. As glue they run in every step. They then follow
-the hooks of all optimizers (`register_optimizer_step_post_hook`), and don't precede them. So only hooks that
-would otherwise ban the job are moved.
+Pre-step hooks, such as one that balances experts, run before the gate. The step's record then has the buffers
+as they leave them. All ranks move them, whatever they do there: a rank at the gate can't join a collective.
+
+Post-step hooks may keep an average, as ema-pytorch's does. As glue they follow the hooks of all optimizers
+(`register_optimizer_step_post_hook`), and don't precede them. So they are moved only if they would otherwise
+ban the job.
 """
 
 from __future__ import annotations
 
+import sys
 from collections import OrderedDict
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, Callable
 
+from .plan import UNWATCHED_STEPS
+from .step_log import StepLog
 
-def can_move(optimizer: Any) -> bool:
+_PRE = "_optimizer_step_pre_hooks"
+_POST = "_optimizer_step_post_hooks"
+
+
+class StepHooks:
+    """Decides which hooks run outside their optimizer's step, and runs them there."""
+
+    def __init__(self, log: StepLog) -> None:
+        self._log = log
+        self._post_as_glue: set[int] = set()
+        self._pre_in_step: set[int] = set()
+        """Both hold the ids of optimizers."""
+
+    def move_post_hooks(self, optimizer: Any) -> bool:
+        """Run an optimizer's post-step hooks as glue from now on. Tell whether that changes anything.
+
+        Only in the first steps: no replay skips those, and this step's record has no stop.
+        """
+        if id(optimizer) in self._post_as_glue or self._log.step > UNWATCHED_STEPS:
+            return False
+        if not _can_move(optimizer, _POST):
+            return False
+        self._post_as_glue.add(id(optimizer))
+        return True
+
+    def run(self, step: Callable[[Any, Any], Any], optimizer: Any, args: Any, kwargs: Any) -> Any:
+        """Call `step(args, kwargs)` between the hooks that run as glue."""
+        moved = [_POST] if id(optimizer) in self._post_as_glue else []
+        if self._moves_pre_hooks(optimizer):
+            moved.append(_PRE)
+            args, kwargs = self._run_pre_hooks(optimizer, args, kwargs)
+        if not moved:
+            return step(args, kwargs)
+        with _hidden(optimizer, moved):
+            result = step(args, kwargs)
+        for hook in getattr(optimizer, _POST).values() if _POST in moved else ():
+            hook(optimizer, (optimizer, *args), kwargs)
+        return result
+
+    def _moves_pre_hooks(self, optimizer: Any) -> bool:
+        with self._log.guard:
+            if _can_move(optimizer, _PRE) and id(optimizer) not in self._pre_in_step:
+                # Those of all optimizers must stay first.
+                return not sys.modules["torch.optim.optimizer"]._global_optimizer_pre_hooks
+        return False
+
+    def _run_pre_hooks(self, optimizer: Any, args: Any, kwargs: Any) -> tuple[Any, Any]:
+        """Return the step's arguments, which a hook may replace."""
+        unusable = self._log.unusable
+        args = (optimizer, *args)
+        for hook in getattr(optimizer, _PRE).values():
+            replaced = hook(optimizer, args, kwargs)
+            if replaced is not None:
+                args, kwargs = replaced
+        if self._log.unusable != unusable:  # they write gradients into the weights, as only the step may
+            self._pre_in_step.add(id(optimizer))
+        return args[1:], kwargs
+
+
+def _can_move(optimizer: Any, name: str) -> bool:
     """Tell whether an optimizer has such hooks, and calls them once: `super().step()` may call them too."""
     steps = (vars(kind).get("step") for kind in type(optimizer).__mro__)
-    calling = sum(getattr(one, "hooked", False) for one in steps)
-    return bool(optimizer._optimizer_step_post_hooks) and calling == 1
+    return bool(getattr(optimizer, name)) and sum(getattr(step, "hooked", False) for step in steps) == 1
 
 
-def step_then_hooks(step: Callable[[], Any], optimizer: Any, args: Any, kwargs: Any) -> Any:
-    hooks = optimizer._optimizer_step_post_hooks
-    optimizer._optimizer_step_post_hooks = OrderedDict()
+@contextmanager
+def _hidden(optimizer: Any, names: list[str]) -> Iterator[None]:
+    """Keep torch from calling these hooks in the body."""
+    originals = {name: getattr(optimizer, name) for name in names}
+    for name in names:
+        setattr(optimizer, name, OrderedDict())
     try:
-        result = step()
+        yield
     finally:
-        optimizer._optimizer_step_post_hooks = hooks
-    for hook in hooks.values():
-        hook(optimizer, (optimizer, *args), kwargs)
-    return result
+        for name, hooks in originals.items():
+            hooks.update(getattr(optimizer, name))  # a closure may have registered more
+            setattr(optimizer, name, hooks)

@@ -59,10 +59,16 @@ def say(text: str) -> None:
 
 
 def is_lost_peer(error: BaseException) -> bool:
-    return isinstance(error, RuntimeError) and bool(_LOST_PEER.search(str(error)))
+    return bool(_about_lost_peer(error))
+
+
+def _about_lost_peer(error: BaseException) -> str:
+    """Return the message that says so, or "". A pipeline's stage wraps the errors of its passes."""
+    messages = (str(link) for link in (error, error.__cause__) if isinstance(link, RuntimeError))
+    return next(filter(_LOST_PEER.search, messages), "")
 
 
 def await_if_peer_lost(error: BaseException) -> None:
     """Wait for a recovery if `error` says that another rank is gone. The caller then raises it as it is."""
     if is_lost_peer(error):
-        await_recovery(f"another rank is gone ({str(error).splitlines()[0][:200]})")
+        await_recovery(f"another rank is gone ({_about_lost_peer(error).splitlines()[0][:200]})")

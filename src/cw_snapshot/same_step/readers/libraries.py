@@ -1,4 +1,4 @@
-"""How safetensors and transformers save and sample. This module imports neither."""
+"""How safetensors and transformers save and sample, and where pipelines step. This imports none of them."""
 
 from __future__ import annotations
 
@@ -46,9 +46,13 @@ def has_callbacks(args: Any, keywords: Any) -> bool:
 class LibraryPatches:
     """Wraps functions of the libraries that the script has imported so far."""
 
-    def __init__(self, as_save: Callable[..., Any], as_generate: Callable[..., Any]) -> None:
+    def __init__(
+        self, as_save: Callable[..., Any], as_generate: Callable[..., Any], as_schedule: Callable[..., Any]
+    ) -> None:
         self._as_save = as_save
         self._as_generate = as_generate
+        self._as_schedule = as_schedule
+        self._schedules = False
         self._saves = False
         self._generates = False
 
@@ -64,3 +68,11 @@ class LibraryPatches:
         if mixin := getattr(module, "GenerationMixin", None):
             self._generates = True
             mixin.generate = self._as_generate(mixin.generate)
+        module = None if self._schedules else sys.modules.get("torch.distributed.pipelining.schedules")
+        if module:
+            self._schedules = True
+            # Many jobs only import the module, so a class that is gone is no reason for a ban.
+            for name in ("PipelineScheduleSingle", "PipelineScheduleMulti"):
+                kind: Any = getattr(module, name, None)
+                if hasattr(kind, "step"):
+                    kind.step = self._as_schedule(kind.step)

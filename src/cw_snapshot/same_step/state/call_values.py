@@ -12,7 +12,7 @@ from typing import Any
 
 import torch
 
-from . import marks
+from . import marks, results
 from .training_state import TrainingState
 from .watch import ABSENT, SCALARS, is_users_object
 
@@ -51,15 +51,28 @@ def _is_dtensor(value: Any) -> bool:
     return marks.local(value) is not value
 
 
-def _from_local(tensor: Any, like: Any, placements: Any, shape: Any, stride: Any) -> Any:
-    return type(like).from_local(tensor, like.device_mesh, placements, shape=shape, stride=stride)
+def _from_local(kind: Any, tensor: Any, mesh: Any, layout: Any, requires_grad: bool) -> Any:
+    placements, shape, stride = layout
+    # Whether the local part requires a gradient says nothing about the DTensor.
+    part = results.with_skipped_graph(tensor.detach()) if requires_grad else tensor.detach()
+    with torch.enable_grad():
+        return kind.from_local(part, mesh, placements, run_check=False, shape=shape, stride=stride)
+
+
+@dataclasses.dataclass
+class _MeshPosition:
+    """Stands for a device mesh, whose process groups can't be pickled."""
+
+    at: int
 
 
 class ResultPickler(pickle.Pickler):
     """Puts tensors into `made`, and only their positions into the pickle, as it does for modules."""
 
-    def __init__(self, file: io.BytesIO, state: TrainingState) -> None:
+    def __init__(self, file: io.BytesIO, state: TrainingState, meshes: list[Any]) -> None:
+        """:param meshes: those of earlier results. A new one is appended."""
         super().__init__(file)
+        self._meshes = meshes
         self._state = state
         self.made: list[Any] = []
 
@@ -68,6 +81,8 @@ class ResultPickler(pickle.Pickler):
             return None
         if value is ABSENT:
             return ("absent", 0)
+        if type(value) is _MeshPosition:
+            return ("mesh", value.at)
         if id(value) in self._state.positions:
             return ("module", self._state.positions[id(value)])
         if isinstance(value, torch.nn.Parameter):
@@ -87,13 +102,11 @@ class ResultPickler(pickle.Pickler):
             return _method, (value.__self__, value.__name__)
         if not torch.is_tensor(value):
             return NotImplemented
-        mesh = value.device_mesh
-        like = next((p for p in self._state.parameters if _is_dtensor(p) and p.device_mesh == mesh), None)
-        if like is None or value.requires_grad:
-            raise TypeError(
-                "the value contains a DTensor that requires a gradient, or whose mesh has no parameters"
-            )
-        return _from_local, (marks.local(value), like, value.placements, value.shape, value.stride())
+        if value.device_mesh not in self._meshes:
+            self._meshes.append(value.device_mesh)
+        mesh = _MeshPosition(self._meshes.index(value.device_mesh))
+        layout = value.placements, value.shape, value.stride()
+        return _from_local, (type(value), marks.local(value), mesh, layout, value.requires_grad)
 
 
 def _method(module: Any, name: str) -> Any:
@@ -101,10 +114,11 @@ def _method(module: Any, name: str) -> Any:
 
 
 class ResultUnpickler(pickle.Unpickler):
-    def __init__(self, pickled: bytes, state: TrainingState, made: list[Any]) -> None:
+    def __init__(self, pickled: bytes, state: TrainingState, meshes: list[Any], made: list[Any]) -> None:
         super().__init__(io.BytesIO(pickled))
         self._places = {
             "absent": [ABSENT],
+            "mesh": meshes,
             "module": state.modules,
             "parameter": state.parameters,
             "tensor": made,

@@ -157,10 +157,11 @@ class KeptTensors:
         self._written_weights = []
         self._to_sample.clear()
 
-    def search(self, own: Sequence[Any]) -> None:
+    def search(self, own: Sequence[Any], scratch: Sequence[Any] = ()) -> None:
         """Find the tensors that nothing has reported.
 
         :param own: the training's state, which is followed in other ways.
+        :param scratch: tensors whose values no later step reads.
         """
         # What a search finds right after a new kind of call is that call's, and not a loader's.
         kept_from = self.step if self.search_due else self.step + _LASTING_STEPS
@@ -178,7 +179,7 @@ class KeptTensors:
         for key in map(id, own):
             self._known.pop(key, None)
             self._active.pop(key, None)
-        others = set(map(id, own))
+        others = set(map(id, chain(own, scratch)))
         added = self.add(
             (one for one in tensors if id(one) not in others and _has_memory(one)), reported=is_first
         )

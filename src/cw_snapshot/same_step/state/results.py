@@ -115,10 +115,12 @@ def rebuild(entry: TensorEntry, step: int, key: Any, *, with_graph: bool) -> Any
         # An expanded tensor has fewer places than values.
         tensor = tensor.contiguous() if 0 in entry.stride else tensor
         marks.overwrite(tensor, entry.data)
-    if with_graph and entry.requires_grad:
-        with torch.enable_grad():
-            return _SkippedForward.apply(torch.zeros((), requires_grad=True), [tensor])
-    return tensor
+    return with_skipped_graph(tensor) if with_graph and entry.requires_grad else tensor
+
+
+def with_skipped_graph(tensor: Any) -> Any:
+    with torch.enable_grad():
+        return _SkippedForward.apply(torch.zeros((), requires_grad=True), [tensor])
 
 
 def _memory_of(value: Any, kind: type) -> bytes:

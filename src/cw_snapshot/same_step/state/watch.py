@@ -250,8 +250,11 @@ class StateWatch:
         self._paths = [(self.found.get(id(one)) or (type(one).__name__,))[0] for one in modules]
         self._last_ids: list[int] = []
 
-    def read(self, *, users_code: bool = True) -> WatchReading:
-        """Without `users_code` only values are read: an array may share memory with the weights."""
+    def read(self, *, users_code: bool = True, callbacks: Sequence[tuple[str, Any]] = ()) -> WatchReading:
+        """Without `users_code` only values are read: an array may share memory with the weights.
+
+        :param callbacks: further code of the user's that the region calls, with names.
+        """
         if not users_code:
             return WatchReading([(self._values, self._values.read())], [])
         found = self.found
@@ -262,7 +265,7 @@ class StateWatch:
             for key, item in list(owner.items())
             if id(item) not in found and _sort(type(item)) and not _is_hidden(key, item)
         ]
-        newer = _Group(find_state(roots, self._modules, found).values())
+        newer = _Group(find_state([*roots, *callbacks], self._modules, found).values())
         groups = [(one, one.read()) for one in (self._group, newer)]
         return WatchReading(groups, list(map(dict.copy, self._attributes)))
 
