@@ -204,6 +204,29 @@ def test_a_healthy_job_ends_as_without_the_hook(trial, habit, reason):
     assert ("same-step recovery is off" in logs) == bool(reason)
 
 
+@pytest.mark.parametrize(
+    "change",
+    [
+        "gone _C._len_torch_dispatch_stack",
+        "changed _C._pop_torch_dispatch_stack",
+        "gone utils.swap_tensors",  # nearly the last to be patched
+        slow("gone _C._get_dispatch_stack_at"),
+        slow("gone _C._push_on_torch_dispatch_stack"),
+        slow("changed _C._push_on_torch_dispatch_stack"),
+        slow("gone _C._DisableTorchDispatch"),
+        slow("changed _C._current_graph_task_id"),
+        slow("gone _C._distributed_c10d._create_work_from_future"),
+        slow("gone autograd._get_sequence_nr"),
+        slow("gone _dynamo.eval_frame.skip_code compile"),
+    ],
+)
+def test_a_job_trains_on_with_a_torch_that_does_not_fit_the_hook(trial, change):
+    kind, path, *_ = change.split()
+    for log in trial(f"never other_torch.py {change}")["logs"]:
+        assert "same-step recovery is off" in log
+        assert kind == "changed" or path.split(".")[-1] in log
+
+
 BLIND = {
     "activation_monitor_hook": r"forward changes __main__\.stats.*hook\.py:20",
     "error_feedback_compression": "DDP has a communication hook with a state",

@@ -350,7 +350,8 @@ class Trial:
 
     def install_and_log(self):
         os.dup2(os.open(self.folder / f"hooked/log.{os.environ['RANK']}", os.O_WRONLY | os.O_CREAT), 2)
-        sys.modules["installed_hook"] = types.SimpleNamespace(hook=patches.install())
+        if self.script.name != "other_torch.py":  # it starts the hook itself
+            sys.modules["installed_hook"] = types.SimpleNamespace(hook=patches.install())
 
     def install_and_note_ban(self):
         log = patches.install().log

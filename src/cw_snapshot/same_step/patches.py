@@ -21,6 +21,7 @@ from .readers.libraries import LibraryPatches, compares_addresses, has_callbacks
 from .regions import CLIPPING, COMPILED, FORWARD, PIPELINE
 from .state import marks, pipelines
 from .state.call_values import flatten
+from .torch_check import check_private_calls
 from .waiting import await_if_peer_lost
 
 _READERS = ("numpy", "tolist", "data_ptr", "untyped_storage", "__dlpack__", "__repr__", "retain_grad")
@@ -136,9 +137,23 @@ class _Patches:
     def as_compile(self, plain: Callable[..., Any]) -> Any:
         @functools.wraps(plain)
         def patched(*args: Any, **kwargs: Any) -> Any:
-            compiled = plain(*args, **kwargs)
             if _is_traced():
-                return compiled
+                return plain(*args, **kwargs)
+            self._hide_from_dynamo()
+            compiled = plain(*args, **kwargs)
+            given = args[0] if args else kwargs.get("model")
+            is_new_function = isinstance(compiled, types.FunctionType) and compiled is not given
+            if isinstance(compiled, types.FunctionType) and hasattr(compiled, "_torchdynamo_orig_callable"):
+                return self.as_region(COMPILED, compiled)
+            if is_new_function and given is not None:  # as glue, under our mode, it would not be compiled
+                self.hook.log.forbid("a function from `torch.compile` lacks `_torchdynamo_orig_callable`")
+            return compiled
+
+        return patched
+
+    def _hide_from_dynamo(self) -> None:
+        """Keep dynamo from compiling the hook. If that fails, the job is banned."""
+        with self.hook.log.guard:
             if self.hook.regions.may_trace:  # the first call
                 # These run inside regions, where dynamo would compile them after a break of the graph.
                 kept = self.hook.kept
@@ -148,11 +163,10 @@ class _Patches:
             # Dynamo limits the variants of each function, so all models would share our wrappers' limit.
             for code in (*self._wrappers, _Patches.in_glue.fget.__code__, _Patches._step.__code__):  # type: ignore[attr-defined]
                 torch._dynamo.eval_frame.skip_code(code)
-            if isinstance(compiled, types.FunctionType) and hasattr(compiled, "_torchdynamo_orig_callable"):
-                return self.as_region(COMPILED, compiled)
-            return compiled
-
-        return patched
+            return
+        call = torch.nn.Module.__call__
+        if getattr(call, "__code__", None) in self._wrappers:  # with `fullgraph`, that limit is an error
+            torch.nn.Module.__call__ = call.__wrapped__
 
     def as_step(self, plain: Callable[..., Any]) -> Any:
         @self._wraps(plain)
@@ -160,7 +174,7 @@ class _Patches:
             if _is_traced():
                 self.hook.log.ban = f"{STEP} is compiled"
                 return plain(optimizer, *args, **kwargs)
-            if self.in_glue and _is_distributed():
+            if self.in_glue and not self.hook.ban and _is_distributed():
                 step = functools.partial(self._step, plain, optimizer)
                 return self.hook.step_hooks.run(step, optimizer, args, kwargs)
             return self._step(plain, optimizer, args, kwargs)
@@ -291,7 +305,7 @@ class _Patches:
         if losses is not None and new_losses:
             losses[:] = new_losses
         with hook.log.guard:
-            pipelines.mark_outputs(schedule, skipped=hook.log.skipping)
+            pipelines.mark_outputs(schedule, hook.log.step, skipped=hook.log.skipping)
         return outputs
 
     def as_data(self, plain: Any) -> property:
@@ -359,24 +373,39 @@ class _Patches:
 
 
 def install() -> RankHook:
-    """Patch torch, and return the rank's hook. Call this once, before the script makes an optimizer."""
-    hook, module, optimizer = RankHook(), torch.nn.Module, torch.optim.Optimizer
-    patches, wrap_step = _Patches(hook), optimizer.profile_hook_step
-    module.__call__ = patches.as_call(module.__call__)
-    optimizer.profile_hook_step = staticmethod(lambda step: patches.as_step(wrap_step(step)))
+    """Patch torch, and return the rank's hook. Call this once, before the script makes an optimizer.
+
+    If this torch lacks something that the hook needs, it raises an exception, and has patched nothing.
+    """
+    check_private_calls()
+    hook = RankHook()
+    patches = _Patches(hook)
+    wrap_step = torch.optim.Optimizer.profile_hook_step
     patches.as_step(wrap_step)  # so that dynamo is told of its code before there is an optimizer
-    torch.compile = patches.as_compile(torch.compile)
-    torch.autograd.backward = patches.as_region("backward", torch.autograd.backward)
-    torch.autograd.grad = patches.as_region("autograd.grad", torch.autograd.grad)
-    for name in ("clip_grad_norm_", "clip_grad_value_"):
-        setattr(torch.nn.utils, name, patches.as_region(CLIPPING, getattr(torch.nn.utils, name)))
-    for name in _READERS:
-        setattr(torch.Tensor, name, patches.as_reader(name))
-    torch.save = patches.as_save("torch.save", torch.save, "obj", "f")
-    torch.serialization.save = torch.save
-    torch.Tensor.data = patches.as_data(torch._C.TensorBase.data)
-    torch.cuda.CUDAGraph.capture_begin = patches.as_capture(torch.cuda.CUDAGraph.capture_begin)
-    torch.utils.swap_tensors = patches.as_swap(torch.utils.swap_tensors)
-    torch.distributed.Work.wait = patches.as_wait(torch.distributed.Work.wait)
+    save = patches.as_save("torch.save", torch.save, "obj", "f")
+    replacements = [
+        (torch.nn.Module, "__call__", patches.as_call(torch.nn.Module.__call__)),
+        (
+            torch.optim.Optimizer,
+            "profile_hook_step",
+            staticmethod(lambda step: patches.as_step(wrap_step(step))),
+        ),
+        (torch, "compile", patches.as_compile(torch.compile)),
+        (torch.autograd, "backward", patches.as_region("backward", torch.autograd.backward)),
+        (torch.autograd, "grad", patches.as_region("autograd.grad", torch.autograd.grad)),
+        *(
+            (torch.nn.utils, name, patches.as_region(CLIPPING, getattr(torch.nn.utils, name)))
+            for name in ("clip_grad_norm_", "clip_grad_value_")
+        ),
+        *((torch.Tensor, name, patches.as_reader(name)) for name in _READERS),
+        (torch, "save", save),
+        (torch.serialization, "save", save),
+        (torch.Tensor, "data", patches.as_data(torch._C.TensorBase.data)),
+        (torch.cuda.CUDAGraph, "capture_begin", patches.as_capture(torch.cuda.CUDAGraph.capture_begin)),
+        (torch.utils, "swap_tensors", patches.as_swap(torch.utils.swap_tensors)),
+        (torch.distributed.Work, "wait", patches.as_wait(torch.distributed.Work.wait)),
+    ]
+    for owner, name, replacement in replacements:
+        setattr(owner, name, replacement)
     os.register_at_fork(after_in_child=patches.after_fork)
     return hook

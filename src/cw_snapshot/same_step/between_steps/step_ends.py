@@ -40,6 +40,7 @@ class _StepEnds(threading.local):
 
     def __init__(self, torch: Any, library: ctypes.CDLL) -> None:
         self._torch = torch
+        torch._C._current_graph_task_id()  # private: if it is gone, fail now and not in a step
         self._step_ended = library.cwsnapStepEnded
         self._trimmed = library.cwsnapTrimmed
         self._trimmed.argtypes = [ctypes.c_uint64] * 3 + [ctypes.c_char_p]

@@ -1,7 +1,7 @@
 """What the schedules of `torch.distributed.pipelining` keep from one call to the next.
 
 A schedule's `step` is one region, with all its passes and transfers. That is right only while a call leaves
-nothing behind that a later call or the script would miss after a replay. This module does not import torch's.
+nothing behind that a later call or the script would miss after a replay.
 """
 
 from __future__ import annotations
@@ -33,13 +33,14 @@ def callbacks_of(schedule: Any) -> list[tuple[str, Any]]:
     ]
 
 
-def mark_outputs(schedule: Any, *, skipped: bool) -> None:
+def mark_outputs(schedule: Any, step: int, *, skipped: bool) -> None:
     """Mark the outputs that the last stage keeps. After a skipped call they are those of an earlier step."""
     for tensor in marks.tensors_in([stage.output_chunks for stage in _stages(schedule)]):
         storage = marks.storage_of(tensor)
         if not (hasattr(storage, "cw_kept") or hasattr(storage, "cw_role")):
             # Not by `marks.mark`: a schedule that only evaluates may hold them beyond the proof.
             storage.cw_level = marks.HOLLOW if skipped else marks.TAINTED
+            storage.cw_step = step
 
 
 class PipelineSchedules:
