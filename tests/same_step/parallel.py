@@ -98,7 +98,7 @@ def make_part(number, count, mesh):
 
 
 def clip(parts, mesh):
-    if not has("pipeline"):
+    if not (has("pipeline") or has("own-clipping")):
         return whole(nn.utils.clip_grad_norm_(parts.parameters(), 0.1))
     squares = whole(nn.utils.get_total_norm([weight.grad for weight in parts.parameters()])) ** 2
     dist.all_reduce(squares, group=mesh.get_group("pipeline"))

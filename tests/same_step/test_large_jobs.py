@@ -12,7 +12,8 @@ from tests.support.same_step.replay import skipped, slow
     ("moment", "habits", "steps"),
     [
         ("backward", "pipeline bias", (5, 15)),
-        slow("backward", "tensor loss-parallel", (5, 15)),
+        # The embedding's gradient is not placed like its weight, which the script's own clipping shows.
+        ("backward", "tensor loss-parallel own-clipping", (5, 15)),
         slow("backward", "four tensor loss-parallel bias-after", (5, 15)),
         slow("forward", "four pipeline bias evaluates", (5, 15)),
         slow("backward", "four pipeline tensor loss-parallel", (5, 15)),

@@ -48,7 +48,7 @@ class RegionRunner:
         self._meshes: list[Any] = []
         """The device meshes of the results so far. The journal names them by position."""
         self.watch = StateWatch()
-        self.hollow_gradients: dict[int, Any] = {}
+        self.hollow_gradients: dict[Any, Any] = {}
         self.repeated_calls: list[tuple[Any, str, Any, Any]] = []
         """Methods of modules that the running region has called, and that a replay calls in its place."""
         self.may_trace = True
@@ -253,7 +253,7 @@ class RegionRunner:
         if kind in (*_WITH_BACKWARD, COMPILED):
             for at, parameter in enumerate(self._state.parameters):
                 if (gradient := parameter.grad) is not None:
-                    gradients.append(at)
+                    gradients.append((at, _own_layout(gradient, parameter)))
                     storage = marks.storage_of(gradient)
                     storage.cw_level, storage.cw_role, storage.cw_step = marks.TAINTED, "gradient", log.step
         whole = sum(one.nbytes for one in pickler.made) <= self._late.whole_bytes
@@ -265,7 +265,7 @@ class RegionRunner:
         advanced = results.changed_random_states(generators) if generators else {}
         return pickled.getvalue(), entries, advanced, gradients
 
-    def _skip(self, pickled: bytes, entries: list[Any], generators: Any, gradients: list[int]) -> Any:
+    def _skip(self, pickled: bytes, entries: list[Any], generators: Any, gradients: list[Any]) -> Any:
         state, step = self._state, self._log.step
         note = len(self._log.notes) - 1
         made = [results.rebuild(entry, step, (note, at), with_graph=True) for at, entry in enumerate(entries)]
@@ -278,14 +278,33 @@ class RegionRunner:
         for module, name, args, kwargs in calls:
             getattr(module, name)(*args, **kwargs)
         results.set_random_states(generators)
-        for at in gradients:
-            if at not in self.hollow_gradients:
-                self.hollow_gradients[at] = marks.make_hollow(
-                    torch.empty_like(state.parameters[at]), "gradient"
-                )
-            state.parameters[at].grad = self.hollow_gradients[at]
-            marks.storage_of(self.hollow_gradients[at]).cw_step = step
+        for at, layout in gradients:
+            if (at, layout) not in self.hollow_gradients:
+                self.hollow_gradients[at, layout] = _hollow_gradient(state.parameters[at], layout)
+            state.parameters[at].grad = self.hollow_gradients[at, layout]
+            marks.storage_of(state.parameters[at].grad).cw_step = step
         return result
+
+
+def _own_layout(gradient: Any, parameter: Any) -> Any:
+    """Return a gradient's placements and local shape; None if it is placed like its parameter.
+
+    Tensor parallelism leaves some gradients replicated or partial. That decides how their norms add up.
+    """
+    if type(gradient) is torch.Tensor or marks.local(gradient) is gradient:
+        return None
+    if gradient.placements == parameter.placements:
+        return None
+    return tuple(gradient.placements), tuple(marks.local(gradient).shape)
+
+
+def _hollow_gradient(parameter: Any, layout: Any) -> Any:
+    if layout is None:
+        return marks.make_hollow(torch.empty_like(parameter), "gradient")
+    placements, local_shape = layout
+    part = marks.make_hollow(marks.local(parameter).new_empty(local_shape), "gradient")
+    whole = {"shape": parameter.shape, "stride": parameter.stride()}
+    return type(parameter).from_local(part, parameter.device_mesh, placements, run_check=False, **whole)
 
 
 def _versions(tensors: list[Any]) -> list[int]:
