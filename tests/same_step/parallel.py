@@ -169,7 +169,7 @@ def train(log):
     parts = nn.ModuleList(make_part(number, count, mesh) for number in numbers)
     optimizer = make_optimizer(parts, mesh)
     passes = Passes(parts, numbers, count, mesh, loss_of)
-    for step in range(1, 25):
+    for step in range(1, 10 if has("short") else 25):
         scores = []
         optimizer.zero_grad()
         losses = [passes.run("step") for _ in range(1 + has("accumulate"))]

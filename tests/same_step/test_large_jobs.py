@@ -1,30 +1,31 @@
-"""Pipelines, sharded logits and balanced experts lose a rank, and go on from the mirror, bit-identically."""
+"""Pipelines, sharded logits and balanced experts lose a rank, and go on from the mirror, bit-identically.
+
+The quick cases are in `test_mirror.py`, where torch is imported already.
+"""
 
 from __future__ import annotations
 
 import pytest
 
 from cw_snapshot.same_step.waiting import is_lost_peer
-from tests.support.same_step.replay import skipped, slow
+from tests.support.same_step.replay import skipped
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("moment", "habits", "steps"),
     [
-        ("backward", "pipeline bias", (5, 15)),
-        # The embedding's gradient is not placed like its weight, which the script's own clipping shows.
-        ("backward", "tensor loss-parallel own-clipping", (5, 15)),
-        slow("backward", "four tensor loss-parallel bias-after", (5, 15)),
-        slow("forward", "four pipeline bias evaluates", (5, 15)),
-        slow("backward", "four pipeline tensor loss-parallel", (5, 15)),
-        slow("backward", "four pipeline ScheduleInterleaved1F1B slow-link", (5, 11)),
-        slow("gate", "pipeline ScheduleGPipe accumulate bias", (5, 15)),
-        slow("glue", "pipeline ScheduleLoopedBFS evaluates", (5, 15)),
-        slow("version", "pipeline ScheduleInterleavedZeroBubble bias", (5, 15)),
-        slow("optimizer", "pipeline ScheduleZBVZeroBubble reads-stage", (5, 15)),
-        slow("forward", "pipeline ScheduleDualPipeV", (5, 15)),
+        ("backward", "four tensor loss-parallel bias-after", (5, 15)),
+        ("forward", "four pipeline bias evaluates", (5, 15)),
+        ("backward", "four pipeline tensor loss-parallel", (5, 15)),
+        ("backward", "four pipeline ScheduleInterleaved1F1B slow-link", (5, 11)),
+        ("gate", "pipeline ScheduleGPipe accumulate bias", (5, 15)),
+        ("glue", "pipeline ScheduleLoopedBFS evaluates", (5, 15)),
+        ("version", "pipeline ScheduleInterleavedZeroBubble bias", (5, 15)),
+        ("optimizer", "pipeline ScheduleZBVZeroBubble reads-stage", (5, 15)),
+        ("forward", "pipeline ScheduleDualPipeV", (5, 15)),
         # Step 9 leaves the schedule in evaluation, and step 10 turns it back.
-        slow("backward", "pipeline evaluates-in-9", (11, 15)),
+        ("backward", "pipeline evaluates-in-9", (11, 15)),
     ],
 )
 def test_the_job_goes_on_at_its_step(trial, moment, habits, steps):

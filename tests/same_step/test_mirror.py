@@ -14,6 +14,9 @@ from tests.support.same_step.replay import skipped, slow
         ("version mirror fsdp", 15, 1),
         # Versions begin at steps 5, 8, 11 and 14, and each needs two more steps to arrive.
         ("backward mirror fsdp slow-link", 11, 4),
+        ("backward parallel.py mirror short pipeline bias", 6, 0),
+        # The embedding's gradient is not placed like its weight, which the script's own clipping shows.
+        ("backward parallel.py mirror short tensor loss-parallel own-clipping", 6, 0),
         slow("optimizer mirror zero", 15, 0),
         slow("gate mirror unsynchronized slow-link lerp large-buffers late-logits", 11, 4),
         slow("backward mirror", 15, 0),

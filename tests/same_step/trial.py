@@ -86,6 +86,9 @@ class Trial:
         self.victim, self.settle = 1, SETTLE_SECONDS
         self.mirrored = bool({"mirror", "MIRROR=1"} & set(habits))
         self.lag = 2 if "slow-link" in habits else 0
+        if "short" in habits:
+            self.steps = 9
+            self.step = 7
         if moment not in (*MOMENTS, "never"):
             dice = random.Random(int(moment))  # noqa: S311
             self.victim, self.step = dice.randrange(self.world), dice.randint(8, 20)
