@@ -40,6 +40,8 @@ class Readiness:
     steps_since_take: int | None = None
     """None also before the first take."""
     mirror: MirrorState | None = None
+    tolerant: bool | None = None
+    """Whether its proof has a tolerance. None unless it is ready and its hooks could have one."""
 
 
 def hook_states(
@@ -96,7 +98,9 @@ def _readiness(job: ClusterJob, cluster: Cluster, mirror: MirrorState | None) ->
     taken_at = max(state["taken_at"] for state in states)
     computed = max(max(state["last_stop"], state["journal_from"] - 1) for state in states)
     skippable = max(0, step - max(computed, taken_at, UNWATCHED_STEPS))
-    return Readiness(READY, skippable, max(0, step - taken_at) if taken_at else None)
+    of_trees = [state.get("tolerant") for state in states]
+    tolerant = None if None in of_trees else any(of_trees)
+    return Readiness(READY, skippable, max(0, step - taken_at) if taken_at else None, tolerant=tolerant)
 
 
 def _unobstructed_states(

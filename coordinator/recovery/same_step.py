@@ -44,6 +44,10 @@ _STALL = timedelta(minutes=15)
 _POLL_SECONDS, _QUESTIONS_PER_SECOND = 0.2, 200
 _WHOLE_PLANS = 3
 """How many nodes keep the whole plan, for a later `recover`. The others get an excerpt with their ranks."""
+_TOLERANT = (
+    "the job was seen not to be deterministic: its installed state is exact, but recomputed values were "
+    "compared within a tolerance"
+)
 TRAFFIC_FIELDS = ("network_bytes", "disk_bytes", "lost_state_bytes", "short_of_memory")
 """The fields of a `SameStepReport` that 56b7c01c lacks."""
 
@@ -379,6 +383,10 @@ class SameStepRecovery:
             report.skipped_steps = plan["target"] - first + 1
             if plan["start"] > self._taken_at:
                 report.reason = f"step {plan['start']} can't be skipped: {plan['why_start']}"
+            if any(state.get("tolerant") for state in states):
+                # No field of its own: an older `recover` would refuse a standby's report.
+                doubt = max(state.get("doubt", "") for state in states)
+                report.reason = "; ".join(filter(None, [report.reason, _TOLERANT, doubt]))
         # A rank also ends its replay as `computed` when its hook turns off, at any step.
         elif self._reached < plan["target"] and (why := max(one["obstacle"] for one in states)):
             report.reason = f"the restored job has skipped no step: {why}"

@@ -14,6 +14,7 @@ import pytest
 from tests.support.engine import COMMAND, eventually
 from tests.support.lab.cluster import TRAINING, Cluster
 from tests.support.lab.healing import Runner
+from tests.support.lab.mirror import await_listing
 
 pytestmark = [pytest.mark.lab, pytest.mark.root]
 
@@ -94,6 +95,22 @@ def test_resume_or_run_is_saved_resumed_and_waits_through_a_replay(engine, make_
     assert (replay["steps_lost"], replay["skipped_steps"] > 0) == (0, True), replay
     assert cluster.finish() == undisturbed_training
     assert second.wait(120) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+def test_a_job_that_is_not_deterministic_loses_no_step_in_two_deaths(engine, make_lab):
+    noisy = "loss.register_hook(lambda gradient: gradient * (1 + int.from_bytes(os.urandom(2)) / 1e9)); "
+    noisy += "loss.backward(); nn.utils.clip_grad_norm_(model.parameters(), 1)"
+    script = engine.folder / "noisy.py"
+    script.write_text(TRAINING[0].read_text().replace("loss.backward()", noisy))
+    cluster = protected(engine, make_lab(nodes=4, nics=1), (script, *TRAINING[1:]), ("--mirror", "64M"))
+    assert await_listing(engine, "ready")["tolerant_proof"] is False
+    for node in ("n2", "n1"):
+        cluster.lab.kill(node)
+        replay = recover(cluster)["same_step"]
+        assert (replay["steps_lost"], "within a tolerance" in replay["reason"]) == (0, True), replay
+        assert await_listing(engine, "ready")["tolerant_proof"] is True
 
 
 @pytest.mark.slow  # the demo and tests/containers/test_same_step.py each have one death

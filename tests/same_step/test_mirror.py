@@ -20,7 +20,8 @@ from tests.support.same_step.replay import skipped, slow
         slow("optimizer mirror zero", 15, 0),
         slow("gate mirror unsynchronized slow-link lerp large-buffers late-logits", 11, 4),
         slow("backward mirror", 15, 0),
-        slow("backward mirror slow-link", 15, 0),
+        slow("backward mirror slow-link", 11, 4),
+        slow("backward mirror slow-link lost-versions", 15, 0),
     ],
 )
 def test_the_job_goes_on_from_the_newest_whole_version(trial, case, target, again):

@@ -15,6 +15,7 @@ from cw_snapshot.same_step.plan import (
     nodes_of,
     tensor_without_replica,
 )
+from cw_snapshot.same_step.slot import VersionStamp
 
 
 def report(rank, mirrored, world, *, step=20, at_gate=False, stops=(), unusable="", shards=lambda rank: [0]):
@@ -92,3 +93,12 @@ def test_the_plan_made_beforehand_agrees_with_the_plans_after_each_death(seed):
             survives = False
     ranks = [LiveRank(rank, f"n{rank}", (rank - 1) % world, str(shards[rank])) for rank in range(world)]
     assert (tensor_without_replica(ranks, {str(one): one for one in shards}) is None) == survives
+
+
+@pytest.mark.parametrize(("ranks_with_version", "target", "donors"), [((0, 1), 17, []), ((0,), 20, [0])])
+def test_a_replica_is_used_only_if_the_mirror_lacks_a_version(ranks_with_version, target, donors):
+    survivor = report(0, 1, 2)
+    for journal in ("own", "mirrored"):
+        survivor[journal]["tokens"] = [(17, 99)]
+    plan = make_plan([survivor], [VersionStamp(rank, 17, 99) for rank in ranks_with_version])
+    assert (plan["target"], plan["donors"]) == (target, donors)

@@ -63,14 +63,14 @@ def test_a_full_journal_drops_its_oldest_steps_and_they_are_computed(trial):
     outcome = trial("forward small-journal")
     first, last = skipped(outcome)
     assert 8 < first < last == 15
-    assert first == max(outcome["journal_starts"])
+    assert first == max(outcome["journal_starts"]) + 1  # one step is computed and compared
     assert 35_000 < outcome["journal_bytes"] < 55_000  # its limit is 50,000, and pickle adds a little
 
 
 def test_a_take_drops_the_steps_before_the_previous_take(trial):
     outcome = trial("forward takes")  # after the steps 6, 9 and 13
     assert outcome["journal_starts"] == [9, 9]
-    assert skipped(outcome) == (9, 15)
+    assert skipped(outcome) == (10, 15)
 
 
 def line_of(script, code):

@@ -81,7 +81,9 @@ def check_replay(
         for rank, file in undisturbed.items() if report.skipped_steps else ():
             expected, found = _read(file), _read(replayed.get(rank))
             if why := first_difference(expected, found):
-                return DrilledReplay(reason=f"on rank {rank}, {why}")
+                return DrilledReplay(
+                    reason="; ".join(filter(None, [f"on rank {rank}, {why}", report.reason]))
+                )
             report.compared_tensors += len(expected["state"]) + len(expected["kept"])
         return report
 

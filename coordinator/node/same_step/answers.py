@@ -89,7 +89,17 @@ def status(_node: str, settings: Settings, question: asked.HookQuestion) -> aske
         answer["journal_from"] = max(one.journal_from for one in ranks)
         if "fingerprints" in question and not obstacle:
             _add_fingerprints(answer, ranks, question["fingerprints"])
+    _add_tolerance(answer, ranks, lines)
     return answer
+
+
+def _add_tolerance(answer: asked.HookAnswer, ranks: list[HookedRank], lines: list[dict[str, Any]]) -> None:
+    # An older agent that loads this file after an upgrade has its own `HookedRank`.
+    of_ranks = [getattr(rank, "tolerant", None) for rank in ranks]
+    if any(line.get("tolerant") for line in lines):  # these outlive the job
+        answer["tolerant"] = True
+    elif of_ranks and None not in of_ranks:
+        answer["tolerant"] = any(of_ranks)
 
 
 def _add_fingerprints(

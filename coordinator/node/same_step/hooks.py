@@ -38,6 +38,8 @@ class HookedRank:
     """The rank whose journal it has a copy of. None for the hook of an older release, which knows fewer
     requests.
     """
+    tolerant: bool | None = None
+    """Whether its proof has a tolerance. None if the job has a hook that knows only the exact proof."""
 
 
 def ask_hook(
@@ -64,6 +66,7 @@ def _hooked_rank(pid: int, status: dict[str, Any]) -> HookedRank:
         why_last_stop=str(status.get("why_last_stop", ""))[:500],
         journal_from=int(status.get("journal_from", 0)),
         mirrors=int(status["mirrors"]) if "mirrors" in status else None,
+        tolerant=None if status.get("tolerant") is None else bool(status["tolerant"]),
     )
 
 

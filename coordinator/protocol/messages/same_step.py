@@ -64,6 +64,8 @@ class HookAnswer(TypedDict):
     refusal: str
     doubt: NotRequired[str]
     """Why some deaths would be rollbacks, although there is no obstacle."""
+    tolerant: NotRequired[bool]
+    """Whether the job was seen not to be deterministic, so that its proof has a tolerance."""
     why_last_stop: NotRequired[str]
     journal_from: NotRequired[int]
     """The oldest step of which all its ranks have a record."""

@@ -11,6 +11,7 @@ import click
 
 from cw_snapshot.cli.base.command import CommandContext, arguments, command, note, settings_options
 from cw_snapshot.cli.base.progress import TerminalProgress
+from cw_snapshot.cli.base.tables import printable
 from cw_snapshot.coordinator.config.settings import parse_duration
 from cw_snapshot.errors import ExitCode, UsageError
 
@@ -108,6 +109,8 @@ def drill_command(
                 click.echo(f"  {compared} tensors equal those of an undisturbed copy")
             else:
                 click.echo("  the job was not compared with an undisturbed copy")
+            if replay["reason"]:
+                click.echo(printable(f"  {replay['reason']}"))
         for line in done.changed_files:
             click.echo(f"  file used with its present content, not as of the snapshot: {line}")
         for place in done.read_only:

@@ -186,6 +186,7 @@ def _same_step_fields(state: Readiness | None) -> dict[str, Any]:
         "same_step": state.verdict if state else None,
         "skippable_steps": state.skippable_steps if state else None,
         "steps_since_take": state.steps_since_take if state else None,
+        "tolerant_proof": state.tolerant if state else None,
         "mirror": asdict(state.mirror) if state and state.mirror else None,
     }
 
@@ -201,6 +202,13 @@ def _note_same_step(job: str, state: Readiness) -> None:
         note("  this holds once the job has a snapshot from after its first step")
     elif state.verdict == "ready":
         note("  this is not certain: the job's hook or agents are of an older release, which checks less")
+    if state.tolerant:
+        note("  the job was seen not to be deterministic: recomputed values are compared within a tolerance")
+    elif state.tolerant is None and state.skippable_steps is not None:
+        note(
+            "  unless its kernels are deterministic, a death may be a rollback: its hook or agents are of an "
+            "older release. Upgrade the nodes, and start the job anew"
+        )
 
 
 def _note_job(job: JobRecord | ClusterJob, found: list[Finding]) -> None:

@@ -307,8 +307,8 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
             result = call()
             with log.guard:
                 produced = self._describe(result, written)
-                if note and note[0] != produced[0]:
-                    log.refuse(f"{name} gives another value than in the first run")
+                if note:
+                    log.require_same(name, note[0], produced[0])
                 log.notes.append((name, produced))
         for tensor in marks.tensors_in([result, written]):
             storage = marks.storage_of(tensor)

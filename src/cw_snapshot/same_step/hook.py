@@ -290,8 +290,9 @@ class RankHook:
                     self.kept.search(state.own_tensors(), self.schedules.scratch_tensors())
                 if (unexplained := self.kept.unexplained()) and not log.stop:
                     stops.insert(0, (log.step, unexplained))
-                prints = state.fingerprints(log.step, of_all=log.step <= UNWATCHED_STEPS)
-                notes = pickle.dumps(log.notes)
+                spread = self.gate is not None and not self.gate.has_older_hooks
+                prints = state.fingerprints(log.step, of_all=log.step <= UNWATCHED_STEPS, spread=spread)
+                notes = pickle.dumps(log.notes) + log.determinism.nonce
                 return StepRecord(stops, prints, notes, state.buffer_values(), self.late.values_for_record())
         return StepRecord([(log.step, log.ban)], [], b"", [])
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Hashable, Mapping, Sequence
+from contextlib import suppress
 from itertools import islice
 from typing import NamedTuple, TypedDict
 
@@ -78,7 +79,10 @@ class ReplayPlan(_PlanWithMirror):
 
 
 def make_plan(reports: Sequence[RescueReport], versions: Collection[VersionStamp] = ()) -> ReplayPlan:
-    """Plan the replay from at least one report. Living donors are preferred, since they have the newest step.
+    """Plan the replay from at least one report.
+
+    The mirror's versions are preferred, even if donors have a newer step: a version is the rank's own state,
+    while fingerprints show a replica only by samples.
 
     :param versions: the stamps of the mirror's slots on all living nodes.
     :raises RollbackNeededError: a journal or a replica is lacking, or the last step can't be skipped.
@@ -91,12 +95,14 @@ def make_plan(reports: Sequence[RescueReport], versions: Collection[VersionStamp
         raise RollbackNeededError(
             f"the journal of rank {missing} was lost, and so was its copy on another node"
         )
-    try:
+    if not any(journal.get("tokens") for journal in journals.values()):
         return _plan_with_donors(survivors, journals, world)
+    try:
+        return _plan_with_versions([journals[rank] for rank in range(world)], set(versions))
     except RollbackNeededError:
-        if not any(journal.get("tokens") for journal in journals.values()):
-            raise
-    return _plan_with_versions([journals[rank] for rank in range(world)], set(versions))
+        with suppress(RollbackNeededError):  # a job with a mirror seldom has replicas, so that is no news
+            return _plan_with_donors(survivors, journals, world)
+        raise
 
 
 def _start(stops: Sequence[tuple[int, str]], target: int) -> tuple[int, str]:

@@ -12,6 +12,7 @@ from typing import Any, Callable, NamedTuple
 import torch
 
 from .plan import UNWATCHED_STEPS
+from .proof import values_entry
 from .reads_after_step import ReadsAfterStep
 from .state import devices, marks, results
 from .state.call_values import ResultPickler, ResultUnpickler, flatten, plain_value
@@ -187,8 +188,8 @@ class RegionRunner:
                 if kind == CLIPPING:
                     self.require_computed(kind, stale.written())
                 stale.keep_hollow(accumulated=kind in _WITH_BACKWARD)
-                if note and note[1:] != produced[1:]:
-                    log.refuse(f"{kind} gives another result than in the first run")
+                if note:
+                    log.require_same(kind, note[1:], produced[1:])
                 log.notes.append((key, produced))
         return result
 
@@ -225,6 +226,8 @@ class RegionRunner:
         self._unchecked_weights = (
             None if kind in (CLIPPING, SHARDED_UPDATE) else self._state.weight_versions()
         )
+        if kind not in (FORWARD, CLIPPING, SHARDED_UPDATE):
+            self._log.determinism.begin_backward()
         if kind != FORWARD:
             self._state.order.note_change_of_gradients()
         if kind in (*_WITH_BACKWARD, "autograd.grad"):
@@ -237,6 +240,8 @@ class RegionRunner:
         if not marks.is_plain(marks.local(leaf)):
             self._log.cannot_skip(f"{kind} gets a {type(leaf).__name__} with layout {leaf.layout}")
         elif marks.level_of(leaf) == marks.CLEAN:
+            if leaf.requires_grad and leaf.numel() == 1:  # a loss is recomputed, and may need the tolerance
+                return values_entry(leaf, devices.values_of(marks.local(leaf)))
             return devices.checksum_of(leaf)
         return None
 

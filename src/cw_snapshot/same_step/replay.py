@@ -1,4 +1,7 @@
-"""A restored rank's way through a plan: it skips steps, installs the rescued state, and proves the result."""
+"""A restored rank's way through a plan: it skips steps, installs the rescued state, and proves the result.
+
+A hook loads this file and `rescue.py` at their first use. After an upgrade, that may be a hook of a357bd17.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +11,21 @@ import pickle
 from collections.abc import Mapping, Sequence
 from typing import IO, TYPE_CHECKING, Callable
 
-from .rescue import read_offsets
+from .rescue import read_journal, read_offsets
 from .slot import VersionStamp, read_stamp
 from .state import marks
 
 if TYPE_CHECKING:
     from .hook import RankHook
+    from .journal import StepRecord
+    from .proof import Determinism
 
 _PROOF_STEPS = 2
+
+
+def _determinism(hook: RankHook) -> Determinism | None:
+    """Return None if some rank's hook knows only the exact proof."""
+    return None if getattr(hook.gate, "has_older_hooks", True) else hook.log.determinism
 
 
 class RankReplay:
@@ -44,28 +54,50 @@ class RankReplay:
         self.number, (self._start, self._target), self._sources = number, steps, sources
         self._journal, self._tensors, self._progress = journal, tensors, progress
         self._first_skipped = 0
+        self._is_tolerant = False
+        self._records: dict[int, StepRecord] = {}
         self._files_are_there: Callable[[int], bool] | None = None
         self.enter("waiting")
 
     def enter(self, phase: str, why: str = "") -> None:
         self.phase = phase
-        line = {"phase": phase, "why": why, "first_skipped": self._first_skipped}
+        line = {
+            "phase": phase,
+            "why": why,
+            "first_skipped": self._first_skipped,
+            "tolerant": self._is_tolerant,
+        }
         self._progress.write(json.dumps(line).encode() + b"\n")
         self._progress.flush()
 
     def may_begin(self, hook: RankHook) -> bool:
-        """Return whether to vote for the plan now: not before the last save whose file is lacking."""
+        """Return whether to vote for the plan now: not before the last save whose file is lacking, nor
+        before the rank can tell whether it is deterministic.
+        """
         step = hook.log.step
         if self.phase != "waiting" or not self._start <= step < self._target:
             return True
         if self._files_are_there is None:
             try:
-                self._journal.seek(0)
-                records = pickle.load(self._journal)  # noqa: S301 - written by a rank of this job
-                self._files_are_there = hook.glue.files.check_for(records, self._target)
+                self._files_are_there = hook.glue.files.check_for(self._first_run(), self._target)
             except Exception:  # `_skip` refuses a damaged journal
                 return True
-        return self._files_are_there(step)
+        return self._files_are_there(step) and not self._must_repeat_a_step(hook)
+
+    def _first_run(self) -> dict[int, StepRecord]:
+        self._records = self._records or read_journal(self._journal)
+        return self._records
+
+    def _must_repeat_a_step(self, hook: RankHook) -> bool:
+        step = hook.log.step
+        determinism = _determinism(hook)
+        if determinism is None or determinism.is_refuted:
+            return False
+        if determinism.has_repeated(self._records.get(step)):
+            return False
+        # The only step that could be skipped is computed only if the proof has something to compare.
+        proof = self._records.get(self._target + 1)
+        return step + 1 < self._target or bool(proof and pickle.loads(proof.notes))  # noqa: S301
 
     def advance(self, hook: RankHook) -> None:
         """Go on at the end of a step. Outside of skipped steps, all ranks must have this plan."""
@@ -100,13 +132,16 @@ class RankReplay:
         log = hook.log
         log.on_refusal = lambda why: self.enter("refused", why)
         try:
-            self._journal.seek(0)
-            records = pickle.load(self._journal)  # noqa: S301 - written by a rank of this job
+            records = self._first_run()
             # The mirror's version may be older than the journal. A job that is not deterministic can
             # repeat one step from equal weights, but not more.
             log.first_run = {step: record for step, record in records.items() if step <= self._target + 1}
         except Exception as error:  # a damaged pickle raises almost anything
             log.refuse(f"the journal is damaged: {error}")
+        determinism = _determinism(hook)
+        if determinism and hook.gate:
+            with log.guard:
+                determinism.observe(log.first_run, hook.gate.own.records)
         log.skipping, self._first_skipped = True, log.step + 1
         self.enter("skipping")
 
@@ -124,15 +159,28 @@ class RankReplay:
         except Exception as error:
             log.refuse(f"the rescued tensors can't be installed: {error}")
         hook.regions.hollow_gradients.clear()
-        assert hook.gate is not None
-        # So a second death before the next snapshot skips these steps again.
-        hook.gate.mirror({step: log.first_run[step] for step in range(self._first_skipped, log.step + 1)})
-        if hook.gate.off:
-            log.refuse(hook.gate.off)
+        self._adopt_records(hook)
         hook.kept.renew_samples()
         hook.report_comparison()
         log.skipping = False
         self.enter("proving")
+
+    def _adopt_records(self, hook: RankHook) -> None:
+        """Mirror the skipped steps' records, so that a second death before the next snapshot skips them too.
+
+        The same exchange tells whether any rank is not deterministic: its rounding reaches the others.
+        """
+        log = hook.log
+        assert hook.gate is not None
+        determinism = _determinism(hook)
+        records = {step: log.first_run[step] for step in range(self._first_skipped, log.step + 1)}
+        is_exact = not (determinism and determinism.is_refuted)
+        all_are_exact = hook.gate.mirror(records, number=int(is_exact))
+        if hook.gate.off:
+            log.refuse(hook.gate.off)
+        if determinism and not all_are_exact:
+            determinism.is_refuted = True
+            self._is_tolerant = True
 
     def _is_version(self, hook: RankHook) -> bool:
         """Return whether the tensors are this rank's version of the target, from the run that the journal is

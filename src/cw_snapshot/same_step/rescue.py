@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import os
 import pickle
+import struct
+import zlib
 from typing import IO, TYPE_CHECKING
 
 from .journal import StepRecord
@@ -15,6 +17,9 @@ from .state.training_state import offsets_trailer
 if TYPE_CHECKING:
     from .hook import RankHook
 
+_CHECKSUM_MAGIC = b"cw-crc32"
+_CHECKSUM = struct.Struct("<8sI")
+"""Follows a journal's pickle, since a replay installs buffers from it. a357bd17 writes and reads none."""
 _UPDATE_SECONDS = 30
 _MIRRORED_UPDATE_SECONDS = 1
 """A sharded optimizer's step may wait for the dead rank, and the mirror's versions need no living donor."""
@@ -68,8 +73,8 @@ class RankRescue:
         if distrust and hook.mirror:  # its versions are no better than its living state
             report["own"]["stops"].append((report["step"] + 1, distrust))
         interrupted = StepRecord([], [], pickle.dumps(hook.regions.notes_so_far()), [])
-        pickle.dump({log.step: interrupted, **gate.own.records}, own)
-        pickle.dump(gate.mirrored.records.copy(), mirrored)
+        _write_journal({log.step: interrupted, **gate.own.records}, own)
+        _write_journal(gate.mirrored.records.copy(), mirrored)
         return report
 
     def write_tensors(self, step: int, file: IO[bytes]) -> None:
@@ -108,6 +113,22 @@ class RankRescue:
         if hook.glue.exported.lends_weights():
             return "the script has a NumPy array that shares its memory with the weights"
         return hook.log.unusable
+
+
+def _write_journal(records: dict[int, StepRecord], file: IO[bytes]) -> None:
+    data = pickle.dumps(records)
+    file.write(data)
+    file.write(_CHECKSUM.pack(_CHECKSUM_MAGIC, zlib.crc32(data)))
+
+
+def read_journal(file: IO[bytes]) -> dict[int, StepRecord]:
+    """Return the records in a file of `write_journals`. A damaged one may raise almost anything."""
+    file.seek(0)
+    data = memoryview(file.read())
+    magic, checksum = _CHECKSUM.unpack(data[-_CHECKSUM.size :])
+    if magic == _CHECKSUM_MAGIC and checksum != zlib.crc32(data[: -_CHECKSUM.size]):
+        raise ValueError("its checksum is wrong")
+    return dict(pickle.loads(data))  # noqa: S301 - written by a rank of this job
 
 
 def read_offsets(file: IO[bytes]) -> list[int]:

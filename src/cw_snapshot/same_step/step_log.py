@@ -37,6 +37,7 @@ import traceback
 from typing import Any, Callable, NoReturn
 
 from .journal import StepRecord
+from .proof import Determinism, is_close, tolerance_for
 from .state.changing_line import users_line
 from .waiting import await_recovery, say
 
@@ -86,12 +87,25 @@ class StepLog:
         self.skipping = False
         self.first_run: dict[int, StepRecord] = {}
         self.on_refusal: Callable[[str], None] | None = None
+        self.determinism = Determinism()
         self._expected: list[tuple[Any, Any]] = []
+        self._tolerance = 0.0
 
     def next_step(self) -> None:
         self.step, self.notes, self.stop, self.unusable = self.step + 1, [], "", ""
         record = self.first_run.get(self.step)
         self._expected = pickle.loads(record.notes) if record else []  # noqa: S301 - from this job
+        is_tolerant = self.determinism.is_refuted and not self.skipping
+        self._tolerance = tolerance_for(self._expected) if is_tolerant else 0.0
+
+    def _matches(self, first: Any, again: Any) -> bool:
+        return is_close(first, again, self._tolerance) if self._tolerance else bool(first == again)
+
+    def require_same(self, name: str, first: Any, again: Any) -> None:
+        """Refuse the replay unless a call's recomputed results are those of the first run."""
+        if not self._matches(first, again):
+            beyond = f", beyond the tolerance of {self._tolerance:.1%}" if self._tolerance else ""
+            self.refuse(f"{name} gives another result than in the first run{beyond}")
 
     def refuse(self, why: str) -> NoReturn:
         """Stop the rank for good. An exception could be caught, and the script go on with wrong values."""
@@ -124,7 +138,7 @@ class StepLog:
                 self.refuse(f"{name} was not called in the first run")
             return None
         old_key, result = self._expected[len(self.notes)]
-        if old_key != key:
+        if not self._matches(old_key, key):
             self.refuse(
                 f"{name} has other inputs than in the first run, "
                 "or the first run made another call at this point"

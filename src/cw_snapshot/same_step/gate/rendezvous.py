@@ -24,6 +24,8 @@ from ..plan import failure_domains, neighbours_of_all, nodes_of
 from .links import GateOffError, PeerLinks
 
 ZONE_VARIABLE = "CWSNAP_ZONE"
+_REVISION = 1
+"""Of what all ranks' hooks must do alike. A job that starts during an upgrade has hooks of two releases."""
 _TOKEN_BYTES = 16
 _HELLO = struct.Struct(f"<{_TOKEN_BYTES}sI")
 """A rank's first message: the token of the rank that it has dialled, and its own rank."""
@@ -39,6 +41,8 @@ class Peers(NamedTuple):
     """The rank that mirrors this one."""
     previous: int
     """The rank that this one mirrors."""
+    revision: int
+    """The lowest of all ranks. The hook of a357bd17 has 0."""
 
 
 def distances(world: int) -> list[int]:
@@ -76,7 +80,7 @@ class Rendezvous:
         with listener:
             address = [host, listener.getsockname()[1], token.hex()]
             own = {"place": _place(), "zone": os.environ.get(ZONE_VARIABLE, ""), "address": address}
-            self._store.set(f"{self._prefix}rank/{rank}", json.dumps(own))
+            self._store.set(f"{self._prefix}rank/{rank}", json.dumps({**own, "revision": _REVISION}))
             if rank == 0:
                 self._assign_peers()
             told = self._read(f"peers/{rank}", "rank 0 has not called the optimizer")
@@ -90,7 +94,7 @@ class Rendezvous:
                 link.sendall(_HELLO.pack(bytes.fromhex(peer_token), rank))
             expected = {told["previous"], *((rank - distance) % world for distance in distances(world))}
             incoming = self._accept(listener, token, expected, on_failure)
-        return Peers(PeerLinks(outgoing, incoming), told["next"], told["previous"])
+        return Peers(PeerLinks(outgoing, incoming), told["next"], told["previous"], told.get("revision", 0))
 
     def _assign_peers(self) -> None:
         world = self._world
@@ -99,10 +103,11 @@ class Rendezvous:
         ]
         nodes = nodes_of([one["place"] for one in ranks])
         domains = failure_domains(nodes, [one.get("zone", "") for one in ranks])
+        revision = min(peer.get("revision", 0) for peer in ranks)
         for rank, (following, previous) in enumerate(neighbours_of_all(domains)):
             dialled = {following, *((rank + distance) % world for distance in distances(world))}
             dial = [[other, ranks[other]["address"]] for other in sorted(dialled)]
-            told = {"next": following, "previous": previous, "dial": dial}
+            told = {"next": following, "previous": previous, "dial": dial, "revision": revision}
             self._store.set(f"{self._prefix}peers/{rank}", json.dumps(told))
 
     def _read(self, key: str, why_missing: str) -> Any:

@@ -56,6 +56,11 @@ class StepGate:
         except Exception as error:
             self.off = str(error) or repr(error)
 
+    @property
+    def has_older_hooks(self) -> bool:
+        """Whether some rank may take its fingerprints' slices in order, and know only the exact proof."""
+        return not (self._peers and self._peers.revision)
+
     def pass_through(self, step: int, record: StepRecord, number: int, optimizer: int = 0) -> int:
         """Mirror the record and wait for all ranks. Return `number` if all have passed the same, or 0.
 
@@ -80,7 +85,7 @@ class StepGate:
         self.mirror_vote = NOT_READY
         if self.off or self._peers is None:
             return 0
-        links, following, previous = self._peers
+        links, following, previous, _ = self._peers
         try:
             links.send(following, pickle.dumps(records))
             for step, record in pickle.loads(links.receive(previous, patience)).items():  # noqa: S301

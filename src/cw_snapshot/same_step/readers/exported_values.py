@@ -16,6 +16,7 @@ from typing import Any, Callable, NamedTuple
 
 import torch
 
+from ..proof import values_entry
 from ..reads_after_step import ReadsAfterStep
 from ..state import devices, marks, results
 from ..step_log import StepLog
@@ -71,8 +72,9 @@ class ExportedValues:
             log.cannot_skip(f"{reader} reads an expanded tensor of weights, gradients or activations")
         else:
             values = list(map(devices.values_of, tensors))
-            if compare and note is not None and note != values:
-                log.refuse(f"{reader} gives another value than in the first run")
+            if compare and note is not None:
+                for tensor, first, again in zip(tensors, note, values):
+                    log.require_same(reader, values_entry(tensor, first), values_entry(tensor, again))
         log.notes.append((reader, values))
         return values is not None
 

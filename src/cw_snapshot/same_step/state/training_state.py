@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import json
+import math
 import operator
 import pickle
 import threading
@@ -21,11 +23,14 @@ from .swapped_weights import SwappedWeights
 from .weight_copies import WeightCopies
 
 _LEAST_SLICE, _SLICES = 256, 4096
-"""A fingerprint covers a slice of each tensor, and the next one the next slice. The least is in elements."""
+"""A fingerprint covers a slice of each tensor, and the next one another slice. The least is in elements."""
+_GOLDEN_SECTION = (math.sqrt(5) - 1) / 2
 _VERSION = operator.attrgetter("_version")
 _TURNS = 8
 """Weights and optimizer states take turns: equal gradients, which each step compares, keep them equal."""
 _SMALL_BUFFER_BYTES = 1 << 16
+_HEADER_MAGIC = b"cw-head1"
+"""Follows a donor's entry, with its header's checksum. The hook of a357bd17 writes and reads none."""
 _GRADIENT = "gradient"
 _COUNTERS = "counters"
 """The names of the parts that an entry has only after some steps."""
@@ -340,8 +345,11 @@ class TrainingState:
         self._copies.renew()
         self.written = devices.mark_streams(self.parameters)
 
-    def fingerprints(self, step: int, *, of_all: bool) -> list[int]:
-        """Return a checksum for each parameter, of a slice of its gradient and at times of its state."""
+    def fingerprints(self, step: int, *, of_all: bool, spread: bool) -> list[int]:
+        """Return a checksum for each parameter, of a slice of its gradient and at times of its state.
+
+        :param spread: whether the slices of successive steps lie far apart. All ranks must choose alike.
+        """
         parameters = self.parameters + self._average_tensors()
         sampled = [(at, gradient) for at, one in enumerate(parameters) if (gradient := one.grad) is not None]
         for at in range(len(parameters)) if of_all else range(-step % _TURNS, len(parameters), _TURNS):
@@ -349,7 +357,7 @@ class TrainingState:
             sampled += [(at, one) for one in entry if isinstance(one, torch.Tensor)]
         found = [0] * len(parameters)
         # The second term moves on where the number of slices is a multiple of the turns.
-        slices = _slices([marks.local(one) for _, one in sampled], step + step // _TURNS)
+        slices = _slices([marks.local(one) for _, one in sampled], step + step // _TURNS, spread=spread)
         for (at, _), data in zip(sampled, slices):
             found[at] = zlib.crc32(data, found[at])
         # A region may write any element from the rank's own data, so these are compared whole.
@@ -384,9 +392,8 @@ class TrainingState:
             for entry in self._entries():
                 offsets.append(file.tell())
                 data = {name: marks.bytes_of(one) for name, one in entry.items() if torch.is_tensor(one)}
-                file.write(self._header(entry, {name: zlib.crc32(values) for name, values in data.items()}))
-                for values in data.values():
-                    file.write(values)
+                header = self._header(entry, {name: zlib.crc32(values) for name, values in data.items()})
+                file.writelines([header, *data.values(), _header_checksum(header)])
         return offsets
 
     def saved_entries(self) -> list[SavedEntry]:
@@ -423,6 +430,7 @@ class TrainingState:
         for position, (entry, (file, offset)) in enumerate(zip(entries, sources)):
             file.seek(offset)
             headers = pickle.load(file)  # noqa: S301 - written by a rank of this job
+            header_bytes = file.tell() - offset
             self._load_occasional_parts(entry, headers)
             if headers.keys() != entry.keys():
                 raise ValueError(f"the optimizer's state of parameter {position} has other entries")
@@ -442,6 +450,8 @@ class TrainingState:
                         f"the surviving ranks that supplied parameter {position} were at different "
                         "points of the step"
                     )
+            if checksums:
+                _check_header(file, offset, header_bytes)
         for buffer, data in zip(journaled, buffers):
             marks.overwrite(buffer, data)
         self.taint()
@@ -459,6 +469,18 @@ class TrainingState:
         if _GRADIENT in headers and gradient is not None:
             entry[_GRADIENT] = gradient
             self.order.held[id(entry[""])] = gradient
+
+
+def _header_checksum(header: bytes) -> bytes:
+    return _HEADER_MAGIC + zlib.crc32(header).to_bytes(4, "little")
+
+
+def _check_header(file: IO[bytes], offset: int, size: int) -> None:
+    """Check the header of the entry whose tensors were just read. It has the state that is no tensor."""
+    stored = file.read(len(_header_checksum(b"")))
+    file.seek(offset)
+    if stored.startswith(_HEADER_MAGIC) and stored != _header_checksum(file.read(size)):
+        raise ValueError("the rescued state of an optimizer is damaged")
 
 
 def _is_average(parameter: Any) -> bool:
@@ -484,7 +506,22 @@ def _form(tensor: Any) -> tuple[Any, ...]:
     return tuple(marks.local(tensor).shape), tensor.dtype
 
 
-def _slices(tensors: list[Any], number: int) -> list[Any]:
+@functools.cache
+def _slicing(count: int) -> tuple[int, int, int]:
+    """Return the size and number of the slices of `count` elements, and how many lie between two steps'.
+
+    By the golden section, a few steps sample all parts of a tensor, such as each of its experts. Without a
+    common divisor, each slice has its turn.
+    """
+    size = max(_LEAST_SLICE, count // _SLICES)
+    slices = -(-count // size)
+    stride = round(slices * _GOLDEN_SECTION)
+    while math.gcd(stride, slices) > 1:
+        stride += 1
+    return size, slices, stride
+
+
+def _slices(tensors: list[Any], number: int, *, spread: bool) -> list[Any]:
     """Return the bytes of each tensor's slice of this number. On the host, that needs no operator."""
     found: list[Any] = []
     views = {}
@@ -493,8 +530,8 @@ def _slices(tensors: list[Any], number: int) -> list[Any]:
             raise TypeError("a gradient is sparse")
         begin, size = 0, (count := tensor.numel())
         if count > _LEAST_SLICE:
-            size = max(_LEAST_SLICE, count // _SLICES)
-            begin = min(number % -(-count // size) * size, count - size)
+            size, slices, stride = _slicing(count)
+            begin = min((number * stride if spread else number) % slices * size, count - size)
         data = marks.part_of(tensor, begin, size) if devices.on_host(tensor) else None
         if data is None:
             views[len(found)] = tensor, begin, size

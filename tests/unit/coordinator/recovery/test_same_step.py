@@ -11,6 +11,7 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from cw_snapshot.cli import ps_cmd
 from cw_snapshot.coordinator.admin.drill.replay_check import first_difference
 from cw_snapshot.coordinator.cluster import hook_states
 from cw_snapshot.coordinator.node.same_step.files import NoRoomForRescueError, RescueFolder
@@ -105,7 +106,11 @@ def test_rescued_weights_are_removed_with_their_job(tmp_path):
     assert not rescues_folder(tmp_path, "a").exists()
 
 
-def running(monkeypatch, prints, *, nodes=("n1", "n2"), **changes):
+def running(monkeypatch, prints, **changes):
+    return astuple(readiness_of(monkeypatch, prints, **changes))[:3]
+
+
+def readiness_of(monkeypatch, prints, *, nodes=("n1", "n2"), **changes):
     """Return the readiness of a job with a rank on each node, whose tensors have these fingerprints."""
 
     def states(_job, _cluster, wanted=None):
@@ -122,7 +127,22 @@ def running(monkeypatch, prints, *, nodes=("n1", "n2"), **changes):
         return answers
 
     monkeypatch.setattr(hook_states, "hook_states", states)
-    return astuple(hook_states.readiness(ClusterJob("a", 1, list(nodes), [], ""), MagicMock()))[:3]
+    return hook_states.readiness(ClusterJob("a", 1, list(nodes), [], ""), MagicMock())
+
+
+@pytest.mark.parametrize("tolerant", [False, True, None])
+def test_ps_and_the_report_tell_of_a_tolerance(monkeypatch, capsys, tolerant):
+    told = {} if tolerant is None else {"tolerant": tolerant}
+    state = readiness_of(monkeypatch, [[1], [1]], **told)
+    ps_cmd._note_same_step("a", state)
+    said = capsys.readouterr().err
+    assert ps_cmd._same_step_fields(state)["tolerant_proof"] is tolerant
+    assert ("within a tolerance" in said, "may be a rollback" in said) == (bool(tolerant), tolerant is None)
+    monkeypatch.setattr(same_step, "hook_states", lambda *_: {0: PROVEN | told})
+    recovery = same_step.SameStepRecovery("a", MagicMock(), [])
+    recovery._kept = {"newest_step": 9, "plan": {"start": 2, "target": 9}}
+    recovery.await_proof(ClusterJob("a", 1, ["n1"], [], ""), lambda: False)
+    assert ("within a tolerance" in recovery.report.reason) == bool(tolerant)
 
 
 def test_ready_means_that_any_node_may_die_now(monkeypatch):

@@ -1,0 +1,125 @@
+"""How closely a replay's recomputed values must match the first run's (docs/internals/same-step.md).
+
+They must be equal, unless the job has been seen not to be deterministic. A restored rank sees that at no
+cost: it computes a step or more from the snapshot before it skips any, and the journal has their first run.
+
+Invariant: the evidence is older than the installed state, so a wrong state can't bring about a tolerance.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+import torch
+
+from .journal import StepRecord
+from .state.results import TensorEntry
+
+_TOLERANCE = 1e-3
+_TOLERANCES_OF_16_BITS = {torch.float16: 2**-9, torch.bfloat16: 2**-6}
+"""Two units in the last place."""
+_LEAST_SCALE = 0.01
+"""Some values are nothing but rounding errors, such as the gradient of a bias before a normalization."""
+_NONCE_BYTES = 8
+
+
+class Determinism:
+    """What a rank has seen of whether its job computes the same bits twice."""
+
+    def __init__(self) -> None:
+        self.is_refuted = False
+        self.doubt = ""
+        """Why not even the tolerance would let a replay be proven."""
+        self.nonce = b""
+        """Tells this run of the last backward pass from any other. A record's notes end with it."""
+
+    def begin_backward(self) -> None:
+        self.nonce = os.urandom(_NONCE_BYTES)
+
+    def has_repeated(self, first: StepRecord | None) -> bool:
+        """Return whether the last backward pass is a second run of that record's, and not the snapshot's."""
+        return first is not None and not (self.nonce and first.notes.endswith(self.nonce))
+
+    def observe(self, first_run: Mapping[int, StepRecord], computed: Mapping[int, StepRecord]) -> None:
+        """Compare the steps that a restored rank has computed with their first run, up to a difference."""
+        steps = sorted(first_run.keys() & computed.keys())
+        for step in steps:
+            has_other_prints = first_run[step].fingerprints != computed[step].fingerprints
+            if not has_other_prints and first_run[step].notes == computed[step].notes:
+                continue
+            first = _compared_parts(first_run[step])
+            again = _compared_parts(computed[step])
+            call = _first_distant_call(first, again)
+            # With equal gradients, a large difference is no rounding: an unseeded sample, for example.
+            if has_other_prints or (first != again and not call):
+                self.is_refuted = True
+                if call and step > steps[0]:  # only then is it known to have begun with equal weights
+                    self.doubt = (
+                        f"two runs of step {step} have differed in {call} by more than the tolerance, so a "
+                        "death may be a rollback; use deterministic kernels"
+                    )
+                return
+
+
+def values_entry(tensor: Any, data: Any) -> TensorEntry:
+    """Return an entry by which `is_close` compares `data` as values of this tensor's type."""
+    return TensorEntry((), (), tensor.dtype, None, False, data)
+
+
+def tolerance_for(notes: Sequence[Any]) -> float:
+    """Return a step's relative tolerance. A result of 16 bits passes its rounding on to wider ones."""
+    return max([_TOLERANCE, *(_TOLERANCES_OF_16_BITS.get(entry.dtype, 0) for entry in _entries(notes))])
+
+
+def is_close(first: Any, again: Any, tolerance: float) -> bool:
+    """Return whether two parts of notes are equal, apart from the rounding of floating-point tensors."""
+    if first == again:
+        return True
+    if isinstance(first, TensorEntry) and isinstance(again, TensorEntry):
+        return _has_close_values(first, again, tolerance)
+    if not (isinstance(first, (list, tuple)) and type(first) is type(again)):
+        return False
+    return len(first) == len(again) and all(is_close(old, new, tolerance) for old, new in zip(first, again))
+
+
+def _has_close_values(first: TensorEntry, again: TensorEntry, tolerance: float) -> bool:
+    has_same_form = first._replace(data=None) == again._replace(data=None)
+    has_values = first.data and again.data
+    if not (has_same_form and has_values and first.dtype.is_floating_point):
+        return False
+    old = _values(first)
+    new = _values(again)
+    scale = max(float(old.nan_to_num(0, 0, 0).abs().max()), _LEAST_SCALE)
+    return bool(old.shape == new.shape and old.allclose(new, rtol=0, atol=tolerance * scale, equal_nan=True))
+
+
+def _values(entry: TensorEntry) -> Any:
+    data = pickle.loads(pickle.dumps(entry.data))  # noqa: S301 - this awaits a copy from a GPU
+    return torch.frombuffer(bytearray(data), dtype=torch.uint8).view(entry.dtype).double()
+
+
+def _entries(value: Any) -> Iterator[TensorEntry]:
+    if isinstance(value, TensorEntry):
+        yield value
+    elif isinstance(value, (list, tuple)):
+        for part in value:
+            yield from _entries(part)
+
+
+def _compared_parts(record: StepRecord) -> list[tuple[Any, list[TensorEntry]]]:
+    """Return the key and the resulting tensors of each call of a step."""
+    notes = pickle.loads(record.notes)  # noqa: S301 - from this job
+    return [(key, list(_entries(result))) for key, result in notes]
+
+
+def _first_distant_call(first: Sequence[Any], again: Sequence[Any]) -> str:
+    """Return the name of the first call that differs by more than the tolerance, or ""."""
+    tolerance = tolerance_for(first)
+    for old, new in zip(first, again):
+        if not is_close(old, new, tolerance):
+            key = old[0]
+            return str(key[0] if isinstance(key, tuple) else key)
+    return ""
