@@ -34,6 +34,7 @@ from transformers import (
 from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.tensors.series import Series
 from cw_snapshot.torch import Reader, export_checkpoint
+from cw_snapshot.torch._model_parts import AdapterCapture, NamedCapture
 from cw_snapshot.torch._trainer import callback_files
 from cw_snapshot.torch.transformers import TrainerCheckpoints
 
@@ -307,6 +308,25 @@ def case_a_save_that_a_restart_could_not_load_is_warned_of():
         losses(adapted(callbacks=[Grow(), StopAt(2)], save_steps=1))
     with refused("tensor-mismatch", "the model lacks model.added"):
         losses(adapted(callbacks=[Grow()]), True)
+
+
+def case_beside_an_adapter_all_that_changes_is_stored_and_the_rest_is_hashed():
+    model = torch.nn.ModuleDict({name: torch.nn.Linear(9, 9, False) for name in ("default", "late", "base")})
+    model.requires_grad_(False)
+    model.peft_config = {"default": None}
+    for name, size in (("mean", 3), ("queue", 20000), ("table", 20000)):
+        model.register_buffer(name, torch.zeros(size))
+    capture = NamedCapture(store_changed=False)
+    capture.begin(model)
+    model.late.requires_grad_()
+    model.queue[1] = 1
+    # Only the survey has peft, which makes the other parts.
+    with mock.patch.object(AdapterCapture, "of", return_value={}), warned("such as base.weight"):
+        saved = capture.of(model)
+        model.late.requires_grad_(False)
+        model.base.weight.data += 1
+        assert {*capture.of(model)["named"]} == {"default.weight", "late.weight", "mean", "queue"}
+    assert capture.other_frozen(model, saved["frozen"]) == ["base.weight"]
 
 
 def slow_case_the_options_keep_what_a_stock_trainer_keeps():
@@ -586,7 +606,8 @@ def check_resharding(make):
 
     def first(rank):
         trainer = trainer_on_ranks(0, **BEST, load_best_model_at_end=True, save_steps=4)
-        expected = losses(trainer)
+        with warned():
+            expected = losses(trainer)
         assert any(isinstance(one, DTensor) for one in trainer.model.parameters())
         torch.save((expected, whole(trainer.model.state_dict())), f"expected{rank}.pt")
 
@@ -595,7 +616,11 @@ def check_resharding(make):
         world = dist.get_world_size() if dist.is_initialized() else 1
         options = {"name": f"on{world}", "output_dir": f"on{world}", "save_steps": 4}
         trainer = trainer_on_ranks(1, **BEST, load_best_model_at_end=True, **options)
-        found = losses(trainer, "out/checkpoint-4")
+        with logged() as warnings:
+            found = losses(trainer, "out/checkpoint-4")
+        assert all(f"arguments: output_dir was 'out' and is 'on{world}'." in text for text in warnings), (
+            warnings
+        )
         # Other ranks add the gradients in another order.
         assert found == (expected if world == 2 else pytest.approx(expected, rel=1e-5)), (found, expected)
         assert_same(whole(trainer.model.state_dict()), best)

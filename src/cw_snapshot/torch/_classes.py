@@ -53,6 +53,8 @@ def check_keys(keys: Iterable[Any]) -> None:
     """Refuse the keys of a dict or set if inserting them would call a class's own methods."""
     for key in keys:
         kind = type(key)
+        if kind is str or kind is int:  # nearly all keys, and this runs during a save's stall
+            continue
         if tag_of(kind) and not all(_is_plain(kind, method) for method in ("__hash__", "__eq__")):
             raise UnstorableError(f"a {class_name(kind)} as a key or in a set")
         if issubclass(kind, tuple):

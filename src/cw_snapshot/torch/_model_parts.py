@@ -272,7 +272,9 @@ def _marks(tensors: Mapping[str, torch.Tensor]) -> dict[str, list[Any]]:
     marks: dict[str, list[Any]] = {}
     groups: dict[Any, list[tuple[str, torch.Tensor]]] = {}
     for name, tensor in tensors.items():
-        marks[name] = [0 if tensor.is_inference() else tensor._version]
+        # Quantized weights may be buffers, which DDP overwrites in each step. Each save would hash them.
+        is_packed = tensor.dim() > 1 and not tensor.is_floating_point()
+        marks[name] = [0 if is_packed or tensor.is_inference() else tensor._version]
         for part in _plain_parts(tensor):
             if part.numel():
                 groups.setdefault((part.device, part.dtype), []).append((name, _sample(part)))
