@@ -3,6 +3,7 @@
 # ruff: noqa: S311
 
 import json
+import logging
 import os
 import random
 import signal
@@ -15,14 +16,24 @@ import checkpoint_cases
 import numpy as np
 import torch
 import torch.distributed as dist
-from accelerate import Accelerator, DataLoaderConfiguration, DistributedType, FullyShardedDataParallelPlugin
+from accelerate import (
+    Accelerator,
+    DataLoaderConfiguration,
+    DistributedType,
+    FullyShardedDataParallelPlugin,
+    skip_first_batches,
+)
 from accelerate.utils import set_seed
 from checkpoint_cases import NAME, REPOSITORY, in_forks, labels, load, on_ranks, refused, save
+from resumes import logged
 from torch import nn
 from torch.distributed.tensor import DTensor
 from torch.utils.data import DataLoader, IterableDataset
 
 from cw_snapshot.torch import Reader
+from cw_snapshot.torch._accelerate import loader_position, state_hooks
+from cw_snapshot.torch._accelerate.batch_digest import BatchFields
+from cw_snapshot.torch._torch_versions import warn_if_untested
 from cw_snapshot.torch.accelerate import RepositoryCheckpointer
 
 
@@ -147,7 +158,9 @@ def check_resumes(steps, ranks=1, replay=False, kind=Loop, reorders=False, **opt
     first = results(lambda: kind(**options).run(save_every=1), ranks)
     assert reorders or [[line[1:] for line in lines[:-1]] for lines in first] == plain
     for step in steps:
-        found = results(lambda step=step: kind(1, **options).run(f"step-{step}", replay=replay), ranks)
+        with logged() as warnings:
+            found = results(lambda step=step: kind(1, **options).run(f"step-{step}", replay=replay), ranks)
+        assert not warnings, (step, options, warnings)
         assert found == [[line for line in lines if line[0] > step] for lines in first], (step, options)
     return first
 
@@ -169,7 +182,7 @@ def case_a_loop_resumes_at_each_step_with_the_same_losses():
         loop.run("step-17")
         return loop.data.loaded
 
-    assert results(loaded_samples) == [6], "the resume has loaded the batches that it should skip"
+    assert results(loaded_samples) == [8], "the resume has loaded the batches that it should skip"
 
 
 def case_the_guides_loop_resumes_from_the_latest_and_saves_at_the_end():
@@ -256,6 +269,135 @@ def case_what_would_not_resume_rightly_is_refused():
             mock.patch.object(loop.accelerator.state, "distributed_type", DistributedType(kind)),
         ):
             RepositoryCheckpointer(loop.accelerator, REPOSITORY, NAME)
+
+
+def check_hook_files(fsdp=False):
+    def run():
+        accelerator = Loop(fsdp=fsdp).accelerator
+        if fsdp:  # on CPUs, accelerate has set it back
+            accelerator.state.distributed_type = DistributedType.FSDP
+        rank = accelerator.process_index
+        loaded = {}
+
+        def save_files(models, weights, folder):
+            assert (len(models), len(weights)) == (1, 0 if fsdp else 1)
+            Path(folder, "sub").mkdir()
+            Path(folder, f"sub/{rank}.empty").touch()
+            Path(f"{folder}-beside").write_text(f"of rank {rank}")
+
+        def load_files(models, folder):
+            loaded.update(sub=sorted(path.name for path in Path(folder, "sub").iterdir()))
+            loaded.update(beside=Path(f"{folder}-beside").read_text())
+
+        accelerator.register_save_state_pre_hook(save_files)
+        accelerator.register_load_state_pre_hook(load_files)
+        checkpoints = RepositoryCheckpointer(accelerator, REPOSITORY, NAME)
+        if not checkpoints.load_state():
+            checkpoints.save_state()
+            checkpoints.wait()
+        return loaded
+
+    ranks = 2 if fsdp else 1
+    assert results(run, ranks) == [{}] * ranks
+    names = [f"{rank}.empty" for rank in range(ranks)]
+    assert results(run, ranks) == [{"sub": names, "beside": f"of rank {rank}"} for rank in range(ranks)]
+
+
+def case_the_files_of_state_hooks_come_back():
+    check_hook_files()
+    for key in ("hook_files.0.../outside", f"hook_files.0.{Path.cwd()}/outside"):
+        with refused("tensors-damaged", "outside its folder"):
+            state_hooks.file_keys([key], 0)
+
+
+def slow_case_state_hooks_get_the_files_of_all_ranks():
+    check_hook_files(fsdp=True)
+
+
+def case_a_resume_warns_of_other_data():
+    class Reversed(Samples):
+        def __getitem__(self, at):
+            return super().__getitem__(self.count - 1 - at)
+
+    Loop().run(epochs=1, save_every=4)
+    with logged() as warnings:
+        Loop(data=Reversed).run("step-4", epochs=1)
+    assert len(warnings) == 1 and "batch 8 of epoch 0 is not as in the saved run, in batch[0]" in warnings[0]
+
+
+def case_a_batchs_digest_allows_for_the_loop_and_for_the_workers_noise():
+    def batch(label=1):
+        return {
+            "image": torch.rand(3),
+            "label": torch.tensor(label),
+            "mask": torch.ones(3, dtype=torch.int64),
+        }
+
+    given = batch()
+    fields = BatchFields(given)
+    given.pop("label")
+    given["mask"].zero_()
+    saved = fields.digest()
+    assert BatchFields(batch()).differences(saved, has_other_noise=False) == ["batch['image']"]
+    assert BatchFields(batch()).differences(saved, has_other_noise=True) == []
+    assert BatchFields(batch(2)).differences(saved, has_other_noise=True) == ["batch['label']"]
+
+
+def case_a_resume_tells_its_epoch_to_the_loader_that_skips():
+    def skip_as_before_1_15(loader, count):
+        skipping = skip_first_batches(loader, count)
+        skipping.iteration = 0
+        return skipping
+
+    lines = Loop(use_seedable_sampler=True).run(epochs=2, save_every=10)
+    with mock.patch.object(loader_position, "skip_first_batches", skip_as_before_1_15):
+        assert Loop(1, use_seedable_sampler=True).run("step-10", epochs=2) == lines[19:]
+
+
+def case_another_run_under_the_same_name_is_told():
+    other = partial(Loop, optimizer=partial(torch.optim.AdamW, weight_decay=0.5))
+    difference = "optimizers.0.weight_decay was 0.01 and is 0.5"
+    for save_every in (4, 6):  # the last save comes after the epoch, or in its last batch
+        fresh(str(save_every))
+        Loop().run(epochs=1, save_every=save_every)
+        with refused("other-run", difference):
+            other().run(epochs=1)
+    with logged(logging.INFO) as lines:
+        assert len(Loop().run(epochs=1)) == 1
+    assert len(lines) == 1 and f"Resuming step-6 of {NAME}" in lines[0], lines
+    with logged() as warnings:
+        assert len(other().run(epochs=2)) == 11 + 1
+    assert len(warnings) == 1 and difference in warnings[0]
+
+
+def case_the_first_save_refuses_what_a_restart_could_not_load():
+    changes = {
+        "objects: 1 at the load, 2 at": lambda loop: loop.accelerator.register_for_checkpointing(Average()),
+        "models.0.late: absent at the load": lambda loop: loop.model.register_buffer("late", torch.ones(2)),
+    }
+    for number, (text, change) in enumerate(changes.items()):
+        fresh(str(number))
+        loop = Loop()
+        checkpoints = RepositoryCheckpointer(loop.accelerator, REPOSITORY, NAME)
+        checkpoints.load_state()
+        change(loop)
+        with refused("unresumable-script", text):
+            checkpoints.save_state()
+        restarted = Loop()
+        checkpoints = RepositoryCheckpointer(restarted.accelerator, REPOSITORY, NAME)
+        with refused("tensor-mismatch"):
+            checkpoints.load_state()
+        change(restarted)
+        assert checkpoints.load_state()
+
+
+def case_an_untested_version_gets_one_warning():
+    for version, count in (("1.2.1", 1), ("1.3.0.dev0", 0), ("1.10.1", 0), ("1.100.0", 1)):
+        warn_if_untested.cache_clear()
+        with logged() as warnings, mock.patch("accelerate.__version__", version):
+            for _ in range(2):
+                RepositoryCheckpointer(accelerator_of(), REPOSITORY, NAME)
+        assert [f"this is accelerate {version}." in line for line in warnings] == [True] * count
 
 
 def slow_case_each_kind_of_loader_resumes_exactly():

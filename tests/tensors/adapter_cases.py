@@ -8,6 +8,7 @@ import signal
 import threading
 import time
 from pathlib import Path
+from types import SimpleNamespace
 from unittest import mock
 
 import checkpoint_cases
@@ -15,13 +16,14 @@ import lightning
 import torch
 import torch.distributed as dist
 from checkpoint_cases import NAME, REPOSITORY, assert_same, held, labels, on_ranks, refused, save_now
-from lightning.pytorch.callbacks import EMAWeightAveraging, ModelCheckpoint
+from lightning.pytorch.callbacks import ModelCheckpoint
+from resumes import logged
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torchtitan.components import optim
 from torchtitan.components.checkpointer import CheckpointManager
-from torchtitan.config import Function
+from torchtitan.config import Function, TrainingConfig
 
 from cw_snapshot.storage.catalog import pins
 from cw_snapshot.tensors.series import Series
@@ -58,7 +60,7 @@ def no_unpickling():
 class Module(lightning.LightningModule):
     def __init__(self, seed=0, sharded=False, extra=None):
         super().__init__()
-        self.save_hyperparameters()
+        self.save_hyperparameters(ignore="seed")
         torch.manual_seed(seed)
         self.layers, self.losses = layers(), []
 
@@ -136,6 +138,31 @@ def case_lightning_resumes_with_the_same_losses():
         resume("files/step=4.ckpt")
 
 
+def case_lightning_tells_another_run_under_the_same_name():
+    def resume(module, epochs, **options):
+        fit(
+            module,
+            epochs,
+            ModelCheckpoint(save_top_k=0),
+            path=plugin().latest(),
+            plugins=[plugin()],
+            **options,
+        )
+        return len(module.losses)
+
+    difference = "hparams.extra was 1 and is 2"
+    for every in (STEPS_OF_AN_EPOCH, None):  # the save comes in the last batch, or after the epoch
+        fit(Module(extra=1), 1, ModelCheckpoint("files", every_n_train_steps=every), plugins=[plugin()])
+        with refused("other-run", difference):
+            resume(Module(extra=2), 1)
+    with refused("other-run", "default_root_dir"):
+        resume(Module(extra=1), -1, max_steps=STEPS_OF_AN_EPOCH, default_root_dir="second")
+    with logged() as warnings:
+        assert resume(Module(extra=1), 1) == 0
+        assert resume(Module(extra=2), 2) == STEPS_OF_AN_EPOCH
+    assert len(warnings) == 1 and difference in warnings[0]
+
+
 def case_lightning_gets_back_exactly_what_it_saved():
     trainer = fit(Module(extra={"sizes": (1, 2), 3: {}, "3": [torch.ones(1)]}), 1, plugins=[plugin()])
     expected = trainer._checkpoint_connector.dump_checkpoint() | {
@@ -184,7 +211,8 @@ def case_lightning_trains_on_during_a_save_and_a_failed_one_removes_nothing():
 
 
 def case_lightning_copies_at_once_if_a_callback_swaps_the_weights():
-    for callbacks, deferred in (((), True), ((EMAWeightAveraging(),), False)):
+    averaging = lightning.pytorch.callbacks.EMAWeightAveraging()  # the oldest tested Lightning has none
+    for callbacks, deferred in (((), True), ((averaging,), False)):
         checkpoints = RepositoryCheckpointIO(REPOSITORY, NAME, defer=True)
         trainer = fit(module := Module(), 1, ModelCheckpoint(save_top_k=0), *callbacks, plugins=[checkpoints])
         with held(_staging, "_copy_all"), mock.patch.object(adapter, "_is_periodic_save", return_value=True):
@@ -298,20 +326,21 @@ def case_lightning_gets_the_weights_back_from_the_processes_that_it_forks():
 class Titan:
     """torchtitan's optimizers, schedulers and checkpointer, called as by its Trainer, which needs a GPU."""
 
-    def __init__(self, seed=0, kind=RepositoryCheckpointManager, **options):
+    def __init__(self, seed=0, kind=RepositoryCheckpointManager, lr=0.05, **options):
         torch.manual_seed(seed)
         self.model, self.step = layers(), 0
         fully_shard(self.model, mesh=init_device_mesh("cpu", (dist.get_world_size(),)))
         parts = [self.model]
-        adam = optim.AdamW.Config(pattern=".*", lr=0.05, fused=False)
+        adam = optim.AdamW.Config(pattern=".*", lr=lr, fused=False)
         self.optimizers = optim.OptimizersContainer.Config(optimizers=[adam]).build(model_parts=parts)
         schedule = optim.LRSchedulersContainer.Config(warmup_steps=3)
         self.schedulers = schedule.build(optimizers=self.optimizers, training_steps=8)
         self.ema = optim.EMA.Config(decays=[0.5]).build(model_parts=parts)
         if kind is RepositoryCheckpointManager:
             options |= {"repository": REPOSITORY, "name": NAME}
-        self.config = kind.Config(**{"interval": 2, "last_save_model_only": False} | options)
-        self.checkpointer = self.config.build(
+        config = kind.Config(**{"interval": 2, "last_save_model_only": False} | options)
+        self.config = SimpleNamespace(checkpointer=config, training=TrainingConfig(steps=8))
+        self.checkpointer = config.build(
             model_parts=parts,
             optimizers=self.optimizers,
             lr_schedulers=self.schedulers,
@@ -329,7 +358,7 @@ class Titan:
 
     def train(self, until):
         """Return the loss and the average's sum at each step."""
-        self.checkpointer.load(step=self.config.load_step)
+        self.checkpointer.load(step=self.config.checkpointer.load_step)
         losses = []
         while self.step < until:
             self.step += 1
@@ -377,6 +406,19 @@ def case_torchtitan_goes_on_from_its_folder_and_keeps_what_it_is_told_to():
     on_ranks(1, work)
     assert labels() == ["step-5", "step-7", "step-8"]
     assert len(list(Path("outputs/checkpoint").iterdir())) == 3
+
+
+def case_torchtitan_tells_another_run_under_the_same_name():
+    def work(_):
+        Titan(interval=7).train(8)
+        with refused("other-run", "0.05"):
+            Titan(lr=0.1).train(8)
+        with logged() as warnings:
+            assert Titan().train(8) == []
+            assert len(Titan(folder="second", load_step=7, load_only=True).train(8)) == 1
+        assert len(warnings) == 1 and "outputs/second" in warnings[0]
+
+    on_ranks(1, work)
 
 
 def case_torchtitan_starts_from_a_seed_checkpoint():

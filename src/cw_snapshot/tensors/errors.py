@@ -18,6 +18,28 @@ class TensorsDamagedError(CwError):
     blames = Blame.SNAPSHOT
 
 
+class OtherBaseModelError(CwError):
+    """The adapters of {label} were trained on other frozen weights than this model has, such as {names}.
+
+    Fix: build the base model as the saved run did, with the same seed for weights that are random. To go on
+    with this model's weights, call load_state(accept_other_base=True).
+    """
+
+    code = "other-base-model"
+    exit_code = ExitCode.REFUSED
+
+
+class UnresumableScriptError(CwError):
+    """A restart of this script could not load the checkpoint that it has just stored: {differences}.
+
+    Fix: prepare and register all objects, and give the models' tensors their shapes, before load_state or
+    epochs. The corrected script resumes that checkpoint.
+    """
+
+    code = "unresumable-script"
+    exit_code = ExitCode.REFUSED
+
+
 class TensorMismatchError(CwError):
     """The tensors don't fit {what}. Nothing was changed.
 

@@ -6,9 +6,10 @@ A framework keeps runs apart by their folders. A sweep changes that folder, and 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import Enum
 from numbers import Real
+from typing import Any
 
 from cw_snapshot.tensors.errors import OtherRunError
 
@@ -18,6 +19,21 @@ _log = logging.getLogger("cw_snapshot")
 def run_arguments(arguments: Mapping[str, object]) -> dict[str, str]:
     """Return the arguments that define a run as they are stored: as text that is equal in each process."""
     return {name: _text(value) for name, value in arguments.items()}
+
+
+def optimizer_arguments(optimizers: Iterable[Any]) -> dict[str, object]:
+    """Return what the optimizers were made with. Their groups have the values of the current step instead."""
+    arguments: dict[str, object] = {}
+    for number, optimizer in enumerate(optimizers):
+        arguments[f"optimizers.{number}"] = type(optimizer).__name__
+        defaults = getattr(optimizer, "defaults", {})
+        for name in ("lr", "weight_decay", "betas", "eps", "momentum"):
+            arguments[f"optimizers.{number}.{name}"] = defaults.get(name)
+        # A group may have a rate of its own, which a scheduler notes before it changes that.
+        for at, group in enumerate(optimizer.param_groups):
+            if "initial_lr" in group:
+                arguments[f"optimizers.{number}.groups.{at}.initial_lr"] = group["initial_lr"]
+    return arguments
 
 
 def check_resume(

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import logging
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
+from functools import partial
 from typing import Any
 
 import torch
@@ -13,9 +15,12 @@ from torch.distributed.tensor import DTensor
 
 from cw_snapshot.errors import UsageError
 from cw_snapshot.storage.catalog.kinds import EntryKind
+from cw_snapshot.tensors.errors import OtherBaseModelError, UnresumableScriptError
 from cw_snapshot.tensors.series import RepositoryLike, Series
 from cw_snapshot.torch._accelerate import loader_position as loaders
+from cw_snapshot.torch._accelerate import state_hooks
 from cw_snapshot.torch._accelerate.loader_position import BatchSharding, LoaderPosition, ResumableLoader
+from cw_snapshot.torch._accelerate.run_setup import PreparedLayout, arguments_of
 from cw_snapshot.torch._accelerate.state import (
     PreparedObjects,
     PreparedStateAccess,
@@ -26,19 +31,22 @@ from cw_snapshot.torch._accelerate.state import (
 )
 from cw_snapshot.torch._adapters import load_flat, put_together, start_save, take_apart
 from cw_snapshot.torch._checkpoints import Reader, Writer
+from cw_snapshot.torch._runs import check_resume
+from cw_snapshot.torch._torch_versions import warn_if_untested
 
 __all__ = ["RepositoryCheckpointer"]
 
 _OUTLINE = "accelerate"
 """The key of all that is no tensor and the same on all ranks. A rank's own values are `accelerate.RANK`."""
 _UNSUPPORTED = {"DEEPSPEED": "DeepSpeed", "MEGATRON_LM": "Megatron-LM", "XLA": "XLA"}
+_log = logging.getLogger("cw_snapshot")
 
 
 class RepositoryCheckpointer:
     """Saves and loads what `accelerator.save_state` would, in the background and under `name`.
 
     Make every call on all ranks. The other arguments are a `Writer`'s. Of all that is not sharded, rank 0's
-    copy is saved. Hooks for accelerate's own saves and loads are not called.
+    copy is saved. The accelerator's state hooks are called with a temporary folder, whose files are saved.
     """
 
     def __init__(
@@ -53,6 +61,9 @@ class RepositoryCheckpointer:
         passphrase: str | None = None,
     ) -> None:
         _refuse_unsupported(accelerator)
+        if accelerator.is_main_process:
+            warn_if_untested("accelerate")
+        self._name = name
         self._accelerator = accelerator
         series = Series(repository, name, EntryKind.CHECKPOINT, key_file=key_file, passphrase=passphrase)
         self._writer = Writer(series.repository, name, keep_last=keep_last, defer=defer)
@@ -60,6 +71,11 @@ class RepositoryCheckpointer:
         # The saves' collectives run beside the training's, so they need a group of their own.
         self._group = dist.new_group(backend="gloo") if accelerator.num_processes > 1 else None
         self._states = PreparedStateAccess()
+        self._states.begin(PreparedObjects.of(accelerator))
+        self._arguments: dict[str, str] = {}
+        self._layout_at_load: PreparedLayout | None = None
+        """Kept from a load that found no checkpoint until the first save."""
+        self._check_resume: Callable[..., None] | None = None
         self._saving: Future[Any] | None = None
         self._has_loaded = False
         self._steps = 0
@@ -103,6 +119,9 @@ class RepositoryCheckpointer:
                 what="The saved run gave epochs another of its prepared loaders: pass that loader."
             )
         self._cursor = ResumableLoader(loader, position, replay=replay)
+        if self._check_resume:
+            # Only now is the run's end known. The load has logged the rest.
+            self._check_resume(is_finished=self._agree(self._cursor.has_finished(count)), is_main=False)
         return self._epochs(self._cursor, count, save_every)
 
     def save_state(self, label: str | None = None) -> None:
@@ -117,35 +136,58 @@ class RepositoryCheckpointer:
                 "if accelerator.sync_gradients is true."
             )
         prepared = self._prepared()
+        self._arguments = self._arguments or arguments_of(accelerator, prepared)
+        hook_files = state_hooks.run_save_hooks(accelerator)
         nested = self._states.capture(prepared)
         outline, places, state = take_apart(nested)
         if accelerator.is_main_process:
-            progress = {"ranks": accelerator.num_processes, "steps": self.step, "counts": prepared.counts()}
+            progress = {
+                "ranks": accelerator.num_processes,
+                "steps": self.step,
+                "counts": prepared.counts(),
+                "arguments": self._arguments,
+                "has_run_hooks": True,
+            }
             state[_OUTLINE] = (outline, places, module_versions(nested), progress)
             if files := pretrained_files(prepared):
                 state["pretrained_files"] = files
         else:
             state = {name: one for name, one in state.items() if isinstance(one, DTensor)}
+        state.update(hook_files)
         # In a tuple, so that DCP takes the dict for one value.
         state[f"{_OUTLINE}.{accelerator.process_index}"] = (self._own_values(prepared),)
         self._saving = start_save(self._writer, state, label or self._default_label(), self._group)
         self._saved_steps = self.step
+        self._check_first_save(prepared)
 
-    def load_state(self, checkpoint_id: str | None = None, *, restart_epoch: bool = False) -> str | None:
+    def load_state(
+        self,
+        checkpoint_id: str | None = None,
+        *,
+        restart_epoch: bool = False,
+        accept_other_base: bool = False,
+    ) -> str | None:
         """Load a checkpoint by its label or id, by default the latest, with any number of ranks.
 
         Return its id. Without `checkpoint_id`, return None if there is no checkpoint yet.
 
         :param restart_epoch: make `epochs` begin the saved epoch again, for data that has changed.
+        :param accept_other_base: load adapters even if the frozen weights differ from the saved run's.
         """
         if self._cursor is not None:
             raise UsageError(what="A load would not move the running epochs: call load_state before epochs.")
         prepared = self._prepared()
-        which = self._agree(checkpoint_id or self._reader.find())
-        if which is not None:
+        self._arguments = self._agree(self._arguments or arguments_of(self._accelerator, prepared))
+        which: str | None = self._agree(checkpoint_id or self._reader.find())
+        if which is None:
+            if self._accelerator.is_main_process:
+                _log.info("%s has no checkpoint, so the run starts from its beginning.", self._name)
+            self._states.begin(prepared)
+            self._layout_at_load = PreparedLayout.of(prepared)
+        else:
             self._reader.reset(which)
             stored = self._reader.read_metadata()
-            self._load(prepared, stored, restart_epoch=restart_epoch)
+            self._load(prepared, stored, restart_epoch=restart_epoch, accept_other_base=accept_other_base)
             which = stored.storage_meta.save_id
         self._has_loaded = True
         return which
@@ -183,6 +225,18 @@ class RepositoryCheckpointer:
                 self.save_state()
         cursor.begin_epoch(cursor.position.epoch + 1)
 
+    def _check_first_save(self, prepared: PreparedObjects) -> None:
+        """Refuse now what a restart would refuse, when hours of training depend on it."""
+        at_load = self._layout_at_load
+        if at_load is None:
+            return
+        self._layout_at_load = None
+        has_load_hooks = state_hooks.has_load_hooks(self._accelerator)
+        differences = at_load.differences(PreparedLayout.of(prepared), has_load_hooks=has_load_hooks)
+        if differences:
+            self.wait()
+            raise UnresumableScriptError(differences="; ".join(differences[:5]))
+
     def _default_label(self) -> Any:
         return f"step-{self.step}" if self._cursor else None
 
@@ -202,9 +256,9 @@ class RepositoryCheckpointer:
                 return number
         raise UsageError(what="epochs needs the data loader that accelerator.prepare has returned.")
 
-    def _agree(self, which: str | None) -> str | None:
-        """Return rank 0's choice. A rank that found no checkpoint would leave the others waiting."""
-        chosen = [which]
+    def _agree(self, value: Any) -> Any:
+        """Return rank 0's value. A rank that decided otherwise would leave the others waiting."""
+        chosen = [value]
         if self._group is not None:
             dist.broadcast_object_list(chosen, src=0, group=self._group)
         return chosen[0]
@@ -213,7 +267,7 @@ class RepositoryCheckpointer:
         accelerator, device = self._accelerator, self._accelerator.device
         where = self._loaded_position
         if self._cursor:
-            where = self._number_of(self._cursor.loader), self._cursor.position
+            where = self._number_of(self._cursor.loader), self._cursor.position_to_save()
         for number, loader in enumerate(prepared.loaders):
             is_in_epochs = where is not None and where[0] == number
             if loaders.has_begun_early(loader) and not (loader.iteration or is_in_epochs):
@@ -242,7 +296,9 @@ class RepositoryCheckpointer:
             values["position"] = (where[0], tuple(where[1]), tuple(division))
         return values
 
-    def _load(self, prepared: PreparedObjects, stored: Any, *, restart_epoch: bool) -> None:
+    def _load(
+        self, prepared: PreparedObjects, stored: Any, *, restart_epoch: bool, accept_other_base: bool
+    ) -> None:
         accelerator, entries = self._accelerator, stored.state_dict_metadata
         label = stored.storage_meta.checkpoint_id or stored.storage_meta.save_id
         if _OUTLINE not in entries:
@@ -259,12 +315,22 @@ class RepositoryCheckpointer:
             raise mismatch(label, [f"saved: {progress['counts']}", f"prepared: {prepared.counts()}"])
         same_ranks = progress["ranks"] == accelerator.num_processes
         position = self._position_in(prepared, own, same_ranks=same_ranks, restart_epoch=restart_epoch)
+        which = (self._name, label, stored.storage_meta.save_id, progress["steps"])
+        self._check_resume = partial(
+            check_resume, *which, saved=progress.get("arguments"), current=self._arguments
+        )
+        self._check_resume(is_finished=False, is_main=accelerator.is_main_process)
 
         # A new rank keeps its generators as they were seeded: rank 0's would repeat rank 0's dropout.
         random_state = loaders.host_random_state() if is_new_rank else own["random"]
-        targets = self._states.targets(prepared, places, entries, label)
+        self._run_load_hooks(stored, label, has_files=progress.get("has_run_hooks", False))
+        targets = self._states.targets(prepared, outline, places, entries, label)
         tensors = load_flat(self._reader, stored, targets, self._group, places.__contains__)
-        self._states.restore(prepared, put_together(outline, places, tensors), versions)
+        nested = put_together(outline, places, tensors)
+        self._states.restore(prepared, nested, versions)
+        other_frozen = self._agree(self._states.other_frozen(prepared, nested))
+        if other_frozen and not accept_other_base:
+            raise OtherBaseModelError(label=label, names=", ".join(other_frozen[:5]))
         for number, (loader, (epoch, generators, state)) in enumerate(
             zip(prepared.loaders, own["loaders"], strict=True)
         ):
@@ -281,6 +347,21 @@ class RepositoryCheckpointer:
         if accelerator.device.type in own["devices"] and not is_new_rank:
             device = accelerator.device
             torch.get_device_module(device).set_rng_state(own["devices"][device.type], device)
+
+    def _run_load_hooks(self, stored: Any, label: str, *, has_files: bool) -> None:
+        accelerator = self._accelerator
+        if not state_hooks.has_load_hooks(accelerator):
+            return
+        if not has_files:
+            _log.warning(
+                "%s is from a release that called no state hooks, so the load hooks are not called. What "
+                "they would load, such as averaged weights, starts anew.",
+                label,
+            )
+            return
+        keys = state_hooks.file_keys(stored.state_dict_metadata, accelerator.process_index)
+        # Alone, since a script may register its hooks on some ranks only.
+        state_hooks.run_load_hooks(accelerator, load_flat(self._reader, stored, {}, None, keys.__contains__))
 
     def _position_in(
         self, prepared: PreparedObjects, own: dict[str, Any], *, same_ranks: bool, restart_epoch: bool

@@ -11,7 +11,7 @@ import os
 from collections.abc import Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import cached_property
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from typing import Any
 
 import torch
@@ -38,6 +38,8 @@ from cw_snapshot.torch._adapters import (
     take_apart,
 )
 from cw_snapshot.torch._checkpoints import Reader, Writer
+from cw_snapshot.torch._runs import check_resume, run_arguments
+from cw_snapshot.torch._torch_versions import warn_if_untested
 
 __all__ = ["RepositoryCheckpointIO", "RepositoryModelParallelStrategy"]
 
@@ -48,6 +50,7 @@ _POINTER_SCHEMA = "cw-snapshot/lightning/1"
 _POINTER_START = pointer_start(_POINTER_SCHEMA)
 _OUTLINE = "lightning"
 """The key of all that is no tensor. It is one value, since DCP drops empty dicts and makes all keys text."""
+_ARGUMENTS = "run_arguments"
 
 
 class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
@@ -67,6 +70,7 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
         passphrase: str | None = None,
     ) -> None:
         super().__init__()
+        warn_if_untested("lightning")
         self._repository, self._name, self._defer = repository, name, defer
         self._key_file, self._passphrase = key_file, passphrase
         self._pending: list[Future[None]] = []
@@ -98,7 +102,7 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
         """Load into host memory. `path` is a checkpoint's path, file name or id, or Lightning's own file."""
         checkpoint = self._load(path, shards={}, group=None)
         if checkpoint is None:
-            checkpoint = TorchCheckpointIO().load_checkpoint(path, weights_only=weights_only is not False)
+            checkpoint = TorchCheckpointIO().load_checkpoint(path, **_load_options(weights_only))
         return checkpoint
 
     def remove_checkpoint(self, path: _FilePath) -> None:
@@ -135,9 +139,12 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
             raise UsageError(what="A checkpoint in a repository takes no storage_options: leave them out.")
         self.teardown()
         first = group is None or group.rank() == 0
-        outline, places, state = take_apart(checkpoint, reserved=[_OUTLINE])
+        outline, places, state = take_apart(checkpoint, reserved=[_OUTLINE, _ARGUMENTS])
         if first:
             state[_OUTLINE] = (outline, places, getattr(checkpoint.get("state_dict"), "_metadata", None))
+            trainer = _calling_trainer("save_checkpoint")
+            if trainer:
+                state[_ARGUMENTS] = (_arguments_of(trainer),)  # in a tuple, which DCP takes for one value
         defer = self._defer and not _averages_weights(checkpoint)
         writer = Writer(self._series.repository, self._name, defer=defer)
         self._saving = saving = start_save(writer, state, PurePath(path).name, group)
@@ -154,7 +161,8 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
         ref = _read_pointer(path)
         if ref is None and get_filesystem(path).exists(path):
             return None
-        reader = Reader(self._series.repository, ref.job if ref else self._name)
+        name = ref.job if ref else self._name
+        reader = Reader(self._series.repository, name)
         reader.reset(ref.snapshot if ref else path)
         stored = reader.read_metadata()
         if _OUTLINE not in stored.state_dict_metadata:
@@ -164,6 +172,8 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
         checkpoint: dict[str, Any] = put_together(outline, places, state)
         if module_versions is not None:
             checkpoint["state_dict"]._metadata = module_versions
+        (arguments,) = state.get(_ARGUMENTS, (None,))
+        _check_resumed_fit(name, stored.storage_meta, checkpoint, arguments)
         return checkpoint
 
     def _point(self, path: str, saving: Future[Any]) -> None:
@@ -224,7 +234,7 @@ class RepositoryModelParallelStrategy(ModelParallelStrategy):  # type: ignore[mi
         shards = {name: one for name, one in take_apart(own)[2].items() if isinstance(one, DTensor)}
         checkpoint = self.checkpoint_io._load(path, shards, self._saves_group)
         if checkpoint is None:
-            return super().load_checkpoint(path, weights_only=weights_only is not False)
+            return super().load_checkpoint(path, **_load_options(weights_only))
         options = sharded.StateDictOptions(strict=self.lightning_module.strict_loading)
         sharded.set_model_state_dict(self.model, checkpoint.pop("state_dict"), options=options)
         if optimizers:
@@ -253,6 +263,69 @@ def _is_periodic_save() -> bool:
             return caller is not None and caller.f_globals.get("__name__", "").startswith("lightning.")
         frame = frame.f_back
     return False
+
+
+def _calling_trainer(method: str) -> Any:
+    """Return the Trainer whose method, or whose connector's, is on the stack. A plugin is given none."""
+    frame = inspect.currentframe()
+    while frame:
+        module = frame.f_globals.get("__name__", "")
+        if frame.f_code.co_name == method and module.startswith("lightning.pytorch.trainer."):
+            owner = frame.f_locals["self"]
+            return owner if isinstance(owner, Trainer) else owner.trainer
+        frame = frame.f_back
+    return None
+
+
+def _arguments_of(trainer: Any) -> dict[str, str]:
+    """Return the arguments that define the run, without those that callbacks change while it runs."""
+    folder = trainer.default_root_dir
+    arguments = {
+        # The default is the current folder, which may be another on each node.
+        "default_root_dir": None if PurePath(folder) == Path.cwd() else folder,
+        "precision": trainer.precision,
+        "gradient_clip_val": trainer.gradient_clip_val,
+    }
+    for prefix, owner in (("hparams", trainer.lightning_module), ("datamodule.hparams", trainer.datamodule)):
+        for name, value in getattr(owner, "hparams_initial", {}).items():
+            arguments[f"{prefix}.{name}"] = value
+    return run_arguments(arguments)
+
+
+def _check_resumed_fit(
+    name: str, about: Any, checkpoint: Mapping[str, Any], saved: dict[str, str] | None
+) -> None:
+    """Compare the runs if this load is for `fit(ckpt_path=...)`. Any script may test or tune a checkpoint."""
+    trainer = _calling_trainer("_restore_modules_and_callbacks")
+    if trainer is None or trainer.state.fn != "fit":
+        return
+    step = checkpoint.get("global_step", 0)
+    limits = ((step, trainer.max_steps), (_trained_epochs(checkpoint), trainer.max_epochs))
+    check_resume(
+        name,
+        about.checkpoint_id,
+        about.save_id,
+        step,
+        saved=saved,
+        current=trainer.strategy.broadcast(_arguments_of(trainer)),
+        is_finished=any(limit not in (None, -1) and done >= limit for done, limit in limits),
+        is_main=trainer.is_global_zero,
+    )
+
+
+def _trained_epochs(checkpoint: Mapping[str, Any]) -> int:
+    loop = checkpoint.get("loops", {}).get("fit_loop")
+    if loop is None:
+        return 0
+    # A save after an epoch's last batch comes before Lightning counts that epoch as processed.
+    is_last_batch = loop["epoch_loop.batch_progress"]["is_last_batch"]
+    return int(loop["epoch_progress"]["current"]["started" if is_last_batch else "processed"])
+
+
+def _load_options(weights_only: bool | None) -> dict[str, bool]:
+    """Return the options for a load of Lightning's own files. Before 2.6, it has no `weights_only`."""
+    has_option = "weights_only" in inspect.signature(TorchCheckpointIO.load_checkpoint).parameters
+    return {"weights_only": weights_only is not False} if has_option else {}
 
 
 def _averages_weights(checkpoint: Mapping[str, Any]) -> bool:

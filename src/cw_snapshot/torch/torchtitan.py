@@ -6,29 +6,43 @@ torchtitan 0.4.
 
 from __future__ import annotations
 
-import logging
 from copy import copy
 from dataclasses import dataclass
 from typing import Any
 
 import torch
+import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from torchtitan.components.checkpointer import EMA, MODEL, AsyncMode, CheckpointManager
+from torchtitan.components.checkpointer import (
+    EMA,
+    MODEL,
+    OPTIMIZER,
+    TRAIN_STATE,
+    AsyncMode,
+    CheckpointManager,
+)
 
 from cw_snapshot.storage.catalog import pins
 from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.storage.format.commit import SnapshotRef
 from cw_snapshot.tensors.errors import NoEntryError
 from cw_snapshot.tensors.series import LATEST, Series
+from cw_snapshot.torch._adapters import load_flat
 from cw_snapshot.torch._checkpoints import Reader, Writer
 from cw_snapshot.torch._dcp_thread import was_pruned
+from cw_snapshot.torch._runs import check_resume, optimizer_arguments, run_arguments
+from cw_snapshot.torch._torch_versions import warn_if_untested
 
 __all__ = ["RepositoryCheckpointManager"]
 
 _SEED = "step-0"
 """torchtitan's seed checkpoint, which has only the model."""
-
-_log = logging.getLogger("cw_snapshot")
+_ARGUMENTS = "run_arguments"
+_TRAINING_FIELDS = (
+    "num_tokens_per_microbatch_per_dp_rank",
+    "num_tokens_per_train_step",
+    "max_context_length",
+)
 
 
 class _PinningWriter(Writer):
@@ -61,6 +75,7 @@ class RepositoryCheckpointManager(CheckpointManager):  # type: ignore[misc]
         """
 
     def __init__(self, config: Config, **components: Any) -> None:
+        warn_if_untested("torchtitan")
         self._series = Series(config.repository, config.name, EntryKind.CHECKPOINT, key_file=config.key_file)
         self._keep_last: int | None = config.keep_latest_k or None
         self._defer = config.defer
@@ -70,6 +85,10 @@ class RepositoryCheckpointManager(CheckpointManager):  # type: ignore[misc]
         own.keep_latest_k = 0
         super().__init__(own, **components)
         self._writer(exempt=False)  # from now on, optimizers are noted at their steps
+        # A checkpointer is given only its own part of the configuration. The training's state has all of it.
+        whole_config = getattr(self.states.get(TRAIN_STATE), "config", None)
+        self._training = getattr(whole_config, "training", None)
+        self._arguments = self._arguments_of_rank_0()
 
     def load(self, step: int = -1) -> bool:
         """Load `step`. The default is the one saved last, which after a rollback is not the highest."""
@@ -81,11 +100,11 @@ class RepositoryCheckpointManager(CheckpointManager):  # type: ignore[misc]
                 raise
             return bool(super().load(step))
         label = commit.summary.get("label")
-        _log.info("Loading the checkpoint %s/%s (%s).", commit.job, commit.snapshot, label)
         states = self._states_to_load(model_only=label == _SEED)
+        reader = Reader(self._series.repository, self._series.name)
+        self._check_resume(reader, commit.snapshot, loads_step=TRAIN_STATE in states)
         with torch.no_grad():
             flat = self._flattened_model_states_sd(states)
-            reader = Reader(self._series.repository, self._series.name)
             dcp.load(flat, storage_reader=reader, checkpoint_id=commit.snapshot)
             states[MODEL].load_state_dict(flat)
             if EMA in self.states and EMA not in states:
@@ -104,6 +123,8 @@ class RepositoryCheckpointManager(CheckpointManager):  # type: ignore[misc]
             return super().dcp_save(state_dict, checkpoint_id, async_mode, enable_garbage_collection, to_hf)
         label = checkpoint_id.rpartition("/")[2]
         writer = self._writer(self._is_purge_exempt(self._parse_step(label)))
+        if TRAIN_STATE in state_dict and label != _SEED:  # a model alone is where any run may start
+            state_dict = {**state_dict, _ARGUMENTS: (self._arguments,)}  # DCP takes a tuple for one value
         if async_mode == AsyncMode.DISABLED:
             try:
                 dcp.save(state_dict, storage_writer=writer, checkpoint_id=label)
@@ -113,6 +134,33 @@ class RepositoryCheckpointManager(CheckpointManager):  # type: ignore[misc]
                 dcp.save(state_dict, storage_writer=writer, checkpoint_id=label)
             return None
         return dcp.async_save(state_dict, storage_writer=writer, checkpoint_id=label, process_group=self.pg)
+
+    def _arguments_of_rank_0(self) -> dict[str, str]:
+        """Return the arguments that define the run. The stages of a pipeline may have other optimizers."""
+        training = {f"training.{name}": getattr(self._training, name, None) for name in _TRAINING_FIELDS}
+        optimizers = optimizer_arguments(self.states[OPTIMIZER] or ())
+        arguments = [run_arguments({"folder": self.folder, **training, **optimizers})]
+        if dist.is_initialized():
+            dist.broadcast_object_list(arguments, src=0, group=self.pg)
+        return arguments[0]
+
+    def _check_resume(self, reader: Reader, id_: str, *, loads_step: bool) -> None:
+        reader.reset(id_)
+        stored = reader.read_metadata()
+        values = load_flat(reader, stored, {}, None, lambda name: name == _ARGUMENTS)
+        (saved,) = values.get(_ARGUMENTS, (None,))
+        label = stored.storage_meta.checkpoint_id or id_
+        step = (self._parse_step(label) or 0) if loads_step else 0
+        check_resume(
+            self._series.name,
+            label,
+            id_,
+            step,
+            saved=saved,
+            current=self._arguments,
+            is_finished=self._training is not None and step >= self._training.steps,
+            is_main=not dist.is_initialized() or dist.get_rank() == 0,
+        )
 
     def _writer(self, exempt: bool) -> Writer:
         kind = _PinningWriter if exempt else Writer

@@ -237,6 +237,8 @@ def nested(flat: FlatState) -> Any:
                 del entries[key]
                 state = _put_together(outline, places, entries)
                 _note_versions(state, model_key, rest[0] if rest else None)
+                if key == LIGHTNING:  # the export is to equal Lightning's own file
+                    entries.pop("run_arguments", None)
                 others = _by_paths(entries, flat.paths)["dict"]
                 if key == _ACCELERATE:  # its step count, without which an import could not be resumed
                     others.append([key, {"tuple": rest}])

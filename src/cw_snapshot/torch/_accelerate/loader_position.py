@@ -3,13 +3,15 @@
 Skipping batches is not enough for an exact resume. A loader draws its order from a random generator when the
 epoch begins. accelerate also fetches one batch ahead, and a dataset or collator may draw random numbers for
 that batch. So a position has the generators as they were at both moments. A resume begins the epoch again,
-skips all but the last two batches, and fetches those again.
+skips all but the last three batches, and fetches those again. The last of them is then drawn with the saved
+run's random numbers too, and is compared with its digest.
 """
 
 from __future__ import annotations
 
 import logging
 import random
+import struct
 from collections import deque
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -21,9 +23,10 @@ from accelerate.data_loader import DataLoaderShard, SeedableRandomSampler
 from torch.utils.data import IterableDataset, RandomSampler
 
 from cw_snapshot.errors import UsageError
+from cw_snapshot.torch._accelerate.batch_digest import BatchDigest, BatchFields
 
 _log = logging.getLogger("cw_snapshot")
-_FETCHED_AGAIN = 2
+_FETCHED_AGAIN = 3
 _RESTART = "Pass restart_epoch=True to load_state, which begins the saved epoch again from its first batch."
 
 
@@ -39,20 +42,52 @@ class LoaderPosition(NamedTuple):
     """`generator_states` before the loader gave the last batch, and fetched the next."""
     loader_state: Any = None
     """A stateful loader's state before the batches that a resume fetches again."""
+    before_previous_fetch: Any = None
+    """`before_fetch` of the batch before, which is when the last batch was fetched."""
+    digest: BatchDigest | None = None
+    """Of the last batch. None if a resume has nothing to compare."""
+
+    def skippable_batches(self) -> int:
+        """Return how many batches a resume need not fetch again. `loader_state` is the state behind them."""
+        # Release a357bd17 stored no `before_previous_fetch`, and fetched one batch less.
+        fetched_again = _FETCHED_AGAIN - (self.before_previous_fetch is None)
+        return max(self.batches - fetched_again, 0)
 
 
 def host_random_state() -> tuple[Any, ...]:
-    return random.getstate(), np.random.get_state(), torch.get_rng_state()
+    version, words, gaussian = random.getstate()
+    # A save encodes several of these states while the training waits, and bytes take it far less time.
+    packed = struct.pack(f"<{len(words)}I", *words)
+    return (version, packed, gaussian), np.random.get_state(), torch.get_rng_state()
 
 
 def set_host_random_state(state: tuple[Any, ...]) -> None:
-    random.setstate(state[0])
+    version, words, gaussian = state[0]
+    if isinstance(words, bytes):  # release a357bd17 stored a tuple
+        words = struct.unpack(f"<{len(words) // 4}I", words)
+    random.setstate((version, words, gaussian))
     np.random.set_state(state[1])
     torch.set_rng_state(state[2])
 
 
 def is_stateful(loader: Any) -> bool:
     return bool(getattr(loader, "use_stateful_dataloader", False))
+
+
+def length_of(data: Any) -> int | None:
+    """Return the length of a dataset or loader. None for a stream that has none."""
+    try:
+        return len(data)
+    except (TypeError, NotImplementedError):
+        return None
+
+
+def total_batch_size(loader: Any) -> int | None:
+    """Return the samples in all ranks' batches together. None if accelerate can't tell."""
+    try:
+        return int(loader.total_batch_size)
+    except (AttributeError, TypeError):
+        return None
 
 
 def refuse_unknown_order(loader: Any) -> None:
@@ -112,7 +147,7 @@ class BatchSharding(NamedTuple):
             shuffler += " with a generator"
         if not _can_skip(loader):
             return cls(ranks, None, loader.batch_size, shuffler)
-        return cls(ranks, len(loader.dataset), getattr(loader, "total_batch_size", None), shuffler)
+        return cls(ranks, len(loader.dataset), total_batch_size(loader), shuffler)
 
 
 def moved(position: LoaderPosition, saved: BatchSharding, here: BatchSharding, loader: Any) -> LoaderPosition:
@@ -133,7 +168,9 @@ def moved(position: LoaderPosition, saved: BatchSharding, here: BatchSharding, l
     batches, repeated = divmod(position.batches * saved.samples_per_batch, here.samples_per_batch)
     if repeated:
         _log.warning("The batches have another size than at the save, so %d samples are repeated.", repeated)
-    return position._replace(batches=min(batches, len(loader))) if batches else LoaderPosition(position.epoch)
+    if not batches:
+        return LoaderPosition(position.epoch)
+    return position._replace(batches=min(batches, len(loader)), digest=None)
 
 
 class ResumableLoader:
@@ -146,6 +183,7 @@ class ResumableLoader:
         self.loader = loader
         self.position = position
         self._replay = replay
+        self._last_batch: BatchFields | None = None
         self._recent_states: deque[Any] = deque(maxlen=_FETCHED_AGAIN + 1)
         if position.epoch or has_begun_early(loader):
             self._as_after_an_epoch()
@@ -168,7 +206,9 @@ class ResumableLoader:
                 batches=self.position.batches + 1,
                 before_fetch=before_fetch,
                 loader_state=self._recent_states[0],
+                before_previous_fetch=self.position.before_fetch,
             )
+            self._last_batch = BatchFields(batch)
             yield batch
             before_fetch = generator_states(loader)
 
@@ -176,16 +216,34 @@ class ResumableLoader:
         """Move to the start of that epoch, unless the position is in that epoch."""
         if epoch != self.position.epoch:
             self.position = LoaderPosition(epoch, loader_state=self._state())
+            self._last_batch = None
+
+    def position_to_save(self) -> LoaderPosition:
+        """Return the position with the digest of its last batch."""
+        if self._last_batch is None:
+            return self.position
+        return self.position._replace(digest=self._last_batch.digest())
+
+    def has_finished(self, epochs: int) -> bool:
+        """Return whether no batch is left of so many epochs, as far as the loader's length tells."""
+        if self.position.epoch != epochs - 1:
+            return self.position.epoch >= epochs
+        states = generator_states(self.loader)  # to tell its length, a sampler may draw its batches
+        length = length_of(self.loader)
+        set_generator_states(self.loader, states)
+        return self.position.batches == length
 
     def _resumed(self) -> Iterator[Any]:
         loader, position = self.loader, self.position
         at_save = generator_states(loader)
-        skipped = max(position.batches - _FETCHED_AGAIN, 0)
+        skipped = position.skippable_batches()
         source = loader
         if skipped and position.loader_state is not None:
             loader.load_state_dict(position.loader_state)
         elif skipped and _can_skip(loader) and not (self._replay or is_stateful(loader)):
             source = skip_first_batches(loader, skipped)
+            # Before accelerate 1.15 the new loader is in epoch 0, and would set the sampler back to that.
+            source.set_epoch(position.epoch)
             if loader.persistent_workers:
                 _start_workers(loader)
                 if position.epoch:
@@ -196,16 +254,45 @@ class ResumableLoader:
         self._recent_states.append(position.loader_state)
         set_generator_states(loader, position.at_start)
         batches: Iterator[Any] = iter(source)
+        before = {
+            position.batches - 1: position.before_previous_fetch,
+            position.batches: position.before_fetch,
+        }
         for count in range(skipped + 1, position.batches + 1):
-            if count == position.batches and count > skipped + 1:
-                set_host_random_state(position.before_fetch[0])
-            if next(batches, self) is self:
+            # The first fetch draws the epoch's order, from the generators of the epoch's start.
+            if before.get(count) and count > skipped + 1:
+                set_host_random_state(before[count][0])
+            batch = next(batches, self)
+            if batch is self:
                 raise UsageError(
                     what=f"The loader ends before batch {position.batches}, the saved position. {_RESTART}"
                 )
             self._note_state()
         set_generator_states(loader, at_save)
+        self._check_last_batch(batch, has_skipped=skipped > 0)
         return batches
+
+    def _check_last_batch(self, batch: Any, *, has_skipped: bool) -> None:
+        """Warn if the batch is not the one that the saved run had last.
+
+        This does not refuse: a dataset may augment the right samples with a generator that we can't see.
+        """
+        position = self.position
+        where = f"batch {position.batches} of epoch {position.epoch}"
+        if not position.digest:
+            _log.info("The data goes on after %s, unchecked: there is no digest of that batch.", where)
+            return
+        has_other_noise = self.loader.num_workers > 0 and (has_skipped or self.loader.persistent_workers)
+        differences = BatchFields(batch).differences(position.digest, has_other_noise=has_other_noise)
+        if differences:
+            _log.warning(
+                "The data may not go on where it stopped: %s is not as in the saved run, in %s. If the data "
+                "or its order has changed, this epoch repeats some samples and leaves out others. Fix: seed "
+                "the dataset and its sampler, or pass restart_epoch=True to load_state. If the loader's "
+                "workers draw random numbers, pass replay=True to epochs.",
+                where,
+                ", ".join(differences[:5]),
+            )
 
     def _as_after_an_epoch(self) -> None:
         """Make the loader begin its next epoch as a loader does that has run before.
@@ -214,7 +301,7 @@ class ResumableLoader:
         """
         loader, position = self.loader, self.position
         states = generator_states(loader)
-        if position.epoch and position.loader_state is not None and position.batches <= _FETCHED_AGAIN:
+        if position.epoch and position.loader_state is not None and not position.skippable_batches():
             loader.load_state_dict(position.loader_state)
         if loader.persistent_workers or is_stateful(loader):
             _start_workers(loader)

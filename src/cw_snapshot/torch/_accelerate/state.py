@@ -1,6 +1,7 @@
 """The objects of an Accelerator as a checkpoint's state, and how that state gets back into the objects.
 
     model.NAME          the first model's state_dict, or an adapter's tensors as peft's file names them
+    named.NAME          all that the training changes in a model with adapters; `frozen` has digests
     models.N.model.NAME further models, from 1 on
     optimizers.N...     the optimizers' state_dicts; also `schedulers`, `objects` and `scaler`
 
@@ -11,7 +12,7 @@ from __future__ import annotations
 
 import importlib
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -23,8 +24,6 @@ from torch.distributed.tensor import DTensor
 from cw_snapshot.errors import UsageError
 from cw_snapshot.tensors.errors import TensorMismatchError, UnsupportedValueError
 from cw_snapshot.torch._adapters import Place, parameters_of, take_apart
-
-_MODEL_PARTS = ("model", "adapters", "unfrozen", "buffers", "models")
 
 
 class PreparedObjects(NamedTuple):
@@ -73,10 +72,20 @@ class PreparedStateAccess:
     """Takes the state of prepared objects, and gives it back."""
 
     def __init__(self) -> None:
-        self._adapter_captures: dict[int, Any] = {}
+        self._captures: dict[int, Any] = {}
+        """A `NamedCapture` for each model with adapters, by the model's number."""
+
+    def begin(self, prepared: PreparedObjects) -> None:
+        """Hash the frozen weights of new models with adapters, so that no save has to."""
+        for at, model in enumerate(prepared.models):
+            if at not in self._captures and _adapter_names(model):
+                self._capture_of(at).begin(model)
 
     def capture(self, prepared: PreparedObjects) -> dict[str, Any]:
-        nested = self._of_models(prepared)
+        nested = _nest(
+            self._capture_of(at).of(model) if _adapter_names(model) else {"model": model.state_dict()}
+            for at, model in enumerate(prepared.models)
+        )
         for kind, objects in prepared.besides_models().items():
             nested[kind] = [one.state_dict() for one in objects]
         for at, optimizer in enumerate(prepared.optimizers):
@@ -84,14 +93,21 @@ class PreparedStateAccess:
         return nested
 
     def targets(
-        self, prepared: PreparedObjects, places: Mapping[str, Place], stored: Mapping[str, Any], label: str
+        self,
+        prepared: PreparedObjects,
+        outline: Mapping[str, Any],
+        places: Mapping[str, Place],
+        stored: Mapping[str, Any],
+        label: str,
     ) -> dict[str, Any]:
         """Return by name the tensors that a load fills in place: the models' tensors, and all shards.
 
         :raises TensorMismatchError: the models have other tensors than the checkpoint.
         """
-        targets = take_apart(self._of_models(prepared))[2]
-        saved = {name for name, place in places.items() if place[0] in _MODEL_PARTS}
+        wanted = [self._wanted(at, model, _parts_of(outline, at)) for at, model in enumerate(prepared.models)]
+        targets = take_apart(_nest(wanted))[2]
+        roots = {("models", at, part) if at else (part,) for at, parts in enumerate(wanted) for part in parts}
+        saved = {name for name, place in places.items() if place[:1] in roots or place[:3] in roots}
         faults = [f"the model lacks {name}" for name in sorted(saved - {*targets})]
         for name, tensor in targets.items():
             if name not in saved:
@@ -107,23 +123,47 @@ class PreparedStateAccess:
     def restore(self, prepared: PreparedObjects, nested: Mapping[str, Any], versions: list[Any]) -> None:
         """:param versions: for each model, what `module_versions` gave at the save."""
         for at, model in enumerate(prepared.models):
-            _load_model(model, nested["models"][at] if at else nested, versions[at])
+            parts = _parts_of(nested, at)
+            if "named" in parts:
+                self._capture_of(at).restore(model, parts)
+            else:
+                _load_model(model, parts, versions[at])
         for kind, objects in prepared.besides_models().items():
             for one, state in zip(objects, nested[kind], strict=True):
                 one.load_state_dict(state)
 
-    def _of_models(self, prepared: PreparedObjects) -> dict[str, Any]:
-        parts = {at: self._of_model(at, model) for at, model in enumerate(prepared.models)}
-        return {**parts.pop(0, {}), "models": parts}
+    def other_frozen(self, prepared: PreparedObjects, nested: Mapping[str, Any]) -> list[str]:
+        """After `restore`, return the names of the frozen weights that the saved run had otherwise."""
+        names = []
+        for at, model in enumerate(prepared.models):
+            parts = _parts_of(nested, at)
+            if "frozen" in parts:
+                names += self._capture_of(at).other_frozen(model, parts["frozen"])
+        return names
 
-    def _of_model(self, at: int, model: Any) -> dict[str, Any]:
+    def _capture_of(self, at: int) -> Any:
+        # accelerate's own save has the frozen weights, and so has their changes.
+        return self._captures.setdefault(at, _hugging_face().NamedCapture(store_changed=True))
+
+    def _wanted(self, at: int, model: Any, saved: Mapping[str, Any]) -> Mapping[str, Any]:
+        """Return the parts that the checkpoint must have of the model."""
         state = model.state_dict()
         if not _adapter_names(model):
             return {"model": state}
-        capture = self._adapter_captures.setdefault(at, _hugging_face().AdapterCapture())
-        # A frozen model's BatchNorm still changes in training.
+        if "named" in saved:
+            return dict(self._capture_of(at).targets(model, saved["named"]))
+        # Release a357bd17 stored peft's file, and beside it only these parts.
         buffers = {name: state[name] for name, _ in model.named_buffers() if name in state}
-        return {**capture.of(model), "buffers": buffers}
+        return {**_hugging_face().AdapterCapture().of(model), "buffers": buffers}
+
+
+def _nest(models: Iterable[Mapping[str, Any]]) -> dict[str, Any]:
+    parts = dict(enumerate(models))
+    return {**parts.pop(0, {}), "models": parts}
+
+
+def _parts_of(nested: Mapping[str, Any], at: int) -> Any:
+    return nested["models"][at] if at else nested
 
 
 def module_versions(nested: Mapping[str, Any]) -> list[Any]:
@@ -165,13 +205,8 @@ def _load_model(model: Any, parts: Mapping[str, Any], versions: Any) -> None:
             parts["model"]._metadata = versions
         model.load_state_dict(parts["model"])
         return
-    peft = importlib.import_module("peft")
-    # After transformers' `add_adapter`, the model's names lack the prefix of peft's file.
-    prefix = "" if isinstance(model, peft.PeftModel) else _hugging_face().PEFT_PREFIX
     for name, state in {names[0]: parts["model"], **parts["adapters"]}.items():
-        peft.set_peft_model_state_dict(
-            model, {key.removeprefix(prefix): one for key, one in state.items()}, name
-        )
+        _hugging_face().load_adapter_state(model, name, state)
     model.load_state_dict(parts["unfrozen"] | parts["buffers"], strict=False)
 
 

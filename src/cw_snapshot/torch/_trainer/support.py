@@ -11,8 +11,8 @@ from transformers import Trainer
 from transformers.utils import is_sagemaker_mp_enabled
 
 from cw_snapshot.tensors.errors import UnsupportedTrainerError
+from cw_snapshot.torch._torch_versions import TESTED_RANGES, warn_if_untested
 
-TESTED = "5.27"
 _METHODS = {
     "_save_checkpoint": ["model", "trial"],
     "save_model": ["output_dir", "_internal_call"],
@@ -51,8 +51,10 @@ def refuse_unsupported(trainer: Any, *, defer: bool) -> None:
             raise UnsupportedTrainerError(
                 what=f"transformers {transformers.__version__} has no "
                 f"Trainer.{name}({', '.join(parameters)})",
-                fix=f"install transformers {TESTED}.",
+                fix=f"install transformers {' to '.join(TESTED_RANGES['transformers'])}.",
             )
+    if trainer.is_world_process_zero():
+        warn_if_untested("transformers")
     if what := _other_parallelism(trainer):
         raise UnsupportedTrainerError(
             what=f"it uses {what}", fix="use one device, DDP, or the Trainer's FSDP2."
