@@ -493,6 +493,8 @@ def slow_case_what_cannot_work_is_refused():
     set_up("already", adapted())
     with mock.patch.object(Trainer, "_load_scaler", None):
         set_up("no Trainer._load_scaler(checkpoint)", trainer_of())
+    with mock.patch.object(Trainer, "_maybe_log_save_evaluate", None):
+        set_up("no Trainer._maybe_log_save_evaluate", trainer_of())
     # These need GPUs or a network, so only the Trainer's fields are set.
     (trainer := trainer_of()).is_deepspeed_enabled = True
     set_up("DeepSpeed", trainer)

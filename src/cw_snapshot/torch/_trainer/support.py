@@ -55,6 +55,12 @@ def refuse_unsupported(trainer: Any, *, defer: bool) -> None:
             )
     if trainer.is_world_process_zero():
         warn_if_untested("transformers")
+    # It is wrapped whatever its parameters are. Without it, a save would not wait for the callbacks' files.
+    if getattr(Trainer, "_maybe_log_save_evaluate", None) is None:
+        raise UnsupportedTrainerError(
+            what=f"transformers {transformers.__version__} has no Trainer._maybe_log_save_evaluate",
+            fix="install an older transformers.",
+        )
     if what := _other_parallelism(trainer):
         raise UnsupportedTrainerError(
             what=f"it uses {what}", fix="use one device, DDP, or the Trainer's FSDP2."
