@@ -48,7 +48,7 @@ _OUTLINE = "transformers"
 _log = logging.getLogger("cw_snapshot")
 
 
-class _Loadable(NamedTuple):
+class _LoadableShapes(NamedTuple):
     """The shapes of the tensors that a model can load, by their names in a checkpoint."""
 
     required: dict[str, Any]
@@ -57,7 +57,7 @@ class _Loadable(NamedTuple):
     """The part of a checkpoint that must have no other tensors."""
 
     @classmethod
-    def of(cls, model: Any, *, by_name: bool = True) -> _Loadable:
+    def of(cls, model: Any, *, by_name: bool = True) -> _LoadableShapes:
         """:param by_name: False for a checkpoint of a release that had no part `named`."""
         state = model.state_dict(keep_vars=True)
         names = adapter_names(model)
@@ -91,11 +91,11 @@ class StateCapture:
     def __init__(self) -> None:
         self.named = NamedCapture(store_changed=False)
         self._arguments: dict[str, str] | None = None
-        self._loadable: _Loadable | None = None
+        self._loadable: _LoadableShapes | None = None
 
     def before_training(self, trainer: Any) -> None:
         """Note what the model can load as the script has built it, since a restart builds it so again."""
-        self._loadable = _Loadable.of(_model_of(trainer))
+        self._loadable = _LoadableShapes.of(_model_of(trainer))
 
     def begin(self, trainer: Any, arguments: dict[str, str], resumed: StoredCheckpoint | None) -> None:
         """Hash the frozen weights, now that all ranks have the same, and compare them with the saved ones."""
@@ -195,7 +195,7 @@ class StoredCheckpoint:
         model = _model_of(trainer)
         entries = self._stored.state_dict_metadata
         shapes = {name: getattr(entries.get(name), "size", None) for name in self._places}
-        faults = _Loadable.of(model, by_name="named" in self._outline).faults(shapes)
+        faults = _LoadableShapes.of(model, by_name="named" in self._outline).faults(shapes)
         if faults:
             raise self._mismatch(faults)
         if names := adapter_names(model):
