@@ -3,14 +3,12 @@
     pipeline        two ranks share the layers. A habit such as `ScheduleGPipe` names the schedule
     tensor          two ranks share each matrix. With `loss-parallel` the logits stay sharded
     bias            an optimizer's pre-step hook balances the experts; `bias-after` takes a post-step hook
-    noisy-backward  gradients differ from run to run, by up to one part in 100,000
 
 FSDP2 shards over the ranks that remain. Gradients are clipped by their norm over all ranks.
 """
 
 import contextlib
 import hashlib
-import os
 import sys
 from pathlib import Path
 
@@ -27,10 +25,6 @@ WORDS = 32
 WIDTH = 8
 EXPERTS = 4
 SCHEDULE = next((habit for habit in sys.argv[2:] if habit.startswith("Schedule")), "Schedule1F1B")
-
-
-def add_noise(gradient):
-    return gradient * (1 + (os.urandom(1)[0] - 128) / 128e5)
 
 
 class Part(nn.Module):
@@ -51,8 +45,6 @@ class Part(nn.Module):
         self.routed += chosen.sum((0, 1))
         answers = self.down(self.up(hidden).tanh()).unflatten(-1, (EXPERTS, WIDTH))
         hidden = hidden + nn.functional.dropout((answers * chosen[..., None]).sum(-2), 0.1)
-        if has("noisy-backward") and hidden.requires_grad:
-            hidden.register_hook(add_noise)
         return self.head(hidden)
 
 
