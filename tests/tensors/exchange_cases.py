@@ -345,7 +345,8 @@ def case_names_of_save_pretrained(repository: Repository, folder: Path) -> None:
         dcp.save({"model": state}, storage_writer=Writer(repository, name))
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(pretrained, "_ask_transformers", _ask_in_this_process)
-            export_checkpoint(repository, name, folder / name, to="pretrained", files=folder / "stock")
+            done = export_checkpoint(repository, name, folder / name, to="pretrained", files=folder / "stock")
+        assert done.tensors == len(expected)
         torch.testing.assert_close(load_file(folder / name / "model.safetensors"), expected, rtol=0, atol=0)
 
 

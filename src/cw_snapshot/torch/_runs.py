@@ -65,10 +65,15 @@ def check_resume(
         raise OtherRunError(which=which, differences="; ".join(differences))
     if not is_main:
         return
-    _log.info("Resuming %s at step %d.%s", which, step, " No step is left to train." if is_finished else "")
+    # Without a handler Python shows only warnings, and most training scripts set up none.
+    level = logging.INFO if _log.hasHandlers() else logging.WARNING
+    _log.log(
+        level, "Resuming %s at step %d.%s", which, step, " No step is left to train." if is_finished else ""
+    )
     if differences:
         _log.warning(
-            "This run resumes %s, which was saved with other arguments: %s. If it is meant to be a new run, "
+            "This run resumes %s, which was saved with other arguments: %s. The optimizer goes on with its "
+            "saved settings, and new checkpoints replace that run's. If it is meant to be a new run, "
             "give it a name of its own in the repository.",
             which,
             "; ".join(differences),

@@ -222,7 +222,12 @@ def _plan_pretrained(
         starts = accumulate((tensor.nbytes for tensor in ordered), initial=len(header))
         stored.fill([FileGap(tensor, file.name, at) for tensor, at in zip(ordered, starts, strict=False)])
 
-    return _ExportPlan(ordered, write)
+    written = [
+        Piece(name, tensor.dtype, shape, (0,) * len(shape), shape)
+        for tensor in layout.tensors
+        for name, shape in saved.names.parts_of(tensor)
+    ]
+    return _ExportPlan(written, write)
 
 
 def _create(path: Path) -> BinaryIO:
