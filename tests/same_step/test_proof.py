@@ -11,7 +11,7 @@ import pytest
 import torch
 
 from cw_snapshot.same_step.journal import StepRecord
-from cw_snapshot.same_step.proof import Determinism, is_close, tolerance_for
+from cw_snapshot.same_step.proof import DeterminismEvidence, is_close, tolerance_for
 from cw_snapshot.same_step.state import results
 from cw_snapshot.same_step.state.training_state import TrainingState
 
@@ -55,7 +55,7 @@ def test_what_a_second_run_of_a_step_shows(fingerprint, norm, seen):
         return StepRecord([], [fingerprint], pickle.dumps([("clipping", [entry(norm)])]) + nonce, [])
 
     first_run = {5: record(1, 1.0), 6: record(7, 2.0)}
-    determinism = Determinism()
+    determinism = DeterminismEvidence()
     determinism.observe(first_run, first_run | {6: record(fingerprint, norm, b"again")})
     assert (determinism.is_refuted, bool(determinism.doubt)) == seen
 

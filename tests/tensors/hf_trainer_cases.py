@@ -34,7 +34,7 @@ from transformers import (
 from cw_snapshot.storage.catalog.kinds import EntryKind
 from cw_snapshot.tensors.series import Series
 from cw_snapshot.torch import Reader, export_checkpoint
-from cw_snapshot.torch._model_parts import AdapterCapture, NamedCapture
+from cw_snapshot.torch._model_parts import AdapterCapture, PeftStateCapture
 from cw_snapshot.torch._trainer import callback_files
 from cw_snapshot.torch.transformers import TrainerCheckpoints
 
@@ -316,7 +316,7 @@ def case_beside_an_adapter_all_that_changes_is_stored_and_the_rest_is_hashed():
     model.peft_config = {"default": None}
     for name, size in (("mean", 3), ("queue", 20000), ("table", 20000)):
         model.register_buffer(name, torch.zeros(size))
-    capture = NamedCapture(store_changed=False)
+    capture = PeftStateCapture(store_changed=False)
     capture.begin(model)
     model.late.requires_grad_()
     model.queue[1] = 1

@@ -40,7 +40,7 @@ from transformers import AutoTokenizer, GPT2LMHeadModel
 from trl import DPOConfig, DPOTrainer, SFTConfig, SFTTrainer
 
 from cw_snapshot.torch import export_checkpoint
-from cw_snapshot.torch._model_parts import AdapterCapture, NamedCapture
+from cw_snapshot.torch._model_parts import AdapterCapture, PeftStateCapture
 from cw_snapshot.torch.transformers import TrainerCheckpoints
 
 
@@ -126,7 +126,7 @@ def slow_case_an_adapters_checkpoint_is_exported_for_peft():
 
 def slow_case_a_checkpoint_with_only_pefts_file_is_resumed():
     expected = losses(trainer_of(with_lora(0), output_dir="stock"))
-    with mock.patch.object(NamedCapture, "of", AdapterCapture().of):
+    with mock.patch.object(PeftStateCapture, "of", AdapterCapture().of):
         losses(adapted(with_lora(0), callbacks=[StopAt(4)]))
     with warned():
         assert losses(adapted(with_lora(1)), True) == expected
@@ -148,7 +148,7 @@ def slow_case_other_frozen_weights_are_warned_of():
 def slow_case_a_frozen_weight_that_changes_on_one_rank_is_stored_by_all():
     def work(rank):
         model = with_lora(0)
-        capture = NamedCapture(store_changed=True)
+        capture = PeftStateCapture(store_changed=True)
         unsharded = capture.of(model)
         dist.fsdp.fully_shard(model)
         assert capture.other_frozen(model, unsharded["frozen"]) == []

@@ -32,7 +32,7 @@ class StepRecord(NamedTuple):
     fingerprints: Sequence[int]
     """The gate folds the earlier steps' into them. Empty if the step was interrupted before its gate."""
     notes: bytes
-    """A pickle, and then `Determinism.nonce`. A neighbour with an older hook would refuse another field."""
+    """A pickle, and then `DeterminismEvidence.nonce`. An older hook would refuse another field."""
     buffers: list[bytes]
     large_results: Mapping[Any, tuple[Any, bytes]] = {}
     """For a script that reads them after the optimizer's step (`ReadsAfterStep`)."""

@@ -26,7 +26,7 @@ _LEAST_SCALE = 0.01
 _NONCE_BYTES = 8
 
 
-class Determinism:
+class DeterminismEvidence:
     """What a rank has seen of whether its job computes the same bits twice."""
 
     def __init__(self) -> None:

@@ -18,12 +18,12 @@ from .state import marks
 if TYPE_CHECKING:
     from .hook import RankHook
     from .journal import StepRecord
-    from .proof import Determinism
+    from .proof import DeterminismEvidence
 
 _PROOF_STEPS = 2
 
 
-def _determinism(hook: RankHook) -> Determinism | None:
+def _determinism(hook: RankHook) -> DeterminismEvidence | None:
     """Return None if some rank's hook knows only the exact proof."""
     return None if getattr(hook.gate, "has_older_hooks", True) else hook.log.determinism
 

@@ -37,7 +37,7 @@ import traceback
 from typing import Any, Callable, NoReturn
 
 from .journal import StepRecord
-from .proof import Determinism, is_close, tolerance_for
+from .proof import DeterminismEvidence, is_close, tolerance_for
 from .state.changing_line import users_line
 from .waiting import await_recovery, say
 
@@ -87,7 +87,7 @@ class StepLog:
         self.skipping = False
         self.first_run: dict[int, StepRecord] = {}
         self.on_refusal: Callable[[str], None] | None = None
-        self.determinism = Determinism()
+        self.determinism = DeterminismEvidence()
         self._expected: list[tuple[Any, Any]] = []
         self._tolerance = 0.0
 

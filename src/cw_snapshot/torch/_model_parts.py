@@ -59,7 +59,7 @@ class AdapterCapture:
         return {"model": files.pop(names[0]), "adapters": files, "unfrozen": unfrozen}
 
 
-class NamedCapture:
+class PeftStateCapture:
     """Collects and restores what a training changes in a peft model. Make each call on all ranks.
 
     :param store_changed: store a frozen weight once it has changed, instead of warning. That may be the whole

@@ -73,7 +73,7 @@ class PreparedStateAccess:
 
     def __init__(self) -> None:
         self._captures: dict[int, Any] = {}
-        """A `NamedCapture` for each model with adapters, by the model's number."""
+        """A `PeftStateCapture` for each model with adapters, by the model's number."""
 
     def begin(self, prepared: PreparedObjects) -> None:
         """Hash the frozen weights of new models with adapters, so that no save has to."""
@@ -143,7 +143,7 @@ class PreparedStateAccess:
 
     def _capture_of(self, at: int) -> Any:
         # accelerate's own save has the frozen weights, and so has their changes.
-        return self._captures.setdefault(at, _hugging_face().NamedCapture(store_changed=True))
+        return self._captures.setdefault(at, _hugging_face().PeftStateCapture(store_changed=True))
 
     def _wanted(self, at: int, model: Any, saved: Mapping[str, Any]) -> Mapping[str, Any]:
         """Return the parts that the checkpoint must have of the model."""

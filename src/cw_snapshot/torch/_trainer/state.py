@@ -33,7 +33,7 @@ from cw_snapshot.tensors.errors import TensorMismatchError, UnsupportedTrainerEr
 from cw_snapshot.torch._adapters import load_flat, parameters_of, put_together, take_apart
 from cw_snapshot.torch._checkpoints import Reader
 from cw_snapshot.torch._model_parts import (
-    NamedCapture,
+    PeftStateCapture,
     adapter_names,
     adapter_state,
     adapter_tensor_names,
@@ -89,7 +89,7 @@ class StateCapture:
     """Collects this rank's part of a Trainer's checkpoints."""
 
     def __init__(self) -> None:
-        self.named = NamedCapture(store_changed=False)
+        self.named = PeftStateCapture(store_changed=False)
         self._arguments: dict[str, str] | None = None
         self._loadable: _LoadableShapes | None = None
 
@@ -158,7 +158,7 @@ class StateCapture:
 class StoredCheckpoint:
     """A checkpoint that is being loaded. Each rank loads alone, so all must be given the same id."""
 
-    def __init__(self, reader: Reader, id_: str, rank: int, named: NamedCapture) -> None:
+    def __init__(self, reader: Reader, id_: str, rank: int, named: PeftStateCapture) -> None:
         self._named = named
         self._reader = reader
         reader.reset(id_)
