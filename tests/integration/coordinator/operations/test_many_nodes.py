@@ -19,6 +19,10 @@ def costs_of(nodes: int, *steps: str, **options) -> list[StepCost]:
     return costs
 
 
+def least_of(cost: StepCost, name: str) -> int:
+    return min(node[name] for node in cost.traffic if node.get(name))
+
+
 def assert_equal_for_each_node(small: StepCost, large: StepCost) -> None:
     few = small.median_traffic()
     many = large.median_traffic()
@@ -28,6 +32,10 @@ def assert_equal_for_each_node(small: StepCost, large: StepCost) -> None:
         if name in ("bytes addresses", "bytes reply"):
             # The addresses of the nodes' NICs, and those of NCCL's roots in the last reply of the cut.
             assert many[name] - count < 32 * more_nodes, (small.step, name)
+        elif name == "bytes question":
+            # A communicator's root also sends its id. Most of 16 nodes have many roots, and few of 128.
+            assert many[name] <= count
+            assert least_of(large, name) == pytest.approx(least_of(small, name), rel=0.03), small.step
         elif name == "bytes command rebuild":
             # In a larger job, a node has fewer of its connections with the one that moves.
             assert many[name] <= count
