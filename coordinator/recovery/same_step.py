@@ -301,7 +301,9 @@ class SameStepRecovery:
                     tree: (clients[node], asked.ReplayQuestion(job=job.id, tree=tree, kept=plans[tree]))
                     for tree, node in enumerate(job.nodes)
                 }
-                answers_of(ask_each(asked.REPLAY, orders, _QUICK))
+                # The nodes first read the mirror's versions for their checksums.
+                limit = _STOPPING if kept["plan"].get("mirrored") else _QUICK
+                answers_of(ask_each(asked.REPLAY, orders, limit))
         except (RollbackNeededError, CwError) as error:
             self.give_up(error)
 

@@ -6,11 +6,13 @@ The mirror's process computes it, so that it costs the rank's step nothing.
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import xxhash
 
-from cw_snapshot.same_step.slot import BODY_OFFSET, STAMP_BYTES, VersionStamp
+from cw_snapshot.same_step.slot import BODY_OFFSET, STAMP_BYTES, VersionStamp, read_stamp
 
 _READ_BYTES = 1 << 20
 _BLOCK_BYTES = 512
@@ -40,3 +42,19 @@ def is_damaged(path: Path, stamp: VersionStamp) -> bool:
         for _ in range(0, allocated, _READ_BYTES):
             checksum.update(room[: file.readinto(room)])
         return bool(file.read(1)) or not head.startswith(checksum.digest(), 2 * STAMP_BYTES)
+
+
+def require_undamaged(versions: Sequence[Path]) -> None:
+    """Check the versions side by side.
+
+    :raises OSError: one of them differs from its checksum.
+    """
+
+    def check(path: Path) -> None:
+        with path.open("rb") as file:
+            stamp = read_stamp(file.fileno())
+        if stamp is None or is_damaged(path, stamp):
+            raise OSError(f"the rescue's file {path.name} differs from its checksum")
+
+    with ThreadPoolExecutor(len(versions) or 1) as threads:
+        list(threads.map(check, versions))

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 from cw_snapshot.coordinator.config.settings import Settings
 from cw_snapshot.coordinator.host.caller_context import ordinary_uid
-from cw_snapshot.coordinator.node.mirror.checksums import is_damaged
+from cw_snapshot.coordinator.node.mirror.checksums import is_damaged, require_undamaged
 from cw_snapshot.coordinator.node.mirror.folders import take_away, whole_slots
 from cw_snapshot.coordinator.node.same_step import transfer
 from cw_snapshot.coordinator.node.same_step.files import RescueFolder, drop_rescues, rescue_costs
@@ -267,6 +267,10 @@ def replay(_node: str, settings: Settings, question: asked.ReplayQuestion) -> No
     ranks = _ranks(view)[0]
     present = folder.names()
     parts = parts_of(kept, [one.rank for one in ranks])
+    if kept["plan"].get("mirrored"):
+        # The rescue has checked them, but a fetch and a whole restore lie between.
+        versions = sorted({f"tensors-{rank.rank}" for rank in ranks}.intersection(present))
+        require_undamaged([folder.path / name for name in versions])
     for one in ranks:
         part = parts[one.rank]
         groups = sorted(set(part["sources"])) or [part["group"]]

@@ -123,7 +123,7 @@ def _answer(connection: EncryptedConnection, folder: RescueFolder) -> None:
         while count := file.readinto(buffer[: end - at]):
             connection.send(0, buffer[:count])
             at += count
-        # A slot has no checksums. Only an unchanged stamp shows that nobody has written to it meanwhile.
+        # A slot may have no checksum. Only an unchanged stamp shows that nobody has written to it meanwhile.
         if read_stamp(file.fileno()) == stamp:
             connection.send(0, b"")
 

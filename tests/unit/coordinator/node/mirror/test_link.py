@@ -7,6 +7,7 @@ import socket
 import threading
 from contextlib import ExitStack
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -86,7 +87,7 @@ def test_announced_slots_are_copied_and_acknowledged(nodes):
 
 
 @pytest.mark.parametrize("damage", [BODY_OFFSET, SIZE - 1, "shorter", "longer"])
-def test_a_rescue_leaves_out_a_version_that_has_changed(nodes, damage):
+def test_a_rescue_leaves_out_a_version_that_has_changed(nodes, damage, monkeypatch):
     sender = nodes.sender()
     for step in (4, 5):  # the second finds the checksum of the first in its slot
         os.pwrite(nodes.slots[0], os.urandom(SIZE - BODY_OFFSET), BODY_OFFSET)
@@ -106,6 +107,13 @@ def test_a_rescue_leaves_out_a_version_that_has_changed(nodes, damage):
             file.truncate(SIZE - 1 if damage == "shorter" else 1 << 40)
     assert rescue(2) == {"files": [], "damaged": [RANK]}
     assert not is_damaged(nodes.own_files.folder / "own-3-0", stamp)
+
+    # The first rescue has linked the slot while it was whole. Its rank must not get it.
+    monkeypatch.setattr(answers, "_view", mock.Mock())
+    monkeypatch.setattr(answers, "_ranks", lambda _: ([mock.Mock(rank=RANK)], ""))
+    kept = {"number": 1, "plan": {"mirrored": True}, "parts": {"3": {}}}
+    with pytest.raises(OSError, match="tensors-3 differs from its checksum"):
+        answers.replay("n2", Settings(state_dir=nodes.holder_state), {"job": "job", "tree": 0, "kept": kept})
 
 
 def test_a_version_that_the_holder_has_is_not_cleared_again(nodes, monkeypatch):
