@@ -16,6 +16,7 @@ from unittest import mock
 import checkpoint_cases
 import numpy as np
 import pytest
+import tokenizers
 import torch
 import torch.distributed as dist
 import transformers
@@ -243,6 +244,22 @@ def case_the_files_of_callbacks_come_back_and_the_weights_are_those_before_them(
         losses(resumed, True)
     assert diary.steps == large + bytes([1, 2, 3]) and Path("out/checkpoint-2/empty").exists()
     assert resumed.model.lm_head.weight.isfinite().all()
+
+
+def case_an_export_has_the_tokenizer_unless_another_is_given():
+    def tokenizer(*words):
+        model = tokenizers.models.WordLevel({word: at for at, word in enumerate(words)}, words[0])
+        return transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizers.Tokenizer(model))
+
+    trainer = adapted(max_steps=2)
+    trainer.processing_class = tokenizer("own", "words")
+    trainer.processing_class.chat_template = "own"
+    losses(trainer)
+    tokenizer("given").save_pretrained("other")
+    for files, words, template in ((None, {"own", "words"}, "own"), ("other", {"given"}, None)):
+        export_checkpoint(REPOSITORY, NAME, f"with-{files}", to="pretrained", check=False, files=files)
+        exported = transformers.PreTrainedTokenizerFast.from_pretrained(f"with-{files}")
+        assert (exported.get_vocab().keys(), exported.chat_template) == (words, template)
 
 
 def slow_case_a_callback_may_wait_for_the_save():

@@ -21,7 +21,7 @@ from torch.distributed.checkpoint._async_thread_executor import _ThreadBasedAsyn
 
 from cw_snapshot.storage.format.commit import SnapshotRef
 from cw_snapshot.torch._checkpoints import Reader, Writer
-from cw_snapshot.torch._saves import LateEntries
+from cw_snapshot.torch._saves import LateEntrySource
 from cw_snapshot.torch._values import encode_value
 
 Place = tuple[Any, ...]
@@ -69,7 +69,7 @@ def put_together(outline: Any, places: Mapping[str, Place], tensors: Mapping[str
 
 
 def start_save(
-    writer: Writer, state: Mapping[str, Any], label: str, group: Any, late: LateEntries | None = None
+    writer: Writer, state: Mapping[str, Any], label: str, group: Any, late: LateEntrySource | None = None
 ) -> Future[Any]:
     """Copy the state, and save it in the background with the other ranks of `group`, or alone for None.
 

@@ -143,7 +143,7 @@ class SaveInProgress(threading.local):
         vars(other).update(vars(SaveInProgress()))
 
 
-class LateEntries(Protocol):
+class LateEntrySource(Protocol):
     """Entries of a state that exist only after its save has begun."""
 
     def collect(self) -> Mapping[str, Any]:
@@ -177,7 +177,7 @@ class StagedState(Mapping[str, Any]):
         self._caller = threading.get_ident()
         self._state: dict[str, Any] | None = None
         self._error: Exception | None = None
-        self._late: LateEntries | None = None
+        self._late: LateEntrySource | None = None
         self.turn = saves().turns.take()
         # DCP may fail before it reads this.
         self._release = weakref.finalize(self, self.turn.end)
@@ -189,7 +189,7 @@ class StagedState(Mapping[str, Any]):
             self._release()
             raise
 
-    def add_later(self, late: LateEntries) -> None:
+    def add_later(self, late: LateEntrySource) -> None:
         self._late = late
         self.turn.hurry = late.hurry
 

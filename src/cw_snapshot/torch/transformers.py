@@ -30,9 +30,10 @@ from cw_snapshot.torch._runs import check_resume
 from cw_snapshot.torch._trainer import folders
 from cw_snapshot.torch._trainer.callback_files import CallbackFiles
 from cw_snapshot.torch._trainer.hooks import TrainingBegins, adapt
-from cw_snapshot.torch._trainer.run import DataCheck, arguments_of
+from cw_snapshot.torch._trainer.run import LastBatchCheck, arguments_of
 from cw_snapshot.torch._trainer.state import StateCapture, StoredCheckpoint
 from cw_snapshot.torch._trainer.support import refuse_unsupported
+from cw_snapshot.torch._trainer.tokenizer import tokenizer_entries
 
 __all__ = ["TrainerCheckpoints"]
 
@@ -70,7 +71,8 @@ class TrainerCheckpoints:
         self._writer = Writer(self._series.repository, name, defer=defer)
         self._rotation = folders.CheckpointRotation(self._series)
         self._capture = StateCapture()
-        self._data = DataCheck()
+        self._data = LastBatchCheck()
+        self._tokenizer: dict[str, Any] = {}
         self._callback_files: CallbackFiles | None = None
         """Of the save whose callbacks are running."""
         self._will_run_callbacks = False
@@ -186,7 +188,7 @@ class TrainerCheckpoints:
             state[f"files.{rank}"] = folders.read_files(folder, small, with_state=rank == 0)
         # No rank may add a file in `on_save` while another reads the folder.
         self._barrier()
-        late = CallbackFiles(folder, small, rank, self._group)
+        late = CallbackFiles(folder, small, rank, self._group, self._tokenizer)
         if self._will_run_callbacks:
             self._callback_files = late
         else:
@@ -223,7 +225,7 @@ class TrainerCheckpoints:
         trainer = self._trainer
         args = trainer.args
         arguments = self._from_rank_0(partial(arguments_of, trainer))
-        self._data = DataCheck()
+        self._data = LastBatchCheck()
         if ref and resumed:
             check_resume(
                 ref.job,
@@ -241,6 +243,8 @@ class TrainerCheckpoints:
             if resumed.last_batch and is_comparable:
                 self._data.expect(resumed.last_batch, resumed.label)
         self._capture.begin(trainer, arguments, resumed)
+        if args.process_index == 0:
+            self._tokenizer = tokenizer_entries(trainer)
 
     def _reader(self, name: str) -> Reader:
         return Reader(self._series.repository, name)

@@ -116,7 +116,7 @@ def export_checkpoint(
         nonlocal fetched
         fetched += nbytes
         if progress:
-            progress(fetched, total)
+            progress(min(fetched, total), total)  # the total leaves out a tokenizer
 
     with series.reading(commit), _reporting(target):
         given = (
@@ -195,7 +195,7 @@ def _plan_pretrained(
     key = pretrained.MODEL_KEY
     own_names = key in fields_of(state) and prefix in (None, key, f"{key}.")
     trusted = own_names and own.get(config) == files[config]
-    saved = pretrained.SavedForm()
+    saved = pretrained.PretrainedNames()
     if check and config == MODEL_CONFIG:
         saved = pretrained.check_names(tensors, files[config], python, trusted=trusted)
     elif check and not trusted:
@@ -210,6 +210,9 @@ def _plan_pretrained(
     layout = SafetensorsLayout([replace(tensor, name=name) for name, tensor in tensors.items()])
     header = layout.new_header(saved.names)
     ordered = [tensors[tensor.name] for tensor in layout.tensors]
+    tokenizer = pretrained.tokenizer_files(stored.flat.entries)
+    if not tokenizer.keys().isdisjoint(files):
+        tokenizer = {}  # the user gives another, and a mix of the two would be neither
 
     def write(path: Path) -> None:
         path.mkdir(0o700)
@@ -221,6 +224,10 @@ def _plan_pretrained(
             file.truncate(len(header) + sum(tensor.nbytes for tensor in ordered))
         starts = accumulate((tensor.nbytes for tensor in ordered), initial=len(header))
         stored.fill([FileGap(tensor, file.name, at) for tensor, at in zip(ordered, starts, strict=False)])
+        for name, content in tokenizer.items():
+            with _create(path / name) as file:
+                file.truncate(content.nbytes)
+            stored.fill([FileGap(content, file.name, 0)])
 
     written = [
         Piece(name, tensor.dtype, shape, (0,) * len(shape), shape)

@@ -56,6 +56,7 @@ from cw_snapshot.tensors.layout import DTYPES, Piece, unwrapped_names
 
 FILES = "pretrained_files"
 """The entry with config.json and the like, as a tuple of (name, bytes)."""
+_TOKENIZER_PREFIX = "tokenizer_files."
 MODEL_KEY = "model"
 MAX_STORED_FILES = 40 << 20
 """The most bytes of small files in a checkpoint. As base64 they must fit into a manifest."""
@@ -182,6 +183,16 @@ def read_safetensors(file: InputFile) -> Any:
 # --- writing ------------------------------------------------------------------------------------
 
 
+def tokenizer_files(entries: Mapping[str, Any]) -> dict[str, Piece]:
+    """Return the files of a Trainer's tokenizer by name. A name that could lead elsewhere is left out."""
+    files = {
+        key.removeprefix(_TOKENIZER_PREFIX): entry
+        for key, entry in entries.items()
+        if key.startswith(_TOKENIZER_PREFIX) and isinstance(entry, Piece)
+    }
+    return {name: entry for name, entry in files.items() if is_small_file(name)}
+
+
 def stored_files(state: Any) -> dict[str, bytes]:
     """Return the small files that a state has. A wrong form raises one of `MALFORMED`."""
     files = {}
@@ -281,7 +292,7 @@ def as_loaded(tensors: Mapping[str, Piece], files: dict[str, bytes]) -> dict[str
 
 
 @dataclass(frozen=True)
-class SavedForm:
+class PretrainedNames:
     """How `save_pretrained` would write a model's tensors."""
 
     names: EngineNames = field(default_factory=EngineNames)
@@ -291,7 +302,7 @@ class SavedForm:
 
 def check_names(
     tensors: Mapping[str, Piece], config: bytes, python: str | os.PathLike[str] | None, *, trusted: bool
-) -> SavedForm:
+) -> PretrainedNames:
     """Refuse unless transformers finds all of the model's weights among these tensors. Return how it would
     save them.
 
@@ -326,7 +337,7 @@ def check_names(
             "training, which only its version of transformers may read. Name its Python with --python.",
             answer["error"][:300],
         )
-        return SavedForm()
+        return PretrainedNames()
     if answer["unconverted"]:
         _log.warning(
             "warning: %d tensors, such as %a, may not be as save_pretrained writes them. For another "
@@ -338,7 +349,7 @@ def check_names(
         (name, tuple(shape)): [(part, tuple(sizes)) for part, sizes in rows]
         for (name, shape), rows in answer["parts"]
     }
-    return SavedForm(EngineNames(parts), answer["tied"])
+    return PretrainedNames(EngineNames(parts), answer["tied"])
 
 
 def _ask_transformers(

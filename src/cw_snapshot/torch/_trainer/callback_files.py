@@ -33,14 +33,21 @@ _log = logging.getLogger("cw_snapshot")
 
 
 class CallbackFiles:
-    """One save's `LateEntries`, on each rank.
+    """One save's `LateEntrySource`, on each rank.
 
     :param stored: the files that the save has already. None on a rank that reads no folder.
+    :param unchanging: more entries, which need no copy and so add nothing to the stall.
     """
 
     def __init__(
-        self, folder: Path, stored: Mapping[str, folders.FileStamp] | None, rank: int, group: Any
+        self,
+        folder: Path,
+        stored: Mapping[str, folders.FileStamp] | None,
+        rank: int,
+        group: Any,
+        unchanging: Mapping[str, Any],
     ) -> None:
+        self._unchanging = unchanging
         self._folder = folder
         self._stored = stored
         self._rank = rank
@@ -81,7 +88,7 @@ class CallbackFiles:
             of_rank_0 = [names]
             dist.broadcast_object_list(of_rank_0, 0, self._group)
             names = sorted({*names} - {*of_rank_0[0]}) if self._rank else names
-        entries = {}
+        entries = dict(self._unchanging)
         for name in names:
             path = self._folder / name
             try:

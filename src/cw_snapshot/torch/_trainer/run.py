@@ -62,7 +62,7 @@ def _settings(config: Any) -> dict[str, object]:
     }
 
 
-class DataCheck:
+class LastBatchCheck:
     """Checks that the last batch which a resume skips is the last that the saved run trained on.
 
     The Trainer computes its position from the step's number, and trusts the data to come in the same order.

@@ -10,6 +10,7 @@
     pretrained_files    (name, bytes) of config.json and the like
     files.RANK          (name, bytes) of the checkpoint's folder on each node
     callback_files.RANK.NAME    the bytes of a file that a callback has written there
+    tokenizer_files.NAME        the bytes of a file of the tokenizer
     batch.RANK          the digest of each rank's last batch
     random.RANK         each rank's random generators
 
