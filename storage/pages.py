@@ -59,7 +59,8 @@ def split_runs(runs: Sequence[Run], at: int) -> tuple[list[Run], list[Run]]:
     """Split `runs`, ranges of pages as (address, bytes), into the first `at` bytes and the rest. `at` is a
     multiple of the page size.
     """
-    before, after = [], []
+    before = []
+    after = []
     for start, nbytes in runs:
         here = min(max(at, 0), nbytes)
         if here:
@@ -77,13 +78,17 @@ def read_units(runs: Sequence[Run], unit: int) -> Iterator[list[Run]]:
     pieces: list[Run] = []
     room = unit
     for begin, nbytes in runs:
-        start, left = begin, nbytes
+        start = begin
+        left = nbytes
         while left:
             take = min(left, room)
             pieces.append((start, take))
-            start, left, room = start + take, left - take, room - take
+            start = start + take
+            left = left - take
+            room = room - take
             if not room:
                 yield pieces
-                pieces, room = [], unit
+                pieces = []
+                room = unit
     if pieces:
         yield pieces

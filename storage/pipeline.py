@@ -68,7 +68,8 @@ class PipelineMonitor:
         own error; later calls raise a `StoppedError` with that error as its cause.
         """
         with self.changed:
-            failure, was_reported = self.failure, self._reported
+            failure = self.failure
+            was_reported = self._reported
             self._reported = True
         if failure is None:
             return
@@ -421,7 +422,8 @@ class _FetchStage(Generic[T, U]):
     def _bring(self, item: T) -> None:
         self.room.take()
         self._in_flight.take()
-        begun, awaited = time.monotonic(), self.fetched.awaited_items
+        begun = time.monotonic()
+        awaited = self.fetched.awaited_items
         try:
             result = self._fetch(item)
         finally:

@@ -353,7 +353,8 @@ class AgentClient:
         """
         request = wire.EndRequest(job=job, grace_seconds=grace.total_seconds(), tree=tree, epoch=epoch)
         request.stops_job = stops_job
-        request.incarnation, request.exact = incarnation or 0, incarnation is not None
+        request.incarnation = incarnation or 0
+        request.exact = incarnation is not None
         return AgentCall(self, "End", request, CALL_TIMEOUT + 2 * grace)
 
     def settle_call(self, operation: str, verdict: str | None) -> AgentCall[wire.SettleFacts]:

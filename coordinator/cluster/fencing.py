@@ -65,7 +65,8 @@ def doubt_about_copy(
         return None
     told = {tree: facts for tree, facts in trees.items() if not isinstance(facts, CwError)}
     others = {job.nodes[t] for t, facts in told.items() if facts.incarnation != job.incarnation}
-    epoch, answering = jobs.recorded_epoch(job.id), [job.nodes[tree] for tree in told]
+    epoch = jobs.recorded_epoch(job.id)
+    answering = [job.nodes[tree] for tree in told]
     others |= {
         n for n, f in _describe(job.id, cluster, answering, 0, CALL_TIMEOUT).items() if f.fence > epoch
     }

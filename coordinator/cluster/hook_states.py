@@ -60,10 +60,8 @@ def note_refusal(jobs: ClusterJobStore, job: ClusterJob, why: str) -> None:
     """Keep a warning in the record of a job that was rolled back after a refused replay. Its restored hooks
     know nothing of that, and what they have refused once, they will probably refuse again.
     """
-    what, fix = (
-        "its last same-step replay was refused",
-        "remove the cause, and check with `drill --same-step`",
-    )
+    what = "its last same-step replay was refused"
+    fix = "remove the cause, and check with `drill --same-step`"
     refused = Finding(_REFUSED, Severity.WARNING, what, why, fix)
     jobs.update(job, start_findings=[*job.start_findings, refused.to_json()])
 

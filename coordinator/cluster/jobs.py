@@ -464,7 +464,8 @@ def start(
         leases.check_term(cluster, request.lease)
     with jobs.lock(request.job):
         known = jobs.find(request.job)
-        before, epoch = nodes_that_may_run(jobs, known), jobs.epoch(request.job)
+        before = nodes_that_may_run(jobs, known)
+        epoch = jobs.epoch(request.job)
         awake = refuse_if_running(
             request.job, before, cluster, assume_dead, patient=not jobs.shared, epoch=epoch
         )

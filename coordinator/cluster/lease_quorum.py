@@ -77,8 +77,10 @@ class Quorum:
     """
 
     def __init__(self, job: str, cluster: Cluster, pool: Executor, held: ExitStack) -> None:
-        self.job, self.cluster = job, cluster
-        self._pool, self._held = pool, held
+        self.job = job
+        self.cluster = cluster
+        self._pool = pool
+        self._held = held
         self._clients: dict[tuple[str, str], AgentClient] = {}
         self._calls: dict[Future[WitnessReply], str] = {}
 
@@ -107,7 +109,9 @@ class Quorum:
         :raises NoMajorityError: no majority has answered at all.
         """
         self.send(witnesses, question)
-        replies, errors, needed = {}, [], majority(witnesses)
+        replies = {}
+        errors = []
+        needed = majority(witnesses)
         for call in runtime.as_completed(self._calls):
             try:
                 replies[self._calls[call]] = call.result()

@@ -45,7 +45,8 @@ NO_LEASE = "lease-lost"
 """The code of the finding in the record of a job that a recovery could not give a lease again."""
 _FEWEST_WITNESSES = 3
 _PROBE_TIMEOUT = timedelta(seconds=5)
-_VOID_TIMEOUT, _STRAGGLER_TIMEOUT = timedelta(seconds=2), timedelta(seconds=0.2)
+_VOID_TIMEOUT = timedelta(seconds=2)
+_STRAGGLER_TIMEOUT = timedelta(seconds=0.2)
 _CATCH_UP_TIMEOUT = timedelta(seconds=3)
 """How long a witness that may have missed a lease gets to answer. It may have just started."""
 _Replies = Mapping[str, WitnessReply]
@@ -286,7 +287,8 @@ def acquire(
     seen = max(serial for one in replies.values() for serial in (one.book.fenced, *one.ages))
     # The date only helps to order leases whose witnesses differ; the random part, those of two commands.
     serial = max(seen + 1, runtime.time_ns()) + runtime.random().randrange(1 << 24)
-    seconds, key = term.total_seconds(), runtime.token_hex(32)
+    seconds = term.total_seconds()
+    key = runtime.token_hex(32)
     lease = Lease(
         job.id, serial, job.incarnation, job.started, len(job.nodes), seconds, witnesses, key, bool(restore)
     )
@@ -319,7 +321,8 @@ def void_leases(job_id: str, awake: Cluster, confirm: Callable[[], object] | Non
     """
     if len(awake.witnesses) < _FEWEST_WITNESSES:
         return
-    witnesses, newest = {node: at for node, at in awake.witnesses.items() if node in awake.nodes}, ANY_LEASE
+    witnesses = {node: at for node, at in awake.witnesses.items() if node in awake.nodes}
+    newest = ANY_LEASE
     with quorum_of(job_id, awake) as quorum:
         if confirm:
             quorum.send(witnesses, {})

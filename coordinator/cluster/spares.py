@@ -61,7 +61,9 @@ def spare_candidates(
     Of the free nodes, those that this job has left come late, since they may be unhealthy. Those of another
     job that waits for its recovery come last.
     """
-    own, awake, left = set(job.nodes), set(found.awake), {one.node for one in found.seen}
+    own = set(job.nodes)
+    awake = set(found.awake)
+    left = {one.node for one in found.seen}
     idle = set(found.idle).intersection(nodes) - own
     reasons = {node: "" if node in idle else found.why_not_idle(node) for node in nodes if node not in own}
     others = _jobs_on(idle, jobs, job)
@@ -135,8 +137,12 @@ class NodeReplacement:
         plan_only: bool = False,
         if_idle: bool = False,
     ) -> None:
-        self._job, self._jobs, self._cluster, self._notes = job, jobs, cluster, notes
-        self._plan_only, self._if_idle = plan_only, if_idle
+        self._job = job
+        self._jobs = jobs
+        self._cluster = cluster
+        self._notes = notes
+        self._plan_only = plan_only
+        self._if_idle = if_idle
         self._settings = settings
         self._members = Membership.of(settings)
         self._scheduler = scheduler_of(job, settings)
@@ -153,7 +159,8 @@ class NodeReplacement:
         Spares that are idle and not drained are preferred. A node that answers again is not replaced, unless
         it is declared broken.
         """
-        job, awake = self._job, found.awake
+        job = self._job
+        awake = found.awake
         dead = [node for node in dict.fromkeys(job.nodes) if node not in awake or node in broken]
         usable = [node for node in named if node in awake and node not in job.nodes]
         if named and len(usable) < len(dead):
@@ -258,7 +265,8 @@ class NodeReplacement:
 
         :raises BusyError: the rival works on the same job.
         """
-        store, own = self._members.store, f"job {self._job.id}, "
+        store = self._members.store
+        own = f"job {self._job.id}, "
         self._holds = []
         for node in sorted(nodes):
             try:

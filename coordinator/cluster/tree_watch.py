@@ -44,7 +44,8 @@ class TreeWatch:
         states: Mapping[int, wire.JobFacts],
         on_change: Callable[[], object],
     ) -> None:
-        self._job, self._on_change = job, on_change
+        self._job = job
+        self._on_change = on_change
         self._unconfirmed = set(range(len(job.nodes)))
         self.all_running = all(states[tree].state == wire.JobFacts.RUNNING for tree in self._unconfirmed)
         self.changed = False

@@ -23,7 +23,8 @@ from cw_snapshot.coordinator.records.store.opening import open_store
 from cw_snapshot.coordinator.schedulers import slurm_client
 from cw_snapshot.errors import CwError
 
-KEY, SCHEMA = "witnesses.json", "cw-snapshot/witnesses/1"
+KEY = "witnesses.json"
+SCHEMA = "cw-snapshot/witnesses/1"
 _MANY, _FEW = 5, 3
 """How many witnesses a lease gets. Four would survive no more deaths than three."""
 
@@ -91,7 +92,8 @@ def choose(
     if len(chosen) == wanted:
         return chosen
     place = {node: at for at, node in enumerate(sorted(nodes, key=_natural))}
-    zone, network = zones(), {node: _network(address) for node, address in nodes.items()}
+    zone = zones()
+    network = {node: _network(address) for node, address in nodes.items()}
 
     def rank(in_zone: Counter[str | None], in_network: Counter[str], node: str) -> tuple[int, ...]:
         gaps = (abs(place[node] - place[other]) for other in chosen)

@@ -203,7 +203,8 @@ class ClusterFileParser:
             states = self._path("node_states", top["node_states"], self.warnings)
         if "store" in top:
             store = self._store(top["store"], (authority, certificate, key_file))
-        zones, switches = self._zones(top.get("zones", {}), nodes), self._switches(top.get("switches", {}))
+        zones = self._zones(top.get("zones", {}), nodes)
+        switches = self._switches(top.get("switches", {}))
         return ClusterFile(
             self.path,
             nodes,
@@ -418,7 +419,8 @@ class ClusterFileParser:
         return KubernetesConfig(str(namespace), server)
 
     def _kubernetes_server(self, fields: Mapping[str, Any]) -> KubernetesServer | None:
-        above, url = "store.kubernetes.", fields["server"]
+        above = "store.kubernetes."
+        url = fields["server"]
         authority, token = (self._path(above + key, fields[key], self.errors) for key in _SERVER_KEYS[1:])
         match = _SERVER.fullmatch(url.strip()) if isinstance(url, str) else None
         if not match or not 0 < (port := int(match[3] or 443)) < 1 << 16:
@@ -441,7 +443,8 @@ class ClusterFileParser:
 
 def _syntax_error(error: JSONDecodeError) -> str:
     """Describe a syntax error, by its cause if that is one of the usual ones."""
-    before, after = error.doc[: error.pos].rstrip(), error.doc[error.pos :]
+    before = error.doc[: error.pos].rstrip()
+    after = error.doc[error.pos :]
     if not error.doc.strip():
         return "the file is empty"
     if after.startswith(("#", "//", "/*")):

@@ -85,7 +85,8 @@ def _suggest_duration(text: str) -> str:
         first, second, third = (int(part or 0) for part in clock.groups())
         if clock[3]:
             return f"; write {_in_one_unit(3600 * first + 60 * second + third)}"
-        minutes, seconds = _in_one_unit(3600 * first + 60 * second), _in_one_unit(60 * first + second)
+        minutes = _in_one_unit(3600 * first + 60 * second)
+        seconds = _in_one_unit(60 * first + second)
         return f"; write {minutes} for hours and minutes, {seconds} for minutes and seconds"
     parts = re.findall(r"(\d{1,9})\s*(d|h|m|s)", text)
     if len(parts) > 1 and re.fullmatch(r"(\d{1,9}\s*[dhms]\s*)+", text):
@@ -517,7 +518,8 @@ def _parse_all(values: Mapping[str, tuple[Any, str]]) -> dict[str, Any]:
     """Convert each setting's raw value to its type, and return the results by setting name. All invalid
     values are reported in one error, each with the file, variable or flag that it came from.
     """
-    found, mistakes = {}, []
+    found = {}
+    mistakes = []
     for name, (value, source) in values.items():
         if name not in _PARSERS:
             mistakes.append(f"{source}: there is no setting {name!r}; the settings are {', '.join(_PARSERS)}")

@@ -49,7 +49,9 @@ class _StrictLoader(yaml.SafeLoader):
             endless = (1, MAX_DEPTH + 1)  # an alias of its own parent
             self._count(event, *self._sizes.get(id(node), endless))
             return node
-        values, reached, self._reached = self._values, self._reached, self._depth
+        values = self._values
+        reached = self._reached
+        self._reached = self._depth
         levels = 0 if isinstance(event, yaml.ScalarEvent) else 1
         self._count(event, 1 + len(getattr(event, "value", "")) // _CHARACTERS_OF_A_VALUE, levels)
         self._depth += levels

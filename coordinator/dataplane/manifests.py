@@ -33,7 +33,8 @@ def open_tree(repository: Repository, ref: ManifestRef) -> TreeReader:
     from cw_snapshot.snapshot.gpu.arenas import stream_name
     from cw_snapshot.storage.read.reader import TreeReader
 
-    reader, name = TreeReader(repository, ref), manifest_name(ref.digest)
+    reader = TreeReader(repository, ref)
+    name = manifest_name(ref.digest)
     _check_metadata(reader.metadata, name)
     files = {name for name, stream in reader.streams.items() if stream.size is not None}
     records = [*reader.metadata["files"], *closed_files_of(reader.metadata)]

@@ -67,7 +67,9 @@ class MemoryShare:
     """
 
     def __init__(self, folder: Path, owner: str, budgets: Mapping[str, int]) -> None:
-        self._owner, self._budgets, self._claimed = owner, budgets, 0
+        self._owner = owner
+        self._budgets = budgets
+        self._claimed = 0
         self._path = folder / f"{_PREFIX}{secrets.token_hex(8)}"
         self._fd = os.open(folder, os.O_TMPFILE | os.O_RDWR, 0o600)
         try:

@@ -175,13 +175,15 @@ class _Lane:
     """
 
     def __init__(self, link: socket.socket, connection: EncryptedConnection) -> None:
-        self.link, self.connection = link, connection
+        self.link = link
+        self.connection = connection
         self.address: str = link.getsockname()[0]
         self.buffer = frame_buffer(BATCH_BYTES)
         self.compressor = zstandard.ZstdCompressor(level=1)
         self.unacknowledged: deque[tuple[int, float]] = deque()
         """The bytes of each batch in the window, and the seconds that it took to hand them to the kernel."""
-        self.acknowledged_bytes, self.acknowledged_at = 0, 0.0
+        self.acknowledged_bytes = 0
+        self.acknowledged_at = 0.0
 
 
 class PageStreamSender(_StreamEnd):
@@ -281,7 +283,8 @@ class PageStreamSender(_StreamEnd):
         """
         lanes = self._lanes
         whole, rates = self._measure(lanes)
-        best, slow = max(rates.values()), set[str]()
+        best = max(rates.values())
+        slow = set[str]()
         for address in (one for one, rate in rates.items() if rate < _TOO_SLOW * best):
             # On a busy node its threads may only have come late, so it gets a trial of its own.
             alone, _ = self._measure([lane for lane in lanes if lane.address == address])
@@ -319,7 +322,9 @@ class PageStreamSender(_StreamEnd):
         self._send_all(batches, _RAW, urgent=urgent)
 
     def _send_all(self, batches: Iterable[BatchPacker], kind: int, *, urgent: bool) -> None:
-        waiting, turn, lanes = iter(batches), threading.Lock(), self._express if urgent else self._free
+        waiting = iter(batches)
+        turn = threading.Lock()
+        lanes = self._express if urgent else self._free
 
         def take() -> BatchPacker | None:
             with turn:
@@ -353,13 +358,15 @@ class PageStreamSender(_StreamEnd):
         if kind == _RAW and len(lane.buffer) < self.batch_bytes:
             lane.buffer = frame_buffer(self.batch_bytes)
         for pack in batches:
-            sent_as, data = kind, lane.buffer[: pack(lane.buffer)]
+            sent_as = kind
+            data = lane.buffer[: pack(lane.buffer)]
             if kind == _RAW and self._pace.should_compress():
                 begun = time.monotonic()
                 small = lane.compressor.compress(data)
                 self._pace.compressed(len(data), len(data) - len(small), time.monotonic() - begun)
                 if len(small) < len(data):
-                    sent_as, data = _ZSTD, memoryview(small)
+                    sent_as = _ZSTD
+                    data = memoryview(small)
             begun = time.monotonic()
             lane.connection.send(sent_as, data)
             lane.unacknowledged.append((len(data), time.monotonic() - begun))
@@ -442,7 +449,8 @@ class PageStreamReceiver(_StreamEnd):
         paths = [PagePath(self._address, port, "", limit), *more]
         with ThreadPoolExecutor(len(paths)) as threads:
             attempts = {path: threads.submit(self._dial, path, key, limit) for path in paths}
-        reached, errors = dict[PagePath, _Dialled](), dict[str, OSError]()
+        reached = dict[PagePath, _Dialled]()
+        errors = dict[str, OSError]()
         for path, attempt in attempts.items():
             try:
                 reached[path] = attempt.result()
@@ -451,7 +459,8 @@ class PageStreamReceiver(_StreamEnd):
         if not reached:
             raise self.fail(errors[self._address], ", ".join(errors)) from errors[self._address]
         self.notes += [f"no pages come from {host}: {_reason(error)}" for host, error in errors.items()]
-        opened, usable = list(reached.values()), list(reached)
+        opened = list(reached.values())
+        usable = list(reached)
         revision = opened[0].connection.peer_revision
         count = 1 + len(usable) * lanes_for_each(len(usable), cores) if revision else _OLD_CONNECTIONS
         try:

@@ -57,7 +57,8 @@ def is_remote(backend: Backend) -> bool:
     """Return whether reads from `backend` may wait for a network."""
     if not isinstance(backend, DirectoryBackend):
         return True
-    folder, table = Path(backend.location).resolve(), mounts.visible_to(os.getpid())
+    folder = Path(backend.location).resolve()
+    table = mounts.visible_to(os.getpid())
     mount = next((table[str(path)] for path in (folder, *folder.parents) if str(path) in table), None)
     return mount is None or mount.kind not in _LOCAL_FILE_SYSTEMS
 

@@ -134,10 +134,8 @@ def _agents(described: Mapping[str, wire.NodeFacts | CwError], out_of_service: s
         if isinstance(facts, NodeCertificateError):
             yield node, refusal("certificates", "TLS fails with some agents", error_reason(facts), facts.fix)
         elif isinstance(facts, NodeUnreachableError) and node in out_of_service:
-            what, fix = (
-                "some nodes that are off or drained don't answer",
-                "check again when these nodes are back",
-            )
+            what = "some nodes that are off or drained don't answer"
+            fix = "check again when these nodes are back"
             yield node, Finding("agents", Severity.WARNING, what, "", fix)
         elif isinstance(facts, NodeUnreachableError):
             yield node, refusal("agents", "some agents don't answer", error_reason(facts), facts.fix)
@@ -154,7 +152,8 @@ def _day(seconds: float) -> str:
 
 
 def _expiry(certificates: Mapping[str, CertificatesJson]) -> NodeFindings:
-    soon, within = time.time() + EXPIRY_WARNING.total_seconds(), f"within {EXPIRY_WARNING.days} days"
+    soon = time.time() + EXPIRY_WARNING.total_seconds()
+    within = f"within {EXPIRY_WARNING.days} days"
     for node, one in certificates.items():
         problems = []
         if one["authority_expires"] < soon:
@@ -235,11 +234,14 @@ def _repository(answer: RepositoryAnswer | CwError, ours: str) -> Finding | None
     if isinstance(answer, CwError):
         if is_too_old(answer):
             return None
-        what, evidence = "a node can't reach the repository", error_reason(answer)
+        what = "a node can't reach the repository"
+        evidence = error_reason(answer)
     elif answer["fingerprint"] != ours:
-        what, evidence = "a node finds a different repository at this location than this machine does", ""
+        what = "a node finds a different repository at this location than this machine does"
+        evidence = ""
     elif answer["unwritable"]:
-        what, evidence = "a node can't write to the repository", answer["unwritable"]
+        what = "a node can't write to the repository"
+        evidence = answer["unwritable"]
     else:
         return None
     return refusal("node-repository", what, evidence, _SAME_REPOSITORY)

@@ -72,7 +72,8 @@ def ask_nodes(
 
 def describe(clients: Clients, limit: timedelta = CALL_TIMEOUT) -> dict[str, wire.NodeFacts | CwError]:
     """Ask for the nodes' names and versions, which agents of every release tell."""
-    request, timeout = wire.DescribeRequest(), _timeout(clients, limit)
+    request = wire.DescribeRequest()
+    timeout = _timeout(clients, limit)
     return ask_at_once({node: one.call_async("Describe", request, timeout) for node, one in clients.items()})
 
 
@@ -98,7 +99,8 @@ def checkups(clients: Clients, limit: timedelta, *, listen: bool) -> dict[str, N
     timeout = _timeout(clients, limit)
 
     async def ask(client: AgentClient) -> NodeCheckup:
-        asked, seconds = time.time(), 3 * timeout.total_seconds() if listen else 0
+        asked = time.time()
+        seconds = 3 * timeout.total_seconds() if listen else 0
         answer = await client.ask_async(CHECKUP, CheckupQuestion(listen=seconds), timeout)
         return NodeCheckup(answer, asked, time.time())
 
@@ -118,7 +120,8 @@ def probe_ports(
     """Let each node in `ports` try TCP and UDP to the next one and to one halfway around the list, and UDP to
     the witnesses. So every node is tested in both directions, at a cost that is linear in their number.
     """
-    nodes, calls = list(ports), {}
+    nodes = list(ports)
+    calls = {}
     for index, node in enumerate(nodes):
         tried = {other: 0 for other in witnesses if other in ports}
         for other in (nodes[(index + step) % len(nodes)] for step in (1, len(nodes) // 2)):

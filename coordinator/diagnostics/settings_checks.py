@@ -59,7 +59,8 @@ def check_cluster(
     what = f"cluster file {settings.cluster} lists {len(cluster.nodes)} node(s)"
     findings = [Finding("cluster-file", Severity.OK, what)]
     if members.file and members.file.warnings:
-        evidence, fix = "; ".join(first_errors(members.file.warnings)), "correct them"
+        evidence = "; ".join(first_errors(members.file.warnings))
+        fix = "correct them"
         findings.append(
             Finding("cluster-file", Severity.WARNING, "the cluster file has mistakes", evidence, fix)
         )

@@ -22,7 +22,8 @@ values ("false", "1") occur in any text.
 
 _URL_PATH = "path of a URL"
 
-_KEY_BEGIN, _KEY_END = "-----BEGIN [A-Z ]*PRIVATE KEY-----", "-----END [A-Z ]*PRIVATE KEY-----"
+_KEY_BEGIN = "-----BEGIN [A-Z ]*PRIVATE KEY-----"
+_KEY_END = "-----END [A-Z ]*PRIVATE KEY-----"
 _ASSIGNED = rf"""(?:(?:{_NAME})[\w.\[\]-]{{0,64}}|(?<![a-z])sig)\\?["']?[ \t]*[=:][ \t]*"""
 """Matches the start of an assignment to a secret name: `NAME=`, `"name":` or `name:`. The quote may be
 escaped.
@@ -139,7 +140,8 @@ class Redactor:
 
     def arguments(self, words: Sequence[str]) -> list[str]:
         """Redact the arguments of a command line."""
-        out, before = [], ""
+        out = []
+        before = ""
         for word in words:
             if before.startswith("-") and is_secret_name(before) and not word.startswith("--"):
                 out.append(self._hide("named value", word))

@@ -28,7 +28,8 @@ environment variable that gives its value.
 """
 LONGEST_VALUE = 256
 """The maximum length of a partition's, account's or user's name."""
-_NAME, _NUMBER = f".{{1,{LONGEST_VALUE}}}", "[0-9]{1,10}"
+_NAME = f".{{1,{LONGEST_VALUE}}}"
+_NUMBER = "[0-9]{1,10}"
 _PATTERNS = dict.fromkeys(_LABELS.values(), _NAME) | {
     "SLURM_JOB_ID": f"{_NUMBER}(_{_NUMBER})?",
     "SLURM_ARRAY_JOB_ID": _NUMBER,
@@ -43,7 +44,8 @@ _REQUERY_FRACTION = 0.1
 """The fraction of an allocation's remaining time after which Slurm is asked for its end time again. The time
 limit may change, but the controller of thousands of nodes must not be polled constantly.
 """
-_SOONEST, _LATEST = 60.0, 3600.0
+_SOONEST = 60.0
+_LATEST = 3600.0
 
 
 def _is_well_formed(name: str, value: str) -> bool:
@@ -94,7 +96,8 @@ def _slurm_job_id(environment: Mapping[str, str]) -> str | None:
     One task of an array has the number of the whole array as its SLURM_JOB_ID: `scontrol requeue` of that
     would kill all the other tasks.
     """
-    array, task = environment.get("SLURM_ARRAY_JOB_ID"), environment.get("SLURM_ARRAY_TASK_ID")
+    array = environment.get("SLURM_ARRAY_JOB_ID")
+    task = environment.get("SLURM_ARRAY_TASK_ID")
     number = f"{array}_{task}" if array and task else environment.get("SLURM_JOB_ID", "")
     return number if _is_well_formed("SLURM_JOB_ID", number) else None
 
@@ -196,7 +199,8 @@ class AllocationEndTimes:
             return recorded_end
         now = self._clock()
         if not 0 <= now - self._minute < _SOONEST:
-            self._minute, self._waited = now, 0.0
+            self._minute = now
+            self._waited = 0.0
             self._known = {key: known for key, known in self._known.items() if known[0] > now - _LATEST}
         again, answer = self._known.get(job, (now, None))
         if now >= again and self._waited < _ANSWER_SECONDS:

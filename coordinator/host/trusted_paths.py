@@ -104,7 +104,9 @@ def _read_only(path: Path) -> bool:
 
 def _path_components(path: Path) -> Iterator[Path]:
     """Yield every path that the kernel looks up to resolve `path` (path_resolution(7))."""
-    names, here, links = list(path.absolute().parts[::-1]), Path("/"), 0
+    names = list(path.absolute().parts[::-1])
+    here = Path("/")
+    links = 0
     while names:
         step = Path(os.path.normpath(here / names.pop()))
         seen = step.lstat()

@@ -236,7 +236,8 @@ class Agent:
         Whether that job runs is read from its own records, not from the state directory's index of running
         jobs. If a record is damaged the call fails, since a wrong "no" could start the job twice.
         """
-        state_dir, job = self._settings.state_dir, request.job
+        state_dir = self._settings.state_dir
+        job = request.job
         fence = self._raise_fence(job, request.epoch)
         stores = [(None, JobStore(state_dir)), *tree_stores(state_dir).items()] if job else []
         runs = [tree for tree, store in stores if store.knows(job) and store.find(job).runs]
@@ -308,7 +309,8 @@ class Agent:
         """Send a tree's state now, whenever it changes, and after each `service.WATCH_REPEAT`, until the
         caller hangs up.
         """
-        sent, due = None, 0.0
+        sent = None
+        due = 0.0
         try:
             CALLER.set(caller := self.authenticate("watch", context))
             with self.calls.counting("watch", caller):

@@ -49,7 +49,8 @@ from cw_snapshot.storage.backends.backend import WHOLE_PACK, Backend
 from cw_snapshot.storage.errors import ObjectMissingError
 
 _SWEEP_EVERY = timedelta(minutes=1)
-_IDLE_AFTER, _GONE_AFTER = timedelta(hours=1), timedelta(days=1)
+_IDLE_AFTER = timedelta(hours=1)
+_GONE_AFTER = timedelta(days=1)
 _LEAST_FETCHERS, _MOST_FETCHERS = 4, 16
 """How many objects an agent copies at once: one for each CPU, within these bounds. Each is held in memory."""
 _servers: dict[str, CacheServer] = {}
@@ -130,7 +131,8 @@ def _look(node: str, settings: Settings, question: CacheLook) -> CacheAnswer:
     """List the takes in this node's cache, with the cache's size limit and the port and key with which other
     nodes read from it.
     """
-    cache, job = NodeCache.of(node, settings), question["job"]
+    cache = NodeCache.of(node, settings)
+    job = question["job"]
     with cache.locked():
         entries = [_describe(entry, brief=question.get("brief", False)) for entry in cache.entries(job)]
     server = _servers[node]
@@ -164,9 +166,11 @@ def _fill(node: str, settings: Settings, question: CacheFill) -> None:
     caches, or from the store if none has them.
     """
     cache = NodeCache.of(node, settings)
-    entry, where = cache.entry(question["job"], question["shelf"]), CacheLocations(**question["where"])
+    entry = cache.entry(question["job"], question["shelf"])
+    where = CacheLocations(**question["where"])
     with entry.in_use(), closing(NearestFirstBackend(question["store"], where, node, cache)) as source:
-        wanted, present = source.cached_objects(), entry.objects()
+        wanted = source.cached_objects()
+        present = entry.objects()
         if sum({**present, **wanted}.values()) > cache.limit:
             raise CacheFullError(limit=cache.limit >> 20)
         missing = {
@@ -192,7 +196,8 @@ def _pin(node: str, settings: Settings, question: CachePinning) -> None:
     """
     entry = NodeCache.of(node, settings).entry(question["job"], question["shelf"])
     with entry.in_use():
-        present, pin = entry.objects(), CachePin.from_json(question["pin"])
+        present = entry.objects()
+        pin = CachePin.from_json(question["pin"])
         shares = pin.shares.values() if pin else ()
         missing = set(question["names"]) - present.keys()
         missing |= {listing_of(share) for share in shares if not is_complete(entry, share, present)}

@@ -64,7 +64,8 @@ def refuse_sandbox(peer: SocketPeer) -> None:
     for kind, name in (("mnt", "mount"), ("net", "network")):
         if _differs(peer, f"ns/{kind}"):
             raise CallerRefusedError(why=f"has a {name} namespace of its own, which the job would leave")
-    theirs, ours = procfs.status(peer.pid), procfs.status(os.getpid())
+    theirs = procfs.status(peer.pid)
+    ours = procfs.status(os.getpid())
     for field in ("NoNewPrivs", "Seccomp", "Seccomp_filters"):
         if int(theirs.get(field, 0)) > int(ours.get(field, 0)):
             raise CallerRefusedError(why=f"is in a sandbox ({field}), which the job would leave")
@@ -77,7 +78,8 @@ def join_cgroups(peer: SocketPeer) -> None:
     """
     theirs = Path(f"/proc/{peer.pid}/cgroup").read_text()
     peer.confirm()
-    mounted, ours = cgroups.hierarchies(Path("/proc/self/mountinfo").read_text()), Path("/proc/self/cgroup")
+    mounted = cgroups.hierarchies(Path("/proc/self/mountinfo").read_text())
+    ours = Path("/proc/self/cgroup")
     for line in set(theirs.split("\n")) - set(ours.read_text().split("\n")):
         for folder in cgroups.group_folders(line.split(":")[1].split(",")[0], mounted, line)[:1]:
             (folder / "cgroup.procs").write_text("0")

@@ -18,9 +18,14 @@ from ctypes import byref, c_int, c_int64, c_uint, c_uint64, c_void_p
 from typing import Any
 
 LIBRARY = "CW_SNAPSHOT_LIBNVML"
-_NO_PERMISSION, _DRIVER_NOT_LOADED, _FUNCTION_NOT_FOUND, _GPU_IS_LOST = 4, 9, 13, 15
-_CORRECTED, _VOLATILE = 0, 0
-_DIE, _SLOWDOWN = 0, 1
+_NO_PERMISSION = 4
+_DRIVER_NOT_LOADED = 9
+_FUNCTION_NOT_FOUND = 13
+_GPU_IS_LOST = 15
+_CORRECTED = 0
+_VOLATILE = 0
+_DIE = 0
+_SLOWDOWN = 1
 _XID_EVENT = 8
 _SLOWDOWN_MARGIN, _RECOVERY_ACTION = 194, 230
 """NVML's field ids for the temperature margin at which a GPU throttles itself, and for the action that a
@@ -103,7 +108,9 @@ class _Nvml:
 
     def _gpu(self, index: int) -> dict[str, Any]:
         found: dict[str, Any] = {"index": index}
-        errors, pending, failed = c_uint64(), c_uint(), c_uint()
+        errors = c_uint64()
+        pending = c_uint()
+        failed = c_uint()
         if self._ask(index, "GetRemappedRows", *map(byref, (c_uint(), c_uint(), pending, failed))):
             found |= {"remap_pending": bool(pending), "remap_failed": bool(failed)}
         if self._ask(index, "GetTotalEccErrors", _CORRECTED, _VOLATILE, byref(errors)):
@@ -129,7 +136,8 @@ class _Nvml:
         number = c_uint()
         if self._ask(index, "GetTemperatureThreshold", _SLOWDOWN, byref(number)) and number:
             return number.value
-        margin, least = self._versioned(index, "GetMarginTemperature"), self._field(index, _SLOWDOWN_MARGIN)
+        margin = self._versioned(index, "GetMarginTemperature")
+        least = self._field(index, _SLOWDOWN_MARGIN)
         return 0 if margin is None or least is None else temperature + margin - least
 
     def _field(self, index: int, number: int) -> int | None:
@@ -148,7 +156,8 @@ class _Nvml:
 
 
 def main() -> None:
-    nvml, until = _Nvml(), 0.0
+    nvml = _Nvml()
+    until = 0.0
     while request := os.read(0, 64):
         until = max(until, time.monotonic() + float(request))
         print(json.dumps({"gpus": nvml.read(), "problem": nvml.problem}), flush=True)

@@ -36,10 +36,17 @@ from cw_snapshot.coordinator.protocol.lease_renewals import Renewal, now
 from cw_snapshot.coordinator.protocol.lease_rules import Lease
 from cw_snapshot.snapshot.kernel.net import abortive_close
 
-_PTRACE_CONT, _PTRACE_SEIZE, _PTRACE_O_EXITKILL = 7, 0x4206, 1 << 20
-_PTRACE_DETACH, _PTRACE_INTERRUPT = 17, 0x4207
-_PR_SET_NAME, _TIMER_ABSTIME, _SIGEV_SIGNAL = 15, 1, 0
-_ROUNDS_A_TERM, _LONGEST_ROUND, _FIRST_ROUNDS = 10, 1.0, 0.1
+_PTRACE_CONT = 7
+_PTRACE_SEIZE = 0x4206
+_PTRACE_O_EXITKILL = 1 << 20
+_PTRACE_DETACH = 17
+_PTRACE_INTERRUPT = 0x4207
+_PR_SET_NAME = 15
+_TIMER_ABSTIME = 1
+_SIGEV_SIGNAL = 0
+_ROUNDS_A_TERM = 10
+_LONGEST_ROUND = 1.0
+_FIRST_ROUNDS = 0.1
 _RESOLVE_SECONDS = 10
 _LEAD_SHARE = 1 / 40
 _LONGEST_LEAD = 0.25
@@ -68,7 +75,8 @@ class _KillTimer:
 
 class _LeaseRenewer:
     def __init__(self, lease: Lease, tree: int, node: str, mark: int) -> None:
-        self._lease, self._mark = lease, mark
+        self._lease = lease
+        self._mark = mark
         self._request = Renewal(lease.job, lease.serial, os.urandom(8).hex(), tree, node, "", 0)
         self._links: dict[str, tuple[socket.socket, Any]] = {}
         self._due = 0.0
@@ -95,7 +103,8 @@ class _LeaseRenewer:
         """Ask the witnesses to renew the lease if that is due, and wait for one to grant it. The wait also
         ends when the descriptor `wake` is readable, and at the time `until`. Return the lease's deadline.
         """
-        lease, links = self._lease, dict(self._links)
+        lease = self._lease
+        links = dict(self._links)
         if now() >= self._due:
             self._due = now() + interval
             for witness, (link, address) in links.items():
@@ -160,8 +169,11 @@ def _guard(lease: Lease, task: dict[str, Any], shared: mmap.mmap) -> None:
     the tree dies with this process, and keep renewing the lease. Return when the tree has ended, or if the
     grant or the attach failed. Die when the lease runs out.
     """
-    renewer, kill_timer = _LeaseRenewer(lease, task["tree"], task["node"], task["mark"]), _KillTimer()
-    init, pidfd, give_up = task["init"], task["pidfd"], now() + task["patience"]
+    renewer = _LeaseRenewer(lease, task["tree"], task["node"], task["mark"])
+    kill_timer = _KillTimer()
+    init = task["init"]
+    pidfd = task["pidfd"]
+    give_up = now() + task["patience"]
     while True:
         deadline = renewer.step(_FIRST_ROUNDS, pidfd, give_up)
         if _readable([pidfd]):

@@ -65,7 +65,8 @@ class LeaseGuardProcess:
         # Late, so that a restore's command starts sooner.
         from cw_snapshot.snapshot.runtimes import lookup
 
-        self._job, self._tree = lease["job"], tree
+        self._job = lease["job"]
+        self._tree = tree
         if (traced := lookup.namespace_init(init)) is None:
             raise NotGuardedError(tree=tree, job=self._job, why="the tree has no pid namespace of its own")
         request = {"lease": lease, "node": node, "tree": tree, "init": traced}
@@ -139,7 +140,8 @@ def guard(node: str, settings: Settings, question: GuardQuestion) -> NoAnswer:
     """Answer the coordinator's question `guard`: start a lease guard for a running tree, unless it
     has one.
     """
-    lease, tree = question["lease"], question["tree"]
+    lease = question["lease"]
+    tree = question["tree"]
     job = lease["job"]
     store = _store_of(settings, job, tree)
     if question.get("for_standby"):

@@ -188,7 +188,8 @@ class LeaseWitness:
         """
         if lease_renewals.now() - self._swept < 2 * LONGEST_TERM:
             return
-        before, self._swept = self._swept, lease_renewals.now()
+        before = self._swept
+        self._swept = lease_renewals.now()
         for name, job in list(self._jobs.items()):
             with dropping(OSError):
                 if any(at > before for at in (*job.granted.values(), *job.admitted.values())):

@@ -149,7 +149,11 @@ def _other_end(connection: socket.socket) -> int:
         setns(space)
     finally:
         os.close(space)
-    sock_diag, by_family, request, show_peer, peer = 4, 20, 1, 4, 2
+    sock_diag = 4
+    by_family = 20
+    request = 1
+    show_peer = 4
+    peer = 2
     query = struct.pack("=B3xiIIq", socket.AF_UNIX, -1, os.fstat(connection.fileno()).st_ino, show_peer, -1)
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, sock_diag) as kernel:
         kernel.send(struct.pack("=IHH8x", 16 + len(query), by_family, request) + query)

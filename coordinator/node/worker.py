@@ -257,7 +257,8 @@ class OperationWorker:
 
     def _react(self, participant: Participant, *reactions: Reaction | None) -> None:
         result: JsonObject = {}
-        pending, undone = list(reactions), False
+        pending = list(reactions)
+        undone = False
         while pending:
             reaction = pending.pop(0)
             if isinstance(reaction, Vote):
@@ -276,7 +277,8 @@ class OperationWorker:
                     if not pending:  # no later vote would report it
                         self.refuse(Phase.ABORT, worse)
             elif reaction is not None:
-                why_not, self._progress_due = "", 0.0
+                why_not = ""
+                self._progress_due = 0.0
                 try:
                     result = self._run_phase(participant, reaction.phase)
                 except Exception as error:
@@ -350,7 +352,8 @@ def participant_of(
         context = replace(context, broker=group, group=group)
     own = NodeCache.of(worker.node, settings)
     if begin.take.shelf:
-        entry, uploads = own.entry(begin.job, begin.take.shelf), request_limits(context.settings)
+        entry = own.entry(begin.job, begin.take.shelf)
+        uploads = request_limits(context.settings)
         behind = cache(lambda: WriteBehindBackend(begin.repository, entry, *uploads, worker.repeats))
         context = replace(context, repository=lambda: Repository.open(behind(), keys), behind=behind)
     elif isinstance(request, NodeTakeRequest):

@@ -84,7 +84,8 @@ class AgentTransport(Transport):
         def command(text: str) -> wire.ToNode:
             return wire.ToNode(command=wire.Command(epoch=self.epoch, phase=phase.value, json=text))
 
-        inputs, self._inputs = self._inputs, {}
+        inputs = self._inputs
+        self._inputs = {}
         self._send(command(""), {name: command(json.dumps(one)) for name, one in inputs.items()})
 
     def reply(self, replies: Mapping[str, QuiesceReply]) -> None:

@@ -202,7 +202,8 @@ class ClusterExecutor(Executor):
         """Open a gRPC stream for each participant, send it its request, and return the transport that holds
         the streams. Unlike in :meth:`open_transport`, the caller chooses the participants' names.
         """
-        job, broker = node_requests[0].job, broker or RefusingBroker()
+        job = node_requests[0].job
+        broker = broker or RefusingBroker()
         self.connect(job, nodes)
         common = wire.Begin(
             epoch=self._next_epoch(job),
@@ -252,7 +253,8 @@ class ClusterExecutor(Executor):
         The agent would refuse too, but gRPC may lose its reason when a stream ends while we write to it.
         """
         if old := [node for node in dict.fromkeys(nodes) if self._facts[node].protocol < wanted]:
-            facts, evidence = self._facts[old[0]], [f"too old: {nodes_text(old)}"]
+            facts = self._facts[old[0]]
+            evidence = [f"too old: {nodes_text(old)}"]
             raise NewerProtocolError(
                 wanted=wanted, node=old[0], version=facts.version, known=facts.protocol, evidence=evidence
             )
@@ -264,7 +266,8 @@ class ClusterExecutor(Executor):
             self.op.phase(phase)
 
     def bytes_done(self, participant: str | None, done: int, total: int) -> None:
-        before, self._bytes[participant] = self._bytes.get(participant, (0, 0)), (done, total)
+        before = self._bytes.get(participant, (0, 0))
+        self._bytes[participant] = (done, total)
         self._sums = self._sums[0] + done - before[0], self._sums[1] + total - before[1]
         self._progress.bytes_done(*self._sums)
         if self.op:
@@ -421,7 +424,9 @@ class ClusterExecutor(Executor):
     def place_restore(
         self, request: RestoreRequest, commit: Commit, repository: Repository
     ) -> Iterator[RestorePlacement]:
-        job, cluster, known = commit.job, self.cluster, self.store.cluster.find(commit.job)
+        job = commit.job
+        cluster = self.cluster
+        known = self.store.cluster.find(commit.job)
         jobs = self.store.cluster
         if outage := jobs.outage(job):
             raise outage
@@ -439,7 +444,8 @@ class ClusterExecutor(Executor):
             check(where, cluster, request.assume_dead)
             yield self._place(request, commit, repository)
             return
-        name, needed = self.op.id, [node for node in where if node not in request.assume_dead]
+        name = self.op.id
+        needed = [node for node in where if node not in request.assume_dead]
         try:
             check(needed, cluster.only(needed), epoch=jobs.epoch(job))
             with runtime.thread_pool(1) as aside:

@@ -114,7 +114,8 @@ def place_into(
     """Map a job's old addresses to its new ones for a restore into containers. It works like :func:`place`,
     but counts a container with a network of its own as a node.
     """
-    hosts, known = list(nodes), dict(interfaces)
+    hosts = list(nodes)
+    known = dict(interfaces)
     for tree, (participant, target) in enumerate(zip(participant_names(nodes), targets, strict=False)):
         if target.interfaces is not None:
             hosts[tree], known[participant] = participant, target.interfaces

@@ -22,7 +22,9 @@ def through_caches(
     context: OperationContext, own: AgentCache, request: NodeRequest, repository: Repository
 ) -> OperationContext:
     """Return the context for a take into a cache entry, or a restore from the caches; else `context`."""
-    settings, config, key = context.settings, repository.config, repository.opened_by
+    settings = context.settings
+    config = repository.config
+    key = repository.opened_by
     if isinstance(request, NodeTakeRequest) and request.shelf:
         entry = own.cache.entry(request.job, request.shelf)
         behind = cache(lambda: WriteBehindBackend(repository_url(settings), entry, *request_limits(settings)))

@@ -162,7 +162,8 @@ class LocalExecutor(Executor):
             assert repository is not None
             return repository
 
-        progress, name = partial(self.bytes_done, None), self.op.id if self.op else ""
+        progress = partial(self.bytes_done, None)
+        name = self.op.id if self.op else ""
         context = OperationContext(
             self.settings, self.store, opened, broker, progress, self.op, name, self.stage, self.begun
         )
@@ -237,7 +238,8 @@ class LocalExecutor(Executor):
 
     def commit_summary(self, report: TakeReport) -> tuple[int, CommitSummary]:
         (tree,), measured = report.node_facts.values(), self.tree_report.to_json()
-        root, record = tree["original"], tree["record"]
+        root = tree["original"]
+        record = tree["record"]
         return record["incarnation"] if record else 0, {
             "take": {
                 "pause_seconds": measured["pause_seconds"],

@@ -196,7 +196,8 @@ class PhaseDriver:
                 return following
 
     def _handle(self, arrived: InboxMessage) -> Phase | None:
-        node, what = arrived.node, arrived.what
+        node = arrived.node
+        what = arrived.what
         if isinstance(what, BytesDone):
             self._progress(node, what.done, what.total)
             self._note_progress(node, what)
@@ -204,7 +205,8 @@ class PhaseDriver:
         if isinstance(what, RoundReport):
             self._round[node] = what.report
             if self._round_handler is not None and len(self._round) == len(self._barrier.nodes):
-                asked, self._round = self._round, {}
+                asked = self._round
+                self._round = {}
                 self._transport.reply(self._round_handler(asked, runtime.monotonic()))
             return None
         if isinstance(what, StreamEnded):
@@ -226,7 +228,8 @@ class PhaseDriver:
         self._deadline = max(self._deadline, runtime.monotonic() + at_least.total_seconds())
 
     def _note_progress(self, node: str, progress: BytesDone) -> None:
-        phase, now = self._barrier.phase, runtime.monotonic()
+        phase = self._barrier.phase
+        now = runtime.monotonic()
         self._most_bytes = max(self._most_bytes, progress.total)
         if phase not in deadlines.RENEWED_BY_PROGRESS or self._bytes_done.get(node) == progress.done:
             return

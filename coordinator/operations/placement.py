@@ -263,7 +263,8 @@ def _unmapped(old: Sequence[OldTree], placement: Placement) -> list[str]:
     found = []
     for number, tree in enumerate(old):
         lost = (_all(tree.interfaces) | _all(tree.management)) - set(placement.trees[number].own)
-        used, new = tree.hosts("local"), placement.trees[number].node
+        used = tree.hosts("local")
+        new = placement.trees[number].node
         found += [
             f"tree {number} uses the address {a} of {tree.node}, and {new} has no address to replace it"
             for a in lost & used
@@ -284,7 +285,8 @@ def _collisions(old: Sequence[OldTree], placement: Placement) -> list[str]:
         node = placement.trees[number].node
         if trees_on[node] == 1:
             continue
-        own, seen = AddressMap(placement.trees[number].own), set()
+        own = AddressMap(placement.trees[number].own)
+        seen = set()
         for socket in tree.sockets:
             if socket["kind"] not in ("tcp", "udp"):
                 continue

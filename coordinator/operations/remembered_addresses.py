@@ -35,7 +35,9 @@ def return_to_first_nodes(first: Sequence[str], old: Sequence[str], new: Sequenc
 
     :param old: the nodes that the trees had until now.
     """
-    nodes, spares, settled = list(new), set(new) - set(old), set[str]()
+    nodes = list(new)
+    spares = set(new) - set(old)
+    settled = set[str]()
     for tree, wanted in enumerate(first):
         if wanted in spares and wanted not in settled and (present := nodes[tree]) not in settled:
             settled.add(wanted)

@@ -112,7 +112,8 @@ def _refuse_if_original_runs(commit: Commit) -> None:
     so this looks for the root process itself.
     """
     summary = summary_of(commit)
-    original, space = summary.get("original"), summary.get("original_space", 0)
+    original = summary.get("original")
+    space = summary.get("original_space", 0)
     if original and process_alive(
         original["pid"], original["starttime"], original["boot"], original.get("space", space)
     ):
@@ -229,7 +230,8 @@ def _restored_tree(done: OperationResult, participant: str) -> RestoredTree:
 
 def _fill_report(placed: RestorePlacement, done: OperationResult, report: RestoreReport) -> None:
     report.incarnation = placed.incarnation
-    report.phase_ends, report.phase_durations = done.times, done.durations
+    report.phase_ends = done.times
+    report.phase_durations = done.durations
     report.trees = [
         {"tree": t.tree, "from": t.old_node, "to": t.node, "addresses": t.own}
         for t in (placed.placement.trees if placed.placement else ())

@@ -161,7 +161,8 @@ def _take(
     # First: a store that does not answer must cost the job nothing.
     if request.name is not None:
         repository.check_name_free(request.name)
-    last, checks = _previous_snapshot(request, executor, repository), NodeChecks()
+    last = _previous_snapshot(request, executor, repository)
+    checks = NodeChecks()
     groups = _groups(request.job, executor, last)
     on_nodes = bool(groups) or not executor.in_cluster  # or an agent is too old to find known chunks
     index = ChunkIndex(()) if on_nodes else repository.load_index()
@@ -169,7 +170,8 @@ def _take(
     caches = executor.replication(repository, last, report.notes)
     cache_entry = caches.entry if caches and not caches.why_not and not request.stop else ""
     driver = _phase_driver(request, executor, repository, index, cache_entry, groups, previous)
-    report.local, attempt.conducted = executor.tree_report, driver.result
+    report.local = executor.tree_report
+    attempt.conducted = driver.result
 
     @cache
     def pending() -> Commit:
@@ -220,7 +222,8 @@ def _take(
         return not restore_obstacles(report.findings)
 
     done = driver.run_to_end(before, conclude, deadlines.undo_limit(gpu=request.gpu))
-    report.phase_ends, report.phase_durations = done.times, done.durations
+    report.phase_ends = done.times
+    report.phase_durations = done.durations
     if report.snapshot:
         note_snapshot_of_run(executor.settings, request.job, pending())
     if caches and report.snapshot:
@@ -315,7 +318,8 @@ def _pause_end(done: OperationResult, participant: str) -> PauseEndResult:
 def _fill_report(request: TakeRequest, executor: Executor, done: OperationResult, report: TakeReport) -> None:
     """Fill the report with what the participants have reported."""
     names = participant_names(executor.nodes)
-    opened, stored = done.results(take_messages.OPEN), done.results(take_messages.PAGES)
+    opened = done.results(take_messages.OPEN)
+    stored = done.results(take_messages.PAGES)
     found = {name: opened[name]["findings"] + stored[name].get("findings", []) for name in names}
     kept = executor.filter_findings(request.job, found)
     for name in names:
@@ -338,7 +342,8 @@ def _build_commit(
     groups: Sequence[Sequence[int]],
 ) -> Commit:
     incarnation, summary = executor.commit_summary(report)
-    stored, now = list(report.node_facts.values()), runtime.now()
+    stored = list(report.node_facts.values())
+    now = runtime.now()
     if "container" in stored[0]:
         summary = {**summary, "owner": stored[0]["owner"], "containers": [s["container"] for s in stored]}
     samples = [one.pop("sample", "") for one in stored]  # not for the report

@@ -67,7 +67,8 @@ class Election:
     """One runner's part in the election. The caller must hold the state directory's runner lock."""
 
     def __init__(self, settings: Settings, log: Callable[[str], None]) -> None:
-        self._settings, self._log = settings, log
+        self._settings = settings
+        self._log = log
         self._who = f"{host()}, pid {os.getpid()}"
         self._local = LocalPolicyState(settings.state_dir)
         self._term_file = settings.state_dir / "policy" / "term.json"
@@ -76,7 +77,9 @@ class Election:
         """
         self._store: ClusterStore | None = None
         self._hold: ExitStack | None = None
-        self._policy, self._heals, self._cleaned = "", False, False
+        self._policy = ""
+        self._heals = False
+        self._cleaned = False
         self.status = ElectionStatus()
         self.documents: PolicyStateStorage | None = self._local
         """The saved state of the jobs on several nodes and of prunes; None unless this runner serves them. It
@@ -156,7 +159,8 @@ class Election:
     def _lead(self, store: ClusterStore, document: Document, version: str | None) -> None:
         documents = self.documents
         if not (isinstance(documents, SharedPolicyState) and document.get("term") == documents.term):
-            documents, self._cleaned = SharedPolicyState(store, runtime.token_hex(16)), False
+            documents = SharedPolicyState(store, runtime.token_hex(16))
+            self._cleaned = False
         wanted = {"schema": SCHEMA, "term": documents.term, "who": self._who, "policy": self._policy}
         if wanted != document:
             store.put(KEY, wanted, version)

@@ -84,9 +84,12 @@ class PolicyMetrics:
         nodes: Callable[[], list[Metric]] = list,
     ) -> None:
         self._nodes = nodes
-        self._expiries, self._fabric = expiries, fabric
-        self._supervisors, self._recoverable = supervisors, recoverable
-        self._textfile, self._election = textfile, election
+        self._expiries = expiries
+        self._fabric = fabric
+        self._supervisors = supervisors
+        self._recoverable = recoverable
+        self._textfile = textfile
+        self._election = election
         self._registry = CollectorRegistry()
         self._families: list[Metric] = []
         self._registry.register(self)
@@ -134,7 +137,8 @@ def _families(job_states: dict[str, PolicyJobState], recoverable: dict[str, floa
         labels=(*_JOB, "code"),
     )
     for job, job_state in job_states.items():
-        stats, labels = job_state.stats, (job, job_state.stats.policy)
+        stats = job_state.stats
+        labels = (job, job_state.stats.policy)
         for name, value in _values(job_state, stats).items():
             gauges[name].add_metric(labels, value)
         gauges["recoverable_timestamp_seconds"].add_metric(
@@ -167,10 +171,8 @@ def _obstacle_family(stats: dict[str, JobStats], supervisors: Iterable[JobSuperv
 
 def _expiry_families(expiries: dict[tuple[str, str], float]) -> Iterator[Metric]:
     if expiries:
-        name, text = (
-            "certificate_expiry_timestamp_seconds",
-            "When the first certificate of this kind expires.",
-        )
+        name = "certificate_expiry_timestamp_seconds"
+        text = "When the first certificate of this kind expires."
         family = GaugeMetricFamily(f"cw_snapshot_{name}", text, labels=("kind", "node"))
         for labels, end in expiries.items():
             family.add_metric(labels, end)
@@ -260,7 +262,8 @@ def _healing_families(supervisors: Iterable[JobSupervisor]) -> Iterator[Metric]:
 
 
 def _healing_samples(supervisor: JobSupervisor) -> Iterator[tuple[str, dict[str, str], float]]:
-    state, rules = supervisor.state, supervisor.rules
+    state = supervisor.state
+    rules = supervisor.rules
     if rules.recover:
         for result in ("ok", "failed"):
             yield "recoveries_total", {"result": result}, state.counts.get(f"recover:{result}", 0)

@@ -224,7 +224,8 @@ class PolicyRunner:
                 self._woken.clear()
                 wanted = self._reload or self._outdated or runtime.monotonic() >= self._next_poll
                 if wanted and not self._polling:
-                    self._polling, self._outdated = True, False
+                    self._polling = True
+                    self._outdated = False
                     self._spawn(self._poll())  # nodes may answer slowly; due work does not wait for them
                 self._start_due()
                 await self._sleep()
@@ -300,7 +301,8 @@ class PolicyRunner:
     async def _poll_once(self) -> None:
         stamp = _file_stamp(self.path)
         if self._reload or stamp != self._stamp:
-            self._reload, self._stamp = False, stamp
+            self._reload = False
+            self._stamp = stamp
             self._reload_policy()
         problems = list[str]()
         documents = self.deps.election.documents if self.deps.election else self.deps.state_store.documents
@@ -336,7 +338,8 @@ class PolicyRunner:
         except CwError as error:
             self.deps.log(f"{error}\nthe previous policies still apply")
             return
-        self._document, self._executor = document, executor
+        self._document = document
+        self._executor = executor
         self._tables[PolicyTask.TAKE].parallel = self._document.parallel
         self.deps.log(f"read {self.path}")
 
@@ -427,7 +430,8 @@ class PolicyRunner:
 
     def _tasks_of(self, job: RunningJob, rules: JobRules, now: Instant) -> dict[PolicyTask, ScheduledJob]:
         job_state = self._job_states[job.id] = self._job_states[job.id].for_owner(job.owner)
-        stats, healer = job_state.stats, self.deps.healer
+        stats = job_state.stats
+        healer = self.deps.healer
         stats.policy = rules.policy
         job_state.refusals = job.refusals
         if not job.from_caches:
@@ -495,8 +499,10 @@ class PolicyRunner:
         self._crowded = late > _LATE
 
     async def _run_task(self, task: PolicyTask, start: StartedRun, rules: JobRules) -> None:
-        stats, outcome = self._job_states[start.job].stats, RunOutcome.FAILED
-        healer, can_wait = self.deps.healer, task is PolicyTask.TAKE and start.why not in URGENT_REASONS
+        stats = self._job_states[start.job].stats
+        outcome = RunOutcome.FAILED
+        healer = self.deps.healer
+        can_wait = task is PolicyTask.TAKE and start.why not in URGENT_REASONS
         try:
             if can_wait and healer and healer.defers_takes(start.job):
                 outcome = RunOutcome.BUSY

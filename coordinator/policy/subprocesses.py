@@ -84,7 +84,8 @@ class _OutputCollector(asyncio.SubprocessProtocol):
         """An event that is set once the subprocess has exited and its stdout and stderr pipes are closed."""
 
     def pipe_data_received(self, fd: int, data: bytes) -> None:
-        said, most = self._logged[fd], _MAX_STDOUT if fd == 1 else _MAX_STDERR
+        said = self._logged[fd]
+        most = _MAX_STDOUT if fd == 1 else _MAX_STDERR
         said += data
         if len(said) > 2 * most:
             del said[:-most]
@@ -96,7 +97,8 @@ class _OutputCollector(asyncio.SubprocessProtocol):
         self.silent.set()
 
     def result(self, code: int, *, timed_out: bool) -> CommandResult:
-        out, stderr_tail = self._logged[1], self._logged[2] or self._logged[1]
+        out = self._logged[1]
+        stderr_tail = self._logged[2] or self._logged[1]
         said = stderr_tail[-_MAX_STDERR:].decode(errors="replace")
         return CommandResult(code, _document(bytes(out)), said, timed_out, out.decode(errors="replace"))
 

@@ -169,7 +169,8 @@ class CommandTaskExecutor(TaskExecutor):
     # -- takes -------------------------------------------------------------------------------
 
     async def _take(self, run: _TaskRun, why: RunReason) -> RunOutcome:
-        job, rules = run.job, run.rules
+        job = run.job
+        rules = run.rules
         if failed := await self._hooks(rules.hooks.before, run, run.event("before")):
             return await self._report_failure(run, "hook-failed", failed)
         noticed = why in URGENT_REASONS
@@ -208,7 +209,9 @@ class CommandTaskExecutor(TaskExecutor):
         return earlier < REPEATS_IN_SAVE
 
     async def _after_take(self, run: _TaskRun, report: Mapping[str, Any], begun: float) -> None:
-        stats, pause, pages = run.stats, report.get("pause_seconds"), report.get("pages") or {}
+        stats = run.stats
+        pause = report.get("pause_seconds")
+        pages = report.get("pages") or {}
         stats.record_take(report["snapshot"], begun, pause, report.get("durable_seconds") or 0.0)
         phases = {
             "preflight": report.get("preflight_seconds"),
@@ -256,7 +259,8 @@ class CommandTaskExecutor(TaskExecutor):
     # -- looking after snapshots --------------------------------------------------------------
 
     async def _verify_or_drill(self, run: _TaskRun) -> RunOutcome:
-        stats, rules = run.stats, run.rules
+        stats = run.stats
+        rules = run.rules
         words = [*LOW_PRIORITY_CLI_ARGV, run.task, latest(run.job, stats.owner), "--json"]
         if run.task == PolicyTask.VERIFY.value:
             # Pick different chunks each time, so that all are read eventually.
@@ -280,7 +284,8 @@ class CommandTaskExecutor(TaskExecutor):
             return RunOutcome.GOOD
         message = "; ".join(ended.document.get("problems", [])) or ended.message
         if snapshot and snapshot == stats.newest and run.task == PolicyTask.VERIFY.value:
-            stats.newest, stats.newest_at = "", 0.0
+            stats.newest = ""
+            stats.newest_at = 0.0
         tried = ended.code in _SNAPSHOT_FAULTS and not ended.timed_out and ended.error not in _MACHINE_FAULTS
         code = f"{run.task}-failed" if tried else ended.error
         return await self._report_failure(run, code, message)

@@ -82,7 +82,8 @@ class Timetable:
         :param log: gets the error of a job whose due time can't be computed, and which is therefore left out.
         """
         self._detect_clock_change(now)
-        known, self.jobs = self.jobs, dict(jobs)
+        known = self.jobs
+        self.jobs = dict(jobs)
         gone = known.keys() - jobs.keys()
         for job, watched in jobs.items():
             if known.get(job) == watched:
@@ -198,7 +199,8 @@ class Timetable:
         offset = now.wall - now.ticks
         if self._offset is not None and abs(offset - self._offset) < _CLOCK_JUMP_SECONDS:
             return
-        first, self._offset = self._offset is None, offset
+        first = self._offset is None
+        self._offset = offset
         if first:
             return
         self._heap.clear()

@@ -45,7 +45,9 @@ class Acceptor:
     def __init__(
         self, listener: socket.socket, serve: Callable[[socket.socket], None], limit: timedelta
     ) -> None:
-        self._listener, self._serve, self._limit = listener, serve, limit.total_seconds()
+        self._listener = listener
+        self._serve = serve
+        self._limit = limit.total_seconds()
         self._most = min(MAX_CLIENTS, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 8)
         self._changed = threading.Condition()
         self._hosts: dict[socket.socket, str] = {}

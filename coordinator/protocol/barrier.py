@@ -284,7 +284,8 @@ class BarrierParticipant:
     def _end(self, why: str, *, aborted: bool = False) -> RunPhase | None:
         if self.over:
             return None
-        self.over, self.why = True, why
+        self.over = True
+        self.why = why
         if Phase.YIELD in self.done_phases and not aborted:
             self._ending = RunPhase(Phase.SETTLE)
         return None if self._busy else self._ending

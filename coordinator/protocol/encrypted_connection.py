@@ -28,7 +28,9 @@ _HEAD = struct.Struct("<BI")
 """The header of each encrypted frame: one byte for the type of message, and the length of the data before
 encryption.
 """
-_RANDOM, _TAG, _NONCE = 32, 16, 12
+_RANDOM = 32
+_TAG = 16
+_NONCE = 12
 _OPTIONS = (
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
     # A silent peer breaks the connection within 15 s, as it does an agent's (tcp(7)).
@@ -79,11 +81,13 @@ class EncryptedConnection:
         revision: int = 0,
     ) -> None:
         self._link = link
-        self._most, self._head = most, frame_buffer(_HEAD.size)
+        self._most = most
+        self._head = frame_buffer(_HEAD.size)
         self._sealed = self._plain = self._outgoing = frame_buffer(0)
         self._readable = select.poll()
         self._readable.register(link, select.POLLIN)
-        self._sent, self._received = count(), count()
+        self._sent = count()
+        self._received = count()
         for option in _OPTIONS:
             link.setsockopt(*option)
         link.settimeout(handshake.total_seconds())
@@ -91,14 +95,16 @@ class EncryptedConnection:
         link.sendall(ours)
         theirs = bytes(self._read(memoryview(bytearray(len(ours)))))
         keys = HKDF(SHA256(), 64, ours + theirs if dialled else theirs + ours, _VERSION).derive(key)
-        forth, back = AESGCM(keys[:32]), AESGCM(keys[32:])
+        forth = AESGCM(keys[:32])
+        back = AESGCM(keys[32:])
         self._out, self._in = (forth, back) if dialled else (back, forth)
         self.send(revision, b"")
         self.peer_revision, _ = self.receive()
         link.settimeout(None)
 
     def send(self, kind: int, data: bytes | memoryview) -> None:
-        head, size = _HEAD.pack(kind, len(data)), _HEAD.size + len(data) + _TAG
+        head = _HEAD.pack(kind, len(data))
+        size = _HEAD.size + len(data) + _TAG
         if len(self._outgoing) < size:
             self._outgoing = frame_buffer(1 << size.bit_length())
         frame = self._outgoing[:size]

@@ -136,7 +136,8 @@ class KubernetesApi:
     def _request(
         self, method: str, path: str, query: Mapping[str, str], limit: timedelta, body: object = None
     ) -> Iterator[HTTPResponse]:
-        end, reusable = time.monotonic() + limit.total_seconds(), False
+        end = time.monotonic() + limit.total_seconds()
+        reusable = False
         try:
             token = "".join(self.token_file.read_text("utf-8-sig").split())
             kind = "application/merge-patch+json" if method == "PATCH" else "application/json"

@@ -8,7 +8,8 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
-ASK, GRANT = b"cw-lease-1?", b"cw-lease-1!"
+ASK = b"cw-lease-1?"
+GRANT = b"cw-lease-1!"
 MAX_BYTES = 1200
 _SIGNATURE_BYTES = 32
 

@@ -26,7 +26,8 @@ import math
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 
-SHORTEST_TERM, LONGEST_TERM = 2.0, 3600.0
+SHORTEST_TERM = 2.0
+LONGEST_TERM = 3600.0
 DRIFT = 1.01
 """The factor by which one machine's clock is assumed to run faster than another's at most, when a witness
 computes the end of a lease. NTP slews a clock by at most 0.05 % (adjtimex(2)).

@@ -19,7 +19,9 @@ from typing import Any
 
 _VERSION = b"cw-verdict-1"
 MAX_BYTES = 256
-_HELLO, _HERE, _SETTLE = "hello", "here", "settle"
+_HELLO = "hello"
+_HERE = "here"
+_SETTLE = "settle"
 
 
 class MigrationOutcome(StrEnum):

@@ -65,7 +65,8 @@ class _Ring:
 
     def assign_probes(self) -> None:
         for group, following in self.pairs():
-            listeners, token = following.report["listeners"], following.report["token"]
+            listeners = following.report["listeners"]
+            token = following.report["token"]
             group.targets = {nic: (*listeners[nic], token) for nic in self.nics if nic in listeners}
 
     def evaluate(self) -> bool:

@@ -172,7 +172,8 @@ class QuiesceSearch:
     """
 
     def __init__(self, patience: timedelta, longest: timedelta) -> None:
-        self._patience, self._longest = patience.total_seconds(), longest.total_seconds()
+        self._patience = patience.total_seconds()
+        self._longest = longest.total_seconds()
         self._tries = 1
         self._take = 1 + secrets.randbelow((1 << 32) - 1)
         self._targets: CallCounts = {}

@@ -113,7 +113,8 @@ class TlsIdentity:
 
     def check_successor(self) -> TlsFiles:
         """As :meth:`check`, and refuse files of which only some were replaced for a new authority."""
-        new, old = self.check(), _in_use.get(self)
+        new = self.check()
+        old = _in_use.get(self)
         if old and old.signer and not new.signer:
             raise CertificateError(path=self.certificate, why=f"no authority in {self.authority} signed it")
         return new
@@ -142,7 +143,8 @@ class TlsIdentity:
         def changed() -> Any:
             """Return the configuration for new connections, or None to keep the last."""
             nonlocal given
-            before, given = given, _in_use[self]
+            before = given
+            given = _in_use[self]
             return None if given is before else given.server
 
         return grpc.dynamic_ssl_server_credentials(given.server, changed, require_client_authentication=True)
@@ -180,7 +182,8 @@ class TlsIdentity:
 
     def _check_dates(self, found: TlsFiles) -> None:
         for path, one in ((self.authority, found.authority), (self.certificate, found.certificate)):
-            begin, end = one.not_valid_before_utc, one.not_valid_after_utc
+            begin = one.not_valid_before_utc
+            end = one.not_valid_after_utc
             if not begin <= datetime.now(UTC) <= end:
                 why = f"it is valid from {begin:%Y-%m-%d %H:%M} to {end:%Y-%m-%d %H:%M} UTC, and not now"
                 raise CertificateError(path=path, why=why)

@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from _typeshed import DataclassInstance
 
 T = TypeVar("T", bound="DataclassInstance")
-_LOCK_TRIES, _POLL_SECONDS = 200, 0.01
+_LOCK_TRIES = 200
+_POLL_SECONDS = 0.01
 _TYPES: dict[str, Any] = {
     "str": str,
     "int": int,
@@ -173,7 +174,8 @@ def parse_typed(document: Any, form: type[T], path: object) -> T | None:
     """As :func:`read_typed`, for a document that was read from `path`."""
     record = parse_record(document, form, path)
     for part in fields(form) if record else ():
-        value, kind = getattr(record, part.name), str(part.type)
+        value = getattr(record, part.name)
+        kind = str(part.type)
         fits = isinstance(value, _TYPES.get(kind.partition("[")[0], object))
         if fits and kind in ("list[str]", "dict[str, str]"):
             fits = all(isinstance(one, str) for one in (value.values() if isinstance(value, dict) else value))

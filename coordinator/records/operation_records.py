@@ -27,7 +27,9 @@ PROGRESS = "progress.json"
 unlike the operation's record, which is synced to disk at its start and end.
 """
 
-RUNNING, DIED, ELSEWHERE = "running", "died", "elsewhere"
+RUNNING = "running"
+DIED = "died"
+ELSEWHERE = "elsewhere"
 _TIME_LENGTH = len("20260131T235959Z")
 _MAX_SUGGESTIONS = 5
 """How many operations to suggest when the requested one does not exist."""
@@ -88,7 +90,8 @@ def find_operation(state_dir: Path, wanted: str) -> Path:
     :raises SeveralOwnersError: several owners have used the job id, and `latest:JOB` does not say which is
         meant.
     """
-    kept, parent = [folder.name for folder in operations_by_age(state_dir)], operations_dir(state_dir)
+    kept = [folder.name for folder in operations_by_age(state_dir)]
+    parent = operations_dir(state_dir)
     return parent / choose_operation(kept, wanted, lambda name: read_record(parent / name))
 
 

@@ -56,7 +56,8 @@ def _our_uid_in(folder: int) -> int | None:
 
 
 def _restrict_access(path: Path, fd: int, seen: os.stat_result) -> None:
-    mode, names = stat.S_IMODE(seen.st_mode), set(os.listdir(fd))
+    mode = stat.S_IMODE(seen.st_mode)
+    names = set(os.listdir(fd))
     # Somebody may have named /tmp or a project's folder: restricting that would lock its users out.
     real = path.resolve()
     volume = real.is_mount() and str(real) not in _PUBLIC  # a new tmpfs has mode 1777

@@ -265,7 +265,8 @@ class ContainerRollback:
 
     def mark_survivors(self, found: ContainerSurvey, no_replay: str = "") -> None:
         """Mark the job's trees for a rollback. A waiting standby that sees the marks ends them."""
-        order, marked = RollbackOrder(), defaultdict[str, list[tuple[int, int]]](list)
+        order = RollbackOrder()
+        marked = defaultdict[str, list[tuple[int, int]]](list)
         order |= (found.loss and found.loss.order) or {}
         order["no_replay"] = order.get("no_replay") or no_replay
         for one in found.seen:

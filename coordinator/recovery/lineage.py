@@ -22,7 +22,8 @@ def lineage(job: ClusterJob, commits: Sequence[Commit]) -> list[Commit]:
     left = [c for c in commits if len(c.nodes) == len(job.nodes) and owner_of_commit(c) == owner_of(job)]
     left = [commit for commit in left if kind_of(commit) is EntryKind.SNAPSHOT]
     found: list[Commit] = []
-    identity, origin = (job.incarnation, job.started), job.restored_from
+    identity = (job.incarnation, job.started)
+    origin = job.restored_from
     while True:
         found += [commit for commit in left if _identity(commit) == identity]
         left = [commit for commit in left if commit.incarnation < identity[0]]
@@ -32,7 +33,8 @@ def lineage(job: ClusterJob, commits: Sequence[Commit]) -> list[Commit]:
             return found
         # If its origin is gone, the newest before it is the best guess.
         left = left[next((at for at, commit in enumerate(left) if commit.snapshot == origin), 0) :]
-        identity, origin = _identity(left[0]), _job_field(left[0], "restored_from")
+        identity = _identity(left[0])
+        origin = _job_field(left[0], "restored_from")
 
 
 def is_later(snapshot: str, commit: Commit) -> bool:

@@ -65,7 +65,8 @@ class RecoveryTimer:
 
     def __init__(self, report: RecoverReport, cluster: Cluster, pattern: re.Pattern[str]) -> None:
         self.report = report
-        self._cluster, self._pattern = cluster, pattern
+        self._cluster = cluster
+        self._pattern = pattern
         self._died = self._lapped = runtime.time()
         self._last: step_numbers.LastStep | None = None
         self._worked_until = 0.0
@@ -77,14 +78,13 @@ class RecoveryTimer:
         """Keep the figures of a try whose replay was given up. The log now ends with that replay's steps."""
         self._is_retry = True
         self.report.since_snapshot_seconds = earlier.since_snapshot_seconds
-        self.report.death_timed_by, self.report.redone_seconds = (
-            earlier.death_timed_by,
-            earlier.redone_seconds,
-        )
+        self.report.death_timed_by = earlier.death_timed_by
+        self.report.redone_seconds = earlier.redone_seconds
 
     def lap(self, phase: str) -> None:
         """Record the duration of the phase that has just ended."""
-        before, self._lapped = self._lapped, runtime.time()
+        before = self._lapped
+        self._lapped = runtime.time()
         self.report.phase_seconds[phase] = round(self._lapped - before, 3)
 
     def time_death(self, found: NodeLossReport) -> None:
@@ -93,7 +93,8 @@ class RecoveryTimer:
         """
         if self._is_retry:
             return
-        job, report = found.job, self.report
+        job = found.job
+        report = self.report
         survivors = {tree: node for tree, node in enumerate(job.nodes) if node in found.survey.awake}
         self._last = last = step_numbers.last_step(job.id, survivors, self._cluster, self._pattern)
         silent_for = found.lease.silent_for if found.lease else {}
@@ -107,9 +108,11 @@ class RecoveryTimer:
         if last and last.ends_log and output:
             self._worked_until = output
         if heard:
-            self._died, report.death_timed_by = found.at - max(heard), "lease"
+            self._died = found.at - max(heard)
+            report.death_timed_by = "lease"
         elif output and output < self._died:
-            self._died, report.death_timed_by = output, "log"
+            self._died = output
+            report.death_timed_by = "log"
         else:
             report.death_timed_by = "command"
 
@@ -121,7 +124,8 @@ class RecoveryTimer:
             survivor = {before.tree: job.nodes[before.tree]}
             last = step_numbers.last_step(job.id, survivor, self._cluster, self._pattern)
             if last and last.number != before.number:
-                self._last, self._worked_until = last, killed_at
+                self._last = last
+                self._worked_until = killed_at
 
     def time_redone(self, job: ClusterJob, commit: Commit) -> None:
         """Put into the recovery's report how many seconds of work the job must repeat: from the pause in
@@ -149,7 +153,8 @@ class RecoveryTimer:
     def time_replay(self, replay: SameStepReport, installed_at: float) -> None:
         """Count only the computed steps as done again. The log can't tell: skipped steps print too."""
         self.lap("replay")
-        report, again = self.report, replay.computed_steps + (replay.steps_lost or 0)
+        report = self.report
+        again = replay.computed_steps + (replay.steps_lost or 0)
         share = again / (again + replay.skipped_steps)
         report.redone_steps, report.redone_seconds = again, round((report.redone_seconds or 0) * share, 1)
         report.death_to_first_step_seconds = round(installed_at - self._died, 3)

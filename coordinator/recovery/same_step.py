@@ -37,11 +37,14 @@ from cw_snapshot.same_step.plan import RollbackNeededError, make_plan
 from cw_snapshot.same_step.slot import VersionStamp
 from cw_snapshot.storage.format.commit import Commit
 
-_QUICK, _STOPPING, _COPYING = timedelta(seconds=30), timedelta(minutes=2), timedelta(minutes=30)
+_QUICK = timedelta(seconds=30)
+_STOPPING = timedelta(minutes=2)
+_COPYING = timedelta(minutes=30)
 RESCUE_LIMIT = _STOPPING + _COPYING
 _STALL = timedelta(minutes=15)
 """How long a replay may make no step before `recover` stops watching it."""
-_POLL_SECONDS, _QUESTIONS_PER_SECOND = 0.2, 200
+_POLL_SECONDS = 0.2
+_QUESTIONS_PER_SECOND = 200
 _WHOLE_PLANS = 3
 """How many nodes keep the whole plan, for a later `recover`. The others get an excerpt with their ranks."""
 _TOLERANT = (
@@ -93,7 +96,9 @@ class SameStepRecovery:
     """One try to bring a job back to the step at which it lost a node."""
 
     def __init__(self, job: str, cluster: Cluster, awake: Sequence[str]) -> None:
-        self._job, self._cluster, self._awake = job, cluster, awake
+        self._job = job
+        self._cluster = cluster
+        self._awake = awake
         self.report = SameStepReport()
         self.installed_at: float | None = None
         """When all ranks had the rescued state."""

@@ -245,7 +245,9 @@ class Membership:
     def listing(self) -> NodeListing:
         """Return every node with its state. No agent is asked, and what can't be read becomes a problem."""
         problems: list[str] = []
-        agreed, drains, holders = None, dict[str, str](), dict[str, str | None]()
+        agreed = None
+        drains = dict[str, str]()
+        holders = dict[str, str | None]()
         try:
             drains, agreed = self._shared_drains(), self.published()
             if len(spares := self._pool(agreed) or ()) <= _MAX_HOLDS_READ:
@@ -253,14 +255,16 @@ class Membership:
         except CwError as error:
             problems.append(f"drains and spares may be missing: {error.message} Fix: {error.fix}")
         problems += self._difference(agreed)
-        pool, nodes = self._pool(agreed), []
+        pool = self._pool(agreed)
+        nodes = []
         for node, address in self.own.nodes.items():
             try:
                 marked = self.marks.state(node)
             except CwError as error:
                 marked = NodeState()
                 problems.append(f"{error.message} Fix: {error.fix}")
-            state, spare = _with_drain(marked, drains.get(_drain_key(node))), pool is None or node in pool
+            state = _with_drain(marked, drains.get(_drain_key(node)))
+            spare = pool is None or node in pool
             nodes.append(
                 NodeStatus(node, address, spare, state.off, state.draining, state.reason, holders.get(node))
             )

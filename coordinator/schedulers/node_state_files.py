@@ -51,7 +51,8 @@ class NodeStateFiles:
 
         :raises NodeStatesError: a file exists but can't be read.
         """
-        off, drain = self._why_off(node), self._read(f"{node}.drain")
+        off = self._why_off(node)
+        drain = self._read(f"{node}.drain")
         return NodeState(off=bool(off), draining=bool(drain), reason=off or drain)
 
     def is_off(self, node: str) -> bool:

@@ -51,7 +51,9 @@ class SlurmScheduler(Scheduler):
     """
 
     def __init__(self, plain: PlainScheduler, limit: timedelta) -> None:
-        self._plain, self._job, self._limit = plain, plain.job, limit
+        self._plain = plain
+        self._job = plain.job
+        self._limit = limit
         self._number = self._job.labels[slurm_allocation.JOB_LABEL]
         self._added: list[str] = []
         self._verified = False
@@ -90,7 +92,8 @@ class SlurmScheduler(Scheduler):
         found, held = self._allocation()
         if node not in held:  # Slurm has dropped it
             return
-        one, mark = client.nodes().get(node), self._plain.states([node])[node]
+        one = client.nodes().get(node)
+        mark = self._plain.states([node])[node]
         withdrawn = one is not None and one.out_of_service
         if reason is None and (mark.off or mark.draining):
             reason = mark.reason  # or Slurm would give it to the next job
@@ -142,7 +145,8 @@ class SlurmScheduler(Scheduler):
             for node, state in self._plain.states(offered).items()
         }
         fit = [node for node in offered if not flaws[node]]
-        own, outside = [n for n in fit if n in held][:count], [n for n in fit if n not in held]
+        own = [n for n in fit if n in held][:count]
+        outside = [n for n in fit if n not in held]
         if len(own) < count:  # also for a plan, and before anybody frees a node in vain
             client.check_expansion(found)
         if len(fit) < count:

@@ -146,7 +146,8 @@ def parse_job(text: str) -> SlurmJob:
 
     :raises ValueError: it is not exactly one job in :data:`JOB_FORMAT`.
     """
-    lines, bars = text.splitlines(), JOB_FORMAT.count("|")
+    lines = text.splitlines()
+    bars = JOB_FORMAT.count("|")
     if len(lines) != 1 or lines[0].count("|") < bars:
         raise ValueError(f"expected one job, got {text[:200]!r}")
     number, uid, gid, *rest = ("" if word in _UNSET else word for word in lines[0].strip().split("|", bars))

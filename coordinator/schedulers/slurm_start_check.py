@@ -23,7 +23,8 @@ _NAMED = 5
 def findings(number: str, nodes: Sequence[str]) -> list[Finding]:
     """Return a warning unless the Slurm job `number` has exclusive use of these nodes."""
     try:
-        evidence, fix = "; ".join(_gaps(number, nodes)), _FIX
+        evidence = "; ".join(_gaps(number, nodes))
+        fix = _FIX
     except client.SlurmRefusedError as error:
         evidence = " ".join([error.message, *error.evidence])
         fix = "make squeue work here; or, if the job has whole nodes, set CW_SNAPSHOT_ASK_SLURM=no"

@@ -68,7 +68,8 @@ def admit(caller: StandbyClient) -> None:
     :raises NameNotYoursError: the job's id lacks its owner's prefix.
     :raises StartRefusedError: there are preflight findings, and the setting `strict_start` is on.
     """
-    job, owner = caller.job, caller.container.owner
+    job = caller.job
+    owner = caller.container.owner
     wanted = caller.request.run or job  # a wrapped pod may see several generations of its run
     bound = caller.standbys.bind(caller.container.init, wanted)
     if bound != wanted:
@@ -112,7 +113,8 @@ def admit_to_snapshots(caller: StandbyClient, repository: Repository) -> None:
     :raises ContainerJobIdTakenError: they all do, and the id does not begin with the name of this container's
         owner and a dot.
     """
-    job, owner = caller.job, caller.container.owner
+    job = caller.job
+    owner = caller.container.owner
     if not is_named_for(job, owner) and (owners := _owners(repository, job)) and owner not in owners:
         raise ContainerJobIdTakenError(job=job, owner=owner)
 

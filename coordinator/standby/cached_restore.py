@@ -33,7 +33,8 @@ def own_snapshots(caller: StandbyClient, silent: Collection[str]) -> Iterator[Re
     :raises CwError: the store fails, and the caches have nothing.
     """
     assert caller.settings.cluster is not None
-    cluster, known = Cluster.load(caller.settings.cluster), caller.records.cluster.find(caller.job)
+    cluster = Cluster.load(caller.settings.cluster)
+    known = caller.records.cluster.find(caller.job)
     awake = [node for node in cluster.nodes if node not in silent]
     members = known.nodes if known else None
     with recovery_sources(caller.settings, cluster, caller.job, awake, members=members) as offered:

@@ -63,7 +63,8 @@ class StandbyClient:
     """
 
     def __init__(self, connection: socket.socket, settings: Settings, node: str) -> None:
-        self.connection, self.node = connection, node
+        self.connection = connection
+        self.node = node
         message = connection.recv(MAX_MESSAGE_BYTES)
         self.peer = peer = peer_of(connection)
         self.key = process_key(peer.pid, peer.starttime)
@@ -80,7 +81,8 @@ class StandbyClient:
         self.job = check_name(
             "job id", shorten_id(f"{namespace}.{request.job}") if namespace else request.job
         )
-        self.records, self.standbys = JobRecords.of(settings), StandbyRegistry(settings.state_dir)
+        self.records = JobRecords.of(settings)
+        self.standbys = StandbyRegistry(settings.state_dir)
         self.alone = request.trees == 1 and not self._needs_cluster_record()
         self.tree = request.tree
         """The number of this standby's tree. A spare's changes when :meth:`own_tree` finds one."""
@@ -98,7 +100,9 @@ class StandbyClient:
         """What is left to do once the standby has its job."""
         for tree, store, view in self._records() if request.stay or request.run else ():
             if has_stayed(view.record):
-                self.stayed, self.tree, self.store = view, tree, store
+                self.stayed = view
+                self.tree = tree
+                self.store = store
                 self.request = replace(request, tree=tree)
 
     def _needs_cluster_record(self) -> bool:
@@ -148,7 +152,8 @@ class StandbyClient:
 
     @cached_property
     def standby(self) -> Standby:
-        request, peer = self.request, self.peer
+        request = self.request
+        peer = self.peer
         target = target_of(self.container, Placeholder(peer.pid, peer.starttime, request.number))
         labels = with_allocation_labels(request.labels, self.environment) | target.labels
         labels |= {RUN_LABEL: request.run} if request.run else {}
@@ -170,7 +175,8 @@ class StandbyClient:
         """Return the preflight findings for starting the job from the beginning in this container, as the
         JSON objects that a job's record stores.
         """
-        gpu, environment = self.request.gpu, self.environment
+        gpu = self.request.gpu
+        environment = self.environment
         added = for_snapshots(self.job, self.request.tree, environment) if gpu else {}
         found = start_checks.in_container(self.peer.pid, self.settings, environment | added, gpu=gpu)
         return to_record(self.job, found, strict=False)
@@ -183,7 +189,8 @@ class StandbyClient:
             # Read again: an abort removes the record, and then the mark.
             now = None if is_arriving(view.record) else self._own_record(store)
             if now and now.record == view.record and not has_stayed(now.record):
-                self.tree, self.store = tree, store
+                self.tree = tree
+                self.store = store
                 return now
         return None
 

@@ -147,14 +147,17 @@ def _wait_for_decision(caller: StandbyClient, arrival: ArrivalWatch, deadline: f
             raise ContainersIncompleteError(job=caller.job, trees=caller.request.trees, evidence=why)
     if "error" in answer:
         raise RemoteError(answer["error"], "container 0")
-    early, hook = answer.get("connects_early", False), answer.get("same_step", False)
+    early = answer.get("connects_early", False)
+    hook = answer.get("same_step", False)
     mirror = answer.get("mirror", 0)
     gpu = answer.get("gpu", {}) if caller.request.gpu else {}
     start_command(caller, answer["why"], answer["incarnation"], gpu, early=early, hook=hook, mirror=mirror)
 
 
 def _coordinate(caller: StandbyClient, arrival: ArrivalWatch, deadline: float) -> None:
-    attempts, begun, pause = _Attempts(caller), runtime.monotonic(), 0.0
+    attempts = _Attempts(caller)
+    begun = runtime.monotonic()
+    pause = 0.0
     # Like a spare, one that has stayed expects a tree already, and need not notice its arrival at once.
     interval = deadlines.SPARE_POLL if caller.stayed else deadlines.POLL
     while not arrival.wait(pause, interval):
@@ -175,7 +178,9 @@ def _wait_as_spare(caller: StandbyClient, arrival: ArrivalWatch, deadline: float
     why = f"--node-rank {caller.request.tree} is not below --nnodes {caller.request.trees}"
     caller.log(f"waiting as a spare for any container of {caller.job}, because {why}")
     arrival.expect()
-    watch, attempts, pause = SpareWatch(caller, deadline), _Attempts(caller), 0.0
+    watch = SpareWatch(caller, deadline)
+    attempts = _Attempts(caller)
+    pause = 0.0
     while not arrival.wait(pause, deadlines.SPARE_POLL):
         sight = watch.look(pause)
         if sight is ObservedJobState.LACKS_FIRST:
@@ -199,7 +204,8 @@ class _Attempts:
     """The attempts of tree 0's standby, or of a spare in its place, to start or restore the job."""
 
     def __init__(self, caller: StandbyClient) -> None:
-        self._caller, self._logged = caller, ""
+        self._caller = caller
+        self._logged = ""
         self._rolls_back = False
         """Whether some of the containers have run the job, so that it must not start from the beginning."""
         self._silence = SilentNodes(min(deadlines.GONE, caller.request.wait / 4).total_seconds())
@@ -215,7 +221,9 @@ class _Attempts:
 
         :param last: says whether to give up at an error that may pass.
         """
-        caller, standbys, spares = self._caller, list[Standby](), list[Standby]()
+        caller = self._caller
+        standbys = list[Standby]()
+        spares = list[Standby]()
         try:
             with caller.standbys.announced(first := replace(caller.standby, tree=0, deciding=True)):
                 standbys, spares, silent = self._gather(first)
@@ -418,8 +426,11 @@ def _resume_or_start(
     replacing = partial(
         assuming_dead, caller.settings.state_dir, caller.job, caller.container.owner, unproven
     )
-    job, settings, known = caller.job, caller.settings, caller.records.cluster.find(caller.job)
-    nodes, targets = [one.node for one in standbys], [one.target for one in standbys]
+    job = caller.job
+    settings = caller.settings
+    known = caller.records.cluster.find(caller.job)
+    nodes = [one.node for one in standbys]
+    targets = [one.target for one in standbys]
     dead = [*silent, *(known.nodes if known else ())]  # nodes may have left the cluster, too
     found = findings_of(caller, standbys)
     if caller.request.stay:
@@ -463,7 +474,8 @@ def _resume_or_start(
         with _leased_start(caller, _single_container(caller), silent), replacing():
             start_command(caller, done.why, 0, gpu_choice(caller, nodes), early=True, hook=False)
     else:
-        incarnation, own = max(known.incarnation + 1 if known else 0, least), targets[0]
+        incarnation = max(known.incarnation + 1 if known else 0, least)
+        own = targets[0]
         kept = start_findings.to_record(job, found, strict=settings.strict_start)
         hook = gets_hook(caller, standbys)
         gpu = gpu_choice(caller, nodes)

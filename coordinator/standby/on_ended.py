@@ -28,7 +28,8 @@ def handle_ended(caller: StandbyClient) -> None:
     if view is None:  # if the standby has expected a migration, that was aborted, and it waits again
         send(caller.connection, "again" if caller.stayed else "none")
         return
-    status, wait_status = Path(view.record.status), caller.request.number
+    status = Path(view.record.status)
+    wait_status = caller.request.number
     if view.record.init == caller.peer.pid:  # otherwise its cw-init has done this
         write_exit_status(view.record, wait_status)
     if caller.request.run:  # an agent that has died may not have said `restored`
@@ -103,7 +104,8 @@ def _release_hosts(caller: StandbyClient) -> None:
     hosts = PodHosts.read(caller.settings, caller.job)
     if hosts is None or hosts.standby != caller.place:
         return
-    left, deadline = set[str](), runtime.monotonic() + deadlines.GONE.total_seconds()
+    left = set[str]()
+    deadline = runtime.monotonic() + deadlines.GONE.total_seconds()
     if not caller.alone:
         from cw_snapshot.coordinator.standby.peers import still_occupied  # gRPC is slow to import
 

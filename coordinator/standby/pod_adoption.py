@@ -48,7 +48,8 @@ def _adopt(settings: Settings, node: str, folder: JobStore, tree: JobRecord, *, 
     from cw_snapshot.coordinator.standby.pod_hosts import PodHosts  # only a node with pods needs its client
 
     try:
-        hosts, standby = PodHosts.read(settings, tree.id), f"{node}/{tree.standby}"
+        hosts = PodHosts.read(settings, tree.id)
+        standby = f"{node}/{tree.standby}"
         if hosts is None or hosts.standby == standby:
             return
         job = None if alone else ClusterJobStore(settings.state_dir).find(tree.id)

@@ -58,7 +58,8 @@ class PodHosts:
             return None
         if (found := store.get(f"pods/{job}.json")) is None:
             return cls(store, job)
-        nodes, standby = found.document.get("nodes", ()), found.document.get("standby", "")
+        nodes = found.document.get("nodes", ())
+        standby = found.document.get("standby", "")
         return cls(store, job, [str(node) for node in nodes], str(standby), found.version)
 
     def replace(self, nodes: Iterable[str], standby: str) -> None:

@@ -39,7 +39,9 @@ def gather(first: Standby, waiting: Iterable[Standby], lost: Collection[int] = (
     :param lost: the trees that go to a spare if they have no standby of their own.
     :raises ContainersIncompleteError: a tree has no standby or several, or --nnodes differs.
     """
-    found, wrong, spares = defaultdict[int, list[Standby]](list), [], []
+    found = defaultdict[int, list[Standby]](list)
+    wrong = []
+    spares = []
     for one in sorted(waiting, key=lambda one: one.tree, reverse=True):
         if one.target.owner != first.target.owner or (one.tree == 0 and not one.deciding):
             continue

@@ -160,5 +160,6 @@ def _add_filters(thread: Any, table: Any, filters: Sequence[bytes]) -> bool:
         if program not in present:
             table.add(filter=program, prev=first, flags=_TSYNC if synced else 0)
             first = len(table) - 1
-            thread.seccomp_mode, thread.seccomp_filter = _FILTER, first
+            thread.seccomp_mode = _FILTER
+            thread.seccomp_filter = first
     return synced

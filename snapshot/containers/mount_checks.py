@@ -121,7 +121,8 @@ def check_volumes(
             continue
         evidence = f"{volume['source']} at {volume['destination']}"
         if point in used:
-            what, evidence = "the container lacks a volume of the job", f"{evidence}, for {used[point]}"
+            what = "the container lacks a volume of the job"
+            evidence = f"{evidence}, for {used[point]}"
             fix = "start a container that has this volume, or a copy of it, at the same place"
             yield Finding("volume", Severity.REFUSAL, what, evidence, fix)
         else:

@@ -50,7 +50,8 @@ def find_streams(tree: Tree, init: int) -> ContainerStdio:
     """Find the pipes and files that a running tree has open from outside its container, such as its stdout.
     `init` is the container's first process.
     """
-    found, table = ContainerStdio(), b""
+    found = ContainerStdio()
+    table = b""
     with suppress(*_GONE):
         table = (procfs.PROC / str(tree.root.pid) / "mountinfo").read_bytes()
     mounts = {mount.id for mount in parse_mounts(table)}
@@ -147,7 +148,8 @@ def reconnect(folder: Path, streams: Mapping[str, int]) -> dict[str, int]:
         for e in entries
         if e.HasField("pipe") and not {(e.pipe.pipe_id, os.O_RDONLY), (e.pipe.pipe_id, os.O_WRONLY)} <= ends
     }
-    keys, plain = {}, {}
+    keys = {}
+    plain = {}
     for file_id, (name, old) in (external | fifos | terminals | pipes).items():
         if (number := streams.get(name)) is None:
             continue

@@ -135,7 +135,8 @@ def load(path: Path, module: str, name: str, *, head: str | None = None) -> list
 
 def _parse(data: bytes, path: Path, module: str, name: str, head: str | None = None) -> list[Any]:
     payloads = list(_payloads(data, path))
-    first, other = message(module, head or name), message(module, name)
+    first = message(module, head or name)
+    other = message(module, name)
     try:
         return [*map(first.FromString, payloads[:1]), *map(other.FromString, payloads[1:])]
     except Exception as error:  # protobuf's DecodeError has moved between its releases

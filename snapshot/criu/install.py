@@ -82,9 +82,11 @@ def _read(source: str, advice: str) -> Iterator[bytes]:
 
 def _published_checksum(source: str) -> str:
     if _is_url(source):
-        sums, name = urljoin(source, _SUMS), unquote(urlsplit(source).path.rpartition("/")[2])
+        sums = urljoin(source, _SUMS)
+        name = unquote(urlsplit(source).path.rpartition("/")[2])
     else:
-        sums, name = str(Path(source).parent / _SUMS), Path(source).name
+        sums = str(Path(source).parent / _SUMS)
+        name = Path(source).name
     advice = f"put the release's {_SUMS} beside the bundle, or give --sha256"
     for line in b"".join(_read(sums, advice)).decode(errors="replace").splitlines():
         if line[66:] == name:  # sha256sum(1): 64 digits, a space, a mode, the name

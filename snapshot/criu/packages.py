@@ -34,7 +34,8 @@ def install_from_packages(folder: Path, progress: Callable[[str], None]) -> bool
     :raises CriuNotInstalledError: with the last lines of the package manager's output.
     """
     needs_criu = usable_criu() is None
-    apt, dnf = _which("apt-get"), _which("dnf")
+    apt = _which("apt-get")
+    dnf = _which("dnf")
     packages = [
         name for program, name in (_APT_PROGRAMS if apt else _DNF_PROGRAMS).items() if not _which(program)
     ]

@@ -40,7 +40,8 @@ _OTHER_NAMES = {"librccl-net-cwsnap.so": "libnccl-net-cwsnap.so"}
 """Further links to a build's files. They are no part of a build: an earlier release refuses a snapshot whose
 build has a file that it does not know.
 """
-BUILDS, CURRENT = "builds", "current"
+BUILDS = "builds"
+CURRENT = "current"
 NAME = "[0-9a-f]{64}"
 MAX_BUILD_BYTES = 64 << 20
 """The size limit of one build of our NCCL and RDMA libraries, all files together; five times their present
@@ -50,7 +51,8 @@ MAX_BUILDS_PER_OWNER = 8
 """How many different builds of our NCCL and RDMA libraries the restores of one owner's snapshots may have
 installed on a node at a time.
 """
-_AGENT, _STAGING = "agent", ".draft"
+_AGENT = "agent"
+_STAGING = ".draft"
 
 
 class TooManyBuildsError(CwError):

@@ -78,7 +78,8 @@ def may_open(pids: Iterable[int], gpus: Sequence[GpuDevice]) -> list[GpuDevice]:
             places[_access_key(pid)] = pid
     if _access_key(os.getpid()) in places:  # the driver has applied the same rules to us
         return list(gpus)
-    known, allowed = minors(gpus, descriptions(DRIVER)), set[str]()
+    known = minors(gpus, descriptions(DRIVER))
+    allowed = set[str]()
     for pid in places.values():
         with suppress(FileNotFoundError, ProcessLookupError, procfs.ProcessGoneError):
             allowed |= _of_process(pid, gpus, known)
@@ -97,7 +98,8 @@ def _of_process(pid: int, gpus: Sequence[GpuDevice], known: Mapping[str, int]) -
     """Return the UUIDs of the GPUs that one process may open. `known` gives the N of each GPU's /dev/nvidiaN;
     where it is missing, nvidia-smi's index is used.
     """
-    root, files = roots.of_process(pid), {}
+    root = roots.of_process(pid)
+    files = {}
     with ExitStack() as held:
         for index, gpu in enumerate(gpus):
             if known and gpu.uuid not in known:  # unhealthy, and its index may be another GPU's number

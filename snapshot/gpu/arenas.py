@@ -65,7 +65,8 @@ def create(pid: int, uuid: str, room: int) -> Arena:
 
 def close(arenas: Iterable[Arena]) -> None:
     for arena in arenas:
-        fd, arena.fd = arena.fd, -1
+        fd = arena.fd
+        arena.fd = -1
         if fd >= 0:
             os.close(fd)
 

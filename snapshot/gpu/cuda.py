@@ -229,7 +229,9 @@ class CudaBackend(GpuBackend):
         pids = {int(old): int(new.partition(":")[0]) for old, new in zip(self.pids, names, strict=True)}
         for arena in self._arenas:  # for a cw-gpu that replaces this one
             arena.pid = pids[arena.pid]
-        self.pids, self._processes, self._half_made = names, [], True
+        self.pids = names
+        self._processes = []
+        self._half_made = True
         for index, name in enumerate(names):
             self._send(f"process {index} {name.replace(':', ' ')}")
         self._crash_instructions = _restore_instructions(replaced)
@@ -273,7 +275,8 @@ class CudaBackend(GpuBackend):
         return gpu_inventory.read()
 
     def _start(self, names: Sequence[str]) -> None:
-        options, fds = gpu_arenas.arguments(self._arenas), gpu_arenas.descriptors(self._arenas)
+        options = gpu_arenas.arguments(self._arenas)
+        fds = gpu_arenas.descriptors(self._arenas)
         if self._guard:
             options += ["--guard", str(self._guard.stdin)]
             fds.append(self._guard.stdin)
@@ -403,7 +406,8 @@ class CudaBackend(GpuBackend):
         self._end_guard("guard 0", wait=False)
 
     def _end_guard(self, line: str, *, wait: bool) -> None:
-        guard, self._guard = self._guard, None
+        guard = self._guard
+        self._guard = None
         if guard:
             guard.send(line)
             guard.close(wait=wait)

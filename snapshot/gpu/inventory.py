@@ -342,7 +342,8 @@ class OpenNvmlInventory:
         return contexts() if rows is None else _rows(parse_contexts, rows)
 
     def close(self) -> None:
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         if process is not None:
             _end(process)
 

@@ -60,7 +60,8 @@ def _in_order(leaving: Sequence[SavedGpu], offered: Sequence[GpuDevice]) -> Mapp
     the others, so no choice spoils a later one.
     """
     meant_for = dict(zip(offered, leaving, strict=False))
-    left, found = list(offered), {}
+    left = list(offered)
+    found = {}
     for old in sorted(leaving, key=lambda one: -one.needed):
         ranks = {
             new: (

@@ -18,7 +18,8 @@ from typing import TypedDict
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT, open_path, resolve
 
-FILES, CLASS = "/dev/infiniband", "/sys/class/infiniband_verbs"
+FILES = "/dev/infiniband"
+CLASS = "/sys/class/infiniband_verbs"
 OPEN_FILES = (f"{FILES}/", "anon_inode:[infinibandevent]")
 """How /proc names what an open RDMA device consists of: its device file, and its queue of events."""
 DMABUF = "/dmabuf:"
@@ -53,7 +54,8 @@ class RdmaPort:
         """Return whether a value of NCCL_IB_HCA selects this port. That is a list of NAME or NAME:PORT, in
         which a name is a prefix. A leading `^` inverts the list, and a leading `=` asks for whole names.
         """
-        inverted, exact = hca.startswith("^"), hca.removeprefix("^").startswith("=")
+        inverted = hca.startswith("^")
+        exact = hca.removeprefix("^").startswith("=")
         entries = [entry.split(":") for entry in hca.lstrip("^=").split(",") if entry]
         listed = any(
             (self.device == name if exact else self.device.startswith(name))

@@ -171,7 +171,8 @@ def memory_group(folder: Path, *, kills_all: bool = False) -> MemoryGroup | None
     try:
         if (folder / "memory.max").exists():
             limit = min(_number(folder / "memory.max"), _number(folder / "memory.high"))
-            usage, cache = _number(folder / "memory.current"), ("inactive_file", "active_file")
+            usage = _number(folder / "memory.current")
+            cache = ("inactive_file", "active_file")
             kills = _fields(folder / "memory.events").get("oom_kill", 0)
         else:
             limit, usage = (_number(folder / f"memory.{n}_in_bytes") for n in ("limit", "usage"))

@@ -145,12 +145,14 @@ def _merged(regions: npt.NDArray[np.uint64]) -> Runs:
     """Merge the adjacent ones among the address ranges that PAGEMAP_SCAN has returned."""
     if not len(regions):
         return []
-    starts, ends = regions[:, 0], regions[:, 1]
+    starts = regions[:, 0]
+    ends = regions[:, 1]
     first = np.ones(len(regions), bool)
     first[1:] = starts[1:] != ends[:-1]
     last = np.roll(first, -1)
     last[-1] = True
-    begin, size = starts[first], ends[last] - starts[first]
+    begin = starts[first]
+    size = ends[last] - starts[first]
     return list(zip(begin.tolist(), size.tolist(), strict=True))
 
 

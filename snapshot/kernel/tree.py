@@ -126,7 +126,8 @@ def find(root: int, known_orphans: Iterable[int] | None = None) -> Tree:
     if reaper:
         known_orphans = orphans.living([pid for pid in orphans.children_by_age(reaper) if pid != root])
     adopted = [m for m in (_member(pid, {}) for pid in known_orphans or ()) if m]
-    members, level = [first, *adopted], [first, *adopted]
+    members = [first, *adopted]
+    level = [first, *adopted]
     while level:
         level = [m for parent in level for m in _children(parent, {}, {p.pid for p in members})]
         members += level

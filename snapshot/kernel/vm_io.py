@@ -99,13 +99,17 @@ class ProcessMemory:
     def _write(self, pieces: Sequence[Piece]) -> None:
         count = len(pieces)
         # Two arrays of struct iovec: where the bytes are, and where they go.
-        here, there = array("Q"), array("Q")
+        here = array("Q")
+        there = array("Q")
         for address, data in pieces:
             here.extend((_address(data), len(data)))
             there.extend((address, len(data)))
-        ours, theirs, at = here.buffer_info()[0], there.buffer_info()[0], 0
+        ours = here.buffer_info()[0]
+        theirs = there.buffer_info()[0]
+        at = 0
         while at < count:
-            skipped, left = _IOVEC * at, count - at
+            skipped = _IOVEC * at
+            left = count - at
             done = max(0, _writev(self.pid, ours + skipped, left, theirs + skipped, left, 0))
             while at < count and done >= (size := there[2 * at + 1]):
                 done -= size

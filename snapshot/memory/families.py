@@ -183,7 +183,8 @@ def shared_pages(child: TaskPages, parent: TaskPages) -> tuple[npt.NDArray[np.bo
     """Return a mask for each of two tasks that marks the pages which it shares with the other."""
     _, c, p = np.intersect1d(child.addresses, parent.addresses, assume_unique=True, return_indices=True)
     same = (child.frames[c] == parent.frames[p]) & (child.frames[c] != 0)
-    in_child, in_parent = np.zeros(len(child.addresses), bool), np.zeros(len(parent.addresses), bool)
+    in_child = np.zeros(len(child.addresses), bool)
+    in_parent = np.zeros(len(parent.addresses), bool)
     in_child[c[same]] = True
     in_parent[p[same]] = True
     return in_child, in_parent
@@ -203,7 +204,9 @@ def _family(root: int, candidates: Sequence[tuple[int, TaskPages]]) -> ForkFamil
     pids = np.array([pid for pid, _ in candidates], np.int64)
     member = np.repeat(np.arange(len(candidates)), [len(pages.addresses) for _, pages in candidates])
     order = np.lexsort((member, frame, address))
-    address, frame, member = address[order], frame[order], member[order]
+    address = address[order]
+    frame = frame[order]
+    member = member[order]
     new_page = np.ones(len(address), bool)
     new_page[1:] = (address[1:] != address[:-1]) | (frame[1:] != frame[:-1])
     number = np.cumsum(new_page) - 1  # of each row's page

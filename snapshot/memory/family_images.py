@@ -33,7 +33,8 @@ from cw_snapshot.snapshot.memory.page_file import MemoryUnreadableError
 
 FOLDER = "family"
 _LINK = "parent"
-PE_PARENT, PE_PRESENT = 1, 4
+PE_PARENT = 1
+PE_PRESENT = 4
 _NR_PAGES = 2
 """The protobuf field number of a pagemap entry's page count, whose name differs between criu 4.1 and 4.2."""
 _MOST_MAPPINGS = 30_000
@@ -100,7 +101,8 @@ def _split_mapping(vma: Any, cuts: npt.NDArray[np.uint64]) -> list[Any]:
     for start, end in pairwise([vma.start, *inside, vma.end]):
         part = type(vma)()
         part.CopyFrom(vma)
-        part.start, part.end = start, end
+        part.start = start
+        part.end = end
         if vma.status & images.VMA_FILE_PRIVATE:
             part.pgoff = vma.pgoff + start - vma.start
         parts.append(part)

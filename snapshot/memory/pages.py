@@ -153,7 +153,8 @@ class ProcessPages:
         return sum(size for _, size in self.runs())
 
     def read_into(self, start: int, buffer: memoryview) -> None:
-        at, end = start, start + len(buffer)
+        at = start
+        end = start + len(buffer)
         while at < end:
             index = bisect_right(self._saved_starts, at) - 1
             if index >= 0 and at < self._saved[index].end:
@@ -232,7 +233,8 @@ class ProcessSink:
         """Yield (address, bytes) for the parts of `data`, which belongs at `start`, that lie outside the
         ranges that a restore must not overwrite (the threads' rseq areas).
         """
-        at, end = start, start + len(data)
+        at = start
+        end = start + len(data)
         index = bisect_right(self._kept_ends, start)
         while index < len(self._kept) and self._kept[index].start < end:
             kept = self._kept[index]

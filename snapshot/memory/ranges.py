@@ -25,13 +25,15 @@ class Ranges:
 
     def __init__(self, edges: Addresses = _NONE) -> None:
         self._edges = edges
-        self.starts, self.ends = edges[::2], edges[1::2]
+        self.starts = edges[::2]
+        self.ends = edges[1::2]
 
     @classmethod
     def between(cls, starts: Addresses, ends: Addresses) -> Ranges:
         """Return the union of ranges that may be unordered, empty or overlapping."""
         real = starts < ends
-        starts, ends = np.sort(starts[real], kind="stable"), np.sort(ends[real], kind="stable")
+        starts = np.sort(starts[real], kind="stable")
+        ends = np.sort(ends[real], kind="stable")
         edges = np.stack([starts, ends], axis=1).ravel()
         keep = np.ones(len(edges), bool)
         keep[1:-1] = np.repeat(starts[1:] > ends[:-1], 2)
@@ -132,7 +134,8 @@ class RangeAccumulator:
 
     def all(self) -> Ranges:
         if self._edges:
-            edges, self._edges = np.array(self._edges, np.int64), array("q")
+            edges = np.array(self._edges, np.int64)
+            self._edges = array("q")
             self.add(Ranges.between(edges[::2], edges[1::2]))
         if len(self._parts) > 1:
             self._parts = [Ranges.union(self._parts)]

@@ -69,7 +69,10 @@ class AddressSpace:
             head = _MAPPING.match(block)
             assert head is not None, "proc(5)"
             flags, _, block = following.partition("\n")
-            start, end, perms, name = int(head[1], 16), int(head[2], 16), head[3], head[5]
+            start = int(head[1], 16)
+            end = int(head[2], 16)
+            perms = head[3]
+            name = head[5]
             if perms[3] == "p" and not name.startswith(_KERNEL_MAPPINGS):
                 layout.flags[start, end] = flags.strip()
                 if head[4] == "0":
@@ -81,7 +84,8 @@ class AddressSpace:
     def private_pages(self, pagemap: Pagemap, *, hugetlb: bool = True) -> Runs:
         """Return the pages that have content of their own: neither untouched nor shared with a file."""
         spans = [span for span, text in self.flags.items() if hugetlb or "ht" not in text]
-        found, reached = list[tuple[int, int]](), 0
+        found = list[tuple[int, int]]()
+        reached = 0
         for start, size in join((start, end - start) for start, end in spans):
             # The mappings of a running process may overlap: they are not read at one instant.
             found += pagemap.private_pages(max(start, reached), start + size)
@@ -131,7 +135,9 @@ class PageSet:
 
     def _pack(self, addresses: UInt64Array, count: Callable[[int, int], None], buffer: memoryview) -> int:
         """Read the pages into a batch, in one C call without the GIL. Return the batch's size."""
-        chosen, body, result = addresses.tobytes(), page_batch_body(buffer, len(addresses)), _Gathered()
+        chosen = addresses.tobytes()
+        body = page_batch_body(buffer, len(addresses))
+        result = _Gathered()
         zeros = None if self.zeros is None else ctypes.create_string_buffer(len(chosen))
         target = ctypes.byref(ctypes.c_char.from_buffer(body))
         if error := _gather(

@@ -83,13 +83,19 @@ class ControlMessage:
     def batches(self) -> Iterator[BatchPacker]:
         text = json.dumps([self.document, [len(part) for part in self.parts]]).encode()
         views = [memoryview(part) for part in (_LENGTH.pack(len(text)), text, *self.parts)]
-        size, room = sum(map(len, views)), BATCH_BYTES - _HEAD.size
-        views_of_batch, offset, left = list[memoryview](), 0, room
+        size = sum(map(len, views))
+        room = BATCH_BYTES - _HEAD.size
+        views_of_batch = list[memoryview]()
+        offset = 0
+        left = room
         for view in views:
             at = 0
             while len(view) - at > left:
                 yield partial(self._pack, size, offset, [*views_of_batch, view[at : at + left]])
-                views_of_batch, offset, at, left = [], offset + room, at + left, room
+                views_of_batch = []
+                offset = offset + room
+                at = at + left
+                left = room
             views_of_batch.append(view[at:])
             left -= len(view) - at
         yield partial(self._pack, size, offset, views_of_batch)

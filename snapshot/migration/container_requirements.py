@@ -27,7 +27,8 @@ def describe(container: Container, processes: Sequence[ProcessInfo], job: TreeSi
     """Return, as JSON data, a running tree's container, the rights that the tree has in it, the paths that it
     uses, and what it will count against the new container's limits.
     """
-    held, paths = [], {name for one in processes for name in one.files}
+    held = []
+    paths = {name for one in processes for name in one.files}
     for pid in (one.member.pid for one in processes):
         with suppress(procfs.ProcessGoneError, OSError):
             held.append(rights.of_process(pid))

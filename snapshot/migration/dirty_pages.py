@@ -91,7 +91,9 @@ class PreCopyBaseline:
 
         :param parents: the parent of each process, parents first.
         """
-        found, layouts, runs = CopyRound(), {}, {}
+        found = CopyRound()
+        layouts = {}
+        runs = {}
         for ns_pid in (pid for pid in parents if pid in self._shadows):
             with _needing_shadow(ns_pid):
                 pagemap = self._pagemaps[ns_pid] = Pagemap(self._shadows[ns_pid])
@@ -99,7 +101,9 @@ class PreCopyBaseline:
                 runs[ns_pid] = layouts[ns_pid].private_pages(pagemap, hugetlb=False)
         located = read_frames(runs, self._frames)
         for ns_pid, layout in layouts.items():
-            shadow, parent, own = self._shadows[ns_pid], parents[ns_pid], addresses_of(runs[ns_pid])
+            shadow = self._shadows[ns_pid]
+            parent = parents[ns_pid]
+            own = addresses_of(runs[ns_pid])
             if parent in located:
                 same, _ = shared_pages(located[ns_pid], located[parent])
                 own = own[~_share(found, ns_pid, parent, own, same)]
@@ -118,7 +122,8 @@ class PreCopyBaseline:
 
         :raises ProcessGoneError: the process has exited.
         """
-        pid, ns_pid = member.pid, member.ns_pid
+        pid = member.pid
+        ns_pid = member.ns_pid
         with Pagemap(pid) as pagemap:
             runs = found.runs[ns_pid] = layout.private_pages(pagemap)
             addresses = addresses_of(runs)
@@ -136,7 +141,8 @@ class PreCopyBaseline:
                 changed = ~_share(
                     found, ns_pid, ancestor, addresses, self._unchanged(ancestor, addresses, frames)
                 )
-        addresses, exclusive = addresses[changed], frames[changed] == 0
+        addresses = addresses[changed]
+        exclusive = frames[changed] == 0
         code = within(addresses, layout.executable)
         found.code.append(PageSet(pid, ns_pid, addresses[code]))
         found.pages.append(PageSet(pid, ns_pid, addresses[~code & exclusive], exclusive=True))

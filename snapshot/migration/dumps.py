@@ -191,7 +191,8 @@ class FinalDump(_MigrationDump):
         self._read_files()
         if first is None:
             carried, copies = self._capture_files(in_pause=True)
-            carried, stored = carried | copies, self._files.metadata()
+            carried = carried | copies
+            stored = self._files.metadata()
         else:
             carried = self._files.capture_changes(first.records, self._images, self._root_facts)
             carried = carried | self._capture_temporary(in_pause=True)
@@ -212,7 +213,8 @@ class FinalDump(_MigrationDump):
 
     def dismiss_guard(self) -> None:
         dismiss_take_guard(self.claim()[1])
-        self._stopped, self._table = False, ""
+        self._stopped = False
+        self._table = ""
 
     def go(self) -> None:
         try:

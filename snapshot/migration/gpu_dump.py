@@ -29,7 +29,8 @@ class GpuFinalDump(FinalDump, GpuTreeTake):
 
     def dismiss_guard(self) -> None:
         """Also end cw-gpu: if it outlived us, it would resume the source, whatever the outcome."""
-        gpu, self._gpu = self._gpu, NoGpu()
+        gpu = self._gpu
+        self._gpu = NoGpu()
         if gpu.pids:
             with suppress(OSError):
                 pending_memory.record(map(int, gpu.pids), self._wanted)

@@ -65,7 +65,8 @@ class TargetGpus:
         self._pids = [member.pid for member in tree.living]
         if "gpu" not in metadata:
             return self.end()
-        begun, names = monotonic(), driver_threads(metadata, tree)
+        begun = monotonic()
+        names = driver_threads(metadata, tree)
         pairs, _ = check_gpus(metadata, self._root, self._read_gpus)
         if self._gpu is None or len(self._gpu.pids) != len(names):  # the job has changed since the plan
             self.end()
@@ -101,6 +102,7 @@ class TargetGpus:
     def end(self) -> None:
         """End cw-gpu. Before :meth:`dismiss`, that kills the processes which it was given."""
         self._inventory.close()
-        gpu, self._gpu = self._gpu, None
+        gpu = self._gpu
+        self._gpu = None
         if gpu is not None:
             gpu.end(done=False)

@@ -132,7 +132,9 @@ class PausedTree:
 
         :raises TreeDisturbedError: a process keeps running or has exited.
         """
-        deadline, processes, pid = time.monotonic() + limit.total_seconds(), [], tree.root.pid
+        deadline = time.monotonic() + limit.total_seconds()
+        processes = []
+        pid = tree.root.pid
         try:
             top, network = procfs.read_stat(top_process(pid)), procfs.namespace(pid, "net")
             for pid in (member.pid for member in tree.living):
@@ -156,10 +158,8 @@ class PausedTree:
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> PausedTree:
-        processes, made = (
-            tuple(PausedProcess(*p) for p in data["processes"]),
-            tuple(CreatedPath(*m) for m in data["made"]),
-        )
+        processes = tuple(PausedProcess(*p) for p in data["processes"])
+        made = tuple(CreatedPath(*m) for m in data["made"])
         owner = data.get("owner")
         return cls(
             data["boot"],

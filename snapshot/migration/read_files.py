@@ -50,7 +50,8 @@ def describe(
     """
     written = {record.path for one in processes for record in writable_files(one)}
     paths = {name for one in processes for name in one.files if name.startswith("/")} - written - set(sent)
-    travels, found = _travels_with_container(root), list[FileRecord]()
+    travels = _travels_with_container(root)
+    found = list[FileRecord]()
     for path in sorted(paths):
         if path.startswith(KERNEL_FS_PREFIXES) or travels(path):
             continue

@@ -65,7 +65,8 @@ def describe_tree(
     """
     with network_of(tree.root.pid):  # of a connection that is made while we look, we might see one end only
         earlier = {(one.local_port, one.remote_port) for one in tcp_diag.sockets(*_CONNECTED)}
-    facts, job = gather(tree), tree_size.read(tree)
+    facts = gather(tree)
+    job = tree_size.read(tree)
     mapped = _needed_mappings(facts, tmpdirs)
     copies = predicted_copies({one.member.pid: one.mappings for one in facts}, library_bytes)
     folders = {str(Path(c.path).parent) for c in copies if c.path in mapped and not c.old_copy}
@@ -160,7 +161,8 @@ def _check_memory(required: Mapping[str, Any]) -> Iterator[Finding]:
     tight = min(cgroups.memory_of([os.getpid()]), key=lambda group: group.headroom)
     pages = required["bytes"]
     if "container" in required:  # its pages are not charged to our cgroup
-        tight, pages = cgroups.machine(), required["charged_bytes"]
+        tight = cgroups.machine()
+        pages = required["charged_bytes"]
     if tight.headroom < (needed := pages + 2 * required["image_bytes"]):
         what = "the migrating processes do not fit into the destination's memory"
         yield Finding(

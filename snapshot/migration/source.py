@@ -194,7 +194,8 @@ class MigrationSource:
         :param plan_only: no pre-copy will follow, which would compare the tree's files.
         """
         root = self._last._root_dir if plan_only or not self._pre_copies else None
-        tree, container = self._tree_now(), self._last.container
+        tree = self._tree_now()
+        container = self._last.container
         found = requirements.describe_tree(
             tree, self._criu, 0 if container else self._library_bytes, files_below=root, tmpdirs=self._tmpdirs
         )
@@ -245,7 +246,8 @@ class MigrationSource:
         """Return the bytes of memory that the job has changed since the pre-copy, and that would have to be
         sent if the migration paused it now.
         """
-        found, tree = CopyRound(), self._tree_now()
+        found = CopyRound()
+        tree = self._tree_now()
         for member in tree.living:
             with self._translating_errors(), suppress(ProcessGoneError):
                 self._baseline.add_changes(found, tree, member, AddressSpace.read(member.pid))
@@ -339,7 +341,9 @@ class MigrationSource:
             return dict(pool.map(lambda member: (member.ns_pid, AddressSpace.read(member.pid)), living))
 
     def _find_changes(self) -> CopyRound:
-        found, tree, layouts = CopyRound(), self._last.tree, self._layouts.result()
+        found = CopyRound()
+        tree = self._last.tree
+        layouts = self._layouts.result()
         for member in tree.living:
             self._baseline.add_changes(found, tree, member, layouts[member.ns_pid])
         if found.shares:  # before any page overwrites the pre-copy that they refer to

@@ -87,7 +87,8 @@ class _TargetRestore(TreeRestore):
         self._require_trust(self._target.plan_needs_trust(self._metadata, new, self.owner))
         if first:  # else prepare() does it
             self._require_trust(self._target.images_need_trust(self.images, self.owner))
-            needed, lacking = needs.from_images(self.images), refusals(self._target.findings())
+            needed = needs.from_images(self.images)
+            lacking = refusals(self._target.findings())
             with self._target.network():
                 lacking += [*node_findings.findings(needed, self._target.root), *self._kernel.plan()]
             lacking += self._files.lock_conflicts(needed.locks)

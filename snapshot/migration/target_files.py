@@ -69,7 +69,8 @@ class TargetFiles:
     """
 
     def __init__(self, own_log: str, root: Root = ROOT) -> None:
-        self._own_log, self._root = own_log if root == ROOT else "", root
+        self._own_log = own_log if root == ROOT else ""
+        self._root = root
         self._checked: dict[object, FileDecision] = {}
         self.carried: dict[str, FileContents] = {}
 
@@ -106,7 +107,8 @@ class TargetFiles:
         return decisions
 
     def _decide_like_restore(self, record: FileRecord, metadata: Mapping[str, Any]) -> FileDecision:
-        outputs, locked = outputs_of(metadata["stdio"]), metadata.get(locked_files.KEY)
+        outputs = outputs_of(metadata["stdio"])
+        locked = metadata.get(locked_files.KEY)
         (decision,) = decide_all(
             [record],
             FilePolicy.REWIND,

@@ -134,7 +134,8 @@ def rewrite(folder: Path, table: AddressMap) -> int:
     for entry in entries:
         if entry.HasField("isk"):
             before = entry.isk.SerializeToString()
-            source, target = from_words(entry.isk.src_addr), from_words(entry.isk.dst_addr)
+            source = from_words(entry.isk.src_addr)
+            target = from_words(entry.isk.dst_addr)
             if source is not None:
                 entry.isk.src_addr[:] = to_words(table.source(source))
             if target is not None:

@@ -28,7 +28,8 @@ from cw_snapshot.snapshot.network import bound_ports, routes
 from cw_snapshot.snapshot.network.addresses import Address, from_words, unmapped
 from cw_snapshot.snapshot.network.translation import real_addresses
 
-_TCP, _UDP = 6, 17
+_TCP = 6
+_UDP = 17
 _CLOSE, _LISTEN = 7, 10
 """The kernel's numbers for the TCP states CLOSE and LISTEN (include/net/tcp_states.h)."""
 CRIU_MARK = 0xC114
@@ -67,7 +68,8 @@ def connections(folder: Path) -> Iterator[Connection]:
         if not entry.HasField("isk") or entry.isk.proto != _TCP or entry.isk.state in (_CLOSE, _LISTEN):
             continue
         isk = entry.isk
-        local, remote = from_words(isk.src_addr), from_words(isk.dst_addr)
+        local = from_words(isk.src_addr)
+        remote = from_words(isk.dst_addr)
         if local is not None and remote is not None:
             yield Connection(unmapped(local), isk.src_port, unmapped(remote), isk.dst_port)
 

@@ -57,7 +57,9 @@ class TreeRoutes:
     """
 
     def __init__(self, job: str, tree: int, top: int) -> None:
-        self.job, self.tree, self._top = job, tree, top
+        self.job = job
+        self.tree = tree
+        self._top = top
         self._ended: set[tuple[str, int]] = set()
         """The (address, TCP port) pairs to which new connections were redirected by NAT before this
         migration, and no longer are. :meth:`complete` deletes their conntrack entries.
@@ -408,7 +410,8 @@ def _maintain_here() -> None:
 
 
 def _maintain_one(folder: Path) -> None:
-    holder, record = RouteHolder(folder), route_records.read(folder)
+    holder = RouteHolder(folder)
+    record = route_records.read(folder)
     if record.empty or not route_records.tree_is_alive(folder):
         if not holder.is_running() or (record.empty and (folder / "record").exists()):
             holder.remove()

@@ -111,7 +111,8 @@ def findings(
     :param mapped: the files that the job has mapped.
     """
     paths = {record.path for record in files}
-    outputs, found = outputs_of(job.stdio), list[tuple[str, str]]()
+    outputs = outputs_of(job.stdio)
+    found = list[tuple[str, str]]()
     for record in primary_records(files):
         now = inspect_file(replace(record, digest=""), root)  # it was digested a moment ago
         kind = kind_of(record, paths=paths, outputs=outputs, sqlite=now.sqlite, hdf5=now.hdf5, locked=locked)
@@ -218,10 +219,8 @@ def check_container_files(held: Sequence[FileRecord]) -> list[Finding]:
     """Warn about setuid or setgid files that the job has open and that were written inside its container. A
     restore recreates them without that bit, and criu then fails because their mode differs.
     """
-    what, fix = (
-        _WARNINGS[NOT_RESTORABLE][0],
-        "put the file into the image, or clear the bit with `chmod ug-s`",
-    )
+    what = _WARNINGS[NOT_RESTORABLE][0]
+    fix = "put the file into the image, or clear the bit with `chmod ug-s`"
     lines = [
         f"{r.path}: it would lose its setuid or setgid bit" for r in primary_records(held) if r.mode & SET_ID
     ]
@@ -232,7 +231,8 @@ def check_deleted_files(images: Path, root: ContainerRoot) -> list[Finding]:
     """Warn about files that the job has open on a read-only volume of its container, and that were deleted or
     replaced from outside. A restore would fail, because criu would have to recreate them on that volume.
     """
-    what, fix = _WARNINGS[NOT_RESTORABLE][0], "start the job again, and don't replace files that it has open"
+    what = _WARNINGS[NOT_RESTORABLE][0]
+    fix = "start the job again, and don't replace files that it has open"
     found = []
     for ghost in ghosts.temporary_names(images, root):
         with suppress(OSError), open_path(ghost.parent, root) as folder:
@@ -254,8 +254,11 @@ def predicted_findings(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> lis
     """Predict a take's warnings about files that may keep its snapshot from being restored, as far as /proc
     shows them. Nothing is stopped.
     """
-    files, places, locked = list[FileRecord](), list[RequiredPath](), set[str]()
-    container, facts = lookup.of_pid(tree.root.pid), describe.root_process_info(tree.root)
+    files = list[FileRecord]()
+    places = list[RequiredPath]()
+    locked = set[str]()
+    container = lookup.of_pid(tree.root.pid)
+    facts = describe.root_process_info(tree.root)
     root = root_of(tree.root.pid, container) if container else root_folder(tree.root.pid)
     mapped: set[str] = set()
     for member in tree.living:
@@ -281,10 +284,8 @@ def predicted_findings(tree: Tree, *, goes_on: bool, carry_size: int = 0) -> lis
     places = temporary.with_places(places, files)
     if isinstance(root, ContainerRoot):
         own = areas.of_container(root)
-        files, places = (
-            [r for r in files if not own.is_stored(r.path)],
-            [p for p in places if not own.is_stored(p.path)],
-        )
+        files = [r for r in files if not own.is_stored(r.path)]
+        places = [p for p in places if not own.is_stored(p.path)]
     found += findings(files, places, root, facts, locked, goes_on=goes_on, mapped=mapped) + temporary.findings
     return [f for f in found if f.code != NOT_RESTORABLE]  # a running job keeps changing
 

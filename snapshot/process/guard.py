@@ -332,7 +332,8 @@ def claim_tree(tree: Tree, name: str, give_up: timedelta, log: Path) -> tuple[Wo
     """
     with registration_lock():
         check_no_overlap(tree)
-        work, guard = WorkFolder(name), None
+        work = WorkFolder(name)
+        guard = None
         try:
             guard = Guard(work, "take", os.getpid(), give_up=give_up, log=log)
             guard.record_root(tree.root.pid, procfs.namespace(tree.root.pid, "pid"))

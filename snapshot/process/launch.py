@@ -236,7 +236,8 @@ def start_restorer(
         options += inherited.for_restore().options()
     values = {**_CRIU_ENVIRONMENT, **environment}
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-    opened, fds = ExitStack(), []
+    opened = ExitStack()
+    fds = []
 
     def passed(fd: int) -> int:
         """Duplicate a descriptor that criu is to inherit, and return the copy. Its number is above 102,

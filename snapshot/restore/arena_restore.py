@@ -49,7 +49,8 @@ class RestoredArenas:
     """
 
     def __init__(self, stored: Sequence[Mapping[str, Any]], pairs: Mapping[str, str]) -> None:
-        self._stored, self._pairs = stored, pairs
+        self._stored = stored
+        self._pairs = pairs
         self._arenas: list[Arena] = []
         self._session: CudaBackend | None = None
         self.sinks: dict[str, FileSink] = {}
@@ -89,11 +90,13 @@ class RestoredArenas:
         """
         assert self._session is not None, "pin() comes first"
         self._session.adopt(names, self._pairs)
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         return session
 
     def close(self) -> None:
-        session, self._session = self._session, None
+        session = self._session
+        self._session = None
         if session is not None:
             session.end()
         while self.sinks:

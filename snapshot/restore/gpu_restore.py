@@ -143,7 +143,8 @@ def _replacements(metadata: Mapping[str, Any], now: Sequence[GpuDevice]) -> dict
     :raises GpusDifferError: they are too few or unhealthy, or lack memory.
     """
     failures = [gpu.describe_failure() for gpu in now if gpu.failure]
-    sizes, own = metadata["gpu"]["bytes"], metadata.get("job_gpus")
+    sizes = metadata["gpu"]["bytes"]
+    own = metadata.get("job_gpus")
     node = [SavedGpu(**gpu, needed=sizes.get(gpu["uuid"], 0)) for gpu in metadata["gpu"]["gpus"]]
     now = name_unhealthy(node, now)
     before = guess_job_gpus(node, now) if own is None else [gpu for gpu in node if gpu.uuid in own]
@@ -364,7 +365,8 @@ class GpuTreeRestore(TreeRestore):
             self._gpu.unlock(GPU_UNLOCK_LIMIT)
         except (GpuLostError, GpuProcessStoppedError) as error:
             raise GpuNotRestoredError(evidence=error.evidence) from error
-        gpu, self._gpu = self._gpu, NoGpu()
+        gpu = self._gpu
+        self._gpu = NoGpu()
         gpu.end()
         monitors.resume(self._restored_pids)
 

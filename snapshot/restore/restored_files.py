@@ -183,7 +183,8 @@ class RestoredFiles:
 
         :param tree: the tree's index in the job.
         """
-        root, access = self._root, self._access
+        root = self._root
+        access = self._access
         if (
             access.who and access_modes.KEY not in self._metadata
         ):  # an older snapshot's plan knows only its files

@@ -169,18 +169,22 @@ class ContainerTarget(RestoreTarget):
 
     def __init__(self, into: Placeholder, recorded: Mapping[str, Any], held: Sequence[str] = ()) -> None:
         super().__init__()
-        self._into, self._recorded, self._held = into, recorded, held
+        self._into = into
+        self._recorded = recorded
+        self._held = held
         with self._step("inspecting it"):
             self._spaces = {kind: Namespace(into.pid, kind) for kind in ("mnt", *_JOINED)}
             if not Namespace(into.pid, "user").is_ours:
                 # We can't nest a pid namespace in one that a user's namespace owns
                 # (kernel/pid_namespace.c, create_pid_namespace). cw-init still ends with the placeholder.
                 self._spaces["pid"] = Namespace(os.getpid(), "pid")
-            self._rights, self._label = rights.of_process(into.pid), lsm.label_of(into.pid)
+            self._rights = rights.of_process(into.pid)
+            self._label = lsm.label_of(into.pid)
             self._inherits_label = lsm.must_inherit(self._label)
             if (container := lookup.of_pid(into.pid)) is None:
                 raise PlaceholderUnusableError(pid=into.pid, why="that process is in no container")
-            self.container, self.placeholder = container, into
+            self.container = container
+            self.placeholder = into
             self.root = root_of(into.pid, container)
 
     @contextmanager
@@ -216,7 +220,8 @@ class ContainerTarget(RestoreTarget):
         ]
 
     def _differences(self) -> Iterator[Finding]:
-        recorded, now = self._recorded, self.container.to_json()
+        recorded = self._recorded
+        now = self.container.to_json()
         if (
             recorded["image_digest"]
             and now["image_digest"]

@@ -120,14 +120,17 @@ class TreeRestore:
         caller: int = 0,
         inherited: InheritedSettings | None = DEFAULT_SETTINGS,
     ) -> None:
-        self._builds, self._cpus_from = builds, into.pid if into else caller
+        self._builds = builds
+        self._cpus_from = into.pid if into else caller
         self._target = restore_target(metadata, into)
         self._old = LibraryCopies(status.parent)
         self._table = table
-        self._until, self._inherited = until, inherited
+        self._until = until
+        self._inherited = inherited
         self._user = user
         self._trust = trust
-        self._metadata, given = metadata, given_streams_in_metadata(metadata, by_pid=user is None)
+        self._metadata = metadata
+        given = given_streams_in_metadata(metadata, by_pid=user is None)
         self._access = OwnerAccess(self._target.root, self.owner, given, log, trust=trust)
         self._load_metadata(metadata)
         self._number = number

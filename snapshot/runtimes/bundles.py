@@ -126,7 +126,8 @@ def _of_conmon(monitor: RuntimeMonitor) -> Iterator[OciBundle]:
     options = monitor.options
     if "--exec-process-spec" in options:
         return
-    init, folder = monitor.read(options["-p"]), Path(options["-b"])
+    init = monitor.read(options["-p"])
+    folder = Path(options["-b"])
     if procfs.read_stat(init).ppid == monitor.pid:
         config = monitor.read(folder / "config.json")
         yield with_names(OciBundle("podman", options["-c"], options["-n"], init, monitor, folder, config))
@@ -172,7 +173,8 @@ def with_names(bundle: OciBundle) -> OciBundle:
     Whether the container is in a pod is decided by the command line of conmon or the shim. Annotations could
     be forged: podman copies them from the image, and CRI-O from the pod's annotations and labels.
     """
-    options, notes = bundle.monitor.options, bundle.config.get("annotations", {})
+    options = bundle.monitor.options
+    notes = bundle.config.get("annotations", {})
     if bundle.runtime == "podman":
         # Only podman asks for an API version. CRI-O builds the name from what the kubelet says.
         if "--api-version" in options or not (match := _CRIO_NAME.fullmatch(bundle.name)):

@@ -173,7 +173,8 @@ def refuse_exec_sessions(container: Container, root: int) -> None:
     :raises ExecSessionsError: a process has entered the container from outside.
     """
     with _translate_read_errors(container.init):
-        mounts, found = procfs.namespace(container.init, "mnt"), []
+        mounts = procfs.namespace(container.init, "mnt")
+        found = []
     for pid in sorted({int(name) for name in os.listdir(PROC) if name.isdigit()} - {container.init}):
         with suppress(*UNREADABLE):
             if procfs.namespace(pid, "mnt") == mounts:
@@ -201,7 +202,8 @@ def _refuse_unclaimed_pod(found: Container) -> Container:
     can choose freely to pose as another user.
     """
     with cgroups.node_cgroup_view():
-        ours, theirs = _cgroups(os.getpid()), _cgroups(found.init)
+        ours = _cgroups(os.getpid())
+        theirs = _cgroups(found.init)
     if not found.pod and any("kubepods" in str(path) and path != ours[n] for n, path in theirs.items()):
         raise UnknownContainerError(
             pid=found.init,
@@ -254,7 +256,8 @@ def _bundle_of(pid: int, running: Sequence[OciBundle]) -> OciBundle | None:
     The cgroup decides, because a process can't leave it, while a restored job has other namespaces and
     parents than its container. Where containers have no cgroup or share one, the process's ancestors decide.
     """
-    groups, found = _cgroups(pid), []
+    groups = _cgroups(pid)
+    found = []
     for bundle in running:
         with suppress(*UNREADABLE):
             if any(groups[number].is_relative_to(group) for number, group in _runtime_cgroups(bundle)):

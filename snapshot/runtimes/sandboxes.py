@@ -38,7 +38,8 @@ def of_pid(pid: int) -> Container | None:
     differs from ours. Returns None for a plain chroot, and for a process of the host as seen from a pod.
     """
     pid = placeholder_of(pid) or pid
-    there, creator = identity(pid), creator_of(pid)
+    there = identity(pid)
+    creator = creator_of(pid)
     # The link gives the path from the root of the process's mount namespace.
     if creator is None and (os.readlink(f"/proc/{pid}/root") != "/" or _has_identity(1, there)):
         return None
@@ -90,7 +91,8 @@ def creator_of(pid: int) -> int | None:
     nested namespaces, the outermost below ours counts, since an inner one may have been created by one of
     that user's subordinate uids.
     """
-    ours, uid = procfs.namespace(os.getpid(), "user"), None
+    ours = procfs.namespace(os.getpid(), "user")
+    uid = None
     with ExitStack() as opened:
         fd = os.open(f"/proc/{pid}/ns/user", os.O_RDONLY)
         opened.callback(os.close, fd)

@@ -28,7 +28,8 @@ class ArenaBytes(FileBytes):
 
     def __init__(self, arena: Arena) -> None:
         super().__init__(Path(f"/proc/{os.getpid()}/fd/{arena.fd}"))
-        self.arena, self.size = arena, arena.size
+        self.arena = arena
+        self.size = arena.size
 
 
 class ArenaTreeTake(GpuTreeTake):

@@ -156,7 +156,8 @@ class DumpSession:
         self._wait_for_hold_or_exit(time_left)
 
     def _wait_for_hold_or_exit(self, time_left: Callable[[], timedelta]) -> bool:
-        session, hold = self._session, self._hold
+        session = self._session
+        hold = self._hold
         sources: list[socket.socket | CriuSession] = [hold, session]
         while True:
             limit = time_left()

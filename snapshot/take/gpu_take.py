@@ -414,7 +414,8 @@ class GpuTreeTake(TreeTake):
     def _refuse_rejected_state(self) -> None:
         """Fail the take if its snapshot could never be restored: as the latest, it would hide a good one."""
         if isinstance(self._lost, GpuStateRejectedError):
-            lost, self._lost = self._lost, None
+            lost = self._lost
+            self._lost = None
             raise lost
 
     def streams(self) -> list[TakeStream]:
@@ -423,7 +424,8 @@ class GpuTreeTake(TreeTake):
 
     def kill(self) -> None:
         super().kill()
-        gpu, self._gpu = self._gpu, NoGpu()
+        gpu = self._gpu
+        self._gpu = NoGpu()
         gpu.end()  # nothing has to come back, and others may use the GPUs by now
 
     def metadata(self) -> dict[str, Any]:
@@ -464,7 +466,8 @@ class GpuTreeTake(TreeTake):
             self._dismissal.result()
         super().end()
         self._ended = True
-        lost, self._lost = self._lost, None
+        lost = self._lost
+        self._lost = None
         if lost is not None:
             raise lost
 

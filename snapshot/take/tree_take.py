@@ -111,7 +111,8 @@ class TreeTake:
         self._limits = limits
         self._guard_log = guard_log
         self._log_level = log_level
-        self._fault, self._alone = fault, alone
+        self._fault = fault
+        self._alone = alone
         ours = trees.root_folder(tree.root.pid)
         self.container = container = container_of(tree.root.pid)
         """The container that the tree runs in; None if it has none, or if we run inside it too."""
@@ -179,7 +180,8 @@ class TreeTake:
         """
         with suppress(CwError, PermissionError):  # the findings say why
             self._namespaces = hold_namespaces(self.tree, self.container)
-        facts, goes_on = process_info.gather(self.tree), self._limits.pause is not None
+        facts = process_info.gather(self.tree)
+        goes_on = self._limits.pause is not None
         found = preflight.check_job(
             self.tree, facts, self._criu, job, goes_on=goes_on, container=self.container
         )
@@ -326,7 +328,8 @@ class TreeTake:
         """Let our criu plugin fork a shadow of each process, after which criu exits. If a shadow can't be
         made, that process's pages are copied while criu still keeps it stopped.
         """
-        journal, session = self._journal, self._running_session
+        journal = self._journal
+        session = self._running_session
         assert journal is not None and self._watch is not None
         # If a clone does not fit, the kernel kills the job: there is no shadow yet to die first.
         fits = self._watch.spare() >= headroom.clone_bytes(self.tree)
@@ -356,7 +359,8 @@ class TreeTake:
         made = {e.pid: e.shadow for e in journal.entries() if e.state is ShadowState.SHADOWED}
         shadows = shadow_host_pids(self._space, made)
         for member in self.tree.living:
-            known, shadow = self._mapping_info.get(member.ns_pid), shadows.get(member.ns_pid)
+            known = self._mapping_info.get(member.ns_pid)
+            shadow = shadows.get(member.ns_pid)
             if not (known and known.guessed and shadow):
                 continue
             with suppress(procfs.ProcessGoneError, FileNotFoundError, ProcessLookupError):  # reported later
@@ -416,7 +420,8 @@ class TreeTake:
 
     def go(self) -> None:
         """Resume the job, which ends the pause. Raises GuardTookOverError if the guard already did."""
-        guard, self._stopped = self._guard, False
+        guard = self._guard
+        self._stopped = False
         assert guard is not None
         guard.raise_if_took_over()
         trees.resume(self.tree.members, self.tree.stopped_before | self._resumed_by_others)
@@ -576,7 +581,8 @@ def _stopped_threads(folder: Path, tree: Tree) -> list[tuple[int, int]]:
     :raises TreeChangedError: criu has dumped other processes than those that we stopped.
     """
     tasks = images.tasks(folder)
-    dumped, stopped = {t.ns_pid for t in tasks}, {m.ns_pid for m in tree.members}
+    dumped = {t.ns_pid for t in tasks}
+    stopped = {m.ns_pid for m in tree.members}
     if dumped != stopped:
         raise TreeChangedError(evidence=[f"stopped: {sorted(stopped)}", f"dumped: {sorted(dumped)}"])
     ours = tree.stopped_by_us

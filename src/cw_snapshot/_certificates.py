@@ -27,7 +27,8 @@ _BACKDATE = timedelta(days=1)
 """How long before its creation an authority is valid, so that `doctor` can reach a node whose clock is
 behind, and say so.
 """
-_SERVER, _CLIENT = ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH
+_SERVER = ExtendedKeyUsageOID.SERVER_AUTH
+_CLIENT = ExtendedKeyUsageOID.CLIENT_AUTH
 _SIGNS_CERTIFICATES = x509.KeyUsage(
     digital_signature=False, content_commitment=False, key_encipherment=False, data_encipherment=False,
     key_agreement=False, key_cert_sign=True, crl_sign=True, encipher_only=False, decipher_only=False,
@@ -72,7 +73,8 @@ class CertificateAuthority(KeyPair):
         """Make an authority with a new key. Its common name ends in random digits, so that two authorities
         which overlap can be told apart.
         """
-        key, now = _new_key(), datetime.now(UTC)
+        key = _new_key()
+        now = datetime.now(UTC)
         subject = _name(f"{f'cw-snapshot {name}'[:55]} {os.urandom(4).hex()}")
         certificate = (
             _builder(subject, subject, key, now - _BACKDATE, now + valid)
@@ -88,7 +90,8 @@ class CertificateAuthority(KeyPair):
 
         :raises ValueError: they are none. Its text is the reason.
         """
-        certificate, key = x509.load_pem_x509_certificates(certificate_pem)[0], load_key(key_pem)
+        certificate = x509.load_pem_x509_certificates(certificate_pem)[0]
+        key = load_key(key_pem)
         signs = any(
             isinstance(one.value, x509.BasicConstraints) and one.value.ca for one in certificate.extensions
         )
@@ -126,7 +129,8 @@ class CertificateAuthority(KeyPair):
         key: PrivateKey | None,
         valid: timedelta | None,
     ) -> KeyPair:
-        key, own = key or _new_key(), self.certificate
+        key = key or _new_key()
+        own = self.certificate
         end = own.not_valid_after_utc
         if valid is not None:
             end = min(end, datetime.now(UTC) + valid)

@@ -28,7 +28,9 @@ class Readers:
 
     def admit(self, descriptor: int) -> None:
         """Let these readers read an open file or directory, as far as the kernel allows us to change it."""
-        path, seen, bits = descriptor_path(descriptor), os.fstat(descriptor), self.bits
+        path = descriptor_path(descriptor)
+        seen = os.fstat(descriptor)
+        bits = self.bits
         if bits & stat.S_IRGRP and seen.st_gid != self.gid:
             try:
                 os.chown(path, -1, self.gid)

@@ -257,7 +257,8 @@ class S3Backend(Backend):
             refusals: list[StoreError] = []
             for checksum in _AUTO_CHECKSUMS if wanted == "auto" else (wanted,):
                 with self._translating_errors("connect"):
-                    self._server.uploader, self._server.checksum = self._clients.uploader(checksum), checksum
+                    self._server.uploader = self._clients.uploader(checksum)
+                    self._server.checksum = checksum
                 try:
                     self._probe()
                 except StoreError as error:
@@ -271,7 +272,8 @@ class S3Backend(Backend):
             raise refusals[0]
 
     def _probe(self) -> None:
-        name, data = f"{PROBES}{secrets.token_hex(8)}", secrets.token_bytes(4096)
+        name = f"{PROBES}{secrets.token_hex(8)}"
+        data = secrets.token_bytes(4096)
         self._retry(lambda: self._put(name, data))
         kept = self._retry(lambda: self._get(name, 0, None))
         with suppress(StoreNotPermittedError):  # append-only keys
@@ -412,7 +414,8 @@ def _read_body(body: Any, size: int, asked: int | None, buffer: memoryview | Non
     raw: Any = getattr(body, "_raw_stream", None)
     if size != asked or size < _LARGE_BODY or not (hasattr(raw, "_error_catcher") and hasattr(raw, "_fp")):
         return bytes(body.read())
-    data, at = buffer or np.empty(size, np.uint8).data, 0
+    data = buffer or np.empty(size, np.uint8).data
+    at = 0
     with raw._error_catcher():  # translates errors, and returns the connection to its pool
         while at < size and (got := raw._fp.readinto(data[at:])):
             at += got

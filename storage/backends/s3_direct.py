@@ -32,7 +32,9 @@ _HEADERS = {
     "SSEKMSKeyId": "x-amz-server-side-encryption-aws-kms-key-id",
 }
 """The header that each argument of boto3's calls becomes."""
-_DATE, _PAYLOAD, _TOKEN = "x-amz-date", "x-amz-content-sha256", "x-amz-security-token"
+_DATE = "x-amz-date"
+_PAYLOAD = "x-amz-content-sha256"
+_TOKEN = "x-amz-security-token"  # noqa: S105 - a name, not a secret
 _UNSIGNED = "UNSIGNED-PAYLOAD"
 _AUTHORIZATION = re.compile(r"AWS4-HMAC-SHA256 Credential=.*/([^/]+)/s3/aws4_request, SignedHeaders=([^,]+),")
 
@@ -119,7 +121,8 @@ class DirectClient:
         return self._call("HEAD", self._client.head_object, arguments)
 
     def _call(self, method: str, through_boto3: Callable[..., Any], arguments: Mapping[str, Any]) -> Any:
-        exchange, body = self._exchange, arguments.get("Body")
+        exchange = self._exchange
+        body = arguments.get("Body")
         if (example := self._examples.get(method)) and (body is None or body.view):
             response = self._send(example, method, arguments)
             if (result := _plain_result(method, response)) is not None:
@@ -136,7 +139,9 @@ class DirectClient:
 
     def _before_send(self, request: Any, **_: object) -> Any:
         exchange = self._exchange
-        answer, exchange.request, exchange.answer = exchange.answer, request, None
+        answer = exchange.answer
+        exchange.request = request
+        exchange.answer = None
         return answer
 
     def _learn(self, request: Any, key: str) -> None:
@@ -170,8 +175,10 @@ class DirectClient:
             )
 
     def _send(self, example: _Example, method: str, arguments: Mapping[str, Any]) -> Any:
-        keys, body = self._credentials.get_frozen_credentials(), arguments.get("Body")
-        data, path = b"" if body is None else body.view, example.folder + arguments["Key"]
+        keys = self._credentials.get_frozen_credentials()
+        body = arguments.get("Body")
+        data = b"" if body is None else body.view
+        path = example.folder + arguments["Key"]
         signed = {_HEADERS[name]: arguments[name] for name in arguments.keys() - {"Bucket", "Key", "Body"}}
         signed[_PAYLOAD] = hashlib.sha256(data).hexdigest() if example.signs_body else _UNSIGNED
         signed[_DATE] = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())

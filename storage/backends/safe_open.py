@@ -40,7 +40,8 @@ def open_in(folder: Path, name: str, flags: int) -> int:
         # With O_DIRECTORY a link gives ENOTDIR (fs/namei.c).
         if error.errno not in (errno.ELOOP, errno.ENOTDIR) or not path.is_symlink():
             raise
-    link, around = path.lstat(), folder.stat()
+    link = path.lstat()
+    around = folder.stat()
     if {link.st_uid, around.st_uid} - {0, os.getuid()} or around.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
         raise StoreLinkError(path=folder.resolve() / name, uid=link.st_uid)
     return os.open(path, flags | os.O_CLOEXEC)

@@ -47,7 +47,8 @@ def _libraries() -> tuple[ctypes.CDLL, ctypes.CDLL] | None:
     path = installed_native_folder() / "libcwstorage.so"
     try:
         ours, openssl = ctypes.CDLL(str(path)), ctypes.CDLL(_ssl.__file__)
-        pointer, number = ctypes.c_void_p, ctypes.c_int
+        pointer = ctypes.c_void_p
+        number = ctypes.c_int
         ours.cw_tls_records.argtypes = (
             pointer, pointer, number, ctypes.c_short, pointer, ctypes.c_size_t, number,
         )  # fmt: skip

@@ -68,7 +68,9 @@ class ChunkSearch:
     """
 
     def __init__(self, repository: Repository, manifest: Manifest, avoid: Container[str] = ()) -> None:
-        self._repository, self._manifest, self._avoid = repository, manifest, avoid
+        self._repository = repository
+        self._manifest = manifest
+        self._avoid = avoid
         self.repository = repository
         """The part of the repository whose index objects can have the missing chunks."""
         self.packs: dict[str, IndexedPack] = {}

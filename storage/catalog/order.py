@@ -111,7 +111,8 @@ def clock_notes(ordered: Iterable[Commit], now: datetime) -> list[str]:
     notes = []
     for before, commit in pairwise([None, *commits]):
         assert commit is not None
-        name, at = f"{commit.job}/{commit.snapshot}", f"{commit.created:%Y-%m-%d %H:%M:%S} UTC"
+        name = f"{commit.job}/{commit.snapshot}"
+        at = f"{commit.created:%Y-%m-%d %H:%M:%S} UTC"
         if commit.created > now + _REPORTED_SKEW:
             notes.append(
                 f"{name}: its time is {at}, in the future: a clock is wrong, or was wrong during the take"

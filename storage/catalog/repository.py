@@ -178,7 +178,8 @@ class Repository(PackCatalog):
         :raises BadIdentityError: `job`, `name` or a node's name can't be used.
         """
         created = (now or datetime.now(timezone.utc)).astimezone(timezone.utc)
-        nodes, indexes = tuple(nodes), tuple(indexes)
+        nodes = tuple(nodes)
+        indexes = tuple(indexes)
         before = self.predecessors(job)
         for _ in range(_ID_TRIES):
             commit = Commit(

@@ -56,14 +56,16 @@ def load_candidates(
 
     :param damaged: called for a commit that can't be read; unless it raises, that snapshot is left out.
     """
-    pinned, bad = list_pins(repository), bad_snapshots(repository)
+    pinned = list_pins(repository)
+    bad = bad_snapshots(repository)
     commits, problems = repository.read_commits(refs)
     for problem in problems:
         damaged(problem)
     jobs: dict[tuple[str, str, EntryKind], list[Commit]] = {}
     for commit in commits:
         jobs.setdefault((commit.job, owner_of_commit(commit), kind_of(commit)), []).append(commit)
-    now, found = datetime.now(timezone.utc), list[RetentionCandidate]()
+    now = datetime.now(timezone.utc)
+    found = list[RetentionCandidate]()
     for (_, owner, kind), own in sorted(jobs.items()):
         ordered = in_order(own, now)
         may_be_newest = possibly_newer([commit for commit in ordered if commit.ref not in bad], now)

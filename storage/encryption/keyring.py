@@ -57,7 +57,8 @@ class Keyring:
 
     def list(self) -> tuple[list[StoredKey], list[IntegrityError]]:
         """Return all keys, oldest first, and the errors of unreadable ones."""
-        found, problems = [], []
+        found = []
+        problems = []
         for entry in list(self._backend.list(layout.KEYS)):
             try:
                 data = layout.read_whole(

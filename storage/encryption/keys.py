@@ -34,7 +34,8 @@ MIN_KEY_FILE_SIZE = 32
 """Minimum size of a key file, in bytes."""
 MAX_LABEL_LENGTH = 200
 
-_PASSPHRASE, _KEY_FILE = "argon2id", "hkdf-sha256"
+_PASSPHRASE = "argon2id"  # noqa: S105 - a name, not a secret
+_KEY_FILE = "hkdf-sha256"
 _ZERO_NONCE = bytes(12)
 """An AES-GCM nonce of zeros. It is safe for a key that encrypts only one message."""
 

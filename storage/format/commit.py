@@ -270,7 +270,8 @@ def _parse_group(row: Any) -> tuple[str, ...]:
 def _parse_node(fields: JsonFields, groups: Sequence[tuple[str, ...]]) -> NodeManifest:
     node = fields.text("node")
     check_identity("node name", node, MAX_NODE_LENGTH)
-    locations, metadata = fields.optional_text("locations"), fields.optional_text("metadata")
+    locations = fields.optional_text("locations")
+    metadata = fields.optional_text("metadata")
     group = fields.optional_number("group")
     if group is not None and group >= len(groups):
         raise ValueError("a node is in a group that is not listed")

@@ -51,7 +51,8 @@ class Compressor:
         """Replace each of `chunks`, which are raw and whole pages, by its compressed form, and note its codec
         and size in its entry. One C call does them all, without the GIL.
         """
-        data, entries = address(chunks.data), address(chunks.entries)
+        data = address(chunks.data)
+        entries = address(chunks.entries)
         if not _encode(self._encoder, data, entries, len(chunks), _EFFORTS.index(effort)):
             raise MemoryError
 

@@ -145,7 +145,8 @@ def _parse_config(
     name: str, inside: Mapping[str, Any], repository_id: str, master: bytes | None
 ) -> RepositoryConfig:
     fields = JsonFields(inside)
-    chunker, hashing = fields.fields("chunker"), fields.fields("hash")
+    chunker = fields.fields("chunker")
+    hashing = fields.fields("hash")
     _require_supported(name, f"chunker {chunker.text('algorithm')[:40]}", f"chunker {CHUNKER}")
     _require_supported(name, f"hash {hashing.text('algorithm')[:40]}", f"hash {HASH}")
     upgraded = fields.has("upgraded") and fields.flag("upgraded")

@@ -149,9 +149,11 @@ def decode_index(data: Bytes, name: str, cipher: RepositoryCipher) -> list[Index
     if int(table["count"].sum(dtype=np.uint64)) != total:
         raise IndexDamagedError(name=name, what="its packs do not add up to its entries")
     entries = np.frombuffer(data, dtype=ENTRY, count=total, offset=entries_at)
-    packs, begin = [], 0
+    packs = []
+    begin = 0
     for row in table:
-        size, count = int(row["size"]), int(row["count"])
+        size = int(row["size"])
+        count = int(row["count"])
         part = entries[begin : begin + count]
         if not HEADER_SIZE + TRAILER_SIZE <= size <= MAX_PACK_SIZE:
             raise IndexDamagedError(name=name, what="a pack has an invalid size")
@@ -264,7 +266,8 @@ class ChunkIndex:
         found = np.full(len(ids), -1, dtype=np.int64)
         if not len(self._head):
             return found
-        head, tail = np.ascontiguousarray(ids[:, 0]), ids[:, 1:]
+        head = np.ascontiguousarray(ids[:, 0])
+        tail = ids[:, 1:]
         asking = np.argsort(head)  # in the table's order memory is read from front to back
         at = np.empty(len(ids), dtype=np.int64)
         at[asking] = np.searchsorted(self._head, head[asking])
@@ -321,7 +324,8 @@ class ChunkIndex:
         """Return the digest, size and list of chunks of each pack whose position in `self.packs` is given."""
         rows = np.flatnonzero(np.isin(self._pack, packs))
         rows = rows[np.lexsort((self._offset[rows], self._pack[rows]))]
-        entries, at = np.zeros(len(rows), ENTRY), self.locations(rows)
+        entries = np.zeros(len(rows), ENTRY)
+        at = self.locations(rows)
         entries["id"] = self.ids(rows)
         for column in ("offset", "stored", "raw", "codec"):
             entries[column] = getattr(at, column)

@@ -185,7 +185,8 @@ def encode_manifest(manifest: Manifest, cipher: RepositoryCipher) -> Bytes:
 
     :raises ValueError: the metadata is not JSON, or the manifest is larger than a reader accepts.
     """
-    table, at = [], 0
+    table = []
+    at = 0
     for stream in manifest.streams.values():
         table.append({"name": stream.name, "size": stream.size, "first": at, "count": len(stream.extents)})
         at += len(stream.extents)
@@ -309,13 +310,16 @@ def _check_extents(extents: Extents, chunk_count: int) -> None:
     """
     import numpy as np
 
-    start, pages, chunk = extents["start"], extents["pages"].astype(np.uint64), extents["chunk"]
+    start = extents["start"]
+    pages = extents["pages"].astype(np.uint64)
+    chunk = extents["chunk"]
     if (pages == 0).any() or (start % PAGE_SIZE != 0).any():
         raise ValueError("a listed address range is not made of whole pages")
     if (start // PAGE_SIZE + pages > ADDRESS_LIMIT // PAGE_SIZE).any():
         raise ValueError("an extent reaches beyond the last address")
     data = chunk != ZERO
-    chunk, pages = chunk[data], pages[data]
+    chunk = chunk[data]
+    pages = pages[data]
     if (chunk >= chunk_count).any():
         raise ValueError("an extent names a chunk that is not listed")
     if (pages > MAX_CHUNK_SIZE // PAGE_SIZE).any():
@@ -331,8 +335,10 @@ def _parse_streams(table: Sequence[Any], extents: Extents) -> dict[str, Manifest
     at = 0
     for row in table:
         fields = JsonFields(row, "a stream")
-        name, size = fields.text("name"), fields.optional_number("size")
-        first, count = fields.number("first"), fields.number("count")
+        name = fields.text("name")
+        size = fields.optional_number("size")
+        first = fields.number("first")
+        count = fields.number("count")
         check_stream_name(name)
         if name in streams:
             raise ValueError(f'stream "{name}" is listed twice')

@@ -72,7 +72,8 @@ ENTRY = np.dtype(
 stored.
 """
 
-_WHOLE_ENTRY, _ENTRY_ID = struct.Struct(f"{ENTRY_SIZE}s"), struct.Struct(f"32s{ENTRY_SIZE - 32}x")
+_WHOLE_ENTRY = struct.Struct(f"{ENTRY_SIZE}s")
+_ENTRY_ID = struct.Struct(f"32s{ENTRY_SIZE - 32}x")
 
 _fill_pack = LIBRARY.cw_fill_pack
 _fill_pack.restype = ctypes.c_bool
@@ -97,7 +98,8 @@ class Footer:
         overhead = TAG_SIZE if self.salt else 0
         first = HEADER_SIZE + len(self.salt)
         frames_end = size - TRAILER_SIZE - len(self.entries) * ENTRY_SIZE - overhead
-        offset, raw = self.entries["offset"], self.entries["raw"]
+        offset = self.entries["offset"]
+        raw = self.entries["raw"]
         stored = self.entries["stored"].astype(np.uint64)
         begins = first + np.cumsum(stored) - stored
         if first + int(stored.sum()) != frames_end or not np.array_equal(offset, begins):
@@ -212,7 +214,9 @@ class PackBuilder:
         """Encrypt or copy compressed chunks into the space that `reserve` gave them in the pack, in one C
         call without the GIL. Several threads may do so at once, in any order.
         """
-        data, entries, secret = address(frames.data), address(frames.entries), pack_secret(self._cipher)
+        data = address(frames.data)
+        entries = address(frames.entries)
+        secret = pack_secret(self._cipher)
         if not _fill_pack(secret, data, entries, len(frames), address(self._buffer), at):
             raise InternalError(what="OpenSSL could not encrypt with AES-256-GCM")
 

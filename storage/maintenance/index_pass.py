@@ -25,7 +25,8 @@ class IndexPass:
     """
 
     def __init__(self, repository: Repository, on_damage: OnDamage) -> None:
-        self._repository, self._on_damage = repository, on_damage
+        self._repository = repository
+        self._on_damage = on_damage
         self._seen: set[str] = set()
 
     def __iter__(self) -> Iterator[list[IndexedPack]]:

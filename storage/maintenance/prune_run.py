@@ -75,7 +75,8 @@ class PruneRun:
 
         :raises PruneRefusedError: something that snapshots need is damaged or missing.
         """
-        result, options = self._result, self._options
+        result = self._result
+        options = self._options
         try:
             scan = self._scan(options.policy)
         except PruneRefusedError:  # or another prune has moved it while we looked
@@ -84,9 +85,11 @@ class PruneRun:
         plan = self._plan(scan)
         if options.dry_run:
             result.removed = [decision.ref for decision in result.decisions if not decision.stays]
-            deleted, marked = plan.delete, [*plan.mark, *_live(plan.copy)]
+            deleted = plan.delete
+            marked = [*plan.mark, *_live(plan.copy)]
             if options.at_once and marked:  # as `_delete_repacked` does below
-                deleted, marked = [*plan.delete, *plan.copy], []
+                deleted = [*plan.delete, *plan.copy]
+                marked = []
             result.deleted, result.deleted_bytes = _total(deleted)
             result.marked, result.marked_bytes = _total(marked)
             result.copied_bytes = sum(pack.needed for pack in plan.copy)

@@ -73,7 +73,8 @@ def measure_repository(repository: Repository, *, threads: int) -> RepositorySta
             problems.append(tree)
             return
         problems.extend(tree.problems)
-        before, known = jobs[ref.job], of_snapshot[ref].raw_bytes
+        before = jobs[ref.job]
+        known = of_snapshot[ref].raw_bytes
         for use in tree.uses:
             for marks in (everything, of_job[ref.job], of_snapshot[ref]):
                 marks.add(use.pack, use.entries)

@@ -158,9 +158,12 @@ class _Scan:
         each: Callable[[SnapshotRef, TreeUsage | IntegrityError], object],
         on_damage: OnDamage,
     ) -> None:
-        self._packs, self._repository = packs, packs.repository
-        self._each, self._on_damage = each, on_damage
-        self._lock, self._large = threading.RLock(), threading.Lock()
+        self._packs = packs
+        self._repository = packs.repository
+        self._each = each
+        self._on_damage = on_damage
+        self._lock = threading.RLock()
+        self._large = threading.Lock()
         self._waiting: list[_Waiting] = []
         self._waiting_chunks = 0
         self.deleted: set[SnapshotRef] = set()
@@ -234,7 +237,9 @@ class _Scan:
 
     def search(self) -> None:
         """Search the index objects for what the waiting trees lack, and report these trees."""
-        waiting, self._waiting, self._waiting_chunks = self._waiting, [], 0
+        waiting = self._waiting
+        self._waiting = []
+        self._waiting_chunks = 0
         if not waiting:
             return
         search = _IndexSearch(self._packs, waiting, self._on_damage)
@@ -265,14 +270,17 @@ class _Locations:
     """The live packs of one tree's locations, searchable by chunk id."""
 
     def __init__(self, digest: str, packs: Sequence[IndexedPack]) -> None:
-        self._digest, self._packs, self._index = digest, packs, ChunkIndex(packs)
+        self._digest = digest
+        self._packs = packs
+        self._index = ChunkIndex(packs)
 
     def find(self, manifest: Manifest, numbers: NDArray[np.int64], uses: list[PackUse]) -> NDArray[np.int64]:
         """Add to `uses` where the chunks at these positions of a manifest are, and return the positions of
         those that are not here.
         """
         rows = self._index.find(manifest.chunks[numbers])
-        here, places = numbers[rows >= 0], self._index.locations(rows[rows >= 0])
+        here = numbers[rows >= 0]
+        places = self._index.locations(rows[rows >= 0])
         for number, at in _by_value(places.pack):
             pack = self._packs[number]
             entries = np.searchsorted(pack.entries["offset"], places.offset[at])
@@ -332,7 +340,8 @@ class _IndexSearch:
             if holder < 0:
                 if self._nowhere is None:
                     self._nowhere = not self._pass.unseen()
-                name, first = layout.manifest_name(tree.node.digest), id_hex(manifest.chunks[missing[at[0]]])
+                name = layout.manifest_name(tree.node.digest)
+                first = id_hex(manifest.chunks[missing[at[0]]])
                 tree.problems.append(
                     ChunkMissingError(name=name, count=len(at), chunk=first, nowhere=self._nowhere)
                 )

@@ -177,8 +177,10 @@ class Verification:
         self._repository = repository
         self._threads = threads
         self._worker_init = worker_init
-        self._share, self._random = share, np.random.default_rng(seed)
-        self._limits, self._meter = ReadLimits(), ProgressCounter(None, 0)
+        self._share = share
+        self._random = np.random.default_rng(seed)
+        self._limits = ReadLimits()
+        self._meter = ProgressCounter(None, 0)
         self._lock = threading.Lock()
         self._problems: list[IntegrityError] = []
         self._harm: list[IntegrityError] = []
@@ -301,12 +303,15 @@ class Verification:
 
     def _read_back(self, packs: Sequence[IndexedPack], table: ChunkTable) -> None:
         """Read, decompress and hash every chunk of `table`."""
-        index, monitor = index_for_reading(self._repository, packs), PipelineMonitor()
+        index = index_for_reading(self._repository, packs)
+        monitor = PipelineMonitor()
         backend = self._repository.backend.with_cancellation(monitor.failed)
-        key, cipher = self._repository.config.key, self._repository.cipher
+        key = self._repository.config.key
+        cipher = self._repository.cipher
 
         def read(task: PackRead) -> None:
-            nbytes, lost = 0, True
+            nbytes = 0
+            lost = True
             left = list(range(task.first, task.last))
             damaged: list[ChunkDamagedError] = []
             try:

@@ -124,7 +124,8 @@ def _check_all_packs(run: Verification, stored: StoredPacks) -> None:
     """Check the live packs of the index, and the needed chunks of all others."""
     left = set(run.needed) - run.lost_packs
     for batch in IndexPass(stored.repository, run.report):
-        packs, masks = [], []
+        packs = []
+        masks = []
         for pack, health in zip(batch, stored.health(batch), strict=True):
             if health is PackHealth.LIVE or (health is PackHealth.MARKED and pack.digest in left):
                 packs.append(pack)

@@ -59,7 +59,8 @@ class Delivery:
         """Return the fields of a `struct cw_destination`."""
         if to.spans.shape[1:] != (3,) or len(to.policy) not in (0, 1 + POLICY_WORDS):
             raise InternalError(what="a destination has malformed spans or a malformed policy")
-        starts, sizes = to.spans[:, 0], to.spans[:, 1]
+        starts = to.spans[:, 0]
+        sizes = to.spans[:, 1]
         if len(starts) > 1 and ((starts[1:] < starts[:-1]) | (starts[1:] - starts[:-1] < sizes[:-1])).any():
             raise InternalError(what="the spans of a destination do not ascend")
         policy = self._keep(np.array(to.policy, np.uint64)) if to.policy else 0

@@ -84,7 +84,8 @@ class ChunkFetcher:
         """
         stored = self._fetch(read)
         ends = np.cumsum(self._table.raw[read.rows], dtype=np.int64)
-        first, before = read.first, 0
+        first = read.first
+        before = 0
         while first < read.last:
             fits = int(np.searchsorted(ends, before + BATCH_BYTES, side="right"))
             last = max(first + 1, read.first + fits)
@@ -95,7 +96,8 @@ class ChunkFetcher:
             for row, begin, end in zip(range(first, last), bounds, bounds[1:], strict=False):
                 if row not in lost:
                     yield row, self._chunks.data[begin:end]
-            first, before = last, before + bounds[-1]
+            first = last
+            before = before + bounds[-1]
 
     def _fetch(self, read: PackRead) -> Bytes:
         if len(self._stored) < read.length:
@@ -115,11 +117,13 @@ class ChunkFetcher:
         """Decode these rows of `read` as `ChunkDecoder.decode` does, and replace the damaged chunks. Return
         the rows of those that have no intact copy.
         """
-        table, pack = self._table, self._cipher.for_pack(self._index.pack_salts[read.pack])
+        table = self._table
+        pack = self._cipher.for_pack(self._index.pack_salts[read.pack])
         faults = self._decoder.decode(rows, stored, read.offset, pack, into=into, delivery=delivery)
         lost = []
         for row, fault in faults.items():
-            name, size = pack_name(self._index.packs[read.pack]), int(table.raw[row])
+            name = pack_name(self._index.packs[read.pack])
+            size = int(table.raw[row])
             damage = ChunkDamagedError(name=name, chunk=id_hex(table.ids[row]), what=fault)
             at = int(table.raw[rows.start : row].sum(dtype=np.int64))
             place = np.empty(size, np.uint8) if into is None else into[at : at + size]

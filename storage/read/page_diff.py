@@ -138,7 +138,8 @@ def compare_chunks(first: list[PageSpans], second: list[PageSpans]) -> ChunkDiff
     """Count the bytes of chunks that two snapshots share and that only one has, given the page ranges of all
     their files and processes as :func:`spans` returns them.
     """
-    before, after = _chunk_sizes(first), _chunk_sizes(second)
+    before = _chunk_sizes(first)
+    after = _chunk_sizes(second)
     common = sum(before[number] for number in before.keys() & after.keys())
     return ChunkDiff(common, sum(before.values()) - common, sum(after.values()) - common)
 
@@ -166,10 +167,14 @@ def _overlaps(
     its start and its end.
     """
     edges = np.unique(np.concatenate([a_start, a_end, b_start, b_end]))
-    start, end = edges[:-1], edges[1:]
+    start = edges[:-1]
+    end = edges[1:]
     a = np.searchsorted(a_start, start, side="right") - 1
     b = np.searchsorted(b_start, start, side="right") - 1
     inside = (a >= 0) & (b >= 0)
-    a, b, start, end = a[inside], b[inside], start[inside], end[inside]
+    a = a[inside]
+    b = b[inside]
+    start = start[inside]
+    end = end[inside]
     inside = (a_end[a] > start) & (b_end[b] > start)
     return a[inside], b[inside], start[inside], end[inside]

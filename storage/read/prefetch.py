@@ -119,5 +119,6 @@ class Prefetcher:
         """
         self._monitor.fail(StoppedError(what="prefetching ended because the restore has begun"))
         with self._monitor.changed:
-            begun, self._begun = self._begun, {}
+            begun = self._begun
+            self._begun = {}
         return begun if np.array_equal(table.ids, self._table.ids) else {}

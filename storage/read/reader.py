@@ -204,7 +204,8 @@ class TreeReader:
         streams = [self._stream(name).extents for name in sinks]
         index = self._load_index()
         table = self._locate(streams, index)
-        destinations, zero_bytes = [], 0
+        destinations = []
+        zero_bytes = 0
         for sink, extents in zip(sinks.values(), streams, strict=True):
             data, zeros = page_runs(extents)
             destinations.append(sink.destinations(data))

@@ -78,10 +78,13 @@ def plan_steps(
     """
     last = np.zeros(len(sizes), dtype=np.int64)
     last[uses] = np.arange(len(uses))  # for a repeated number, the last one wins
-    order, bytes_of, last_use = uses.tolist(), sizes.tolist(), last.tolist()
+    order = uses.tolist()
+    bytes_of = sizes.tolist()
+    last_use = last.tolist()
     steps: list[ReadAheadStep] = []
     kept: set[int] = set()
-    room, at = limits.kept, 0
+    room = limits.kept
+    at = 0
     while at < len(order):
         fetch: dict[int, None] = {}
         drop: list[int] = []
@@ -190,7 +193,8 @@ class SequentialReader:
         return [self._pool.submit(self._read, table, read) for read in plan_reads(table, ReadLimits())]
 
     def _read(self, table: ChunkTable, read: PackRead) -> dict[int, _Chunk]:
-        key, cipher = self._repository.config.key, self._repository.cipher
+        key = self._repository.config.key
+        cipher = self._repository.cipher
         fetcher = ChunkFetcher(self._backend, self._index, table, key, cipher)
         sizes = table.raw[read.rows].tolist()
         chunks = np.empty(sum(sizes), np.uint8)
@@ -229,7 +233,8 @@ class _StreamPages:
             if self._at == self._end:
                 pages, chunk = next(self._pieces)
                 self._data = None if chunk == ZERO else next(self._chunks)
-                self._at, self._end = 0, pages * PAGE_SIZE
+                self._at = 0
+                self._end = pages * PAGE_SIZE
             count = min(self._end - self._at, len(buffer) - done)
             target[done : done + count] = 0 if self._data is None else self._data[self._at : self._at + count]
             self._at += count

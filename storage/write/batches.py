@@ -69,7 +69,8 @@ class Chunker:
 
         :param last: no adjacent pages follow. Otherwise an unfinished chunk is left to the next call.
         """
-        table, chunks = array("Q", chain.from_iterable(runs)), ctypes.c_size_t()
+        table = array("Q", chain.from_iterable(runs))
+        chunks = ctypes.c_size_t()
         if sum(table[1::2]) > len(buffer.pages):
             raise InternalError(what="a batch does not fit into its buffer")
         results = address(buffer.extents), address(buffer.entries), ctypes.byref(chunks)

@@ -82,7 +82,8 @@ class SnapshotCopier:
 
         :raises IntegrityError: the snapshot is damaged.
         """
-        checks, stats = NodeChecks(packs_exist=True), WriteStats()
+        checks = NodeChecks(packs_exist=True)
+        stats = WriteStats()
         before = previous_commit(self._target, commit.job)
         shared = self._shared_trees(commit, before)
         groups = [group for group in _groups_of(commit) if group[0] not in shared]

@@ -67,7 +67,8 @@ class IndexWriter:
             self._pending_bytes += pack.size
             if self._pending_bytes < max(self._least, self._indexed_bytes // _GROWTH):
                 return
-            packs, self._pending = self._pending, []
+            packs = self._pending
+            self._pending = []
             self._indexed_bytes += self._pending_bytes
             self._pending_bytes = 0
         self._interim.append(self._put(encode_index(packs, self._cipher), self._prefix, self._hints))

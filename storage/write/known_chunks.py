@@ -91,7 +91,8 @@ class KnownChunks:
     """
 
     def __init__(self, repository: Repository, history: TreeHistory, others: ChunkBroker) -> None:
-        self._repository, self._others = repository, others
+        self._repository = repository
+        self._others = others
         self.folder = history.folder
         self.hints_prefix = layout.hints_prefix(history.job, history.tree)
         self.old_hints: list[str] = []
@@ -116,7 +117,8 @@ class KnownChunks:
     def _reusable_packs(self, history: TreeHistory) -> list[IndexedPack]:
         # The trash first: a prune deletes packs before their entry, so a pack that was marked is either in
         # an entry or found to be gone.
-        repository, previous = self._repository, history.previous
+        repository = self._repository
+        previous = history.previous
         marked = trash.MarkedPacks(repository.backend, repository.cipher)
         hints = self._list_hints(history)
         packs: dict[str, IndexedPack] = {}

@@ -82,7 +82,8 @@ class PackUploader:
             or a prune in a job's script is. Only a take's own processes can rule that out.
         :param folder: the folder of all packs; empty for any.
         """
-        self._on_stored, self._restorable = on_stored, restorable
+        self._on_stored = on_stored
+        self._restorable = restorable
         self._folder = folder
         self._monitor = monitor
         self._backend = backend
@@ -158,7 +159,8 @@ class PackUploader:
         """
         while lane not in self._open:
             if self._may_open():
-                buffer, filled = self._buffers.take(), self._monitor.condition()
+                buffer = self._buffers.take()
+                filled = self._monitor.condition()
                 self._open[lane] = _OpenPack(buffer, self._cipher, self._target, self._max_entries, filled)
             elif self._no_upload_pending():
                 self._close_pack(max(self._open, key=lambda other: self._open[other].builder.size))

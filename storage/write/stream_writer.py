@@ -201,8 +201,10 @@ class StreamWriter:
         threads = min(threads, len(os.sched_getaffinity(0)) + _SPARE_THREADS)
         counts = divide_memory(memory, sizes, params, threads)
         pack_size = pack_capacity(sizes.pack_target, params.maximum, sizes.pack_entries)
-        self._memory, self._threads = memory, threads
-        self._batch_cost, self._pack_cost = _batch_cost(sizes, params), pack_size
+        self._memory = memory
+        self._threads = threads
+        self._batch_cost = _batch_cost(sizes, params)
+        self._pack_cost = pack_size
 
         self._buffers = BufferPool(monitor, lambda: BatchBuffer(sizes.read_unit, params), counts.batches)
         self._packs: BufferPool[Buffer] = BufferPool(
@@ -337,12 +339,14 @@ class StreamWriter:
         check_runs(runs)
         pages = sum(nbytes for _, nbytes in runs) // PAGE_SIZE
         earlier, later = split_runs(runs, int(begin * pages) * PAGE_SIZE)
-        unit, chunker = self._sizes.read_unit, Chunker(self._params, pages * PAGE_SIZE)
+        unit = self._sizes.read_unit
+        chunker = Chunker(self._params, pages * PAGE_SIZE)
         by_workers = pages * PAGE_SIZE > unit and getattr(source, "reads_in_any_order", False)
         for part in (later, earlier):
             stream.wrapped = stream.submitted
             for pieces in read_units(part, unit):
-                buffer, last = self._buffers.take(), sum(pieces[-1]) == sum(part[-1])
+                buffer = self._buffers.take()
+                last = sum(pieces[-1]) == sum(part[-1])
                 if not by_workers:
                     buffer.read(source, pieces)
                 unread = source if by_workers else None
@@ -373,7 +377,9 @@ class StreamWriter:
             raise ValueError(f"{len(claims)} answers came for {len(ids)} claimed chunks")
         frames = chunks.select(map(is_, claims, repeat(Claim.YOURS)))
         compressor.compress(frames, self._compression.effort(uploads_wait=self._lanes.backlogged))
-        seen, data, new = extent_bytes(extents), sum(chunks.sizes("raw")), sum(frames.sizes("raw"))
+        seen = extent_bytes(extents)
+        data = sum(chunks.sizes("raw"))
+        new = sum(frames.sizes("raw"))
         known = sum(compress(chunks.sizes("raw"), map(is_, claims, repeat(Claim.KNOWN))))
         self._count(
             WriteStats(

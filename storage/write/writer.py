@@ -89,7 +89,8 @@ class TreeWriter:
         self._backend = repository.backend.with_cancellation(monitor.failed)
         if probe:
             self._backend.check_writable()
-        self._repository, self._begun = repository, trash.boot_clock()
+        self._repository = repository
+        self._begun = trash.boot_clock()
         sizes = sizes or WriterSizes()
         self._known = broker if isinstance(broker, KnownChunks) else None
         hints = self._known.hints_prefix if self._known else ""
@@ -209,7 +210,8 @@ class TreeWriter:
     ) -> ManifestRef:
         ids = [stream.ids for stream in stored]
         chunks, numbers = unique_ids(np.concatenate(ids) if ids else np.zeros((0, 4), np.uint64))
-        streams, at = {}, 0
+        streams = {}
+        at = 0
         for stream in stored:
             extents = stream.extents.copy()
             extents["chunk"][extents["chunk"] != ZERO] = numbers[at : at + len(stream.ids)]

@@ -47,7 +47,9 @@ _VIRTUAL_FILE_SYSTEMS = frozenset(
 """File system types that hold no user files."""
 _LEFT_ALONE = ("/dev", "/proc", "/sys")
 _SHARED_MEMORY = Path("/dev/shm")
-_MS_RDONLY, _MS_REMOUNT, _MS_BIND = 1, 32, 4096
+_MS_RDONLY = 1
+_MS_REMOUNT = 32
+_MS_BIND = 4096
 _MNT_DETACH = 2
 
 

@@ -79,7 +79,8 @@ def check_replay(
         except ReplayBrokenError as error:
             return DrilledReplay(reason=str(error))
         for rank, file in undisturbed.items() if report.skipped_steps else ():
-            expected, found = _read(file), _read(replayed.get(rank))
+            expected = _read(file)
+            found = _read(replayed.get(rank))
             if why := first_difference(expected, found):
                 return DrilledReplay(
                     reason="; ".join(filter(None, [f"on rank {rank}, {why}", report.reason]))
@@ -93,7 +94,8 @@ def first_difference(expected: dict[str, Any], found: dict[str, Any]) -> str:
     if not expected or found.get("step") != expected["step"]:
         return "the replay could not be compared with an undisturbed copy"
     for part in ("state", "kept"):
-        first, second = expected[part], found[part]
+        first = expected[part]
+        second = found[part]
         if first != second:
             only_one_has = [entry for entry in (*first, *second) if entry not in first or entry not in second]
             name = str(only_one_has[0][0])[:200] if only_one_has else "the order of the tensors"
@@ -118,7 +120,8 @@ def _ask_for_checksums(
     job: str, stores: Sequence[JobStore], files: ExitStack, *, hold: bool, at_version: bool = False
 ) -> dict[int, IO[bytes]]:
     """Return the file into which each rank will write them. There are none if a hook can't or is off."""
-    ranks, number = _ranks(job, stores), secrets.randbits(48) + 1
+    ranks = _ranks(job, stores)
+    number = secrets.randbits(48) + 1
     if any(one.mirrors is None or one.obstacle for one in ranks):
         return {}
     asked: dict[int, IO[bytes]] = {}

@@ -41,7 +41,8 @@ _SMI_POLL_SECONDS = 0.2
 @contextmanager
 def communicators_down(tree: Tree, facts: Facts) -> Iterator[None]:
     """After a failure they stay down: the check discards that job."""
-    ranks, begun = NcclRanks(member.pid for member in tree.living), time.monotonic()
+    ranks = NcclRanks(member.pid for member in tree.living)
+    begun = time.monotonic()
     if not ranks.pids:
         raise StepFailedError("no process made its communicator through libcwnccl.so")
     _cut(ranks)
@@ -108,7 +109,8 @@ def hold(
     pids = CudaBackend.find(process_info.gather(tree))
     facts["before"] = seen_of(pids)
     own = _arenas_for(pids) if custom_storage else []
-    gpu, limit = CudaBackend(pids, log, arenas=own), gpu_copy_limit(facts["before"]["gpu_bytes"])
+    gpu = CudaBackend(pids, log, arenas=own)
+    limit = gpu_copy_limit(facts["before"]["gpu_bytes"])
     steps = {"prepared": gpu.prepare, "pinned": gpu.pin, "locked": gpu.lock, "held": gpu.checkpoint}
     try:
         for name, step in steps.items():

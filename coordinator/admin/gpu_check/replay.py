@@ -68,7 +68,8 @@ def run(python: str, evidence: Path, facts: Facts, *, device: str, mirrored: boo
     facts["gpu_bytes"] = 0
     with TemporaryDirectory(dir=evidence.parent) as name, log.open("w") as errors:
         command = [python, "-B", str(_TRIAL), name, "forward", *habits]
-        environment, printed = _offer_hook(Path(name)), Path(name, "printed")
+        environment = _offer_hook(Path(name))
+        printed = Path(name, "printed")
         with (
             printed.open("w") as out,
             subprocess.Popen(command, env=environment, stdout=out, stderr=errors, process_group=0) as trial,

@@ -95,10 +95,8 @@ class DriverSteps:
         self._runner.with_nccl("NCCL, two ranks on one GPU", Training("nccl2", command, 2), self._no_nccl)
 
     def _one_gpu(self) -> None:
-        large, small = (
-            Training("held", [*JOB, "--mib", str(self._runner.mib)]),
-            Training("taken", self._job()),
-        )
+        large = Training("held", [*JOB, "--mib", str(self._runner.mib)])
+        small = Training("taken", self._job())
         self._do("copies without us", self._copies)
         self._do("undisturbed training", partial(self._jobs.run, large))
         self._do("held and brought back", partial(self._runner.parts, large))
@@ -108,7 +106,8 @@ class DriverSteps:
     def _storage(self) -> None:
         """The driver's custom storage calls, and a job that is taken with them and without."""
         why, fix = CudaBackend.missing_support(DriverFeature.CUSTOM_STORAGE)
-        lacks, option = why and f"{why}: {fix}", ("--gpu-custom-storage",)
+        lacks = why and f"{why}: {fix}"
+        option = ("--gpu-custom-storage",)
         training = Training("arenas", [*JOB, "--mib", str(self._runner.mib)], take_options=option)
         self._do(
             "custom storage: held and brought back",

@@ -63,7 +63,8 @@ class Trainings:
     def __init__(self, folder: Path, cluster: Path | None) -> None:
         self.evidence = folder / "evidence"
         self.evidence.mkdir()
-        self._folder, self._cluster = folder, cluster
+        self._folder = folder
+        self._cluster = cluster
         self._records = JobRecords(folder / "state")
         self._current: Training | None = None
         self._id = self._snapshot = ""
@@ -114,7 +115,8 @@ class Trainings:
         """Have it running. A job that was part of a failure is replaced, so that each verdict is its own."""
         if training is not self._current or not self._sound:
             self.stop()
-            self._current, self._snapshot = training, ""
+            self._current = training
+            self._snapshot = ""
             self._id = f"gpu-check-{training.name}-{secrets.token_hex(3)}"
             self._sound = False
             ranks = [] if training.starts_ranks else ["--nproc-per-node", str(training.ranks)]
@@ -184,7 +186,8 @@ class Trainings:
     def take(self, training: Training, facts: Facts) -> None:
         self.make_repository()
         self.use(training)
-        words, refused = ["take", self._id, "--gpu", "--max-pause", "60s", *training.take_options], ""
+        words = ["take", self._id, "--gpu", "--max-pause", "60s", *training.take_options]
+        refused = ""
         try:
             report = self.command(*words)
         except _CommandRefusedError as error:
@@ -223,7 +226,8 @@ class Trainings:
     def migrate(self, training: Training, spare: Sequence[str], facts: Facts) -> None:
         """Migrate the tree of rank 0 to the spare and back, and record each pause beside its prediction."""
         self.use(training)
-        first, kept = training.nodes[0], ("pause_seconds", "predicted_parts_seconds", "phase_seconds")
+        first = training.nodes[0]
+        kept = ("pause_seconds", "predicted_parts_seconds", "phase_seconds")
         for way, source, destination in (("there", first, spare[0]), ("back", spare[0], first)):
             self._sound = False
             report = self.command("migrate", self._id, "--gpu", "--from", source, "--to", destination)

@@ -25,7 +25,8 @@ def is_contradicted(record: RecordedJob, seen: Sequence[TreeRecord]) -> bool:
         after = record.migration.job_after.nodes
         moved = {(tree, node) for tree, node in enumerate(after) if node != record.job.nodes[tree]}
         seen = [one for one in seen if (one.tree, one.node) not in moved]
-    job, stale = record.job, stale_trees(record.job, seen)
+    job = record.job
+    stale = stale_trees(record.job, seen)
     others = [one for one in seen if one.runs and one.incarnation != job.incarnation and one not in stale]
     return bool(others) or is_outdated(job, seen)
 

@@ -37,7 +37,10 @@ from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.coordinator.schedulers.membership import Membership
 from cw_snapshot.errors import CwError, ExitCode
 
-COPIED, REBUILT, KEPT, FAILED = "copied", "rebuilt", "kept", "failed"
+COPIED = "copied"
+REBUILT = "rebuilt"
+KEPT = "kept"
+FAILED = "failed"
 
 
 class NoClusterStoreError(CwError):
@@ -106,15 +109,16 @@ class _Transfer:
     def __init__(self, settings: Settings, *, importing: bool, plan_only: bool) -> None:
         if settings.cluster is None:
             raise NoClusterError()
-        self._settings, self._importing, self._plan_only = settings, importing, plan_only
-        self._store, self._directory = open_store(settings), DirectoryStore(settings.state_dir)
+        self._settings = settings
+        self._importing = importing
+        self._plan_only = plan_only
+        self._store = open_store(settings)
+        self._directory = DirectoryStore(settings.state_dir)
         if not self._store.shared:
             raise NoClusterStoreError(path=settings.cluster)
         self._cluster = Cluster.load(settings.cluster)
-        self._shared, self._local = (
-            ClusterJobStore(settings.state_dir, lambda: self._store),
-            ClusterJobStore(settings.state_dir),
-        )
+        self._shared = ClusterJobStore(settings.state_dir, lambda: self._store)
+        self._local = ClusterJobStore(settings.state_dir)
         self._source, self._target = (self._local, self._shared) if importing else (self._shared, self._local)
 
     def run(self) -> Iterator[TransferResult]:
@@ -165,7 +169,8 @@ class _Transfer:
 
     def _decide(self, job: str) -> _Decision | None:
         """Compare a job's records with the nodes. Return None if it is no job on nodes."""
-        stored, local = _read(self._shared, job), _read(self._local, job)
+        stored = _read(self._shared, job)
+        local = _read(self._local, job)
         if error := self._shared.outage(job):
             raise error
         records = [one for one in (stored, local) if one]
@@ -176,7 +181,8 @@ class _Transfer:
         right = self._best_record(stored, local, survey)
         action = COPIED
         if right is None and self._importing:
-            right, action = self._rebuild(job, records, survey), REBUILT
+            right = self._rebuild(job, records, survey)
+            action = REBUILT
         elif right is None:
             right = stored  # no worse than it was in the store
         if right is None:
@@ -213,10 +219,8 @@ class _Transfer:
             taken = [one.commit for one in offered.snapshots if summary_of(one.commit).get("cluster_job")]
         if taken:
             rebuilt = reconstruct_job(taken[0], survey.seen)
-            lease, since = (
-                leases.lease_status(job, self._cluster),
-                summary_of(taken[0])["cluster_job"]["started"],
-            )
+            lease = leases.lease_status(job, self._cluster)
+            since = summary_of(taken[0])["cluster_job"]["started"]
             if lease and lease.incarnation == rebuilt.incarnation and lease.started >= since:
                 # The witnesses know the exact start, without which the lease would prove nothing.
                 rebuilt = replace(rebuilt, started=lease.started, lease=lease.term.total_seconds())

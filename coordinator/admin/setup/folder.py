@@ -41,7 +41,9 @@ from cw_snapshot.coordinator.records.directory import sync_folder
 from cw_snapshot.errors import CwError, ExitCode
 
 AGENT_PORT = 7431
-CURRENT, NEXT, PREVIOUS = "current", "next", "previous"
+CURRENT = "current"
+NEXT = "next"
+PREVIOUS = "previous"
 _LISTEN = re.compile(r"""(?m)^AGENT_LISTEN=["']?(\S+:[0-9]{1,5})["']?\s*$""")
 
 
@@ -227,7 +229,9 @@ class SetupFolder:
         """Write STEM.pem, and return its expiry. A renewal keeps STEM.key. Under a new authority the key is
         new too, since the old one may have leaked.
         """
-        certificate, key_file, key = stem.with_suffix(".pem"), stem.with_suffix(".key"), None
+        certificate = stem.with_suffix(".pem")
+        key_file = stem.with_suffix(".key")
+        key = None
         if os.path.lexists(key_file):
             if (old := _certificate(certificate)) and is_signed_by(old, signer.certificate):
                 try:

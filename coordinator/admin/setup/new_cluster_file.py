@@ -65,7 +65,8 @@ def write_cluster_file(
     }
     before: Mapping[str, str] = {}
     if path.exists():
-        before, document = ClusterFile.load(path).nodes, read_cluster_file(path)
+        before = ClusterFile.load(path).nodes
+        document = read_cluster_file(path)
     if (gone := before.keys() - nodes.keys()) and not force:
         raise NodesLeftOutError(path=path, nodes=compress(gone))
     # The order stays, since the choice of witnesses depends on it.

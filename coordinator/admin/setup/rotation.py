@@ -63,7 +63,8 @@ def switch(folder: SetupFolder, valid: timedelta, cluster_file: Path | None) -> 
     """
     if folder.has(NEXT):
         if cluster_file:
-            trusted, ours = read_pem(folder.path / "ca.pem"), folder.authority(NEXT).coordinator()
+            trusted = read_pem(folder.path / "ca.pem")
+            ours = folder.authority(NEXT).coordinator()
             _require_handshakes(folder, cluster_file, trusted, ours, "don't trust the new authority yet")
         folder.promote_next()
     elif not folder.has(PREVIOUS):
@@ -79,7 +80,8 @@ def finish(folder: SetupFolder, cluster_file: Path | None) -> None:
     if folder.has(NEXT) or folder.outdated():
         raise RotationOrderError(why="not all certificates are signed by the new authority", step="switch")
     if cluster_file:
-        new, lack = folder.authority(CURRENT), "have no certificate of the new authority yet"
+        new = folder.authority(CURRENT)
+        lack = "have no certificate of the new authority yet"
         _require_handshakes(folder, cluster_file, new.certificate_pem, new.coordinator(), lack)
     if folder.has(PREVIOUS):
         folder.retire_previous()

@@ -72,7 +72,8 @@ class SnapshotDiff:
 
 def diff_lists(first: Sequence[H], second: Sequence[H]) -> ListDiff[H]:
     """Return the items that two lists do not share, in their original order."""
-    before, after = set(first), set(second)
+    before = set(first)
+    after = set(second)
     return ListDiff(tuple(v for v in first if v not in after), tuple(v for v in second if v not in before))
 
 
@@ -142,7 +143,8 @@ _NOTHING = ProcessView(0, (), (), (), merge_spans([]))
 def _compare_processes(
     before: ProcessView | None, after: ProcessView | None, redactor: Redactor | None
 ) -> ProcessDiff:
-    one, other = before or _NOTHING, after or _NOTHING
+    one = before or _NOTHING
+    other = after or _NOTHING
     command = one.command or other.command
     # Compare before redacting, so that a changed secret is reported as changed.
     variables = diff_lists(one.environment, other.environment)

@@ -133,7 +133,8 @@ class _OverviewReader:
     """Collects the facts. It holds only data, so that a child process can return it."""
 
     def __init__(self, settings: Settings, limit: timedelta) -> None:
-        self._settings, self._limit = settings, limit
+        self._settings = settings
+        self._limit = limit
         self._jobs: dict[str, JobOverview] = {}
         self._on_nodes: list[ClusterJob] = []
         self._healable: set[str] = set()
@@ -181,9 +182,11 @@ class _OverviewReader:
         return self
 
     def _read_records(self, *, on_nodes: bool = True) -> _OverviewReader:
-        settings, shared = self._settings, open_store(self._settings)
+        settings = self._settings
+        shared = open_store(self._settings)
         self._health = shared.health() if shared.shared else None
-        store, own = JobRecords.of(settings), LocalPolicyState(settings.state_dir)
+        store = JobRecords.of(settings)
+        own = LocalPolicyState(settings.state_dir)
         documents = cluster_documents(settings) if self._store_usable else None
         if shared.shared:
             self._leader = False
@@ -192,7 +195,8 @@ class _OverviewReader:
             with self._noting_errors("the leading policy runner"):
                 self._leader = bool(documents and current_leader(shared))
         self._read_operations()
-        names, active = {*store.index.jobs(), *store.index.recent(), *filter(None, self._jobs)}, set[str]()
+        names = {*store.index.jobs(), *store.index.recent(), *filter(None, self._jobs)}
+        active = set[str]()
         with self._noting_errors("jobs on nodes"):
             active = {job.id for job in store.cluster.active()} if on_nodes else active
             names |= active | set(store.cluster.recent() if on_nodes else ())
@@ -233,7 +237,9 @@ class _OverviewReader:
         return f"no schedule is known here; the agent on {job.nodes[0]} keeps it" if job.nodes else ""
 
     def assess(self) -> StatusOverview:
-        now, risks, outages = runtime.time(), [], []
+        now = runtime.time()
+        risks = []
+        outages = []
         for job in self._jobs.values():
             risk = Risk(job, RiskLevel.RISK, ["its records are damaged"])
             with self._noting_errors(f"job {job.id}"):
@@ -250,7 +256,8 @@ class _OverviewReader:
             risks.append(risk)
         risks.sort(key=by_urgency)
         outages.sort(key=lambda outage: (outage.since or now, outage.job))
-        where, nodes = repository_name(self._settings) or "", list(self._nodes.values())
+        where = repository_name(self._settings) or ""
+        nodes = list(self._nodes.values())
         texts = [*(outage.why for outage in outages), *(node.drained for node in nodes)]
         texts += [entry.text for entries in self._series.values() for entry in entries]
         clean = self._redact(where, self._pruning, *self._unread, *texts)
@@ -348,7 +355,8 @@ class _OverviewReader:
                 )
         else:
             view = store.find(job.id)
-            record, failed = view.record, view.exit_code and not view.signal
+            record = view.record
+            failed = view.exit_code and not view.signal
             job.state = "running" if view.runs else "failed" if failed else view.state.value
             if view.runs:
                 found = running_findings.of_tree(view.record)
@@ -487,7 +495,8 @@ class _OverviewReader:
         """Hide secrets in the commands, labels and messages of all jobs, in place, and return what becomes
         of the extra texts `others`. A secret found in one text, or in our environment, is hidden in all.
         """
-        redactor, jobs = self._redactor, self._jobs.values()
+        redactor = self._redactor
+        jobs = self._jobs.values()
         redactor.learn(os.environ)
         texts = set(others)
         for job in jobs:

@@ -56,7 +56,8 @@ def collect_with_timeout(limit: timedelta, items: Callable[[], Iterator[T]]) -> 
             log_unexpected(error, file_only=True)
             theirs.send(describe_error(error))
 
-    child, found = context.Process(target=send), list[T]()
+    child = context.Process(target=send)
+    found = list[T]()
     deadline = runtime.monotonic() + limit.total_seconds()
     child.start()
     theirs.close()
@@ -100,7 +101,8 @@ def recent_snapshots(
     def read(job: str, depth: int = depth) -> tuple[str, list[TimelineEvent], list[str]]:
         wanted = {*refs[job][-depth:], *[ref for ref in refs[job] if ref not in bad][-1:]}
         wanted.update(ref for ref in refs[job] if ref.snapshot == running.get(job))
-        commits, damaged = [], {}
+        commits = []
+        damaged = {}
         for ref in sorted(wanted):
             try:
                 commits.append(repository.read_commit(ref))
@@ -130,7 +132,8 @@ def _event(commit: Commit, outcome: str) -> TimelineEvent:
         event.seen, event.stored = int(summary.get("tensor_bytes", 0)), int(summary.get("stored_bytes", 0))
         return event
     taken = summary_of(commit).get("take") or {}
-    pages, pause = taken.get("pages") or {}, taken.get("pause_seconds")
+    pages = taken.get("pages") or {}
+    pause = taken.get("pause_seconds")
     event = TimelineEvent(
         commit.snapshot, "snapshot", commit.created.timestamp(), outcome, text=commit.name or ""
     )

@@ -133,7 +133,8 @@ class _ReportBuilder:
         )
 
     def make(self) -> ReportBundle:
-        bundle, redactor = self._bundle, self._redactor
+        bundle = self._bundle
+        redactor = self._redactor
         redactor.learn(os.environ)
         # Start with the members that reveal which values are secret.
         self._add("tree.json", self._tree)

@@ -152,7 +152,9 @@ class _SnapshotSearch:
         *,
         members: Collection[str],
     ) -> None:
-        self._url, self._job, self._patience = repository_url(settings), job, patience
+        self._url = repository_url(settings)
+        self._job = job
+        self._patience = patience
         for module in backend_modules(self._url):
             with dropping(ImportError):  # the listing reports it
                 import_module(module)  # slow, but not the store's fault
@@ -254,7 +256,8 @@ class _SnapshotSearch:
         """Record where the objects of a cached snapshot can be read. Return why it can't be restored, or ""
         if it can.
         """
-        pin, lost = one.pin, [commit.nodes[tree] for tree in one.lost_trees]
+        pin = one.pin
+        lost = [commit.nodes[tree] for tree in one.lost_trees]
         missing = {name: pin.objects[name] for name in self._inventory.missing(pin)}
         # A manifest is uploaded after the rest of its share.
         missing |= {layout.manifest_name(tree.digest): tree.size for tree in lost}

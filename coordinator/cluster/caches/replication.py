@@ -65,8 +65,11 @@ class Replication:
         *,
         everywhere: bool = False,
     ) -> None:
-        self._cluster, self._settings, self._repository = cluster, settings, repository
-        self._job, self.entry = op.job, op.id
+        self._cluster = cluster
+        self._settings = settings
+        self._repository = repository
+        self._job = op.job
+        self.entry = op.id
         self._nodes = list(dict.fromkeys(nodes))
         self._left_out: dict[str, str] = {}
         """The nodes whose caches have failed, each with its reason. They keep nothing of this take, so that

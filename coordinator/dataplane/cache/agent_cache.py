@@ -29,7 +29,8 @@ class AgentCache:
         if not (node and settings.cluster and settings.cache_size):
             (settings.state_dir / _FILE).unlink(missing_ok=True)
             return
-        folder, cluster = NodeCache.of(node, settings).folder.absolute(), settings.cluster.absolute()
+        folder = NodeCache.of(node, settings).folder.absolute()
+        cluster = settings.cluster.absolute()
         document = {"node": node, "cluster": str(cluster), "folder": str(folder), "size": settings.cache_size}
         write_json(make_private_dir(settings.state_dir) / _FILE, document)
 

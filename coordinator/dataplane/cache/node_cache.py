@@ -113,7 +113,8 @@ class NodeCache:
 
         :raises FileNotFoundError: none has the object.
         """
-        folder, file = self.folder / _file_name(job, _FOLDER), _file_name(name, _OBJECT)
+        folder = self.folder / _file_name(job, _FOLDER)
+        file = _file_name(name, _OBJECT)
         for entry in sorted(os.listdir(folder)):  # much cheaper than `entries`
             with suppress(FileNotFoundError, NotADirectoryError):
                 return (folder / entry / file).open("rb")
@@ -202,7 +203,8 @@ class CacheEntry:
         """Add a repository object, such as a pack, to this take's cache folder. Call it within
         :meth:`in_use`.
         """
-        target, partial = self.path(name), self.folder / f".{secrets.token_hex(8)}"
+        target = self.path(name)
+        partial = self.folder / f".{secrets.token_hex(8)}"
         try:
             with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
                 with flocked(self._cache.folder, fcntl.LOCK_EX):  # `in_use` has checked who can write it

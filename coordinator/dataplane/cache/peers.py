@@ -25,7 +25,8 @@ _VERSION = b"cw-cache 1"
 _RANGE = struct.Struct("<QQ")
 _READ, _HERE, _MISSING = range(3)
 _FRAME = 256
-_HANDSHAKE, _STALLED = timedelta(seconds=3), timedelta(seconds=10)
+_HANDSHAKE = timedelta(seconds=3)
+_STALLED = timedelta(seconds=10)
 
 
 class CacheServer:
@@ -89,7 +90,9 @@ class CachePeer:
     """
 
     def __init__(self, job: str, host: str, port: int, key: str) -> None:
-        self._job, self._address, self._key = job, (host, port), bytes.fromhex(key)
+        self._job = job
+        self._address = (host, port)
+        self._key = bytes.fromhex(key)
         self._idle: list[tuple[socket.socket, EncryptedConnection]] = []
         self.failed = False
         """Whether the last request got no answer."""

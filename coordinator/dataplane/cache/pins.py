@@ -16,7 +16,8 @@ from cw_snapshot.storage.documents import parse_object
 from cw_snapshot.storage.encryption.cipher import RepositoryCipher
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef, decode_commit
 
-_BY_INDEX, _BY_SHARES = "cw-snapshot/cache-pin/1", "cw-snapshot/cache-pin/2"
+_BY_INDEX = "cw-snapshot/cache-pin/1"
+_BY_SHARES = "cw-snapshot/cache-pin/2"
 
 
 @dataclass(frozen=True, slots=True)

@@ -58,7 +58,9 @@ class CacheLocations:
 
         :param peers: as the field of that name, for at least the nodes that hold these shares.
         """
-        objects, listings, reached = dict(self.objects), dict.fromkeys(self.listings), dict(self.peers)
+        objects = dict(self.objects)
+        listings = dict.fromkeys(self.listings)
+        reached = dict(self.peers)
         for share in shares:
             objects |= {name: (size, share.nodes) for name, size in share.objects.items()}
             listings[listing_of(share.objects)] = None
@@ -83,12 +85,14 @@ class NearestFirstBackend(ForwardingBackend):
     def __init__(self, url: str, where: CacheLocations, node: str = "", own: NodeCache | None = None) -> None:
         super().__init__(url)
         self.where = where
-        self._node, self._own = node, own
+        self._node = node
+        self._own = own
         self._small = {name: b64decode(text) for name, text in where.small.items()}
         self._sizes = {name: size for name, (size, _) in where.objects.items()}
         self._sizes |= {name: len(data) for name, data in self._small.items()}
         self._holders = {name: nodes for name, (_, nodes) in where.objects.items()}
-        self._unread, self._listing_lock = list(where.listings), threading.Lock()
+        self._unread = list(where.listings)
+        self._listing_lock = threading.Lock()
         self._peers = {name: CachePeer(where.job, *peer) for name, peer in where.peers.items()}
         self._only: Sequence[str] = ()
         self._lock = threading.Lock()

@@ -32,7 +32,9 @@ class CachedRepository(Repository):
         shares: Iterable[HeldShare],
     ) -> None:
         super().__init__(backend, opened.config, opened.opened_by)
-        self._whole, self._others, self._peers = dict(whole), others, backend.where.peers
+        self._whole = dict(whole)
+        self._others = others
+        self._peers = backend.where.peers
         self._shares = {name: share for share in shares for name in share.objects}
 
     def cache_locations(self, snapshot: str, tree: ManifestRef, *, knows_shares: bool) -> CacheLocations:

@@ -62,7 +62,9 @@ class WriteBehindBackend(ForwardingBackend):
             store = RepeatingBackend(self._store(), repeats.allows)
             self._store = lambda: store
         self.entry = entry
-        self._closed, self._lock, self._held = threading.Event(), threading.Lock(), ExitStack()
+        self._closed = threading.Event()
+        self._lock = threading.Lock()
+        self._held = ExitStack()
         self._target = self._store().with_cancellation(self._closed.is_set)
         self._window = TimedRequestWindow(uploads, first_uploads)
         self._pool = RequestPool(self._window, "cw-behind", yield_to_job)

@@ -12,7 +12,8 @@ from collections.abc import Sequence
 
 GROUP_SIZE = 8
 """The most trees in a group. Its first tree keeps and answers the claims of all."""
-_SAMPLE_SIZE, _PREFIX = 16, 4
+_SAMPLE_SIZE = 16
+_PREFIX = 4
 _LEAST_OVERLAP = _SAMPLE_SIZE // 4
 """Two trees count as replicas if their samples have this much in common."""
 _WORTH_REGROUPING = 0.9

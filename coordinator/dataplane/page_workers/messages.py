@@ -25,7 +25,8 @@ class ParentLink:
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
-        self._sending, self._asking = threading.Lock(), threading.Lock()
+        self._sending = threading.Lock()
+        self._asking = threading.Lock()
         self._descriptors: dict[int, int] = {}
 
     def receive_descriptors(self, numbers: Iterable[int]) -> None:

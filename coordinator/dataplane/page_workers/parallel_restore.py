@@ -56,10 +56,14 @@ class ParallelRestore:
         memory: int,
         open_caches: Callable[[], Backend] | None,
     ) -> None:
-        self._memory, self._open_caches = memory, open_caches
+        self._memory = memory
+        self._open_caches = open_caches
         self.source_bytes: Counter[str] = Counter()
         """The bytes that the workers have read from each kind of source, in a restore from the caches."""
-        self._repository, self._reader, self._ref, self._settings = repository, reader, ref, settings
+        self._repository = repository
+        self._reader = reader
+        self._ref = ref
+        self._settings = settings
         self._most_workers = min(settings.threads, settings.upload_limit, memory // LEAST_SHARE)
         self._done: dict[int, int] = {}
         self._lock = threading.Lock()
@@ -110,7 +114,8 @@ class ParallelRestore:
         if not large:
             here(progress=progress)
             return
-        monitor, total = PipelineMonitor(), sum(map(self._bytes, sinks))
+        monitor = PipelineMonitor()
+        total = sum(map(self._bytes, sinks))
 
         def count(number: int, done: int, _: int = 0) -> None:
             monitor.check()
@@ -140,10 +145,13 @@ class ParallelRestore:
             if len(zeros):
                 sink.zero(zeros)
                 self._done[-1] += int(zeros[:, 1].sum())
-        workers, settings = min(len(large), self._most_workers), self._settings
-        threads, downloads = min(MOST_THREADS, settings.threads // workers), request_limits(settings, workers)
+        workers = min(len(large), self._most_workers)
+        settings = self._settings
+        threads = min(MOST_THREADS, settings.threads // workers)
+        downloads = request_limits(settings, workers)
         opener = self._open_caches or partial(open_backend, repository_url(settings), known_to_work=True)
-        config, memory = self._repository.config, self._memory // workers - PROCESS_BYTES
+        config = self._repository.config
+        memory = self._memory // workers - PROCESS_BYTES
         return [
             RestoreTask(part, destinations, opener, config, threads, downloads.most, memory, downloads.first)
             for part in divide(self._reader, self._ref, list(large), workers)

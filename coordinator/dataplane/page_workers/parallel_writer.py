@@ -69,7 +69,9 @@ class ParallelWriter(MemorySharingWriter):
         repeats: UploadRepeats | None = None,
     ) -> None:
         self._repeats = repeats
-        self._settings, self._report, self._claims = settings, progress, broker
+        self._settings = settings
+        self._report = progress
+        self._claims = broker
         self._config = repository.config
         self._behind = repository.backend if isinstance(repository.backend, WriteBehindBackend) else None
         self._usual = self._limit = self._allowed = memory
@@ -81,7 +83,8 @@ class ParallelWriter(MemorySharingWriter):
         self._held: dict[str, int] = {}
         """The most bytes that each running worker can be using."""
         self._counts: dict[str, WriteStats] = {}
-        self._dividing, self._counting = threading.RLock(), threading.Lock()
+        self._dividing = threading.RLock()
+        self._counting = threading.Lock()
         uploads = request_limits(settings)
         super().__init__(
             repository,
@@ -162,7 +165,9 @@ class ParallelWriter(MemorySharingWriter):
         return self._allowed // (self._workers + 1)
 
     def _task(self, pages: PageFile, begin: float, *, report_reads: bool) -> StoreTask:
-        settings, workers, behind = self._settings, self._workers, self._behind
+        settings = self._settings
+        workers = self._workers
+        behind = self._behind
         uploads = request_limits(settings, workers)
         pack_target = WriterSizes.pack_target
         if self._config.large:

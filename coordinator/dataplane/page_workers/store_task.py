@@ -201,7 +201,8 @@ class _PackBackend(ForwardingBackend):
 
     def __init__(self, url: str, cache: CacheEntry, parent: ParentLink) -> None:
         super().__init__(url, known_to_work=True)
-        self._cache, self._parent = cache, parent
+        self._cache = cache
+        self._parent = parent
         self._uncached = threading.Event()
 
     def put(self, name: str, data: Bytes) -> None:

@@ -36,7 +36,8 @@ from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.network.netns import matches_ifname
 
 PARTS = ("cluster", "machines", "nics", "idle", "bandwidth", "loaded")
-_LEAST_SECONDS, _REPORT_SECONDS = 30, 2
+_LEAST_SECONDS = 30
+_REPORT_SECONDS = 2
 _UNITS, _MACHINES, _PROBES, _CLOSING, _BESIDE_BANDWIDTH = 25, 5, 3, 3, 15
 """An audit's time has 25 units, of at most `CALL_TIMEOUT`, and an agent has one to answer. These many are for
 the machines' checks, for the idle probes, for the last verdict, and for all but the bandwidth test.
@@ -112,15 +113,22 @@ class NetworkAuditor:
         tell: Callable[[str], None],
     ) -> None:
         assert settings.cluster
-        self._settings, self._choice, self._dscp, self._tell = settings, choice, dscp, tell
-        self._cluster, self._file = Cluster.load(settings.cluster), ClusterFile.load(settings.cluster)
-        self._seconds, self._began = seconds, began
+        self._settings = settings
+        self._choice = choice
+        self._dscp = dscp
+        self._tell = tell
+        self._cluster = Cluster.load(settings.cluster)
+        self._file = ClusterFile.load(settings.cluster)
+        self._seconds = seconds
+        self._began = began
         self._unit = min(seconds / _UNITS, CALL_TIMEOUT.total_seconds())
         self._found = NetworkAudit(nodes, time.time())
 
     def run(self) -> NetworkAudit:
         """:raises CwError: before any traffic, if the time can't suffice or no chosen NICs are connected."""
-        found, nodes, patience = self._found, self._found.nodes, timedelta(seconds=self._unit)
+        found = self._found
+        nodes = self._found.nodes
+        patience = timedelta(seconds=self._unit)
         with self._cluster.connect(nodes) as clients:
             require_time(self._seconds, len(nodes), 2 * (len(nodes) - 1 + len(nodes) % 2))  # one NIC each
             networks, live = self._survey(clients, 2 * patience)  # also for the TLS handshake
@@ -144,11 +152,13 @@ class NetworkAuditor:
 
     def _result(self, step: Future[_T], *parts: str) -> _T | None:
         """Wait for a step while there is time. If it fails, note that these parts are not checked."""
-        why, fix = "the audit's time was up", "allow more time with --within"
+        why = "the audit's time was up"
+        fix = "allow more time with --within"
         if wait([step], self._left()).done:
             if not isinstance(error := step.exception(), CwError):
                 return step.result()
-            why, fix = error.message, error.fix
+            why = error.message
+            fix = error.fix
         for part in parts:
             self._found.findings[part].append(judge.not_checked(why, fix))
         return None
@@ -164,7 +174,8 @@ class NetworkAuditor:
         self, clients: Mapping[str, AgentClient], patience: timedelta
     ) -> tuple[Networks, dict[str, AgentClient]]:
         """Compare the chosen NICs. Return their networks, and the agents that can take part."""
-        found, answers = self._found, ask_nodes(clients, NIC_FACTS, NoAnswer(), patience)
+        found = self._found
+        answers = ask_nodes(clients, NIC_FACTS, NoAnswer(), patience)
         live = answered(answers)
         found.nics = {
             NicUnderTest(node, nic["name"], nic["address"]): nic
@@ -181,7 +192,8 @@ class NetworkAuditor:
         return networks, {node: clients[node] for node in live}
 
     def _test_network(self, clients: Mapping[str, AgentClient], networks: Networks) -> None:
-        found, seconds = self._found, _PROBES * self._unit
+        found = self._found
+        seconds = _PROBES * self._unit
         run = ProbeRun(secrets.token_hex(8), clients, self._file)
         nodes = list(dict.fromkeys(nic.node for nics in networks.values() for nic in nics))
         try:

@@ -80,10 +80,8 @@ def differences(networks: Networks, facts: Mapping[NicUnderTest, NicFactsJson]) 
             majority = 2 * len(most) > len(nics)
             odd = [f"{_nics(own)}: {value or 'unknown'}" for value, own in (others if majority else groups)]
             evidence = _listed(odd, "; ") + f"; the other {len(most)}: {usual or 'unknown'}" * majority
-            what, fix = (
-                f"the NICs of {network} differ in {name}",
-                "configure these NICs alike, or leave some out with --nics",
-            )
+            what = f"the NICs of {network} differ in {name}"
+            fix = "configure these NICs alike, or leave some out with --nics"
             yield Finding(f"nic-{name.lower()}", Severity.WARNING, what, evidence, fix)
         if alike:
             yield Finding("nics", Severity.OK, f"the {len(nics)} NICs of {network} have {', '.join(alike)}")
@@ -150,7 +148,8 @@ def _doubts_or_clear(verdict: NetworkVerdict, clear: str) -> Iterator[Finding]:
 
 
 def bandwidth(report: LinkTestReport) -> list[Finding]:
-    found, comparison = [], report.comparison
+    found = []
+    comparison = report.comparison
     for fault in report.faults:
         severity = Severity.REFUSAL if fault.state == "dead" else Severity.WARNING
         what = f"some paths of {fault.network} are {fault.state}"

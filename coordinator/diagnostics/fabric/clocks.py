@@ -49,17 +49,17 @@ class OneWayDelays(NamedTuple):
 
 
 def pair_lines(flows: FlowReadings) -> PairDelays:
-    lines, count = flows.lines, len(flows.nics)
+    lines = flows.lines
+    count = len(flows.nics)
     # The line of a pair that has gone silent is old, and its clocks have drifted since.
     newest = np.zeros(count, np.int64)
     np.maximum.at(newest, lines.target, lines.time)
     fresh = lines.time > newest[lines.target] - _STALE_NANOSECONDS
-    keys, reverse = lines.source * count + lines.target, lines.target * count + lines.source
+    keys = lines.source * count + lines.target
+    reverse = lines.target * count + lines.source
     kept = fresh & (positions(keys[fresh], reverse) >= 0)
-    lines, opposite = (
-        DelayEnvelopes._make(column[kept] for column in lines),
-        positions(keys[kept], reverse[kept]),
-    )
+    lines = DelayEnvelopes._make(column[kept] for column in lines)
+    opposite = positions(keys[kept], reverse[kept])
     round_trips = lines.delay + _delays_at(lines, opposite, lines.time - lines.delay)
     networks = np.unique([nic.network for nic in flows.nics], return_inverse=True)[1]
     alike = (
@@ -78,9 +78,11 @@ def one_way_delays(flows: FlowReadings, pairs: PairDelays) -> OneWayDelays:
     The error is how far the pair's nodes disagree with their other peers; for a node that has only slow
     pairs, half the round trip.
     """
-    lines, rows = pairs.lines, np.arange(len(pairs.opposite))
+    lines = pairs.lines
+    rows = np.arange(len(pairs.opposite))
     nodes, node_of = np.unique([nic.node for nic in flows.nics], return_inverse=True)
-    source, target = node_of[lines.source], node_of[lines.target]
+    source = node_of[lines.source]
+    target = node_of[lines.target]
     weights = np.where(pairs.slow, 1e-6, 1.0)
     clocks = np.zeros(len(nodes), np.int64)
     np.maximum.at(clocks, target, lines.time)
@@ -113,14 +115,17 @@ def _least_squares(
         return np.bincount(target, weights * values, count).astype(np.float64)
 
     scale = np.maximum(sums(np.ones(len(target))), 1e-12)
-    x, rest = np.zeros(count), sums(wanted)
-    direction, size = rest / scale, float(rest @ (rest / scale))
+    x = np.zeros(count)
+    rest = sums(wanted)
+    direction = rest / scale
+    size = float(rest @ (rest / scale))
     enough = max(size * 1e-20, 1e-9)
     for _ in range(_ITERATIONS):
         change = sums(direction[target] - direction[source])
         if size < enough or (curvature := float(direction @ change)) <= 0:
             break
-        x, rest = x + size / curvature * direction, rest - size / curvature * change
+        x = x + size / curvature * direction
+        rest = rest - size / curvature * change
         size, before = float(rest @ (rest / scale)), size
         direction = rest / scale + size / before * direction
     return x

@@ -76,7 +76,8 @@ def find_links(flows: FlowReadings, switches: Mapping[str, str], zones: Mapping[
     usable = hidden | (~flows.moved & ~flows.varying & (whole | _traced_to_their_end(flows, prefix)))
     carrier = np.array([nic.carrier for nic in flows.nics], np.bool_)
     connected = carrier[flows.source] & carrier[flows.target]
-    pathless, usable = connected & ~usable, connected & usable
+    pathless = connected & ~usable
+    usable = connected & usable
     length = np.where(whole, flows.hops, prefix) * (usable & ~hidden)
     routes = np.where(np.arange(MAX_HOPS) < length[:, None], flows.routes, -1)
     built = _Builder(flows, switches, routes, length)
@@ -86,7 +87,8 @@ def find_links(flows: FlowReadings, switches: Mapping[str, str], zones: Mapping[
     paths = np.where(usable[:, None], np.column_stack(built.columns), -1)
     ends, kinds, ports = (np.concatenate(parts) for parts in zip(*built.links, strict=True))
     crossed = {flows.addresses[port] for port in np.unique(routes[routes >= 0]).tolist()}
-    unused, paths = [one for one in switches if one not in crossed], paths[:, (paths >= 0).any(axis=0)]
+    unused = [one for one in switches if one not in crossed]
+    paths = paths[:, (paths >= 0).any(axis=0)]
     return LinkTable(
         built.names,
         built.tiers(),
@@ -125,7 +127,9 @@ def _traced_to_their_end(flows: FlowReadings, prefix: Integers) -> Flags:
 def _untraced(flows: FlowReadings, whole: Flags) -> tuple[dict[str, str], Flags, Flags]:
     """Return why networks have no routes, which flows are in those, and which NICs are partly traced."""
     names, of_nic = np.unique([nic.network for nic in flows.nics], return_inverse=True)
-    of_flow, reasons, hidden = of_nic[flows.source], {}, np.zeros(len(whole), np.bool_)
+    of_flow = of_nic[flows.source]
+    reasons = {}
+    hidden = np.zeros(len(whole), np.bool_)
     partly = np.zeros(len(flows.nics), np.bool_)
     for number, name in enumerate(names.tolist()):
         own = of_flow == number
@@ -153,7 +157,9 @@ class _Builder:
     def __init__(
         self, flows: FlowReadings, switches: Mapping[str, str], routes: Integers, length: Integers
     ) -> None:
-        self._flows, self._routes, self._length = flows, routes, length
+        self._flows = flows
+        self._routes = routes
+        self._length = length
         self.names = [*map(str, flows.nics), UNSEEN]
         self._unseen = count = len(flows.nics)
         # The last element makes the address -1 unseen.
@@ -162,7 +168,8 @@ class _Builder:
         )
         first = np.full(count, -1)
         np.maximum.at(first, flows.source, routes[:, 0])
-        self._leaf, nics = self._owner[first], np.arange(count)
+        self._leaf = self._owner[first]
+        nics = np.arange(count)
         self.links: list[tuple[Integers, Integers, Integers]] = []
         self.columns: list[Integers] = [flows.source, count + flows.target]
         # A bonded NIC has one link for both of its leaves, so neither leaf may be named as that link's end.
@@ -175,9 +182,11 @@ class _Builder:
         self._add(LinkKind.NIC, self._only_leaf, nics)
 
     def add_switch_links(self, named: Flags) -> None:
-        before, after = self._routes[:, :-1], self._routes[:, 1:]
+        before = self._routes[:, :-1]
+        after = self._routes[:, 1:]
         crossed = after >= 0
-        before, after = before[crossed], after[crossed]
+        before = before[crossed]
+        after = after[crossed]
         shared = self._shared_addresses(before, after, named)
         keys = after * len(self.names) + np.where(shared[after], self._owner[before], 0)
         _, sample, link = np.unique(keys, return_index=True, return_inverse=True)
@@ -208,8 +217,10 @@ class _Builder:
             shared[found] = True
 
     def add_ends_of_traces(self) -> None:
-        flows, length = self._flows, self._length
-        last, leaf = self._owner[self._routes[np.arange(len(length)), length - 1]], self._leaf[flows.target]
+        flows = self._flows
+        length = self._length
+        last = self._owner[self._routes[np.arange(len(length)), length - 1]]
+        leaf = self._leaf[flows.target]
         # A NIC that does not even reach its own leaf explains these flows by itself.
         cut = (flows.hops < 0) & (length > 0) & (last != leaf) & (leaf != self._unseen)
         sources, link = np.unique(last[cut], return_inverse=True)
@@ -226,7 +237,8 @@ class _Builder:
     def add_groups(self, hidden: Flags, zones: Mapping[str, str]) -> None:
         if not hidden.any():
             return
-        flows, start = self._flows, len(self.names)
+        flows = self._flows
+        start = len(self.names)
         group = self._named(
             [
                 f"zone {zones[nic.node]} in {nic.network}"
@@ -236,14 +248,16 @@ class _Builder:
             ]
         )
         groups = np.arange(start, len(self.names))
-        unseen, several = np.full(len(groups), self._unseen), np.bincount(group)[group] > 1
+        unseen = np.full(len(groups), self._unseen)
+        several = np.bincount(group)[group] > 1
         crossing = hidden & (group[flows.source] != group[flows.target])
         for nics, ends in ((flows.source, (groups, unseen)), (flows.target, (unseen, groups))):
             first = self._add(LinkKind.GROUP, *ends)
             self.columns.append(np.where(crossing & several[nics], first + group[nics] - start, -1))
 
     def tiers(self) -> Integers:
-        ttl, passed = np.arange(1, MAX_HOPS + 1), self._routes >= 0
+        ttl = np.arange(1, MAX_HOPS + 1)
+        passed = self._routes >= 0
         height = np.where(
             self._flows.hops[:, None] > 0, np.minimum(ttl, self._length[:, None] + 1 - ttl), ttl
         )
@@ -263,7 +277,8 @@ class _Builder:
         self, kind: LinkKind, sources: Integers, targets: Integers, ports: Integers | None = None
     ) -> int:
         """Append links, and return the number of the first."""
-        first, count = sum(len(kinds) for _, kinds, _ in self.links), len(sources)
+        first = sum(len(kinds) for _, kinds, _ in self.links)
+        count = len(sources)
         ports = np.full(count, -1) if ports is None else ports
         self.links.append((np.column_stack([sources, targets]), np.full(count, kind.value), ports))
         return first

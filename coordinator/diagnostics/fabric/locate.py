@@ -70,7 +70,8 @@ class _Remainder(NamedTuple):
 
     def without(self, link: int) -> _Remainder:
         gone = np.flatnonzero(self.paths.ravel() == link) // self.paths.shape[1]
-        gone, flows = gone[self.flows[gone]], self.flows.copy()
+        gone = gone[self.flows[gone]]
+        flows = self.flows.copy()
         flows[gone] = False
         part = self.of(self.paths[gone], self.probes[gone], self.bad[gone], len(self.tried))
         return self._replace(flows=flows, tried=self.tried - part.tried, failed=self.failed - part.failed)
@@ -85,8 +86,10 @@ class _Remainder(NamedTuple):
 
     def scores(self, usual: float) -> _Floats:
         """Return how much likelier each link's count is at a rate of its own than at the usual one."""
-        scores, some = np.zeros(len(self.tried)), self.failed > usual * self.tried
-        tried, failed = self.tried[some], self.failed[some]
+        scores = np.zeros(len(self.tried))
+        some = self.failed > usual * self.tried
+        tried = self.tried[some]
+        failed = self.failed[some]
         own = np.minimum(failed / tried, 1 - 1e-9)
         scores[some] = failed * np.log(own / usual) + (tried - failed) * np.log((1 - own) / (1 - usual))
         return scores
@@ -113,7 +116,8 @@ def find_suspects(
 
     :param floor: the share of bad probes that even a healthy link may have.
     """
-    left, doubtful = _Remainder.of(paths, probes, bad, links), max(8.0, math.log(links + 1) + 3)
+    left = _Remainder.of(paths, probes, bad, links)
+    doubtful = max(8.0, math.log(links + 1) + 3)
     for found in count():
         if left.scores(floor).max(initial=0) < doubtful:
             return
@@ -135,7 +139,8 @@ def find_suspects(
         ranked = [*dict.fromkeys([best, *alone, *together, *instead])]
         certain = strong and len(ranked) == 1 and not together and bool(before[best] >= _ENOUGH)
         rest = reduce(_Remainder.without, together, rest)
-        flows, left = left.flows & ~rest.flows, rest
+        flows = left.flows & ~rest.flows
+        left = rest
         yield SuspectLinks(ranked, strong, certain, flows, int(probes[flows].sum()), int(bad[flows].sum()))
         if not strong:
             return
@@ -149,7 +154,8 @@ def _best_link(left: _Remainder, usual: float) -> tuple[int, list[int], list[int
     left out for as long as that gives a better explanation.
     """
     numbers = np.flatnonzero(left.scores(usual) > _COST)
-    part, barred = left.only(numbers), list[int]()
+    part = left.only(numbers)
+    barred = list[int]()
     tried = [best := _explain(part, usual)]
     while len(barred) < MAX_SUSPECTS and best.links[0] not in barred:
         barred.append(best.links[0])
@@ -179,11 +185,13 @@ def _explain(
 
     :param begin: the links to choose from first.
     """
-    total, links = 0.0, list[int]()
+    total = 0.0
+    links = list[int]()
     for allowed in (np.array(begin, np.int64), np.delete(np.arange(len(left.tried)), [*barred])):
         while len(links) < MAX_SUSPECTS and (scores := left.scores(usual)[allowed]).max(initial=0) > _COST:
             links.append(int(allowed[scores.argmax()]))
-            total, left = total + scores.max() - _COST, left.without(links[-1])
+            total = total + scores.max() - _COST
+            left = left.without(links[-1])
     return _Explanation(total, links, left.flows)
 
 

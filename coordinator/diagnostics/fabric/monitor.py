@@ -62,7 +62,8 @@ class FabricMonitor:
     def __init__(
         self, read: Callable[[], NetworkVerdict | None], log: Callable[[str], None] = lambda _: None
     ) -> None:
-        self._read, self._log = read, log
+        self._read = read
+        self._log = log
         self._reading = threading.Lock()
         self._begun: float | None = None
         """When the newest reading began, on the monotonic clock."""

@@ -18,7 +18,8 @@ from cw_snapshot.coordinator.diagnostics.links.rounds import Networks, NicUnderT
 from cw_snapshot.coordinator.protocol.messages.probes import FlowJson, ProbeNicJson
 
 _PEERS = 8
-_LEAST_FLOWS, _MOST_FLOWS = 16, 64
+_LEAST_FLOWS = 16
+_MOST_FLOWS = 64
 _FLOWS_OF_SMALL_NETWORKS = 8192
 """A network with few NICs may still have many spines, so each NIC gets more flows."""
 
@@ -34,7 +35,8 @@ def routed_networks(nics: Sequence[NicUnderTest]) -> Networks:
     for nic in sorted(nics):
         if holders[nic.ip] == 1:
             subnets[str(ip_interface(nic.address).network)].append(nic)
-    everybody, found = len({nic.node for nic in nics}), defaultdict(list)
+    everybody = len({nic.node for nic in nics})
+    found = defaultdict(list)
     for subnet, members in subnets.items():
         whole = len({nic.node for nic in members}) == everybody
         for nic in members:
@@ -69,7 +71,8 @@ def plan_flows(
             mtu = min(mtus[nics[end]] for end in pair)
             for _ in range(-(-wanted // min(peers[end] for end in pair))):
                 for source, target in (pair, pair[::-1]):
-                    peer, number = nics[target], nic_count + target
+                    peer = nics[target]
+                    number = nic_count + target
                     flow = FlowJson(
                         id=flow_count, peer=number, node=peer.node, address=peer.ip, port=ports[peer], mtu=mtu
                     )

@@ -94,7 +94,9 @@ def join_readings(
     def theirs(name: str) -> Integers:
         return column(name)[opposite[kept]]
 
-    source, target, epoch = positions(numbers, own("nic")), positions(numbers, own("peer")), own("epoch")
+    source = positions(numbers, own("nic"))
+    target = positions(numbers, own("peer"))
+    epoch = own("epoch")
     sent_before = own("sent", earlier) * (own("epoch", earlier) == epoch)
     highest = theirs("highest") * (theirs("their_epoch") == epoch)
     steady = np.array([nic["steady"] for _, nic in nics], np.bool_)
@@ -160,6 +162,8 @@ def _routes(answers: Mapping[str, ProbeReadAnswer]) -> tuple[list[str], Integers
 def _lines(answers: Mapping[str, ProbeReadAnswer], numbers: Integers) -> DelayEnvelopes:
     rows = [line for answer in answers.values() for line in answer["lines"]]
     source, target, time, delay = np.array([line[:4] for line in rows], np.int64).reshape(-1, 4).T
-    source, target = positions(numbers, source), positions(numbers, target)
-    kept, slopes = source >= 0, np.array([line[4] for line in rows], np.float64)
+    source = positions(numbers, source)
+    target = positions(numbers, target)
+    kept = source >= 0
+    slopes = np.array([line[4] for line in rows], np.float64)
     return DelayEnvelopes(source[kept], target[kept], time[kept], delay[kept], slopes[kept])

@@ -54,10 +54,12 @@ _SCHEMA = "cw-snapshot/probes/1"
 _PER_TICK_IN_TEST, _PER_TICK_ALWAYS_ON = 4, 1
 """Probes of each NIC in 10 ms. With one, a test of a small cluster would need half a minute to see 1 % loss.
 """
-_IN_FLIGHT_SECONDS, _READINGS = 0.2, 3
+_IN_FLIGHT_SECONDS = 0.2
+_READINGS = 3
 _GRACE_SECONDS = 60
 """How long after its time a test's run may go on, while it is set up and read."""
-_READ_TIMEOUT, _PER_NODE = timedelta(seconds=5), timedelta(milliseconds=5)
+_READ_TIMEOUT = timedelta(seconds=5)
+_PER_NODE = timedelta(milliseconds=5)
 _DNS_SECONDS = 0.5
 
 
@@ -150,7 +152,8 @@ class ProbeRun:
         silent = dict(self.left_out)
         first = ProbeReadQuestion(run=self.id, seconds=seconds, retrace=[], ages=None)
         earlier = self._read({node: first for node in self.clients if node not in silent}, silent)
-        retrace, traced = set[int](), set[int]()
+        retrace = set[int]()
+        traced = set[int]()
         for _ in range(_READINGS):
             time.sleep(_IN_FLIGHT_SECONDS)
             questions = {
@@ -159,15 +162,18 @@ class ProbeRun:
             }
             answers = self._read(questions, silent)
             flows = join_readings(earlier, answers)
-            table, pairs = find_links(flows, self.file.switches, self.file.zones), pair_lines(flows)
+            table = find_links(flows, self.file.switches, self.file.zones)
+            pairs = pair_lines(flows)
             judge = FabricAnalysis(
                 flows, table, pairs, self.file.switches, silent, required, cache(_name_in_dns)
             )
             found = judge.verdict(symptoms)
             if not (retrace := set(found.suspect_flows) - traced):
                 break
-            earlier, traced = answers, traced | retrace
-        estimate, names = one_way_delays(flows, pairs), table.names
+            earlier = answers
+            traced = traced | retrace
+        estimate = one_way_delays(flows, pairs)
+        names = table.names
         rows = zip(
             pairs.lines.source,
             pairs.lines.target,

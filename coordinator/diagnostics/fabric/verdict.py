@@ -27,7 +27,9 @@ from cw_snapshot.errors import ExitCode
 
 LEAST_PROBES = 300
 """A link with fewer is unknown: even if none is lost, it may lose 1 %."""
-MAX_CANDIDATES, MAX_DRAWN, MAX_UNKNOWN = 8, 600, 1000
+MAX_CANDIDATES = 8
+MAX_DRAWN = 600
+MAX_UNKNOWN = 1000
 _USUAL_LOSS, _USUAL_LATE = 1e-5, 0.02
 """What a healthy link may have. A host that is busy stamps some probes late."""
 _SEEN_SHARE = 0.99
@@ -210,7 +212,9 @@ class FabricAnalysis:
     """Returns a name for a switch's address. It is asked only about suspects."""
 
     def verdict(self, symptoms: Collection[Symptom] = _SYMPTOMS) -> NetworkVerdict:
-        flows, table, count = self.flows, self.table, len(self.table.kinds)
+        flows = self.flows
+        table = self.table
+        count = len(self.table.kinds)
         found = _Suspicions()
         for nic in (at for at, nic in enumerate(flows.nics) if not nic.carrier):
             link = self._link(nic, self.look_up)
@@ -313,7 +317,8 @@ class FabricAnalysis:
         """Return the suspected links at a first hop that can't be named without the flows whose first hop is
         assumed. Those flows may pass the other leaf of a bonded NIC.
         """
-        table, assumed = self.table, self.flows.assumed
+        table = self.table
+        assumed = self.flows.assumed
         source, target = table.tiers[table.ends].T
         at_first_hop = np.where(table.kinds == LinkKind.NIC, target, source) == 1
         links = {int(one.links[0]) for one in suspects if one.certain and at_first_hop[one.links[0]]}
@@ -324,7 +329,8 @@ class FabricAnalysis:
 
     def _affected(self, link: FabricLink, suspect: SuspectLinks) -> dict[FabricLink, set[str]]:
         """A link of a leaf may slow the nodes on that leaf, and those whose flows cross it."""
-        flows, table = self.flows, self.table
+        flows = self.flows
+        table = self.table
         if 1 not in table.tiers[ends := table.ends[suspect.links[0]]]:
             return {}
         on_leaf = np.flatnonzero(np.isin(table.ends[: len(flows.nics), 1], ends))
@@ -332,7 +338,8 @@ class FabricAnalysis:
         return {link: {flows.nics[nic].node for nic in np.unique(nics).tolist()}}
 
     def _link(self, number: int, look_up: Callable[[str], str] = str) -> FabricLink:
-        table, nics = self.table, self.flows.nics
+        table = self.table
+        nics = self.flows.nics
         source, target = (look_up(table.names[end]) for end in table.ends[number])
         port = self.flows.addresses[table.ports[number]] if table.ports[number] >= 0 else None
         if table.kinds[number] == LinkKind.NIC:
@@ -342,7 +349,8 @@ class FabricAnalysis:
         )
 
     def _evidence(self, symptom: Symptom, suspect: SuspectLinks) -> str:
-        flows, own = self.flows, suspect.flows
+        flows = self.flows
+        own = suspect.flows
         bad = (flows.lost if symptom == "loss" else flows.late)[own]
         what = "lost" if symptom == "loss" else f"{_LATE} late"
         share = f"{100 * suspect.bad / suspect.probes:.3g} %"
@@ -368,8 +376,10 @@ class FabricAnalysis:
         """A queue of constant length on a NIC's link makes no probe later than the others. It shows only in
         round trips, which have no direction.
         """
-        targets, count = self.pairs.lines.target, len(self.flows.nics)
-        slow, peers = np.bincount(targets, self.pairs.slow, count), np.bincount(targets, minlength=count)
+        targets = self.pairs.lines.target
+        count = len(self.flows.nics)
+        slow = np.bincount(targets, self.pairs.slow, count)
+        peers = np.bincount(targets, minlength=count)
         for nic in np.flatnonzero((slow > 1) & (slow >= _SLOW_SHARE * peers)).tolist()[:MAX_CANDIDATES]:
             if marks.keys().isdisjoint(links := (nic, count + nic)):
                 marks |= dict.fromkeys(links, False)
@@ -385,7 +395,8 @@ class FabricAnalysis:
         self, unseen: Mapping[int, str], *, enough: bool, queues: bool
     ) -> Iterator[InconclusiveFinding]:
         """Yield what should have been seen, and was not."""
-        required, flows = set(self.required), self.flows
+        required = set(self.required)
+        flows = self.flows
         if absent := [name for name in self.silent if name.partition(":")[0] in required]:
             more = f", and {len(absent) - 1} more" * (len(absent) > 1)
             yield InconclusiveFinding(
@@ -411,13 +422,15 @@ class FabricAnalysis:
                 )
 
     def _drawn(self, marks: Mapping[int, bool], seen: list[bool]) -> Iterator[DrawnLink]:
-        ends, tiers = self.table.ends, self.table.tiers[self.table.ends]
+        ends = self.table.ends
+        tiers = self.table.tiers[self.table.ends]
         chosen = (tiers >= 0).all(axis=1)
         if chosen.sum() > MAX_DRAWN:
             chosen &= np.isin(ends, ends[list(marks)]).any(axis=1)
         numbers = sorted(np.flatnonzero(chosen).tolist(), key=lambda one: one not in marks)[:MAX_DRAWN]
         for one in numbers:
-            link, heights = self._link(one), (int(tiers[one, 0]), int(tiers[one, 1]))
+            link = self._link(one)
+            heights = (int(tiers[one, 0]), int(tiers[one, 1]))
             if one in marks:
                 yield DrawnLink(link, heights, "faulty" if marks[one] else "candidate")
             else:

@@ -41,7 +41,8 @@ from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.network.netns import matches_ifname
 
-_SHORTEST_ROUND, _LONGEST_ROUND = 0.3, 2.0
+_SHORTEST_ROUND = 0.3
+_LONGEST_ROUND = 2.0
 _SENDING, _PATIENCE = 0.25, 0.9
 """Two fractions of the time of one round of a link test: for how long data is sent, and how long a node may
 take for its whole measurement.
@@ -204,7 +205,8 @@ class _LinkTest:
     """Makes a link test's calls to the agents. None of them outlasts the deadline."""
 
     def __init__(self, clients: Mapping[str, AgentClient], deadline: float) -> None:
-        self._clients, self._deadline = clients, deadline
+        self._clients = clients
+        self._deadline = deadline
         self.key = secrets.token_hex(32)
         self._ports: dict[NicUnderTest, int] = {}
         self._unusable: dict[NicUnderTest, str] = {}
@@ -242,7 +244,8 @@ class _LinkTest:
         """
         if self._seconds_left() < length:
             return False
-        found, by_node = {}, defaultdict(list)
+        found = {}
+        by_node = defaultdict(list)
         for sender, receiver in paths:
             if why := self._unusable.get(sender) or self._unusable.get(receiver):
                 found[sender, receiver] = PathResult(0, why)

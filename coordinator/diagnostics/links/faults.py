@@ -50,7 +50,8 @@ class PathComparison:
     """
 
     def __init__(self, networks: Networks, results: Mapping[NicPath, PathResult], factor: float) -> None:
-        self.networks, self.results = networks, results
+        self.networks = networks
+        self.results = results
         home = {nic: name for name, nics in networks.items() for nic in nics}
         self.paths: dict[str, list[NicPath]] = {name: [] for name in networks}
         for path in results:

@@ -213,7 +213,8 @@ def _compared_with(rank: RankId, splits: Sequence[_RankSplit]) -> set[RankId]:
     A job is reported as having no slow rank only if this covers all its ranks, because the ranks of a slow
     node look equally fast when compared only with each other.
     """
-    found, before = {rank}, 0
+    found = {rank}
+    before = 0
     while len(found) > before:
         before = len(found)
         for split in splits:
@@ -227,7 +228,8 @@ def _best_split(group: CommunicatorTimes) -> _RankSplit | None:
     its newer half if a rank became slow only then. None if there are too few samples.
     """
     common = sorted(set.intersection(*(set(marks) for marks in group.marks.values())))
-    whole, newer = _split(group, common), _split(group, common[len(common) // 2 :])
+    whole = _split(group, common)
+    newer = _split(group, common[len(common) // 2 :])
     return newer if newer and newer.steady and not (whole and whole.steady) else whole
 
 
@@ -248,7 +250,8 @@ def _split(group: CommunicatorTimes, numbers: Sequence[int]) -> _RankSplit | Non
     total = {rank: sum(times) - times[longest] for rank, times in inside.items()}
     order = sorted(total, key=total.__getitem__)
     gap, cut = max((total[order[i]] - total[order[i - 1]], i) for i in range(1, len(order)))
-    late, waiting = order[:cut], order[cut:]
+    late = order[:cut]
+    waiting = order[cut:]
     shares = sorted(
         (median(inside[rank][i] for rank in waiting) - max(inside[rank][i] for rank in late)) / length
         for i, length in enumerate(lengths)
@@ -278,7 +281,8 @@ def _find_slow_link(lanes: Sequence[LaneStats], *, ranks_equal: bool) -> Straggl
         return None
     fastest = {(link.source.node, link.target.node): link for link in links}
     typical = links[len(links) // 2]
-    slow, evidence = [], []
+    slow = []
+    evidence = []
     for link in links:
         busy = max(lane.busy for lane in by_link[link.source, link.target])
         # Other nodes' links are a fair measure only if no process is starved.

@@ -34,7 +34,8 @@ class StragglerMonitor:
     """
 
     def __init__(self, job: ClusterJob, cluster: Cluster) -> None:
-        self._job, self._cluster = job, cluster
+        self._job = job
+        self._cluster = cluster
         self._since = time.monotonic()
         self._to_clear = 0.0
 
@@ -49,7 +50,8 @@ class StragglerMonitor:
         if straggler.kind == "none" and seconds < self._to_clear:
             return unknown("too little time has passed since the last result")
         if straggler.kind != "unknown":
-            self._since, self._to_clear = now, 0 if straggler.kind == "none" else seconds / 2
+            self._since = now
+            self._to_clear = 0 if straggler.kind == "none" else seconds / 2
         return straggler
 
 
@@ -84,7 +86,8 @@ def _groups(processes: Sequence[tuple[str, ProcessWaits]]) -> list[CommunicatorT
     found: dict[tuple[str, int], dict[RankId, dict[int, CollectiveMark]]] = defaultdict(dict)
     untimed = set()
     for node, process in processes:
-        comms, number = process.get("communicators", []), process["rank"]
+        comms = process.get("communicators", [])
+        number = process["rank"]
         if not comms:
             continue
         if number is None:

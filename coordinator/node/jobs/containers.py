@@ -50,7 +50,8 @@ def named_target(text: str) -> TargetContainer:
     container's name, id or cgroup.
     """
     if text.isascii() and text.isdigit() and len(text) <= len(str(procfs.pid_max())):
-        pid, container = int(text), container_of(int(text))
+        pid = int(text)
+        container = container_of(int(text))
     else:
         container = (lookup.by_pod if text.find("/") > 0 else lookup.by_name)(text)
         pid = container.init

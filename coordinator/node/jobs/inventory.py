@@ -16,7 +16,8 @@ def trees(_node: str, settings: Settings, question: JobQuestion) -> TreesAnswer:
     """Answer the coordinator's question `trees`: this node's trees of a job, and whether the node runs no job
     at all.
     """
-    job, stores = question["job"], tree_stores(settings.state_dir)
+    job = question["job"]
+    stores = tree_stores(settings.state_dir)
     views = {tree: store.find(job) for tree, store in stores.items() if store.knows(job)}
     return {
         "trees": [_tree_state(tree, view) for tree, view in views.items()],
@@ -32,7 +33,8 @@ def running_jobs(state_dir: Path) -> Iterator[str]:
 
 
 def _tree_state(tree: int, view: JobView) -> TreeStateJson:
-    record, quiet_for = view.record, None
+    record = view.record
+    quiet_for = None
     with dropping(OSError):
         quiet_for = runtime.time() - Path(record.log).stat().st_mtime
     return {

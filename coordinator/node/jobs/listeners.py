@@ -19,7 +19,9 @@ def answer(_node: str, settings: Settings, question: ListenersQuestion) -> Liste
     """Answer the coordinator's question `listeners`: those of one tree, or all of this node once the job's
     ended trees have closed theirs.
     """
-    job, tree, held = question["job"], question["tree"], set[str]()
+    job = question["job"]
+    tree = question["tree"]
+    held = set[str]()
     if tree is None:
         for store in tree_stores(settings.state_dir).values():
             wait_for_remaining_processes(store, job)

@@ -111,7 +111,9 @@ class _LogReader:
 
     def next(self) -> LogBlock:
         block = self.read(self.offset, self.tail)
-        self.offset, self.tail, self.ended = block.offset, None, block.ended
+        self.offset = block.offset
+        self.tail = None
+        self.ended = block.ended
         return block
 
 
@@ -172,7 +174,8 @@ class LinePrefixer:
         """
         *whole, rest = (self._rest.pop(name, b"") + data).split(b"\n")
         if len(rest) > BLOCK:  # a job that prints no newline must not fill our memory
-            whole, rest = [*whole, rest], b""
+            whole = [*whole, rest]
+            rest = b""
         self._rest[name] = rest
         return b"".join(self._before(name) + line + b"\n" for line in whole)
 

@@ -23,7 +23,9 @@ def answer(node: str, settings: Settings, question: ContainerQuestion) -> Contai
 
     :raises JobNotFoundError, JobNotRunningError: the tree does not run here.
     """
-    name, tree, state_dir = question["job"], question["tree"], settings.state_dir
+    name = question["job"]
+    tree = question["tree"]
+    state_dir = settings.state_dir
     record = (JobStore(state_dir) if tree is None else tree_store(state_dir, tree)).running(name)
     if not record.standby:
         return {"standby": False, "interfaces": None, "job": None}

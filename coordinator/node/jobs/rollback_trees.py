@@ -29,7 +29,8 @@ def describe(_node: str, settings: Settings, question: JobQuestion) -> Container
     """Answer the question `containers`. A tree that has migrated away is left out: its end here says nothing
     about the job.
     """
-    job, stores = question["job"], tree_stores(settings.state_dir)
+    job = question["job"]
+    stores = tree_stores(settings.state_dir)
     registry = StandbyRegistry(settings.state_dir)
     views = {tree: store.find(job) for tree, store in stores.items() if store.knows(job)}
     return {
@@ -50,7 +51,8 @@ def describe(_node: str, settings: Settings, question: JobQuestion) -> Container
 
 
 def _tree(tree: int, view: JobView, registry: StandbyRegistry) -> ContainerTreeJson:
-    record, trees = view.record, registry.stays_with(view.record.standby)
+    record = view.record
+    trees = registry.stays_with(view.record.standby)
     return {
         "tree": tree,
         "incarnation": job_incarnation(record),

@@ -24,7 +24,8 @@ class RedirectSweeper:
     """
 
     def __init__(self, state_dir: Path, sweep: Callable[[], None]) -> None:
-        self._state_dir, self._sweep = state_dir, sweep
+        self._state_dir = state_dir
+        self._sweep = sweep
         self._lock = runtime.new_lock()
         self._seen = {"": runtime.monotonic()}
         """When each job was last known to be here."""

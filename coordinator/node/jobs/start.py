@@ -206,7 +206,8 @@ def start_tree(
     folder = Path(f"/proc/self/fd/{around.folder}") if around else request.folder.absolute()
     with job_lock(store.lock_path(request.job), request.job):
         incarnation, own = store.next_incarnation(request.job, place.incarnation)
-        log, status = own / "output.log", own / "status.json"
+        log = own / "output.log"
+        status = own / "status.json"
         for line in set_aside.put_back(
             store, request.job, str(request.folder.absolute()), request.command, user
         ):

@@ -79,7 +79,8 @@ def _follow(identity: TlsIdentity) -> None:
 
 def certificates_json(identity: TlsIdentity) -> CertificatesJson:
     """Reload an identity's files, and describe those in use."""
-    used, not_loaded = identity.current(), ""
+    used = identity.current()
+    not_loaded = ""
     try:
         identity.check_successor()
     except CwError as error:
@@ -93,7 +94,8 @@ def certificates_json(identity: TlsIdentity) -> CertificatesJson:
 
 def checkup(_node: str, _settings: Settings, question: CheckupQuestion) -> CheckupAnswer:
     identity, address = _served
-    certificates, port = certificates_json(identity), 0
+    certificates = certificates_json(identity)
+    port = 0
     if question["listen"]:
         host = address.rpartition(":")[0].strip("[]") or None
         family, *_, own = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
@@ -107,7 +109,8 @@ def checkup(_node: str, _settings: Settings, question: CheckupQuestion) -> Check
 
 
 def ports(_node: str, _settings: Settings, question: PortsQuestion) -> PortsAnswer:
-    peers, seconds = question["peers"], question["seconds"]
+    peers = question["peers"]
+    seconds = question["seconds"]
     with ThreadPoolExecutor(2 * len(peers) or 1) as pool:
         tcp = {peer["node"]: pool.submit(_connects, peer, seconds) for peer in peers if peer["port"]}
         udp = {peer["node"]: pool.submit(_answers_ping, peer, seconds) for peer in peers}

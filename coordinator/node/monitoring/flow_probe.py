@@ -23,13 +23,18 @@ from cw_snapshot.coordinator.records.jobs.local import tree_store
 from cw_snapshot.coordinator.records.jobs.standbys import StandbyRegistry
 from cw_snapshot.snapshot.network import netns
 
-_REPAIR, _REPAIR_QUEUE, _QUEUE_SEQ, _REPAIR_WINDOW = 19, 20, 21, 29
-_ON, _OFF_IN_SILENCE = 1, -1
+_REPAIR = 19
+_REPAIR_QUEUE = 20
+_QUEUE_SEQ = 21
+_REPAIR_WINDOW = 29
+_ON = 1
+_OFF_IN_SILENCE = -1
 _QUEUES = (1, 2)
 """The two queues of a socket in TCP repair mode: TCP_RECV_QUEUE and TCP_SEND_QUEUE. This file's TCP constants
 are from linux/tcp.h.
 """
-_FIRST_SEQUENCE, _BYTES = 1000, 4096
+_FIRST_SEQUENCE = 1000
+_BYTES = 4096
 _WINDOW = struct.pack("5I", _FIRST_SEQUENCE, _BYTES, _BYTES, _BYTES, _FIRST_SEQUENCE)
 """A `struct tcp_repair_window`. Without it the window is closed, and the first byte waits for a probe."""
 
@@ -74,7 +79,8 @@ def in_container(node: str, settings: Settings, question: ContainerFlowQuestion)
 
     :raises CwError: the tree does not run here.
     """
-    job, key = question["job"], question["standby"]
+    job = question["job"]
+    key = question["standby"]
     if key:
         waiting = (one.target for one in StandbyRegistry(settings.state_dir).waiting(job))
         if not (pid := next((one.placeholder.pid for one in waiting if one.key == key), 0)):

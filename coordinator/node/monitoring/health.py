@@ -89,7 +89,9 @@ class NvmlProcess:
             self.asked = time.monotonic()
         while not self._heard.endswith(b"\n") and (more := line.recv(1 << 16)):
             self._heard += more
-        heard, self._heard, self.asked = self._heard, b"", None
+        heard = self._heard
+        self._heard = b""
+        self.asked = None
         return dict(json.loads(heard))
 
     def close(self) -> None:
@@ -98,7 +100,9 @@ class NvmlProcess:
             line.close()
             process.kill()
             threading.Thread(target=process.wait, daemon=True).start()  # even its exit can hang
-        self._reader, self._heard, self.asked = None, b"", None
+        self._reader = None
+        self._heard = b""
+        self.asked = None
 
 
 class SensorHistory:
@@ -129,7 +133,8 @@ class SensorHistory:
         }
 
     def gpu(self, read: GpuHealthJson, now: float, window: float) -> GpuHealthJson:
-        index, found = read["index"], read.copy()
+        index = read["index"]
+        found = read.copy()
         if "ecc_errors" in read:
             found["ecc_errors"] = self._counters[index, "ecc"].growth(read["ecc_errors"], now, window)
         self._heat[index].append(read.get("temperature", 0))
@@ -172,7 +177,8 @@ class NodeSensors:
             found["nics"] = [self._history.nic(nic, time.monotonic(), window) for nic in nics]
 
     def _gpus(self, found: HealthAnswer, window: float, stay: float) -> None:
-        answer, now = self.driver.read(stay, self.limit), time.monotonic()
+        answer = self.driver.read(stay, self.limit)
+        now = time.monotonic()
         if answer is None:
             found |= {"driver_silent_for": now - (self.driver.asked or now), "complete": False}
         elif answer["problem"]:

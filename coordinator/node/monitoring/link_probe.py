@@ -44,8 +44,12 @@ from cw_snapshot.coordinator.protocol.messages.topics import (
 )
 from cw_snapshot.snapshot.native import tool
 
-_NONCE_BYTES, _PROOF_BYTES, _BLOCK_BYTES = 16, 32, 1 << 20
-_SIOCETHTOOL, _ETHTOOL_GSET, _ETHTOOL_GDRVINFO = 0x8946, 1, 3
+_NONCE_BYTES = 16
+_PROOF_BYTES = 32
+_BLOCK_BYTES = 1 << 20
+_SIOCETHTOOL = 0x8946
+_ETHTOOL_GSET = 1
+_ETHTOOL_GDRVINFO = 3
 _DRIVER = struct.Struct("4x32s32s32s96x")
 """The name, version and firmware in struct ethtool_drvinfo."""
 _SPEED = struct.Struct("12xH14xH14x")
@@ -78,7 +82,8 @@ def _nics_with_mtus() -> Iterator[tuple[NicJson, int]]:
         usable = [one for one in link.get("addr_info", []) if one.get("scope") == "global"]
         if usable and "LOOPBACK" not in link["flags"]:
             best = min(usable, key=lambda one: (one["family"] != "inet", one["prefixlen"]))
-            name, address = link["ifname"], f"{best['local']}/{best['prefixlen']}"
+            name = link["ifname"]
+            address = f"{best['local']}/{best['prefixlen']}"
             carrier = "LOWER_UP" in link["flags"]
             yield {"name": name, "address": address, "carrier": carrier, "speed": _speed(name)}, link["mtu"]
 
@@ -103,7 +108,10 @@ def listen(_node: str, _settings: Settings, question: LinkListenQuestion) -> Lin
     """Answer the coordinator's question `link-listen`: listen on the given NICs, and send test data to each
     peer that knows the random key of this `network test`.
     """
-    key, ports, errors, listeners = question["key"], {}, {}, []
+    key = question["key"]
+    ports = {}
+    errors = {}
+    listeners = []
     for nic, address in question["nics"].items():
         try:
             listener = _bound(nic, address)
@@ -153,7 +161,8 @@ def _bound(nic: str, address: str) -> socket.socket:
 
 def _serve(listener: socket.socket, key: str, patience: float) -> None:
     def send(peer: socket.socket) -> None:
-        deadline, nonce = time.monotonic() + patience, os.urandom(_NONCE_BYTES)
+        deadline = time.monotonic() + patience
+        nonce = os.urandom(_NONCE_BYTES)
         peer.sendall(nonce)
         if hmac.compare_digest(_read(peer, _PROOF_BYTES, deadline), _proof(key, nonce)):
             acceptor.trust(peer)

@@ -32,7 +32,8 @@ class MachineChecksError(CwError):
 
 
 def answer(_node: str, _settings: Settings, question: MachineChecksQuestion) -> MachineChecksAnswer:
-    command, seconds = [sys.executable, "-I", "-c", _PROGRAM], question["seconds"]
+    command = [sys.executable, "-I", "-c", _PROGRAM]
+    seconds = question["seconds"]
     try:
         done = subprocess.run(
             command, stdin=subprocess.DEVNULL, capture_output=True, timeout=seconds, check=False

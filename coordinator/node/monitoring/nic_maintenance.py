@@ -54,7 +54,8 @@ def look(state_dir: Path, nic: str, disable: bool | None = None) -> NicUseAnswer
     :raises NicUnknownError: neither the kernel nor a plugin knows that name.
     """
     jobs = _jobs_by_pid(state_dir)
-    rails, interfaces = disabled_nics.rails(), {name for _, name in socket.if_nameindex()}
+    rails = disabled_nics.rails()
+    interfaces = {name for _, name in socket.if_nameindex()}
     plugins = _plugins(jobs)
     known = {*rails, *interfaces, *disabled_nics.marked()}
     known |= {one["nic"] for stats in plugins.values() if _is_rdma(stats) for one in stats["nics"]}
@@ -172,7 +173,8 @@ def keep_copying(state_dir: Path) -> None:
     """
 
     def run() -> None:
-        needed, said = False, ""
+        needed = False
+        said = ""
         while True:
             time.sleep(deadlines.NIC_MARKS.total_seconds())
             try:

@@ -36,7 +36,8 @@ def of_processes(root: int) -> list[dict[str, Any]]:
     pid, its rank (or None), and either the plugin's `stats` reply or, under `silent`, why there was none.
     """
     found = []
-    deadline, room = time.monotonic() + _TREE_SECONDS, _TREE_BYTES
+    deadline = time.monotonic() + _TREE_SECONDS
+    room = _TREE_BYTES
     for member in tree.find(root).members:
         about: dict[str, Any] = {"pid": member.pid, "rank": rank_of(member.pid)}
         if room < 0 or time.monotonic() > deadline:

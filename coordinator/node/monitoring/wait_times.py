@@ -43,7 +43,8 @@ def of_processes(root: int, seconds: float) -> WaitsAnswer:
     If one of them gives no valid reply, the result holds only the reason (docs/internals/stragglers.md).
     """
     found: list[ProcessWaits] = []
-    deadline, room = time.monotonic() + _TREE_SECONDS, _TREE_BYTES
+    deadline = time.monotonic() + _TREE_SECONDS
+    room = _TREE_BYTES
     for member in tree.find(root).members:
         try:
             replies = _ask(member.pid, seconds)

@@ -25,7 +25,8 @@ from cw_snapshot.snapshot.preflight.prediction.predict import Calibration
 
 _SCHEMA = "cw-snapshot/machine/1"
 _NAMES = tuple(field.name for field in fields(Calibration))
-_FIRST_AGAIN_SECONDS, _LATER = 5.0, 4
+_FIRST_AGAIN_SECONDS = 5.0
+_LATER = 4
 AGAIN_AFTER_SECONDS = 600.0
 """The longest time between two measurements of this machine's speed; the first ones after boot follow each
 other sooner.

@@ -126,7 +126,8 @@ class TreeCommunicators:
         confer: Callable[[QuiesceReport], QuiesceReply] | None,
         step_wait: timedelta = timedelta(),
     ) -> None:
-        self._job, self._find_tree = job, find_tree
+        self._job = job
+        self._find_tree = find_tree
         self._limit = self._up_limit = limit
         self._lease = deadlines.nccl_lease(limit)
         self._alone = confer is None
@@ -346,12 +347,14 @@ class TreeCommunicators:
         others_may_be_down = not self._alone and "cut" in self.marks and not aborted
         if not (self._destroying or others_may_be_down):
             self.ranks.try_send("thaw")
-        left, notes = self.ranks.resume(deadlines.nccl_resumed(self._up_limit)), []
+        left = self.ranks.resume(deadlines.nccl_resumed(self._up_limit))
+        notes = []
         if any(status["state"] == "lost" for status in left):
             self._keep_frozen()  # a job that learns of the loss exits, and takes its shadows along
             self._lost = NcclLostError(job=self._job, evidence=describe_statuses(left))
         elif left:
-            what, fix = "ranks have not confirmed that NCCL works again", "check that the job makes steps"
+            what = "ranks have not confirmed that NCCL works again"
+            fix = "check that the job makes steps"
             notes = [Finding("nccl-waits", Severity.WARNING, what, "; ".join(describe_statuses(left)), fix)]
         self.ranks = NcclRanks(())
         return notes
@@ -363,7 +366,8 @@ class TreeCommunicators:
         """
         notes = self.resume(aborted=aborted)
         self._renewing.close()
-        lost, self._lost = self._lost, None
+        lost = self._lost
+        self._lost = None
         if lost is not None:
             with dropping(CwError):
                 if tree := self._find_tree():

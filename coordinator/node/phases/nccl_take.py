@@ -101,7 +101,8 @@ class NcclTakeParticipant(GpuTakeParticipant):
             return {}
         if not self._request.stop:
             self._tree_take.notes += self._nccl.resume(aborted=self.aborted)
-        marks, report = self._nccl.marks, self.report
+        marks = self._nccl.marks
+        report = self.report
         times = {name: at and at + self._locking - marks["frozen"] for name, at in report.times.items()}
         times |= {name: marks[name] - marks["frozen"] for name in ("cut", "down")}
         if not self._request.stop:

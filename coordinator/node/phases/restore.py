@@ -212,12 +212,14 @@ class RestoreParticipant(Participant):
             recover_dead_operations()
             wait_for_remaining_processes(self._store, request.job)
             _, own = self._store.next_incarnation(request.job, request.incarnation)
-            log, status = Path(self._record.get("log") or own / "output.log"), own / "status.json"
+            log = Path(self._record.get("log") or own / "output.log")
+            status = own / "status.json"
             log = container_log(own) if request.into else log
             self._own = own
         self._log = log
         node = self._tree_restore(reader, status)
-        self._node, self._reader = node, reader
+        self._node = node
+        self._reader = reader
         headroom = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
         pages = sum(int(stream.extents["pages"].sum()) for stream in reader.streams.values())
         memory = restore_memory(self._settings, headroom, pages * PAGE_SIZE)
@@ -365,7 +367,8 @@ class RestoreParticipant(Participant):
         assert node.launched is not None
         here = {address for each in netns.addresses().values() for address in each}
         targets = remembered.usable_targets(addresses.former, set(addresses.peers.values()))
-        entries, all_tcp = remembered.entries_for(targets, addresses.own, here), True
+        entries = remembered.entries_for(targets, addresses.own, here)
+        all_tcp = True
         if entries:
             try:
                 remembered.TreeAddresses(node.launched.init).update(entries)
@@ -426,7 +429,8 @@ class RestoreParticipant(Participant):
         """Run the restore's last phase, after all trees of the job have resumed: detach this tree, so that it
         is no longer killed if the restoring process dies.
         """
-        node, record = self._node, self._saved
+        node = self._node
+        record = self._saved
         assert node is not None and record is not None, "GO comes first"
         node.release()
         if "gpu" in self._restoring[1].metadata:

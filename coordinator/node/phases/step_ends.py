@@ -48,7 +48,8 @@ class TreeStepEnd:
 
     def seek(self, ranks: NcclRanks, confer: Callable[[QuiesceReport], QuiesceReply], lease_ms: int) -> None:
         """Return when all ranks of the job stand at the end of a step, or all run freely again."""
-        statuses, asked = ranks.send("status"), False
+        statuses = ranks.send("status")
+        asked = False
         first_told = for_coordinator(statuses)
         seen: dict[tuple[int, int], float] = {}
         while True:
@@ -59,7 +60,8 @@ class TreeStepEnd:
             if reply["step"] != "seek":
                 break
             runtime.sleep(POLL_SECONDS)
-            statuses, asked = ranks.send(f"seek {lease_ms}", reply["values"]), True
+            statuses = ranks.send(f"seek {lease_ms}", reply["values"])
+            asked = True
         self._why = reply["why"] if reply["step"] == "sought" else ["the command is older than its agents"]
         if reply.get("takes_brief"):
             self.known_to_coordinator = first_told

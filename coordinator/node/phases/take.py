@@ -199,7 +199,9 @@ class TakeParticipant(Participant):
         """Run preflight on the running tree, and predict the pause and cost of taking it. The job is not
         stopped.
         """
-        begun, request, report = runtime.monotonic(), self._request, self.report
+        begun = runtime.monotonic()
+        request = self._request
+        report = self.report
         with kept_detached(self._context.store, self._record, plan_only=request.plan_only):
             node, facts, findings = self._run_preflight(predictor.rates.gpu_seconds_per_byte)
         tree = node.tree
@@ -214,10 +216,8 @@ class TakeParticipant(Participant):
         findings += self._budget.findings(goes_on=not request.stop)
         facts = replace(facts, read_in_pause_bytes=0 if request.stop else self._budget.read_in_pause_bytes)
         predicted = predictor.predict(facts, spent)
-        report.findings, report.predicted = (
-            findings + store_space_findings(self._settings, predicted),
-            predicted,
-        )
+        report.findings = findings + store_space_findings(self._settings, predicted)
+        report.predicted = predicted
         report.processes = len(tree.living)
         report.preflight_seconds = runtime.monotonic() - begun
         if not request.plan_only and (bad := remaining_refusals(report.findings, force=request.force)):
@@ -273,7 +273,8 @@ class TakeParticipant(Participant):
             restorable=False,
             repeats=context.repeats,
         )
-        predictor, evidence = TakePredictor(self._request.job, self._settings), []
+        predictor = TakePredictor(self._request.job, self._settings)
+        evidence = []
         node, predicted = self._inspect(predictor)
         if self._request.collapse:
             context.stage("collapse")
@@ -320,7 +321,8 @@ class TakeParticipant(Participant):
 
     def _broker(self, repository: Repository) -> ChunkBroker:
         """Return the broker of the tree's writer: the operation's, behind what earlier takes have stored."""
-        request, told = self._request, self._request.previous
+        request = self._request
+        told = self._request.previous
         if told is None:
             return self._context.broker
         previous = None
@@ -369,7 +371,8 @@ class TakeParticipant(Participant):
             self._unheld = [InTransitEnd(*one) for one in data.get("unheld", ())]
 
     def _shadow(self) -> ShadowResult:
-        node, budget = self._tree_take, self._budget
+        node = self._tree_take
+        budget = self._budget
         node.drain.refuse_awaited(self._unheld)
         node.shadow()
         if budget is not None and not self._request.stop and not budget.fits_whole(node.tree):
@@ -381,7 +384,8 @@ class TakeParticipant(Participant):
         is part of the phase SHADOW, so the other nodes wait, and every deadline of the pause applies.
         """
         assert self._upload is not None
-        node, begun = self._tree_take, runtime.monotonic()
+        node = self._tree_take
+        begun = runtime.monotonic()
         if not self._why_longer():
             node.notes.append(GROWN)
         try:
@@ -409,20 +413,25 @@ class TakeParticipant(Participant):
     # -- after the pause ----------------------------------------------------------------
 
     def _pages(self) -> PagesResult:
-        node, writer, report = self._tree_take, self._writer, self.report
+        node = self._tree_take
+        writer = self._writer
+        report = self.report
         assert writer is not None and self._upload is not None
-        report.without_shadow, report.criu = list(node.without_shadow), node.plugin_stats
+        report.without_shadow = list(node.without_shadow)
+        report.criu = node.plugin_stats
         self._context.stage("pages")
         if self._context.repeats:
             self._context.repeats.job_runs = not self._request.stop
-        begun, reported = runtime.monotonic(), len(node.notes)
+        begun = runtime.monotonic()
+        reported = len(node.notes)
         if group := self._context.group:
             group.wait_until_connected()
         manifest = self._upload.finish()
         if group and group.trouble:
             node.notes.append(_without_group(group.trouble))
         report.findings += node.notes
-        report.stats, report.extra_memory_bytes = writer.stats, node.extra_memory_bytes
+        report.stats = writer.stats
+        report.extra_memory_bytes = node.extra_memory_bytes
         self._note_time()
         findings = self._connections.unmatched_findings() + node.notes[reported:]
         result: PagesResult = {

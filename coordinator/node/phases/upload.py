@@ -148,7 +148,9 @@ class TreeUpload:
     """
 
     def __init__(self, node: TreeTake, writer: ParallelWriter, threads: int, tree: int) -> None:
-        self._node, self._writer, self._tree = node, writer, tree
+        self._node = node
+        self._writer = writer
+        self._tree = tree
         self._pool = runtime.thread_pool(threads, "read", initializer=yield_to_job)
         self._reads: list[Future[None]] = []
         self.metadata: dict[str, Any] = {}

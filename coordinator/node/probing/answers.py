@@ -78,7 +78,8 @@ _lock = threading.RLock()
 
 
 def open_run(node: str, settings: Settings, question: ProbeOpenQuestion) -> ProbeOpenAnswer:
-    run, errors = _OpenRun(), {}
+    run = _OpenRun()
+    errors = {}
     for nic, address in question["nics"].items():
         try:
             run.receivers[nic] = open_receiver(nic, address)
@@ -170,7 +171,8 @@ def _keep(run: _OpenRun, plan: ProbeStartQuestion, ports: dict[str, int]) -> Non
         if run.probing:
             run.probing.serve()
             with _lock:
-                run.probing, run.problem = None, "its cw-prober has ended"
+                run.probing = None
+                run.problem = "its cw-prober has ended"
                 while run.receivers:  # a NIC may have been replaced
                     run.receivers.popitem()[1].close()
         if run.closed.wait(_RESTART_SECONDS):

@@ -87,7 +87,8 @@ class _PeerDelays:
         self.block.append((time, delay, flow))
         if time - self.block[0][0] < _BLOCK_NANOSECONDS:
             return
-        block, self.block = self.block, []
+        block = self.block
+        self.block = []
         if len(block) >= _LEAST_SAMPLES and time - block[0][0] < 2 * _BLOCK_NANOSECONDS:
             self.hulls.append(lower_hull(sample[:2] for sample in block))
             line = EnvelopeLine.below(self.hulls[-1])
@@ -110,11 +111,13 @@ class ArrivalCounter:
     def count(self, arrival: ReceivedProbe) -> None:
         flow = self.flows[arrival.flow]
         if arrival.epoch != flow.epoch:
-            flow.epoch, flow.highest = arrival.epoch, 0
+            flow.epoch = arrival.epoch
+            flow.highest = 0
         if arrival.number <= flow.highest:
             return
         if not flow.highest:
-            flow.highest, flow.received_at = arrival.number - 1, 0
+            flow.highest = arrival.number - 1
+            flow.received_at = 0
         if lost := arrival.number - 1 - flow.highest:
             shift = arrival.flow // 2  # as in prober.c
             flow.lost += lost
@@ -127,7 +130,9 @@ class ArrivalCounter:
                 delays = self._delays[flow.peer] = _PeerDelays(arrival.epoch)
             delays.add(flow.received_at, flow.received_at - arrival.previous_sent, flow)
         flow.expected += lost + 1
-        flow.highest, flow.received_at, flow.hops = arrival.number, arrival.received, TTL - arrival.ttl
+        flow.highest = arrival.number
+        flow.received_at = arrival.received
+        flow.hops = TTL - arrival.ttl
 
     def forget_numbers(self) -> None:
         """Count no gap before each flow's next probe: our own socket has dropped some."""

@@ -23,12 +23,18 @@ MUTE = 255
 FULL_EVERY = 8
 
 _RECEIVE_BUFFER = 4 << 20
-_SO_RCVBUFFORCE, _SO_TIMESTAMPING, _IP_FREEBIND = 33, 37, 15
-_SIOCGIFFLAGS, _IFF_RUNNING = 0x8913, 0x40
-_RX_SOFTWARE, _SOFTWARE, _TSONLY = 1 << 3, 1 << 4, 1 << 11
+_SO_RCVBUFFORCE = 33
+_SO_TIMESTAMPING = 37
+_IP_FREEBIND = 15
+_SIOCGIFFLAGS = 0x8913
+_IFF_RUNNING = 0x40
+_RX_SOFTWARE = 1 << 3
+_SOFTWARE = 1 << 4
+_TSONLY = 1 << 11
 _PMTUDISC_PROBE = 3
 """Never fragment, and ignore what routers say of the path's MTU: a link with a small one must lose probes."""
-_FLOW_REPORT, _ARRIVAL = struct.Struct("<II16s"), struct.Struct("<IIIIqq")
+_FLOW_REPORT = struct.Struct("<II16s")
+_ARRIVAL = struct.Struct("<IIIIqq")
 
 
 class _Family(NamedTuple):
@@ -130,7 +136,9 @@ class Prober:
 
     def __init__(self, plan: ProbeStartQuestion, receivers: Sequence[socket.socket]) -> None:
         self.epoch = 1 + secrets.randbelow(1 << 31)
-        nics, flows, descriptors = [], list[bytes](), [receiver.fileno() for receiver in receivers]
+        nics = []
+        flows = list[bytes]()
+        descriptors = [receiver.fileno() for receiver in receivers]
         with ExitStack() as senders:
             for nic, receiver in zip(plan["nics"], receivers, strict=True):
                 nics.append(struct.pack("<iIII", receiver.fileno(), len(flows), len(nic["flows"]), 0))
@@ -142,7 +150,8 @@ class Prober:
             self._process = subprocess.Popen(
                 [program("cw-prober")], stdin=pipe, stdout=pipe, pass_fds=descriptors
             )
-        self._nics, self._flows = len(nics), len(flows)
+        self._nics = len(nics)
+        self._flows = len(flows)
         self._traced: dict[int, int] = {}
         counts = struct.pack("<IIII", self.epoch, self._nics, self._flows, plan["per_tick"])
         self._write(b"".join([bytes.fromhex(plan["key"]), counts, *nics, *flows]))

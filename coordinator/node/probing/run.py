@@ -37,11 +37,14 @@ SILENT_PEER_SECONDS = 3600
 """Nothing is sent to a node that neither we nor a command have heard for so long: its addresses may be
 somebody else's by now.
 """
-_STEP, _TRACE_STEP = 1.0, 0.05
-_EARLY_SECONDS, _EARLY_STEP = 30.0, 0.25
+_STEP = 1.0
+_TRACE_STEP = 0.05
+_EARLY_SECONDS = 30.0
+_EARLY_STEP = 0.25
 _FIRST_PASS, _PASS_IN_TEST, _PASS_ALWAYS_ON = 0.2, 15.0, 60.0
 """Seconds before a pass of traces. The first waits for the opposite flows, which tell how long routes are."""
-_DRAINING_SECONDS, _STEADY_SECONDS = 0.5, 2.0
+_DRAINING_SECONDS = 0.5
+_STEADY_SECONDS = 2.0
 _PATIENCE = 1.5
 """The seconds that a question waits for the prober, and for traces."""
 _counts_of = attrgetter(*COUNTS)
@@ -64,7 +67,9 @@ class NodeProbeRun:
     """
 
     def __init__(self, plan: ProbeStartQuestion, receivers: Sequence[socket.socket]) -> None:
-        self._plan, self._prober, now = plan, Prober(plan, receivers), time.monotonic()
+        self._plan = plan
+        self._prober = Prober(plan, receivers)
+        now = time.monotonic()
         self._flows = [flow for nic in plan["nics"] for flow in nic["flows"]]
         self._counters = [
             ArrivalCounter({f["id"] ^ 1: f["peer"] for f in nic["flows"]}) for nic in plan["nics"]
@@ -77,8 +82,10 @@ class NodeProbeRun:
         self._incoming = [flow for counter in self._counters for flow in counter.flows.values()]
         self._nic_tracers = [NicTracer(len(nic["flows"])) for nic in plan["nics"]]
         self._tracers = [tracer for nic in self._nic_tracers for tracer in nic.flows]
-        self._sent, self._drops = [0] * len(self._flows), [0] * len(receivers)
-        self._disturbed_at, self._full_at = [now] * len(receivers), [-math.inf] * len(receivers)
+        self._sent = [0] * len(self._flows)
+        self._drops = [0] * len(receivers)
+        self._disturbed_at = [now] * len(receivers)
+        self._full_at = [-math.inf] * len(receivers)
         self._heard_at = {flow["node"]: now for flow in self._flows}
         self._begun = now
         self._early = [(now, self._totals())]
@@ -86,8 +93,11 @@ class NodeProbeRun:
         them.
         """
         self._history = deque(self._early, HISTORY_SECONDS + 1)
-        self._next_pass, self._reported_at, self._ended = now + _FIRST_PASS, now, False
-        self._changed, self._wake = threading.Condition(), threading.Event()
+        self._next_pass = now + _FIRST_PASS
+        self._reported_at = now
+        self._ended = False
+        self._changed = threading.Condition()
+        self._wake = threading.Event()
 
     def serve(self) -> None:
         """Run until `stop` is called or the prober ends. Only this waits for the prober, which may be
@@ -136,7 +146,8 @@ class NodeProbeRun:
             self._changed.wait_for(lambda: self._ended or self._reported_at >= asked, _PATIENCE)
             if self._reported_at < asked:
                 raise NotProbingError(why="its cw-prober does not answer")
-            seconds, tracers = question["seconds"], self._tracers
+            seconds = question["seconds"]
+            tracers = self._tracers
             since = self._begun if seconds is None else max(self._begun, asked - seconds)
             ages = [
                 -1 if one.varying or not one.hops else max(0, int(1e3 * (asked - one.settled_at)))
@@ -224,7 +235,8 @@ class NodeProbeRun:
                 counter.forget_numbers()
                 skipped.add(counter)
                 self._disturbed_at[at] = now
-        self._sent, self._drops = report.sent, report.drops
+        self._sent = report.sent
+        self._drops = report.drops
         for arrival in report.arrivals:
             if receiver := self._receivers.get(arrival.flow):
                 counter, node = receiver
@@ -238,10 +250,14 @@ class NodeProbeRun:
         return np.array(rows, np.int64).astype(np.uint32)
 
     def _add_details(self, answer: ProbeReadAnswer) -> None:
-        nics, tracers = self._plan["nics"], self._tracers
+        nics = self._plan["nics"]
+        tracers = self._tracers
         for nic, counter, disturbed in zip(nics, self._counters, self._disturbed_at, strict=True):
             steady = self._reported_at - disturbed > _STEADY_SECONDS
-            number, name, address, network = nic["number"], nic["name"], nic["address"], nic["network"]
+            number = nic["number"]
+            name = nic["name"]
+            address = nic["address"]
+            network = nic["network"]
             answer["nics"].append(
                 NicReadingJson(
                     number=number,

@@ -84,7 +84,8 @@ class FlowTracer:
         """
         count = MAX_HOPS if length < 0 else min(length, MAX_HOPS)
         self._ask_for(count, 2 if self.varying or not self.hops else 1, urgent=urgent)
-        self.varying, self._changes = self._changes >= _VARYING, 0
+        self.varying = self._changes >= _VARYING
+        self._changes = 0
 
     @property
     def route(self) -> dict[int, str]:
@@ -128,7 +129,8 @@ class FlowTracer:
 
     def note(self, address: str | None, now: float) -> None:
         """Take the answer to the last trace, or None if there is none."""
-        ttl, self._asked = self._asked, 0
+        ttl = self._asked
+        self._asked = 0
         if ttl == 1 and address is not None and ttl in self._questions:
             self.assumed = False
         self._learn(ttl, address, now)
@@ -160,7 +162,8 @@ class FlowTracer:
                 self.revision += 1
         else:
             length = max(*self.hops, *self._questions)
-            self.hops, self.settled_at = {ttl: address}, now + _COUNTED_LATER
+            self.hops = {ttl: address}
+            self.settled_at = now + _COUNTED_LATER
             self._doubted.clear()
             self.revision, self._changes = self.revision + 1, self._changes + 1
             self.varying = self.varying or self._changes >= _VARYING

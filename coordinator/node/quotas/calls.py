@@ -10,7 +10,8 @@ from cw_snapshot.coordinator.host import caller_context, runtime
 from cw_snapshot.coordinator.node.quotas.slots import SlotCounter, SlotLimit
 from cw_snapshot.coordinator.records.owners import ROOT, of_uid
 
-EACH, TOTAL = 64, 512
+EACH = 64
+TOTAL = 512
 _KINDS = {"operate": "operations", "end": "stops"}
 _UNLIMITED = {"describe", "job", "settle", "answer", "notice", "lease", "guard"}
 """The names of the calls to an agent that don't count against an owner's limit on concurrent calls: gRPC
@@ -23,7 +24,8 @@ class CallLimiter:
     """Limits how many calls of each owner an agent serves at once. Thread-safe."""
 
     def __init__(self) -> None:
-        self._slots, self._lock = SlotCounter(), runtime.new_lock()
+        self._slots = SlotCounter()
+        self._lock = runtime.new_lock()
 
     @contextmanager
     def counting(self, call: str, caller: Mapping[str, Any]) -> Iterator[None]:

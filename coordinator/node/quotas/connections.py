@@ -120,9 +120,12 @@ class ConnectionServer:
         limits: SocketLimits,
         identify: Callable[[socket.socket], tuple[int, int, int]],
     ) -> None:
-        self._command, self._environment = command, environment
-        self._limits, self._identify = limits, identify
-        self._slots, self._events = SlotCounter(), selectors.DefaultSelector()
+        self._command = command
+        self._environment = environment
+        self._limits = limits
+        self._identify = identify
+        self._slots = SlotCounter()
+        self._events = selectors.DefaultSelector()
         self._silent: dict[_ClientConnection, float] = {}
         """The connections that have sent nothing yet, each with its deadline; the earliest first."""
         self._ready: list[_ClientConnection] = []
@@ -147,7 +150,8 @@ class ConnectionServer:
             log_dropped(error)
             runtime.sleep(0.1)
             return
-        one, limits = _ClientConnection(client, ""), self._limits
+        one = _ClientConnection(client, "")
+        limits = self._limits
         try:
             pid, uid, _ = self._identify(client)
             one.caller = caller_of(pid, uid)

@@ -63,7 +63,8 @@ class RateLimiter:
     """
 
     def __init__(self, name: str, per_minute: int) -> None:
-        self._name, self._per_minute = name, per_minute
+        self._name = name
+        self._per_minute = per_minute
         self._buckets: dict[str, tuple[float, float]] = {}
         """By owner, how many more requests the owner may send at once, and the time at which that number was
         computed. The owner whose last request is oldest comes first.

@@ -69,7 +69,8 @@ def replay_refusal(settings: Settings, job: str, tree: int) -> str:
 
 
 def status(_node: str, settings: Settings, question: asked.HookQuestion) -> asked.HookAnswer:
-    job, tree = question["job"], question["tree"]
+    job = question["job"]
+    tree = question["tree"]
     view = _view(settings, job, tree, ordinary_uid(question.get("who", {})))
     (ranks, obstacle), lines = _ranks(view), _progress(settings, tree, view)
     answer: asked.HookAnswer = {

@@ -49,7 +49,8 @@ def ask_hook(
 
     :raises CwError: it is silent, or refuses.
     """
-    line, descriptors = json.dumps({"do": do, **values}), [file.fileno() for file in files]
+    line = json.dumps({"do": do, **values})
+    descriptors = [file.fileno() for file in files]
     return plugin_control.request(pid, line, patience, kind="step", descriptors=descriptors) or {}
 
 
@@ -72,7 +73,9 @@ def _hooked_rank(pid: int, status: dict[str, Any]) -> HookedRank:
 
 def find_ranks(pids: Iterable[int], do: str = "status") -> tuple[list[HookedRank], str]:
     """Return the ranks among these processes, and why they are not ready for a recovery, if they are not."""
-    ranks, problems, loaded = [], [], False
+    ranks = []
+    problems = []
+    loaded = False
     for pid in pids:
         try:
             answer = ask_hook(pid, do)

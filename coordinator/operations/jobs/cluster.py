@@ -97,7 +97,8 @@ class ClusterJobHandle(JobHandle):
     def clean_up_after_requeue(self) -> None:
         self._wait_for_slow_nodes()
         # A policy's take would hold the job's lock, and so refuse the restore that follows.
-        settings, patience = self.environment.settings, deadlines.HURRIED_ABORT
+        settings = self.environment.settings
+        patience = deadlines.HURRIED_ABORT
         aborted = abort_takes_and_migrations(settings.state_dir, self.id, patience)
         for name in [*aborted, *abort_remote_takes_and_migrations(settings, self.id, patience)]:
             self.environment.log(f"aborted {name}, because the job was requeued")
@@ -112,7 +113,8 @@ class ClusterJobHandle(JobHandle):
         """Wait until the agents that accept connections but are too slow to answer do answer. Their nodes are
         alive, so the job's trees may still run there although the scheduler has requeued it.
         """
-        deadline, logged = runtime.monotonic() + deadlines.SLOW_NODE.total_seconds(), ""
+        deadline = runtime.monotonic() + deadlines.SLOW_NODE.total_seconds()
+        logged = ""
         while slow := jobs.describe_nodes_patiently(self.id, self._cluster)[1]:
             evidence = [f"{node}: {ProbeResult.LISTENS.value}" for node in slow]
             if runtime.monotonic() > deadline:
@@ -125,7 +127,8 @@ class ClusterJobHandle(JobHandle):
     def start(
         self, request: StartRequest, interface: str | None = None, assume_dead: Sequence[str] = ()
     ) -> JobReport:
-        cluster, nodes = self._cluster, self._target_nodes
+        cluster = self._cluster
+        nodes = self._target_nodes
         if request.gpu:
             request = self._with_gpu_choice(request, gpu_nodes.verdicts_of(cluster, nodes))
         with audit.action(self.environment.settings, "run", job=self.id, nodes=nodes):
@@ -158,7 +161,9 @@ class ClusterJobHandle(JobHandle):
         """
         from cw_snapshot.coordinator.cluster.caches.snapshots import CachedSnapshots
 
-        known, epoch, outage = None, 0, None
+        known = None
+        epoch = 0
+        outage = None
         try:
             if (known := self._records.find(self.id)) is not None:
                 if self._records.shared:
@@ -234,7 +239,8 @@ class ClusterJobHandle(JobHandle):
             raise UsageError(
                 what=f"job {job.id} runs on {nodes_text(job.nodes)}, not on {nodes_text(unknown)}"
             )
-        names, cluster = participant_names(job.nodes), self._cluster
+        names = participant_names(job.nodes)
+        cluster = self._cluster
         wanted = [tree for tree, node in enumerate(job.nodes) if not nodes or node in nodes]
         with ExitStack() as stack:
             client = cache(lambda node: stack.enter_context(cluster.connect([node]))[node])

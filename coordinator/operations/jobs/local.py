@@ -51,7 +51,8 @@ class LocalJobHandle(JobHandle):
         if env.settings.cluster is not None:
             from cw_snapshot.coordinator.cluster import jobs
 
-            needed, patient = jobs.nodes_that_may_run(env.store.cluster, known), not env.store.cluster.shared
+            needed = jobs.nodes_that_may_run(env.store.cluster, known)
+            patient = not env.store.cluster.shared
             jobs.refuse_if_running(self.id, needed, env.load_cluster(), assume_dead, patient=patient)
         elif known and not known.stopped:
             nodes = nodes_text(known.nodes)
@@ -69,7 +70,9 @@ class LocalJobHandle(JobHandle):
         from cw_snapshot.coordinator.node.jobs.start import caller_environment, start_job
         from cw_snapshot.coordinator.node.jobs.watcher_start import start_watcher
 
-        store, settings, variables = self.environment.store, self.environment.settings, caller_environment()
+        store = self.environment.store
+        settings = self.environment.settings
+        variables = caller_environment()
         if request.gpu:
             from cw_snapshot.coordinator.node.gpu.stored_verdicts import THIS_NODE, holding_here
 

@@ -72,7 +72,8 @@ class TwoPhaseCommit:
     """Keeps the job's record in step with one migration's commit. The caller holds the job's lock."""
 
     def __init__(self, jobs: ClusterJobStore, cluster: Cluster) -> None:
-        self._jobs, self._cluster = jobs, cluster
+        self._jobs = jobs
+        self._cluster = cluster
         self._open: OpenMigration | None = None
         self._announced: OpenMigration | None = None
         self._prepared: OpenMigration | None = None

@@ -131,7 +131,9 @@ class ContainerMoves:
     def __init__(
         self, request: MigrationRequest, job: ClusterJob, executor: ClusterExecutor, *, alone: bool
     ) -> None:
-        self._job, self._executor, self.alone = job, executor, alone
+        self._job = job
+        self._executor = executor
+        self.alone = alone
         answers = _ask(job, executor.cluster, alone=alone)
         for tree, answer in answers.items():
             if isinstance(answer, CwError) and answer.code == "unknown-topic":
@@ -151,16 +153,19 @@ class ContainerMoves:
         """The standby that receives each migrating tree."""
 
     def _choose(self, request: MigrationRequest) -> dict[int, Standby]:
-        job, named = self._job, dict(zip(request.sources, request.destinations, strict=False))
+        job = self._job
+        named = dict(zip(request.sources, request.destinations, strict=False))
         found = waiting_standbys(job.id, self._executor.cluster, request.destinations or None)
         waiting = [one for one in found if one.node not in request.sources and one.trees == len(job.nodes)]
         if not named:
             waiting = self._in_service(waiting)
-        chosen, own = {}, job.labels.get(JOB_LABEL)
+        chosen = {}
+        own = job.labels.get(JOB_LABEL)
         for tree, node in ((tree, node) for tree, node in enumerate(job.nodes) if node in request.sources):
             there = (one for one in waiting if named.get(node, one.node) == one.node)
             if not (fitting := destinations_for(there, tree, job.owner)):
-                where, why = named.get(node, "another node that is in service"), self._misfits(request, tree)
+                where = named.get(node, "another node that is in service")
+                why = self._misfits(request, tree)
                 raise NoStandbyError(job=job.id, tree=tree, trees=len(job.nodes), where=where, evidence=why)
             if not (inside := [s for s in fitting if not own or s.target.labels.get(JOB_LABEL, own) == own]):
                 raise OtherSlurmJobError(job=job.id, own=own, other=fitting[0].target.labels[JOB_LABEL])
@@ -201,7 +206,8 @@ class ContainerMoves:
 
         :raises UsageError: trees would begin or cease to share a network.
         """
-        job, interfaces = self._job, dict[str, Interfaces](self._executor.interfaces)
+        job = self._job
+        interfaces = dict[str, Interfaces](self._executor.interfaces)
         names: dict[tuple[str, ...], str] = {}
 
         def network(node: str, own: Interfaces | None, name: str) -> str:
@@ -276,7 +282,8 @@ class ContainerMoves:
         """Once every node has applied the outcome, drop those without a tree from a pod's hosts. If this
         fails, the job's next pod only has more nodes to ask.
         """
-        before, new = set(self._job.nodes), {one.node for one in self.into.values()}
+        before = set(self._job.nodes)
+        new = {one.node for one in self.into.values()}
         left = {self._job.nodes[tree] for tree in self.into} if committed else new - before
         first = self.into.get(0) if committed else None
         with dropping(CwError):
@@ -285,7 +292,8 @@ class ContainerMoves:
     def _change_hosts(self, without: Iterable[str], fields: Mapping[str, Any]) -> None:
         """Change `pods/JOB.json`, which coordinator/standby/pod_hosts.py describes."""
         if isinstance(store := open_store(self._executor.settings), KubernetesStore):
-            new, gone = {one.node for one in self.into.values()}, set(without)
+            new = {one.node for one in self.into.values()}
+            gone = set(without)
             store.update(
                 f"pods/{self._job.id}.json",
                 lambda old: old and {**old, **fields, "nodes": sorted({*old.get("nodes", ()), *new} - gone)},

@@ -77,7 +77,8 @@ def evacuate(
 
     :raises CwError: with the exit codes of :func:`migrate`.
     """
-    jobs, notes = site.store.cluster, list[str]()
+    jobs = site.store.cluster
+    notes = list[str]()
     jobs.require_store(request.job)
     job, alone = job_to_migrate(request, site)
     if not alone and jobs.open_migration(job.id):
@@ -158,7 +159,9 @@ def _destinations(
     """Hold a destination for each source, and yield them by source. The scheduler is asked unless the user
     has named the nodes and wants nothing but a live migration.
     """
-    old, named, plain = request.sources, request.destinations, not (how.or_restart or how.drain)
+    old = request.sources
+    named = request.destinations
+    plain = not (how.or_restart or how.drain)
     for node in named:
         site.cluster.address(node)
     replacement = NodeReplacement(
@@ -189,7 +192,9 @@ def _destinations(
 def _restart(
     saving: TakeRequest, spares: dict[str, str], site: ClusterExecutor, progress: ProgressSink
 ) -> MigrationReport:
-    jobs, job, repository = site.store.cluster, site.job(saving.job), open_repository(site.settings)
+    jobs = site.store.cluster
+    job = site.job(saving.job)
+    repository = open_repository(site.settings)
 
     def on(nodes: list[str]) -> ClusterExecutor:
         return ClusterExecutor(site.store, site.settings, nodes, site.cluster)

@@ -66,7 +66,8 @@ def check_container_flows(
             way: partial(_probe, job, clients, *way, runtime.random().choices(free, k=2)) for way in ways
         }
         answers = ask_all(probes, only_reads=True)
-    found, unknown = [], set()
+    found = []
+    unknown = set()
     for (sender, receiver), answer in answers.items():
         if isinstance(answer, CwError):
             unknown.add(answer.message)

@@ -164,10 +164,14 @@ class _Migration:
         *,
         plan_only: bool,
     ) -> None:
-        self._request, self._job, self._executor, self._report = request, job, executor, report
+        self._request = request
+        self._job = job
+        self._executor = executor
+        self._report = report
         self._plan_only = plan_only
 
-        self._containers, self._alone = containers, bool(containers and containers.alone)
+        self._containers = containers
+        self._alone = bool(containers and containers.alone)
         moves = {} if containers else dict(zip(request.sources, request.destinations, strict=True))
         self._to = {tree: moves[node] for tree, node in enumerate(job.nodes) if node in moves}
         if containers:
@@ -322,7 +326,8 @@ class _Migration:
     def _raise_abort(self, job: ClusterJob) -> NoReturn:
         """Say why the job has not moved. That it was harmed in the attempt matters more than the cause."""
         if self._containers and (gone := nodes_text(self._containers.lost_nodes(job))):
-            state, why = "was not migrated", self._done.barrier.why
+            state = "was not migrated"
+            why = self._done.barrier.why
             raise MigratedTreeLostError(job=job.id, state=state, nodes=gone, evidence=why)
         aborted = failures.migration_error(self._done)
         if self._request.gpu and getattr(aborted, "exit_code", None) is not ExitCode.HARMED:
@@ -330,7 +335,8 @@ class _Migration:
         raise aborted from self._done.raised
 
     def _await_ranks(self, job: ClusterJob, trees: Collection[int]) -> UnconfirmedRanks:
-        cut, plans = self._done.results(migration_messages.CUT), self._of_sources(migration_messages.PLAN)
+        cut = self._done.results(migration_messages.CUT)
+        plans = self._of_sources(migration_messages.PLAN)
         ranks = {tree: cut.get(self._before[tree], {}).get("ranks", 0) for tree in trees}
         most_bytes = max(plan["gpu_bytes"] for plan in plans.values())
         limit = deadlines.nccl_resumed(deadlines.nccl_up(self._executor.settings.nccl_timeout, most_bytes))
@@ -345,7 +351,8 @@ class _Migration:
             name for name, one in answers.items() if all(f["code"] != "nccl-waits" for f in one["findings"])
         }
         found = self._await_ranks(job, [tree for tree, name in enumerate(self._after) if name not in up])
-        nodes, evidence = nodes_argument(job.nodes), [*found.lost.values(), *found.unknown.values()]
+        nodes = nodes_argument(job.nodes)
+        evidence = [*found.lost.values(), *found.unknown.values()]
         if found.lost:
             raise MigratedRanksLostError(job=job.id, nodes=nodes, evidence=evidence + self._done.barrier.why)
         if unknown := nodes_text(dict.fromkeys(job.nodes[tree] for tree in found.unknown)):
@@ -490,7 +497,8 @@ class _Migration:
     def _opened(self, sockets: Mapping[int, list[SocketJson]]) -> OpenMigration:
         """Return the record of this migration, for migrating trees with these sockets."""
         assert self._report.operation is not None
-        after, nodes = asdict(self._job_after(sockets)), list(dict.fromkeys(self._nodes))
+        after = asdict(self._job_after(sockets))
+        nodes = list(dict.fromkeys(self._nodes))
         return OpenMigration(
             self._report.operation, self._job.id, self._decider, nodes, after, alone=self._alone
         )
@@ -502,10 +510,8 @@ class _Migration:
         }
 
     def _too_slow(self) -> list[Finding]:
-        predicted, allowed = (
-            self._report.predicted_pause_seconds,
-            self._executor.settings.pause_limit.total_seconds(),
-        )
+        predicted = self._report.predicted_pause_seconds
+        allowed = self._executor.settings.pause_limit.total_seconds()
         if predicted is None or predicted <= allowed:
             return []
         what = f"the pause would be about {predicted:.1f} s; --max-pause allows {allowed:g} s"
@@ -523,7 +529,8 @@ class _Migration:
         """Copy what the participants have reported so far, such as findings and phase times, into the
         migration's report.
         """
-        done, report = self._done, self._report
+        done = self._done
+        report = self._report
         report.phase_seconds = done.durations
         results = [
             one
@@ -548,7 +555,8 @@ class _Migration:
         report.gpu_pauses = [figures["gpu_pause"] for figures in measured if "gpu_pause" in figures]
 
     def _tree_report(self, tree: int) -> dict[str, Any]:
-        done, source = self._done, self._before[tree]
+        done = self._done
+        source = self._before[tree]
         figures: TreeFigures = {}
         if plan := done.results(migration_messages.PLAN).get(source):
             figures = {"bytes": plan["outline"]["bytes"], "processes": plan["processes"]}

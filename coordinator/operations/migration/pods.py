@@ -77,13 +77,12 @@ def migrate_pods(
     if request.destinations:
         raise UsageError(what=f"job {job.id} runs in pods, and Kubernetes places the new ones; omit --to")
     if (api := kubernetes_api(site.settings)) is None:
-        what, fix = "pods migrate only with the cluster store in Kubernetes", "apply the current manifests"
+        what = "pods migrate only with the cluster store in Kubernetes"
+        fix = "apply the current manifests"
         raise MigrationRefusedError([refusal("pod-store", what, "", fix)])
     if len(job.nodes) == 1:  # no record would tell a runner where its tree is
-        what, fix = (
-            "only a job of several pods can migrate",
-            "delete the job's pod: the replacement pod continues the job",
-        )
+        what = "only a job of several pods can migrate"
+        fix = "delete the job's pod: the replacement pod continues the job"
         raise MigrationRefusedError([refusal("pod-alone", what, "", fix)])
     migration = _PodMigration(api, request, job, site)
     if plan_only:
@@ -102,8 +101,12 @@ class _PodMigration:
     def __init__(
         self, api: KubernetesApi, request: MigrationRequest, job: ClusterJob, site: ClusterExecutor
     ) -> None:
-        self._api, self._request, self._job, self._site = api, request, job, site
-        self._jobs, self._namespace = site.store.cluster, namespace_of(job.owner)
+        self._api = api
+        self._request = request
+        self._job = job
+        self._site = site
+        self._jobs = site.store.cluster
+        self._namespace = namespace_of(job.owner)
         self.old_pods: dict[int, str] = {}
         """The name of each migrating tree's pod."""
 
@@ -119,7 +122,8 @@ class _PodMigration:
         return MigrationReport(self._job.id, notes=[note])
 
     def run(self, progress: ProgressSink, drain: str | None) -> MigrationReport:
-        job, site = self._job, self._site
+        job = self._job
+        site = self._site
         self._require_rights()
         settle_pods(self._api, self._jobs, job.id, site.cluster)
         pods = self._checked_pods()
@@ -155,11 +159,13 @@ class _PodMigration:
 
         :raises MigrationRefusedError: one can't be migrated. --force does not override that.
         """
-        job, sources = self._job, self._request.sources
+        job = self._job
+        sources = self._request.sources
         with self._site.cluster.connect(sources) as clients:
             questions = {node: (client, topics.JobQuestion(job=job.id)) for node, client in clients.items()}
             answers = answers_of(ask_each(topics.TREES, questions, only_reads=True))
-        pods, found = {}, []
+        pods = {}
+        found = []
         for tree, node in ((tree, node) for tree, node in enumerate(job.nodes) if node in sources):
             state = next((one for one in answers[node]["trees"] if one["tree"] == tree), None)
             if state is None or state["state"] != "running":
@@ -186,7 +192,8 @@ class _PodMigration:
 
         The job is not locked while we wait, so that an eviction can still save it.
         """
-        settings, begun = self._site.settings, runtime.monotonic()
+        settings = self._site.settings
+        begun = runtime.monotonic()
         assert settings.cluster is not None
         while True:
             cluster = Cluster.load(settings.cluster)  # an autoscaler may add the node
@@ -221,7 +228,8 @@ class _PodMigration:
         ]
         if not alive:
             return "the Job has made no pod; `kubectl describe job` says why"
-        name, node = alive[-1]["metadata"]["name"], alive[-1]["spec"].get("nodeName")
+        name = alive[-1]["metadata"]["name"]
+        node = alive[-1]["spec"].get("nodeName")
         if why := why_waiting(alive[-1]):
             return f"pod {name}: {why}"
         try:
@@ -276,7 +284,8 @@ def settle_pods(api: KubernetesApi, jobs: ClusterJobStore, job_id: str, cluster:
             if migration := jobs.open_migration(job_id):
                 unsure = settle(jobs, migration, cluster).waiting
     jobs.require_store(job_id)
-    nodes, outcomes = dict(enumerate(job.nodes if (job := jobs.find(job_id)) else ())), {}
+    nodes = dict(enumerate(job.nodes if (job := jobs.find(job_id)) else ()))
+    outcomes = {}
     for pod in pods:
         left = nodes.get(pod.tree, pod.node) != pod.node
         if left and pod.node in unsure:  # a standby that still has its tree would have the whole job stopped
@@ -292,7 +301,8 @@ def settle_abandoned(settings: Settings, api: KubernetesApi, log: Callable[[str]
     A pod's owner can forge its mark. So one that names no job of the pod's own namespace is only removed, and
     makes us lock nothing.
     """
-    jobs, marked = ClusterJobStore.of(settings), {job for _, job in pod_release.tainted_nodes(api)}
+    jobs = ClusterJobStore.of(settings)
+    marked = {job for _, job in pod_release.tainted_nodes(api)}
     assert settings.cluster is not None
     for found in ReleasedPod.find(api):
         try:

@@ -32,7 +32,9 @@ def await_ranks(
     :param ranks: for each tree to ask about, how many ranks it had before the migration.
     :param alone: the job has one container.
     """
-    found, waiting, deadline = UnconfirmedRanks(), dict(ranks), runtime.monotonic() + limit.total_seconds()
+    found = UnconfirmedRanks()
+    waiting = dict(ranks)
+    deadline = runtime.monotonic() + limit.total_seconds()
     with cluster.connect([job.nodes[tree] for tree in ranks]) as clients:
         while waiting and not found.lost:
             questions = {

@@ -64,7 +64,9 @@ class Rerouting:
     def __init__(
         self, job: ClusterJob, moves: Mapping[str, str], interfaces: Mapping[str, Interfaces]
     ) -> None:
-        self._job, self._moves, self._interfaces = job, moves, interfaces
+        self._job = job
+        self._moves = moves
+        self._interfaces = interfaces
         self._addresses = {n: [a for each in nics.values() for a in each] for n, nics in interfaces.items()}
         self._own = {old: pair_interfaces(interfaces[old], interfaces[new]) for old, new in moves.items()}
         # An address that every node has, such as docker0's, stays as it is.
@@ -174,7 +176,8 @@ class Rerouting:
         node = self._job.nodes[tree]
         outside = set(self._leading_outside(tree, sockets))
         for flow, _ in _flows(sockets[tree]):
-            where, local = f"tree {tree}: {flow.kind} {flow.local}:{flow.local_port}", ip_address(flow.local)
+            where = f"tree {tree}: {flow.kind} {flow.local}:{flow.local_port}"
+            local = ip_address(flow.local)
             if flow.local not in self._own[node] and not (local.is_loopback or local.is_unspecified):
                 yield Finding(
                     "no-such-address",
@@ -194,7 +197,8 @@ class Rerouting:
         return state == _CONNECTING or (peer_has_closed and peer_was_here)
 
     def _leading_outside(self, tree: int, sockets: Sockets) -> Iterator[Flow]:
-        nodes, node = self._job.nodes, self._job.nodes[tree]
+        nodes = self._job.nodes
+        node = self._job.nodes[tree]
         kept = {a for n in nodes if n not in self._moves for a in self._addresses[n]}
         kept -= set(self._addresses[node])
         ends = {
@@ -242,7 +246,8 @@ class Rerouting:
 
         :param has_former: its node has the job's former addresses, and needs only their changes.
         """
-        survey, moving = self._inputs(sockets), self._job.nodes[tree] in self._moves
+        survey = self._inputs(sockets)
+        moving = self._job.nodes[tree] in self._moves
         here = self._addresses[survey.after.nodes[tree]]
         own = [flow for flow, _ in _flows(sockets.get(tree, ())) if flow.remote_port]
         routes: RouteChanges = {

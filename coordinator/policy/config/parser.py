@@ -211,13 +211,16 @@ def _locate(root: yaml.Node | None, place: KeyPath) -> tuple[int, list[int | str
     """
     if root is None:
         return 1, [*place]
-    node, line, known = root, root.start_mark.line + 1, list[int | str]()
+    node = root
+    line = root.start_mark.line + 1
+    known = list[int | str]()
     for part in place:
         following: yaml.Node | None = None
         if isinstance(node, yaml.MappingNode):
             for key, value in node.value:
                 if key.value == str(part):
-                    line, following = key.start_mark.line + 1, value
+                    line = key.start_mark.line + 1
+                    following = value
             if following is None:
                 return line, [*known, part]
         elif isinstance(node, yaml.SequenceNode) and isinstance(part, int) and part < len(node.value):

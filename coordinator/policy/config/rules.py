@@ -316,7 +316,8 @@ def job_timing(rules: JobRules, job: RunningJob, measured: TakeTimes) -> JobTimi
     """
     if rules.paused:
         return JobTiming()
-    schedule, chosen = rules.schedule, optimal_interval(rules, job, measured)
+    schedule = rules.schedule
+    chosen = optimal_interval(rules, job, measured)
     triggered = JobTiming(
         before_limit=rules.before_limit, on_notice=rules.on_notice, on_pod_notice=bool(rules.pod_triggers)
     )

@@ -47,8 +47,10 @@ def compare_with_checkpoints(
     within the policy's shortest and longest interval (`wanted`).
     """
     ours = _lost_fraction(pause, interval, durable, mtbf)
-    least, most = wanted.least.total_seconds(), wanted.most.total_seconds()
-    cheaper, dearer = 0.0, ours * most
+    least = wanted.least.total_seconds()
+    most = wanted.most.total_seconds()
+    cheaper = 0.0
+    dearer = ours * most
     for _ in range(_HALVINGS):
         own = (cheaper + dearer) / 2
         if _lost_fraction(own, min(max(daly_interval(own, mtbf), least), most), own, mtbf) < ours:

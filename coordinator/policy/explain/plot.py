@@ -11,7 +11,8 @@ from cw_snapshot.coordinator.policy.schedule.interval import daly_interval, lost
 from cw_snapshot.errors import CwError, ExitCode, UsageError
 
 _POINTS = 60
-_SHORTEST, _LONGEST = 60.0, 24 * 3600.0
+_SHORTEST = 60.0
+_LONGEST = 24 * 3600.0
 
 
 class NoMatplotlibError(CwError):

@@ -213,7 +213,8 @@ def parse_inputs(text: str, path: Path) -> GoodputInputs:
         raise GoodputInputsError(path=path, evidence=mistakes) from error
     if not isinstance(data, dict):
         raise GoodputInputsError(path=path, evidence=[told(1, "must have lines such as `gpus: 512`")])
-    lines, mistakes = key_lines(root), []
+    lines = key_lines(root)
+    mistakes = []
     for name, value in data.items():
         try:
             _parse(str(name), value)

@@ -236,7 +236,8 @@ def _linear(fleet: Fleet, s: _Strategy) -> LossEstimate | None:
     saves = s.interval < fleet.work
     redone += share * s.lag / fleet.mtbf if saves else 0
     restarts = (1 - s.moved) / fleet.mtbf
-    load, empty = fleet.spare_refill / fleet.mtbf, 1.0
+    load = fleet.spare_refill / fleet.mtbf
+    empty = 1.0
     for count in range(1, fleet.spares + 1):  # Erlang's loss formula
         empty = load * empty / (count + load * empty)
     shares = {
@@ -259,7 +260,8 @@ def _simulate(fleet: Fleet, s: _Strategy) -> LossEstimate | None:
     runs = max(_FEWEST_RUNS, round(_SAMPLE / max(1, fleet.work / fleet.mtbf)))
     budget = runs * fleet.work * _SLOWEST
     lost = dict.fromkeys(("pauses", "redone", "restarts", "moves", "waiting", "hook"), 0.0)
-    walls, failures = [], 0
+    walls = []
+    failures = 0
     for _ in range(runs):
         wall, count = _run(fleet, s, random, budget, lost)
         budget -= wall
@@ -284,7 +286,8 @@ def _run(
     lost["pauses"] += pauses
     lost["hook"] += fleet.work * s.overhead
     # `done` and `saved` are times in an undisturbed run, which includes the pauses and the hook.
-    end, cycle = fleet.work * (1 + s.overhead) + pauses, s.interval * (1 + s.overhead) + s.pause
+    end = fleet.work * (1 + s.overhead) + pauses
+    cycle = s.interval * (1 + s.overhead) + s.pause
     now = failure = done = saved = 0.0
     failures = 0
     refills = deque[float]()

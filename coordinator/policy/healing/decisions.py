@@ -26,7 +26,8 @@ HOUR = 3600.0
 _DAY = 24 * HOUR
 _REFRESH = 300.0
 """Seconds between saves of the timestamp that says that a policy runner still watches a job for node loss."""
-_FIRST_RETRY, _LAST_RETRY = 10.0, 600.0
+_FIRST_RETRY = 10.0
+_LAST_RETRY = 600.0
 _FIXES = {
     "busy": "wait for that operation, or abort it",
     "cool-down": "wait, or migrate it by hand",
@@ -165,9 +166,11 @@ def pair_with_standbys(
     """
     # Trees in the network of one node can't be told apart by address.
     usable = [one for one in standbys if one.node not in nodes or one.target.interfaces is not None]
-    free, pairs = sorted({one.node for one in usable} - set(sources)), {}
+    free = sorted({one.node for one in usable} - set(sources))
+    pairs = {}
     for source in sources:
-        trees, costs = {tree for tree, node in enumerate(nodes) if node == source}, {}
+        trees = {tree for tree, node in enumerate(nodes) if node == source}
+        costs = {}
         for node in free:
             there = [one for one in usable if one.node == node]
             if (needed := len(trees - {one.tree for one in there})) <= sum(one.spare for one in there):

@@ -53,9 +53,12 @@ class Healer:
     """
 
     def __init__(self, settings: Settings, shared: HealingContext, election: Election | None = None) -> None:
-        self._settings, self._shared, self._election = settings, shared, election
+        self._settings = settings
+        self._shared = shared
+        self._election = election
         self.pods = shared.pods = PodHealing(settings, shared.log)
-        self._woken, self._recent = asyncio.Event(), RecentRecords()
+        self._woken = asyncio.Event()
+        self._recent = RecentRecords()
         self._policy: tuple[PolicyDocument, CommandTaskExecutor] | None = None
         self._left: set[str] | None = None
         """The ids of the jobs that are no longer watched for node loss, but whose saved state may still say
@@ -197,7 +200,8 @@ class Healer:
             self._tasks.add(task := asyncio.create_task(self._supervise(supervisors[job])))
             task.add_done_callback(self._tasks.discard)
         if (supervisor := supervisors[job]).shared is self._shared:  # not one of an earlier term
-            supervisor.rules, supervisor.executor = replace(rules, term=term), executor
+            supervisor.rules = replace(rules, term=term)
+            supervisor.executor = executor
             supervisor.keep_obstacles(actions_of(rules))
             supervisor.listed = record
 
@@ -205,7 +209,8 @@ class Healer:
         """Save that these jobs are no longer watched for node loss. Otherwise a job that fails while no
         policy covers it would be recovered once one does again.
         """
-        state_store, now = self._shared.state_store, self._shared.now()
+        state_store = self._shared.state_store
+        now = self._shared.now()
         for job in jobs:
             with dropping(StateDamagedError, NoStateDirError, OSError):  # reported if the job is healed again
                 if (state := state_store.load(job, now)) != _unsupervised(state):
@@ -235,7 +240,8 @@ class Healer:
         return supervisor
 
     async def _supervise(self, supervisor: JobSupervisor) -> None:
-        recovery, changed = AutoRecovery(supervisor), asyncio.Event()
+        recovery = AutoRecovery(supervisor)
+        changed = asyncio.Event()
         supervisor.checker.on_change = partial(asyncio.get_running_loop().call_soon_threadsafe, changed.set)
         await asyncio.gather(
             _repeat(supervisor, recovery.poll, "node loss", changed),
@@ -271,7 +277,8 @@ async def _repeat(
         empty, they are not told.
     :param wake: ends the wait between two calls.
     """
-    failed_at, wake = supervisor.ticks, wake or asyncio.Event()
+    failed_at = supervisor.ticks
+    wake = wake or asyncio.Event()
     topic = f"the loop for {why or 'events'}"
     while supervisor.open:
         wake.clear()
@@ -282,7 +289,8 @@ async def _repeat(
             log_unexpected(error)
             if supervisor.ticks - failed_at > HOUR:  # report it again
                 supervisor.reset_log_topics(topic)
-            blocker, failed_at = blocker_from_error(error), supervisor.ticks
+            blocker = blocker_from_error(error)
+            failed_at = supervisor.ticks
             # Migrations, too, depend on the loop that looks for lost nodes.
             needed_for = (why or "node loss") if supervisor.rules.recover else "sick node"
             new = supervisor.report_obstacle(topic, needed_for, "healing is held up", blocker)

@@ -118,7 +118,8 @@ class HealthChecker:
     """
 
     def __init__(self, settings: Settings, read_at: dict[str, float]) -> None:
-        self._settings, self._read_at = settings, read_at
+        self._settings = settings
+        self._read_at = read_at
         self._jobs = ClusterJobStore.of(settings)
         self._leftovers = CommandLeftovers(self._jobs, self._cluster)
         self._open = ExitStack()

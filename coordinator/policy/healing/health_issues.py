@@ -203,7 +203,8 @@ def misspelled_node_warnings(printed: str, nodes: Collection[str]) -> Iterator[s
     """Yield a warning for each output line of the policy's health check command whose first word is almost a
     node's name. The node does not count as unhealthy: a line such as `n1: ok` may mean the opposite.
     """
-    by_stem, found = {_stem(node): node for node in nodes}, dict[str, str]()
+    by_stem = {_stem(node): node for node in nodes}
+    found = dict[str, str]()
     for line in printed.replace(_BOM, "").splitlines():
         word, *_ = line.split() or ["#"]
         if word not in nodes and not word.startswith("#") and (node := by_stem.get(_stem(word))):

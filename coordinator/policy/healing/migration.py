@@ -86,9 +86,11 @@ class AutoMigration:
         return found
 
     async def _check_nodes(self) -> None:
-        supervisor, rules = self._supervisor, self._supervisor.rules.migrate
+        supervisor = self._supervisor
+        rules = self._supervisor.rules.migrate
         # One more check after the job's end, to report a fatal Xid that caused it.
-        ran, self._ran = self._ran, supervisor.whole
+        ran = self._ran
+        self._ran = supervisor.whole
         if (
             rules is None
             or not (supervisor.whole or ran)
@@ -174,7 +176,8 @@ class AutoMigration:
         return at is not None and self._supervisor.ticks - at <= rules.window.total_seconds()
 
     def _excuse(self, node: str, sign: str, what: str, fault: FabricFault, rules: MigrateConfig) -> None:
-        supervisor, topic = self._supervisor, f"fabric {node} {sign}"
+        supervisor = self._supervisor
+        topic = f"fabric {node} {sign}"
         if not self._is_excused(node, sign, rules):
             supervisor.reset_log_topics(topic)
         self._excused[node, sign] = supervisor.ticks
@@ -220,18 +223,22 @@ class AutoMigration:
         """Migrate into waiting standbys, or to wherever Kubernetes places the new pods. Containers can't be
         stopped and restored instead.
         """
-        supervisor, in_pods = self._supervisor, bool(namespace_of(job.owner))
+        supervisor = self._supervisor
+        in_pods = bool(namespace_of(job.owner))
         if supervisor.rules.gpu and not rules.live_gpu:
-            kind, other = "container", "have the scheduler restart the job"
+            kind = "container"
+            other = "have the scheduler restart the job"
             if in_pods:
-                kind, other = "pod", "use `triggers: [on_drain]` with `after_notice: stop`"
+                kind = "pod"
+                other = "use `triggers: [on_drain]` with `after_notice: stop`"
             what = f"{kind}s with GPUs can only migrate live"
             return Blocker(f"{kind}-gpus", what, f"set `migrate.live_gpu`, or {other}")
         is_live_gpu = supervisor.rules.gpu and rules.live_gpu
         if is_live_gpu and not await supervisor.in_thread(supervisor.checker.has_snapshot, job):
             what = "a live migration of GPUs may lose the job, and the job has no snapshot yet"
             return Blocker("no-snapshot", what, f"`cw-snapshot take {job.id} --gpu`")
-        pairs, blocker = dict.fromkeys(sources, _NEW_POD), None
+        pairs = dict.fromkeys(sources, _NEW_POD)
+        blocker = None
         if not in_pods:
             pairs, blocker = await supervisor.choose_standbys(job, sources)
         if not (supervisor.open and supervisor.whole) or supervisor.checker.find_job(job.id) != job:
@@ -242,7 +249,8 @@ class AutoMigration:
             return await self._migrate(job, pairs, rules)
 
     def _wait_for_lock(self) -> Blocker | None:
-        supervisor, self._waits = self._supervisor, True
+        supervisor = self._supervisor
+        self._waits = True
         if supervisor.queued_at is None:
             supervisor.queued_at = supervisor.ticks
         supervisor.log_once("wait", "the migration waits for a running take or another operation")
@@ -271,7 +279,8 @@ class AutoMigration:
     async def _migrate(
         self, job: ClusterJob, spares: Mapping[str, str], rules: MigrateConfig
     ) -> Blocker | None:
-        supervisor, before = self._supervisor, self._supervisor.state.moves
+        supervisor = self._supervisor
+        before = self._supervisor.state.moves
         issues = [issue for issue in supervisor.issues if issue.node in spares]
         evidence = [str(issue) for issue in issues]
         words = await self._command(job, spares, issues, rules)

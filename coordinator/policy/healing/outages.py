@@ -11,7 +11,8 @@ from cw_snapshot.coordinator.schedulers.host_lists import SPELLED_OUT, nodes_tex
 RECOVERING = "recovering"
 NO_SPARE = ("no-spare", "no-spares", "slurm-refused", "node-out-of-service")
 """The error codes with which a recovery says that it has too few spares."""
-NO_CONTAINER, CANNOT_STAY = "no-replacement-container", "containers-cannot-stay"
+NO_CONTAINER = "no-replacement-container"
+CANNOT_STAY = "containers-cannot-stay"
 NO_PROOF = ("death-unproven", "no-majority")
 NO_REPOSITORY = ("store", "store-unreachable", "repository-not-found")
 STORE_FAULTS = ("cluster-store-unreachable", "cluster-store-conflict", "hold-lost")
@@ -74,18 +75,22 @@ class Outage:
                 ",".join(["NODE"] * len(self.nodes)) if len(self.nodes) <= SPELLED_OUT else "NODES",
             ]
         elif code == NO_CONTAINER:
-            waits_for, words = "a container for each lost rank", []
+            waits_for = "a container for each lost rank"
+            words = []
         elif code == CANNOT_STAY:
-            waits_for, words = "new containers for all ranks", []
+            waits_for = "new containers for all ranks"
+            words = []
         elif code == "stop-unconfirmed":
             waits_for = "you, because the job may have been stopped"
             words = ["cw-snapshot", "stop", job, "--assume-dead", nodes_text(silent, ",")]
         elif code in _GIVEN_UP:
             waits_for = "you, because it will not try again"
         elif code in NO_REPOSITORY:
-            waits_for, words = "the repository", []
+            waits_for = "the repository"
+            words = []
         elif code == "nothing-to-recover-from":
-            waits_for, words = "a snapshot of this run", []
+            waits_for = "a snapshot of this run"
+            words = []
         else:
             waits_for = "its next try"
         return replace(self, code=code, message=message, waits_for=waits_for, command=shlex.join(words))

@@ -25,7 +25,9 @@ class PodHealing:
     """The jobs in pods that this runner heals."""
 
     def __init__(self, settings: Settings, log: Callable[[str], None]) -> None:
-        self._settings, self._log, self._tracker = settings, log, PodTracker()
+        self._settings = settings
+        self._log = log
+        self._tracker = PodTracker()
         self._jobs: dict[str, RunningJob] = {}
         self._logged: set[str] = set()
 

@@ -183,7 +183,8 @@ class AutoRecovery:
 
     async def _check_stay(self, job: ClusterJob) -> None:
         """Say before any loss that a job's containers could not be rolled back."""
-        supervisor, trees = self._supervisor, []
+        supervisor = self._supervisor
+        trees = []
         if job.in_containers and supervisor.rules.recover:
             trees = await supervisor.in_thread(supervisor.checker.trees_without_stay, job)
         if trees:
@@ -195,7 +196,8 @@ class AutoRecovery:
 
     def _update_obstacles(self, job: ClusterJob, liveness: Liveness, *, recovers: bool) -> None:
         """Report the states of a job in which neither loop does anything for it."""
-        supervisor, blocker = self._supervisor, None
+        supervisor = self._supervisor
+        blocker = None
         known = liveness.whole or liveness.ended or liveness.lost
         if known or not job.in_containers or supervisor.checker.is_locked(job.id):
             self._clear_at = supervisor.ticks
@@ -224,7 +226,8 @@ class AutoRecovery:
         often it is checked.
         """
         if liveness.whole or (watched and not liveness.lost):
-            self._alive_at, self._ran = now, True
+            self._alive_at = now
+            self._ran = True
         elif liveness.ended and not (self._ran and now - self._alive_at < decisions.HOUR):
             self._supervisor.shared.over[job.id] = job  # until then, metrics show a GPU's fault that ended it
         self._poll_at = now + (
@@ -232,7 +235,8 @@ class AutoRecovery:
         )
 
     def _on_all_running(self, job: ClusterJob, rules: RecoverConfig, now: float) -> None:
-        supervisor, outage = self._supervisor, self._supervisor.state.outage
+        supervisor = self._supervisor
+        outage = self._supervisor.state.outage
         self._unproven = self._cannot_stay = None
         if outage and job.incarnation > outage.incarnation and job.restored_from:
             self._report_found(job, outage)
@@ -249,7 +253,8 @@ class AutoRecovery:
         Call this only if the job has failed, or a recovery attempt has killed it. While a job runs, a GPU
         that fails on its node may belong to another job, and an unreachable node may still come back.
         """
-        supervisor, sensors = self._supervisor, self._supervisor.rules.migrate
+        supervisor = self._supervisor
+        sensors = self._supervisor.rules.migrate
         assert sensors is not None, "the policy file was checked"
         # After a failed try, the broken nodes are among the lost.
         nodes = [
@@ -273,7 +278,8 @@ class AutoRecovery:
 
         A failure on nodes that all answer would otherwise count as the job's own end.
         """
-        supervisor, moves = self._supervisor, self._supervisor.rules.migrate
+        supervisor = self._supervisor
+        moves = self._supervisor.rules.migrate
         if not (moves and moves.live_gpu) or job.in_containers:  # the next containers restore it
             return False
         supervisor.log_once("state", "it has failed in its migration; its newest snapshot will be restored")
@@ -287,7 +293,8 @@ class AutoRecovery:
         A refused migration falls back to stopping and restoring the job. If that has left the job down, it is
         recovered even if its policy does not ask for recovery.
         """
-        supervisor, rules = self._supervisor, self._supervisor.rules.recover
+        supervisor = self._supervisor
+        rules = self._supervisor.rules.recover
         if (
             liveness.lost
             and not job.in_containers
@@ -317,7 +324,8 @@ class AutoRecovery:
         return ["--broken", ",".join(self._broken)] if self._faults else []
 
     async def _on_nodes_lost(self, job: ClusterJob, liveness: Liveness, rules: RecoverConfig) -> None:
-        supervisor, lost = self._supervisor, liveness.lost
+        supervisor = self._supervisor
+        lost = liveness.lost
         gone = [node for node in lost if node not in self._broken]
         causes = await self._witnesses.explain(job, gone)
         evidence = list(dict.fromkeys(causes.values()))
@@ -380,7 +388,8 @@ class AutoRecovery:
 
         Another one would hold the job while it waits, and so turn away a user's `recover --assume-dead`.
         """
-        supervisor, unproven = self._supervisor, self._unproven
+        supervisor = self._supervisor
+        unproven = self._unproven
         if (
             unproven
             and not (job.lease and supervisor.ticks - unproven[0] > _PROOF_RETRY)
@@ -414,7 +423,8 @@ class AutoRecovery:
     ) -> Blocker | None:
         supervisor = self._supervisor
         # Containers go into those that wait for them, which `recover` finds.
-        spares, too_few = list[str](), None
+        spares = list[str]()
+        too_few = None
         if not job.in_containers:
             spares, too_few = await supervisor.choose_spares(job, len(supervisor.lost))
         with supervisor.reserve(spares):
@@ -477,7 +487,8 @@ class AutoRecovery:
         """
         from cw_snapshot.coordinator.recovery.reports import RecoverReport  # it imports gRPC
 
-        supervisor, state = self._supervisor, self._supervisor.state
+        supervisor = self._supervisor
+        state = self._supervisor.state
         report = RecoverReport(
             job.id, True, outage.nodes, snapshot=job.restored_from, incarnation=job.incarnation
         )
@@ -490,7 +501,8 @@ class AutoRecovery:
             began, back = (datetime.fromisoformat(at).timestamp() for at in (outage.started, job.started))
             kept_until = max(began, snapshot_time(job.restored_from).timestamp())
             redone, down = (round(max(0.0, s), 1) for s in (outage.since - kept_until, back - outage.since))
-            report.redone_seconds, report.death_to_running_seconds = redone, down
+            report.redone_seconds = redone
+            report.death_to_running_seconds = down
             state = replace(state, redone_seconds=redone, outage_seconds=down)
             parts += [f"down for at least {down:.1f} s", f"about {redone_text(redone, None)} of work to redo"]
         others = "by its containers, or by hand" if job.in_containers else "by hand"
@@ -502,7 +514,9 @@ class AutoRecovery:
     def _report(
         self, state: HealingState, report: Mapping[str, Any], evidence: Sequence[str], waited: float
     ) -> None:
-        supervisor, redone, steps = self._supervisor, report["redone_seconds"], report["redone_steps"]
+        supervisor = self._supervisor
+        redone = report["redone_seconds"]
+        steps = report["redone_steps"]
         outage = report["death_to_first_step_seconds"] or report["death_to_running_seconds"]
         least = "at least " if report.get("death_timed_by") in ("command", "log") else ""
         if report.get("death_timed_by") == "command":  # we have known of it for longer

@@ -34,7 +34,8 @@ class HealingStateStore:
     """
 
     def __init__(self, place: Path | PolicyStateStorage, boot: str) -> None:
-        self.documents, self.boot = documents_in(place), boot
+        self.documents = documents_in(place)
+        self.boot = boot
 
     def load_all(self, now: Instant) -> dict[str, HealingState]:
         """Load the histories of all jobs. A damaged one is left out; `load` reports it."""

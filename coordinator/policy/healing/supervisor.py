@@ -176,7 +176,8 @@ class JobSupervisor:
             state = self._announce_end_of_outage(state)
         state = replace(state, obstacles=self.obstacles)
         if state != self.state or self._unsaved:
-            self.state, self._unsaved = state, None
+            self.state = state
+            self._unsaved = None
             try:
                 self.shared.state_store.save(self.job, state, self.shared.now())
                 self.unrecorded_loss = ()
@@ -351,7 +352,8 @@ class JobSupervisor:
         The caller must :meth:`reserve` them before its next `await`, or they could be chosen for another job
         too.
         """
-        named, asked = self.rules.spares, self.ticks
+        named = self.rules.spares
+        asked = self.ticks
         candidates = await self.in_thread(self.checker.spare_candidates, job, named)
         idle = [node for node, why in candidates.items() if not why]
         taken = {node: why for node, why in candidates.items() if why}
@@ -390,7 +392,8 @@ class JobSupervisor:
 
         Those containers are the job's own, so their nodes need not be idle, and no other job can take them.
         """
-        waiting, named = await self.in_thread(self.checker.waiting_standbys, job), self.rules.spares
+        waiting = await self.in_thread(self.checker.waiting_standbys, job)
+        named = self.rules.spares
         nodes = sorted({one.node for one in waiting})
         unfit = {node: "is not among the policy's spares" for node in nodes if named and node not in named}
         unfit |= {issue.node: f"is sick: {issue.evidence}" for issue in self.issues}

@@ -48,7 +48,8 @@ class RecentRecords:
 
     def active(self, jobs: ClusterJobStore) -> list[ClusterJob]:
         """Return the records of the jobs in the store's index. A job that is new there is read at once."""
-        names, now = jobs.listed(), runtime.monotonic()
+        names = jobs.listed()
+        now = runtime.monotonic()
         self._read = {n: one for n, one in self._read.items() if n in names and now - one[0] < _RECORD_AGE}
         self._read |= {job.id: (now, job) for job in read_records(names - set(self._read), jobs.find) if job}
         return [job for _, job in self._read.values()]
@@ -78,7 +79,8 @@ def running_jobs(
     :param seen_findings: returns what the checks of such a job have found.
     """
     found = list(_local_jobs(JobStore(settings.state_dir), log))
-    jobs, own = ClusterJobStore.of(settings), {job.id for job in found}
+    jobs = ClusterJobStore.of(settings)
+    own = {job.id for job in found}
     try:
         served = _shared_records(jobs, settings, own, log, leads=leads()) if jobs.shared else jobs.active(log)
     except CwError as error:  # this machine's own jobs need no store
@@ -176,7 +178,8 @@ def _cluster_jobs(
     from cw_snapshot.coordinator.cluster.jobs import may_run
     from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 
-    cluster, cached = Cluster.load(settings.cluster), takes.not_durable() if takes else ()
+    cluster = Cluster.load(settings.cluster)
+    cached = takes.not_durable() if takes else ()
     errors: list[str] = []
 
     def tell(error: str) -> None:

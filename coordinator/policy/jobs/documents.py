@@ -106,7 +106,8 @@ class SharedPolicyState(PolicyStateStorage):
     """The documents in a cluster's store, which only the leader of the runners writes."""
 
     def __init__(self, store: ClusterStore, term: str = "") -> None:
-        self._store, self.term = store, term
+        self._store = store
+        self.term = term
         self.away: ClusterStoreUnreachableError | None = None
         """Why the store is away. While this is set every call fails at once, so that a runner does not wait
         for the store once for each job. The election clears it.

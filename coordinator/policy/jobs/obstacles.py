@@ -10,7 +10,8 @@ from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 if TYPE_CHECKING:  # it imports pydantic, which `status` can do without
     from cw_snapshot.coordinator.policy.config.rules import JobRules, RunningJob
 
-RECOVER, MIGRATE = "recover", "migrate"
+RECOVER = "recover"
+MIGRATE = "migrate"
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,10 +63,12 @@ def obstacles_of_kind(job: RunningJob, rules: JobRules) -> list[Obstacle]:
         return [Obstacle(RECOVER, "pods", "lost pods are replaced by Kubernetes, not by a policy", fix)]
     if job.hosts:
         return []
-    code, message = "one-machine", "it was not started on a cluster's nodes"
+    code = "one-machine"
+    message = "it was not started on a cluster's nodes"
     fixes = dict.fromkeys((RECOVER, MIGRATE), "start it with `run --nodes`, even on one node")
     if job.in_container:
-        code, message = "one-container", "policies heal only jobs of several containers"
+        code = "one-container"
+        message = "policies heal only jobs of several containers"
         fixes = {
             RECOVER: "have your scheduler start the container again, which resumes from the newest snapshot",
             MIGRATE: f"start a second container on another node, then `cw-snapshot migrate {job.id}` here",

@@ -17,7 +17,8 @@ from cw_snapshot.errors import CwError
 if TYPE_CHECKING:  # it imports pydantic, which most starts can do without
     from cw_snapshot.coordinator.policy.config.model import PolicyDocument
 
-_FOLDER, _NAME = "policy/starts", "same-step"
+_FOLDER = "policy/starts"
+_NAME = "same-step"
 
 
 def save_selectors(documents: PolicyStateStorage, document: PolicyDocument) -> None:

@@ -126,7 +126,8 @@ class JobStats:
 
         :param at: when the take began, in seconds since 1970.
         """
-        self.newest, self.newest_at = snapshot, at
+        self.newest = snapshot
+        self.newest_at = at
         self.good += 1
         if pause is not None:
             self.pauses = [*self.pauses, pause][-_MEDIAN_TAKES:]
@@ -154,7 +155,8 @@ def read_stats(place: Path | PolicyStateStorage, job: str) -> JobStats:
     :param place: a state directory, or the documents of a cluster.
     :raises StateDamagedError, ClusterStoreUnreachableError: their document is unreadable.
     """
-    documents, stats = documents_in(place), JobStats()
+    documents = documents_in(place)
+    stats = JobStats()
     if (document := documents.read(SCHEDULES, job)) is None:
         return stats
     try:

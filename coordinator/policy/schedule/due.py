@@ -275,7 +275,8 @@ def end_run(
     cursor = last_run.cursor
     if not job.timing.queue:
         cursor = max(cursor, now.wall - _jitter_offset(job))
-    failures, retry = last_run.failures, None
+    failures = last_run.failures
+    retry = None
     if outcome is RunOutcome.GOOD:
         failures = 0
     elif outcome is RunOutcome.HARMED:
@@ -288,7 +289,8 @@ def end_run(
         retry = now.ticks + _AFTER_SAVE * 2 ** (min(failures, REPEATS_IN_SAVE) - 1)
     elif outcome is RunOutcome.BUSY:
         retry = now.ticks + _BUSY
-    noticed, tries = last_run.noticed, last_run.tries
+    noticed = last_run.noticed
+    tries = last_run.tries
     if why in URGENT_REASONS:
         tries += outcome is RunOutcome.FAILED
         quick = tries < _NOTICE_TRIES

@@ -136,7 +136,8 @@ def from_wire(begin: wire.Begin) -> NodeRequest:
     one tree.
     """
     if begin.WhichOneof("kind") == "take":
-        take, group = begin.take, begin.take.group
+        take = begin.take
+        group = begin.take.group
         return NodeTakeRequest(
             begin.job,
             begin.tree,

@@ -250,7 +250,8 @@ class ClusterJobStore:
     """
 
     def __init__(self, state_dir: Path, opener: Callable[[], ClusterStore] | None = None) -> None:
-        self._state_dir, self._opener = state_dir, opener
+        self._state_dir = state_dir
+        self._opener = opener
         self._opened: JobDocuments = DirectoryJobDocuments(state_dir)
 
     @staticmethod
@@ -294,7 +295,8 @@ class ClusterJobStore:
         """Replace a job's record by what `change` makes of it, and return that. If it returns its argument,
         nothing is written. It is called again whenever another writer was faster.
         """
-        documents, new = self._documents, None
+        documents = self._documents
+        new = None
 
         def changed(old: Document | None) -> Document | None:
             nonlocal new

@@ -127,7 +127,8 @@ def answer(node: str, settings: Settings, question: RemoveQuestion) -> RemoveAns
     The request has the job id (`job`) and the caller's identity (`who`), which the agent adds. The response
     says whether anything was deleted (`removed`).
     """
-    job, uid = question["job"], caller_context.ordinary_uid(question["who"])
+    job = question["job"]
+    uid = caller_context.ordinary_uid(question["who"])
     if not stores_with_job(settings.state_dir, job, uid):
         return {"removed": False}
     with audit.action(settings, "remove", job=job, nodes=[node], who=question["who"]):

@@ -15,7 +15,9 @@ from cw_snapshot.coordinator.records.jobs.local import JobRecord, tree_store
 from cw_snapshot.coordinator.records.jobs.standbys import pid_of, process_key
 from cw_snapshot.snapshot.kernel import procfs
 
-_ORDER, _STAYED, _LEFT = "rollback.json", "stayed", "left"
+_ORDER = "rollback.json"
+_STAYED = "stayed"
+_LEFT = "left"
 _STOPPED = "stopped"
 _REPLAY = "replay.json"
 

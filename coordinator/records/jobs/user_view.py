@@ -44,9 +44,13 @@ def blocks_id(job: JobView | ClusterJob, claimant: str) -> bool:
     name of both owners, which can happen if a user and a Kubernetes namespace have the same name.
     """
     if isinstance(job, JobView):
-        name, owner, over = job.record.id, owner_of(job.record), not job.runs
+        name = job.record.id
+        owner = owner_of(job.record)
+        over = not job.runs
     else:
-        name, owner, over = job.id, owner_of(job), job.stopped or job.stop_asked
+        name = job.id
+        owner = owner_of(job)
+        over = job.stopped or job.stop_asked
     return owner != claimant and not (over and is_shared(name, owner, claimant))
 
 

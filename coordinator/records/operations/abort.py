@@ -212,7 +212,8 @@ def _wait_remote(operation: RemoteOperation) -> dict[str, Any]:
     """Poll the store until another machine's operation has ended. A short outage of the store is waited out,
     and afterwards the command gets time to hold its key again.
     """
-    answered, trusted_from = runtime.monotonic(), 0.0
+    answered = runtime.monotonic()
+    trusted_from = 0.0
     while True:
         try:
             record, answered = _read_remote(operation), runtime.monotonic()

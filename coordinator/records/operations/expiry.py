@@ -55,7 +55,8 @@ def newest_of_jobs(entries: Mapping[str, OperationSummary], most_jobs: int = MAX
         kept = jobs.setdefault((entry.owner, entry.job), [name])
         if entry.made_snapshot and not entries[kept[-1]].made_snapshot:
             kept.append(name)
-    counted, rank = Counter[str](), {}
+    counted = Counter[str]()
+    rank = {}
     for job in jobs:
         counted[job[0]] += 1
         rank[job] = counted[job[0]]

@@ -77,8 +77,12 @@ class _Publisher:
     def __init__(
         self, shared: SharedOperations, settings: Settings, operation: str, phase: Callable[[], str]
     ) -> None:
-        state_dir, self._quiet = settings.state_dir, min(_QUIET_SECONDS, settings.pause_limit.total_seconds())
-        self._shared, self._state_dir, self._id, self._phase = shared, state_dir, operation, phase
+        state_dir = settings.state_dir
+        self._quiet = min(_QUIET_SECONDS, settings.pause_limit.total_seconds())
+        self._shared = shared
+        self._state_dir = state_dir
+        self._id = operation
+        self._phase = phase
         self._folder = operations_dir(state_dir) / operation
         self._pauses = read_record(self._folder).get("kind") in ("take", "migrate")
         self._seen = "", 0.0
@@ -108,7 +112,8 @@ class _Publisher:
         """Return whether the job may be paused, in a phase that has just begun. A longer one must hear an
         abort: the pages of containers and GPUs travel in the pause, which can outlast a pod's grace period.
         """
-        phase, now = self._phase(), runtime.monotonic()
+        phase = self._phase()
+        now = runtime.monotonic()
         if phase != self._seen[0]:
             self._seen = phase, now
         return self._pauses and phase in (*PAUSING, "pause") and now - self._seen[1] < self._quiet
@@ -149,12 +154,14 @@ class _Publisher:
     def _publish(self) -> None:
         if self._hold is None:  # readers would take the command for dead
             return
-        now, document = runtime.monotonic(), shorten(summary(self._folder))
+        now = runtime.monotonic()
+        document = shorten(summary(self._folder))
         changed = {key for key, value in document.items() if value != self._saved.get(key)}
         if changed - {"progress"} or (changed and now - self._saved_at > _PROGRESS_SECONDS):
             with self._asking():
                 self._shared.save(document)
-            self._saved, self._saved_at = document, now
+            self._saved = document
+            self._saved_at = now
 
     def _obey(self) -> None:
         with self._asking():

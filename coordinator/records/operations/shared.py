@@ -40,7 +40,8 @@ _TYPES = {"id": str, "kind": str, "job": str, "standing": str, "who": dict, "wri
 
 def shorten(summary: Mapping[str, Any]) -> Document:
     """Return what the store keeps of an operation's summary. Its size does not grow with the job."""
-    nodes, progress = summary["nodes"], summary["progress"].values()
+    nodes = summary["nodes"]
+    progress = summary["progress"].values()
     total = {key: sum(node[key] for node in progress) for key in ("done_bytes", "total_bytes")}
     return {
         **{key: summary[key] for key in _WHOLE if key in summary},

@@ -93,7 +93,8 @@ def _past_take(record: Any) -> PastTake | None:
 
 
 def _pause_ratio(result: Mapping[str, Any]) -> float | None:
-    actual, predicted = result["pause_seconds"], result["predicted"]
+    actual = result["pause_seconds"]
+    predicted = result["predicted"]
     # The model does not cover the time to copy GPU memory.
     if actual is None or predicted is None or "held" in result.get("pause_parts_seconds", {}):
         return None
@@ -104,7 +105,8 @@ def _pause_ratio(result: Mapping[str, Any]) -> float | None:
 
 
 def _gpu_seconds_per_byte(result: Mapping[str, Any]) -> float | None:
-    parts, nbytes = result.get("pause_parts_seconds", {}), (result["predicted"] or {}).get("gpu_bytes")
+    parts = result.get("pause_parts_seconds", {})
+    nbytes = (result["predicted"] or {}).get("gpu_bytes")
     if not nbytes or not {"held", "went"} <= parts.keys():
         return None
     return float(

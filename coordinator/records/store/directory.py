@@ -37,7 +37,8 @@ from cw_snapshot.coordinator.records.store.interface import (
     readable_documents,
 )
 
-_LOCK_SECONDS, _POLL_SECONDS = 4.5, 0.002
+_LOCK_SECONDS = 4.5
+_POLL_SECONDS = 0.002
 _UNKNOWN_HOLDER = "another process on this machine"
 
 

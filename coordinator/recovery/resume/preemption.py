@@ -96,13 +96,15 @@ class PreemptionNotice:
         :param expected: after how many seconds a snapshot would be durable.
         """
         fitted: bool | None = None
-        forecast, distance = runtime.monotonic(), _FIRST_FORECAST
+        forecast = runtime.monotonic()
+        distance = _FIRST_FORECAST
         while True:
             if runtime.monotonic() >= forecast:
                 fits, text = grace_forecast(expected(), self.grace)
                 if fits != fitted:
                     self.log(text)
-                fitted, forecast = fits, runtime.monotonic() + distance.total_seconds()
+                fitted = fits
+                forecast = runtime.monotonic() + distance.total_seconds()
                 distance = min(2 * distance, _FORECAST)
             if self._came.wait(_POLL_INTERVAL.total_seconds()):
                 return True
@@ -116,7 +118,8 @@ class PreemptionNotice:
         :param most_failures: gives up earlier. To wait for another operation is no failure.
         :raises CwError: why the last take did not succeed.
         """
-        begun, last_logged = runtime.monotonic(), ""
+        begun = runtime.monotonic()
+        last_logged = ""
         failures = 0
         while True:
             try:

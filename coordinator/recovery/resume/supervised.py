@@ -70,7 +70,8 @@ class SupervisedJob:
 
     def restore(self, ref: SnapshotRef) -> None:
         """Restore the job from a snapshot, or raise and leave nothing behind."""
-        files, start = self.files, self.request
+        files = self.files
+        start = self.request
         request = RestoreRequest(
             ref, files.policy, files.folder, self._assumed_dead(), lease=start.lease, findings=start.findings
         )
@@ -95,7 +96,8 @@ class SupervisedJob:
 
     def save(self) -> str:
         """Take a snapshot, kill the job once that is durable, and return the snapshot's id."""
-        executor, log = self._executor(self.handle.current_nodes()), self.handle.environment.log
+        executor = self._executor(self.handle.current_nodes())
+        log = self.handle.environment.log
         report = take(self._take_request(), executor, self.repository, NoProgress())
         for finding in merge_similar(report.findings):
             log(f"{label(finding)}: {finding}")
@@ -105,7 +107,8 @@ class SupervisedJob:
 
     def wait(self) -> int:
         """Wait for the job's end. Return its exit status, or 75 if `take --stop` has saved and ended it."""
-        ended, env = self.handle.wait(), self.handle.environment
+        ended = self.handle.wait()
+        env = self.handle.environment
         env.log(ended.text)
         if ended.maybe_killed and (
             saved := stopping_snapshot(env.settings.state_dir, self.handle.id, ended.started)

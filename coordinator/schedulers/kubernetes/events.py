@@ -39,7 +39,8 @@ def post_event(
     """
     if api is None or not (namespace and pod):
         return
-    api, now = replace(api, limit=_LIMIT), datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+    api = replace(api, limit=_LIMIT)
+    now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
     with suppress(KubernetesApiError):
         uid = api.get(pod_path(namespace, pod), lambda found: found["metadata"]["uid"])
         event = {

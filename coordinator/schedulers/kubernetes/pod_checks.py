@@ -84,7 +84,8 @@ def _of_state(pod: Any) -> Iterator[Finding]:
         yield refusal("pod-not-ready", what, "", "wait until it is ready, or remove its readinessProbe")
     tolerations = pod["spec"].get("tolerations", ())
     if any(not one.get("key") and one.get("effect", "") in ("", "NoSchedule") for one in tolerations):
-        what, fix = "the new pod could be placed on the same node", "remove that toleration, or give it a key"
+        what = "the new pod could be placed on the same node"
+        fix = "remove that toleration, or give it a key"
         yield refusal("pod-tolerates-cordon", what, "it tolerates every taint", fix)
 
 
@@ -138,7 +139,8 @@ def _field_that_names_one_node(template: Any) -> str:
 
 
 def _of_volumes(api: KubernetesApi, pod: Any) -> Iterator[Finding]:
-    what, fix = "only one node can mount a volume", "use a claim with ReadWriteMany or ReadOnlyMany"
+    what = "only one node can mount a volume"
+    fix = "use a claim with ReadWriteMany or ReadOnlyMany"
     for volume in pod["spec"].get("volumes", ()):
         if claim := volume.get("persistentVolumeClaim", {}).get("claimName"):
             path = f"/api/v1/namespaces/{pod['metadata']['namespace']}/persistentvolumeclaims/{claim}"

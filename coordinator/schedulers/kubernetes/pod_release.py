@@ -70,7 +70,8 @@ class ReleasedPod:
 
         The Job stays an owner, though not the controller. So deleting the Job still deletes the pod.
         """
-        released, metadata = cls(api, pod, job, tree), _mark(json.dumps({"job": job, "tree": tree}))
+        released = cls(api, pod, job, tree)
+        metadata = _mark(json.dumps({"job": job, "tree": tree}))
         metadata["labels"][CONTROLLER] = None
         owners = [{**owner, "controller": False} for owner in pod["metadata"]["ownerReferences"]]
         released._patch({**metadata, "ownerReferences": owners})
@@ -163,7 +164,8 @@ def _tainted_for(node: Any) -> set[str]:
 
 def _set_taint(api: KubernetesApi, name: str, job: str, *, wanted: bool) -> None:
     """A patch replaces a node's whole list of taints, so it is conditional, and repeated after a conflict."""
-    path, digest = f"/api/v1/nodes/{name}", hashlib.sha256(job.encode()).hexdigest()[:_DIGITS]
+    path = f"/api/v1/nodes/{name}"
+    digest = hashlib.sha256(job.encode()).hexdigest()[:_DIGITS]
     ours = {"key": f"{_TAINT}-{digest}", "effect": "NoSchedule"}
     for _ in range(_TRIES):
         if (node := api.get(path, dict, cached=False)) is None:

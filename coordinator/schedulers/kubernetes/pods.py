@@ -87,7 +87,8 @@ class PodInfo:
     @classmethod
     def from_json(cls, pod: Any) -> PodInfo:
         """Parse a core/v1 Pod."""
-        metadata, spec = pod["metadata"], pod["spec"]
+        metadata = pod["metadata"]
+        spec = pod["spec"]
         labels = {key: str(value) for key, value in metadata.get("labels", {}).items()}
         owners = [f"{owner['kind']}/{owner['name']}" for owner in metadata.get("ownerReferences", [])]
         if _JOBSET in labels:

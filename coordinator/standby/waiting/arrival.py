@@ -22,7 +22,8 @@ class ArrivalWatch:
     """Watches this node's records for a tree in a waiting standby's container."""
 
     def __init__(self, caller: StandbyClient) -> None:
-        self._caller, self._expected = caller, False
+        self._caller = caller
+        self._expected = False
 
     def expect(self) -> None:
         """Tell the standby that a migration may bring it a tree. Should the agent die then, the standby does
@@ -38,7 +39,8 @@ class ArrivalWatch:
 
     def wait(self, seconds: float, interval: timedelta = deadlines.POLL) -> bool:
         """Wait up to `seconds` for a tree. If there is one, tell the standby and return True."""
-        caller, deadline = self._caller, runtime.monotonic() + seconds
+        caller = self._caller
+        deadline = runtime.monotonic() + seconds
         while (view := caller.own_tree()) is None:
             if not self._expected and caller.tree_is_arriving():
                 self.expect()

@@ -31,7 +31,8 @@ class StandbyReplay:
         self, caller: StandbyClient, rollback: ContainerRollback, snapshot: str, nodes: Sequence[str]
     ) -> None:
         """Find what was rescued, and begin to copy it to `nodes`. Call this before the restore."""
-        self._caller, self._rollback = caller, rollback
+        self._caller = caller
+        self._rollback = rollback
         self._job: ClusterJob | None = None
         self._save(leading=True)
         found = rollback.survey()
@@ -50,7 +51,8 @@ class StandbyReplay:
 
     def _hand_over(self) -> None:
         """Give the restored job its plan, and say in the container's log what follows."""
-        caller, recovery = self._caller, self._recovery
+        caller = self._caller
+        recovery = self._recovery
         self._job = recovery.hand_over_recorded(caller.records.cluster)
         if recovery.target is None:
             caller.log(f"this recovery is a rollback, not the same step: {recovery.report.reason}")

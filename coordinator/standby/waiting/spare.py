@@ -87,8 +87,10 @@ class SpareWatch:
     """
 
     def __init__(self, caller: StandbyClient, deadline: float) -> None:
-        self._caller, self._deadline = caller, deadline
-        self._sight, self._hosts = ObservedJobState.ABSENT, list[str]()
+        self._caller = caller
+        self._deadline = deadline
+        self._sight = ObservedJobState.ABSENT
+        self._hosts = list[str]()
         self.since = runtime.monotonic()
         """Since when the job has been as it was last seen, on the monotonic clock."""
         self._first_nodes: list[str] = []

@@ -339,7 +339,8 @@ def gather_for_rollback(
         return None
     if not loss.is_down:
         return None
-    chosen, waiting = rollback.plan(found), {(one.node, one.target.key): one for one in found.waiting}
+    chosen = rollback.plan(found)
+    waiting = {(one.node, one.target.key): one for one in found.waiting}
     for tree, one in loss.survivors.items():
         if not one.runs and (stayed := waiting.get((one.node, one.standby))):
             chosen[tree] = stayed

@@ -91,7 +91,9 @@ def of_non_regular_files(folder: Path) -> dict[str, int]:
     access(2)) that the job needs to it.
     """
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    made, working, found = made_by_criu(folder, entries), working_folder_ids(folder), dict[str, int]()
+    made = made_by_criu(folder, entries)
+    working = working_folder_ids(folder)
+    found = dict[str, int]()
     for entry in entries:
         uses = [(os.fsdecode(watch.f_handle.path), os.R_OK) for watch in entry.ify.wd]
         reg = entry.reg

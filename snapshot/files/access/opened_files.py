@@ -65,7 +65,8 @@ class OpenedFiles:
         self._watches: dict[int, dict[int, str]] = {}
         entries = images.load(folder / "files.img", "fdinfo", "file_entry")
         self._fifos = {e.id: e.fifo.regf_id for e in entries if e.fifo.regf_id}
-        deleted, made = images.remapped(folder), uses.made_by_criu(folder, entries)
+        deleted = images.remapped(folder)
+        made = uses.made_by_criu(folder, entries)
         plain = []
         for entry in entries:
             if not entry.HasField("reg") or entry.reg.ext:
@@ -111,7 +112,8 @@ class OpenedFiles:
         self, regs: Iterable[Any], working: set[int], watching: Iterable[tuple[int, int, str]]
     ) -> None:
         for reg in regs:
-            path, record = absolute(reg.name), self._records.get(reg.id)
+            path = absolute(reg.name)
+            record = self._records.get(reg.id)
             if reg.flags & _LINK_ITSELF == _LINK_ITSELF and stat.S_ISLNK(reg.mode):
                 if above := self._check_name(str(Path(path).parent), wanted=os.X_OK, always=True):
                     self._exposed[reg.id] = str(Path(above, Path(path).name))
@@ -179,7 +181,8 @@ class OpenedFiles:
                 if path := self._exposed.get(file_id):
                     self._check_opened(file_id, path, link, now)
                 if file_id in self._named:
-                    file, wanted = (file_id, now.st_dev, now.st_ino), uses.of_link(link)
+                    file = (file_id, now.st_dev, now.st_ino)
+                    wanted = uses.of_link(link)
                     mapped = name.startswith("map_files/")
                     # A new file, mode or ACL shows in the change time. This runs in the pause of a migration.
                     same = self._reached.get(file) == (now.st_ctime_ns, wanted)

@@ -56,7 +56,8 @@ class OwnerAccess:
         keeps root's rights, as for root's own jobs or with `--trust`.
         """
         if isinstance(root, ContainerRoot):
-            given, log = (), None
+            given = ()
+            log = None
             if self.sandbox or not (trust or root.user):
                 self.who = credentials.of_container(root)
         elif uid and not trust:
@@ -194,7 +195,8 @@ class OwnerAccess:
         """
 
         def amended(decision: FileDecision) -> FileDecision:
-            path, refused = decision.record.path, decision.act is FileAction.REFUSE
+            path = decision.record.path
+            refused = decision.act is FileAction.REFUSE
             if only_changes and decision.act in (FileAction.USE, FileAction.APPEND):
                 return decision
             if not (why := self._why_cannot_apply(decision, redirect_to)):
@@ -206,7 +208,8 @@ class OwnerAccess:
         return self.call(lambda: [*map(amended, decisions)]) if self.who else list(decisions)
 
     def _why_cannot_apply(self, decision: FileDecision, redirect_to: Path | None) -> str:
-        record, act = decision.record, decision.act
+        record = decision.record
+        act = decision.act
         if not (decision.creates or act is FileAction.REWIND):
             is_file = record.id and act is not FileAction.OLD_COPY  # folders, FIFOs and sockets have no id
             return self.why_cannot_open(record.path, uses.of_record(record)) if is_file else ""

@@ -70,7 +70,8 @@ def folders(folder: Path, uid: int) -> list[str]:
     """Return the folders in which a restore of criu's images in `folder` will bind a unix socket, or recreate
     a deleted file that belongs to user `uid`.
     """
-    numbers, found = ghosts.ghost_ids(folder), []
+    numbers = ghosts.ghost_ids(folder)
+    found = []
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
         if entry.id in numbers and ghosts.read_header(folder, numbers[entry.id]).uid == uid:
             found.append(Path(absolute(entry.reg.name)))
@@ -89,7 +90,9 @@ class RecreatedFiles:
     """
 
     def __init__(self, folder: Path, access: OwnerAccess, own: Path) -> None:
-        self._folder, self._root, self._who = folder, access.root, access.who
+        self._folder = folder
+        self._root = access.root
+        self._who = access.who
         self._token = f"cw-deleted.{secrets.token_hex(8)}"
         """The name of the temporary folder in which criu recreates, as root, the deleted files that the job's
         owner can't recreate. It is random, so that a forged snapshot can't name a path below it and have that

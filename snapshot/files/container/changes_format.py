@@ -16,7 +16,8 @@ from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE
 
 KEY = "changes"
 """The key in a tree's metadata for the summary of the files that its container has written."""
-LIST, DATA = "changes/list", "changes/data"
+LIST = "changes/list"
+DATA = "changes/data"
 _VERSION = 1
 _LARGEST = (1 << 63) - 1
 SET_ID = stat.S_ISUID | stat.S_ISGID
@@ -128,7 +129,9 @@ def encode(found: Iterable[tuple[ChangeEntry, FileContents | None]]) -> dict[str
     In the contents, each range of a file's data starts on a page boundary, so that an unchanged file is
     deduplicated whatever its position.
     """
-    lines, parts, end = [], [], 0
+    lines = []
+    parts = []
+    end = 0
     names = [field.name for field in fields(ChangeEntry)]
     for entry, content in found:
         extents = []

@@ -41,7 +41,8 @@ from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, as_its_user
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 from cw_snapshot.snapshot.runtimes.injected_files import is_hook_folder
 
-_BEGUN, _RAN = "trusted.cw-snapshot.begun", "trusted.cw-snapshot.ran"
+_BEGUN = "trusted.cw-snapshot.begun"
+_RAN = "trusted.cw-snapshot.ran"
 _MAX_LISTED = 10
 _MAX_EXISTING = 500_000
 
@@ -124,7 +125,8 @@ class RestoredChanges:
                 )
             for path in written_by_hooks(entries, self.held):
                 del entries[path]
-            entries, present = self._outside_mounts(entries), self._existing_changes()
+            entries = self._outside_mounts(entries)
+            present = self._existing_changes()
             self._refuse_leftovers(entries, present)
             later = self._changed_later(entries, present)
             try:

@@ -186,7 +186,8 @@ class _ChangeScan:
         """
         if (folder := self.folders.get(path)) is None:
             return None
-        then, now = folder.itself, self.copies[path]
+        then = folder.itself
+        now = self.copies[path]
         if now is not then and (_version(now.stat), now.entry) != (_version(then.stat), then.entry):
             return None
         fd = open_beneath(top, relative, os.O_PATH | os.O_DIRECTORY)
@@ -213,7 +214,8 @@ class _ChangeScan:
             raise ChangesNotCarriedError(why=f"more than {self.most_bytes >> 20} MiB, most in {most}")
 
     def _unchanged(self, seen: WalkedEntry) -> _EntryCopy | None:
-        copy, now = self.earlier.get(seen.path), seen.stat
+        copy = self.earlier.get(seen.path)
+        now = seen.stat
         if copy is None or copy.content is None or _version(copy.stat) != _version(now):
             return None
         if now.st_nlink > 1 and self.linked.setdefault((now.st_dev, now.st_ino), copy) is not copy:
@@ -268,7 +270,8 @@ class _ChangeScan:
         return is_past(now.st_ctime_ns, self.begun_ns) and now.st_ino not in self.mapped
 
     def _copy_file(self, path: str, fd: int, now: os.stat_result, *, reliable: bool) -> _EntryCopy:
-        file, before = Path(f"/proc/self/fd/{fd}"), self.spent
+        file = Path(f"/proc/self/fd/{fd}")
+        before = self.spent
         copy = _EntryCopy(_entry(path, ChangeType.FILE, now), now, loss=_loss(file, now))
         if self.reads is _ReadScope.ALL or (reliable and self.reads is _ReadScope.RELIABLE):
             copy.content = FileContents.read(file, now.st_size, spend=self._charge)
@@ -286,10 +289,8 @@ class _ChangeScan:
     def losses(self) -> list[Finding]:
         lines = [f"{path}: {copy.loss}" for path, copy in self.copies.items() if copy.loss]
         lines += (f"{path}: a device is left out" for path in self.devices)
-        what, fix = (
-            "a file of the container won't come back exactly",
-            "if the job needs the file, put it into the image",
-        )
+        what = "a file of the container won't come back exactly"
+        fix = "if the job needs the file, put it into the image"
         return [
             Finding("container-file-inexact", Severity.WARNING, what, line, fix)
             for line in sorted(lines)[:_MAX_LISTED]
@@ -318,7 +319,8 @@ def _largest_folder(weights: Mapping[str, int]) -> str:
     """Return the deepest folder or file that accounts for more than half of `weights` (bytes or counts, by
     path), so that a message can name it.
     """
-    left, half = sum(weights.values()), sum(weights.values()) / 2
+    left = sum(weights.values())
+    half = sum(weights.values()) / 2
     # Any such folder contains the median.
     path = next((path for path in sorted(weights) if (left := left - weights[path]) <= half), "")
     path = "/".join(path.split("/")[:8])
@@ -430,7 +432,8 @@ class TakenChanges:
         """
         for path in written_by_hooks({path: copy.entry for path, copy in self._last.copies.items()}, held):
             del self._last.copies[path]
-        self._last.earlier, self._last.folders = {}, {}
+        self._last.earlier = {}
+        self._last.folders = {}
         copies = sorted(
             self._last.copies.values(), key=lambda c: (c.entry.type is ChangeType.HARDLINK, c.entry.path)
         )

@@ -73,7 +73,8 @@ def walk(
     before their contents.
     """
     with ExitStack() as opened:
-        top, upper = opened.enter_context(open_path(area, root)).fd, None
+        top = opened.enter_context(open_path(area, root)).fd
+        upper = None
         if area == "/" and root.upper is not None:
             upper = os.open(root.upper, os.O_PATH | os.O_DIRECTORY)
             opened.callback(os.close, upper)

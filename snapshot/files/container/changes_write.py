@@ -128,7 +128,8 @@ class ChangeWriter:
         """Delete the container's file or folder at `top`, recursively. Mount points and the folders that lead
         to them stay.
         """
-        pending, folders = [top], []
+        pending = [top]
+        folders = []
         while pending:
             if (path := pending.pop()) in self._areas.points:
                 continue

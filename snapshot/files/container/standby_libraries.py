@@ -96,7 +96,8 @@ def take(
     """Read the builds of our NCCL and RDMA libraries that a container's job has loaded, after the pause.
     Returns additions to the tree's metadata, and the libraries' contents by the names to store them under.
     """
-    builds, streams = [], dict[str, FileContents]()
+    builds = []
+    streams = dict[str, FileContents]()
     folders = {folder for _, folder, _ in _own_libraries(records)}
     for folder in sorted(f for f in folders if exists(f"{_standby_folder(f)}/cw-standby", root))[
         :MAX_BUILDS_PER_OWNER
@@ -109,7 +110,8 @@ def take(
 
 
 def _read(folder: str, root: ContainerRoot) -> dict[str, bytes]:
-    files, left = {}, MAX_BUILD_BYTES
+    files = {}
+    left = MAX_BUILD_BYTES
     for name in STORED_LIBRARIES:
         with suppress(OSError), open_path(f"{folder}/{name}", root) as file:
             if stat.S_ISREG(file.stat.st_mode) and 0 < file.stat.st_size <= left:

@@ -63,7 +63,8 @@ def findings(folder: Path, forced: Collection[str]) -> list[Finding]:
 
 def _rows(folder: Path) -> Iterator[tuple[DescriptorType, str]]:
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    tasks, maps = images.tasks(folder), images.memory_maps(folder)
+    tasks = images.tasks(folder)
+    maps = images.memory_maps(folder)
     pids = {0, *(number for task in tasks for number in (task.pgid, *task.threads))}
     spaces = {
         number

@@ -103,7 +103,8 @@ def _huge_bytes(folder: Path) -> Counter[int]:
     """Return how many bytes of huge pages a restore of criu's images in `folder` will reserve, by log2 of the
     page size. Of a shared file, only the largest mapping counts, so this is a lower bound.
     """
-    total, shared = Counter[int](), Counter[int]()
+    total = Counter[int]()
+    shared = Counter[int]()
     for pid in (task.ns_pid for task in images.tasks(folder) if images.has_memory(folder, task.ns_pid)):
         for vma in images.vmas(folder, pid):
             if vma.hugetlb and not vma.flags & images.MAP_NORESERVE:

@@ -101,7 +101,8 @@ def _check_abstract_name(typed: str) -> Iterator[Finding]:
 def _check_huge_pages(exponent: int, size: int) -> Iterator[Finding]:
     """Yield a refusal if too few huge pages are free (Documentation/admin-guide/mm/hugetlbpage.rst)."""
     page = 1 << exponent if exponent else procfs.meminfo().get("Hugepagesize", 1 << 21)
-    pool, free = _HUGE_PAGES / f"hugepages-{page >> 10}kB", 0
+    pool = _HUGE_PAGES / f"hugepages-{page >> 10}kB"
+    free = 0
     if not _HUGE_PAGES.parent.exists():
         return  # no sysfs to ask
     with suppress(OSError):

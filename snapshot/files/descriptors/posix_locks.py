@@ -68,7 +68,8 @@ def reacquire(folder: Path, members: Sequence[TreeProcess], limit: timedelta) ->
     maps and closes it (criu/cr-restore.c, restore_one_alive_task). Closing any descriptor of a file ends the
     process's POSIX locks on it.
     """
-    by_pid, notes = {member.ns_pid: member for member in members}, []
+    by_pid = {member.ns_pid: member for member in members}
+    notes = []
     for lock in images.locks(folder):
         if (
             lock.flag == _POSIX

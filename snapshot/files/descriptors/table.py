@@ -58,11 +58,9 @@ def _refused(
     return TABLE[-1]
 
 
-_NODE, _PATHS, _PORTS = (
-    "files/descriptors/node_findings.py",
-    "files/restore/missing_paths.py",
-    "network/bound_ports.py",
-)
+_NODE = "files/descriptors/node_findings.py"
+_PATHS = "files/restore/missing_paths.py"
+_PORTS = "network/bound_ports.py"
 
 FILE = _row("regular file, open or mapped", "the same content at its path", "files/restore/rules.py")
 LIBRARY = _row(

@@ -59,13 +59,15 @@ def to_file(folder: Path, log: LogPipe) -> list[FileRecord]:
     """After a dump, edit criu's images so that the job's pipe to cw-init becomes the log file itself. Return
     a file record for each open file that was replaced.
     """
-    entries, found = images.load(folder / "files.img", "fdinfo", "file_entry"), {}
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    found = {}
     for entry in entries:
         if entry.HasField("pipe") and f"pipe:[{entry.pipe.pipe_id}]" == log.pipe:
             flags = entry.pipe.flags & ~os.O_NONBLOCK | os.O_APPEND
             if flags & images.O_ACCMODE == os.O_RDWR:  # else a restore would give it the file, with no limit
                 flags = flags & ~images.O_ACCMODE | os.O_WRONLY
-            size, mode = log.file.st_size, log.file.st_mode
+            size = log.file.st_size
+            mode = log.file.st_mode
             reg = {"id": entry.id, "flags": flags, "pos": size, "fown": entry.pipe.fown, "name": log.path}
             entry.CopyFrom(
                 type(entry)(type=images.FD_REG, id=entry.id, reg={**reg, "size": size, "mode": mode})
@@ -83,12 +85,15 @@ def to_pipe(folder: Path, log: Path) -> dict[str, int]:
     images to 1 (stdout); empty if the job has no such descriptor.
     """
     names = {str(log), os.path.realpath(log)}
-    entries, found = images.load(folder / "files.img", "fdinfo", "file_entry"), False
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    found = False
     deleted = images.remapped(folder)
     for entry in entries:
         writes = entry.HasField("reg") and entry.reg.flags & images.O_ACCMODE == os.O_WRONLY
         if writes and absolute(entry.reg.name) in names and entry.id not in deleted:
-            entry.reg.name, entry.reg.ext, found = _INHERITED, True, True
+            entry.reg.name = _INHERITED
+            entry.reg.ext = True
+            found = True
     if not found:
         return {}
     images.store(folder / "files.img", entries)

@@ -84,7 +84,8 @@ class LibraryCopies:
         return [self._substitute(decision) for decision in decisions]
 
     def _substitute(self, decision: FileDecision) -> FileDecision:
-        record, refused = decision.record, decision.act is FileAction.REFUSE
+        record = decision.record
+        refused = decision.act is FileAction.REFUSE
         if refused and is_driver(record.path):
             fix = DRIVER_FIX
             return replace(decision, why=f"{decision.why}; {fix}")

@@ -141,7 +141,8 @@ class KernelFileImages:
         of the files that are mapped or in an epoll set.
         """
         polled = {e.id: {target.tfd for target in e.epfd.tfd} for e in self.entries if e.HasField("epfd")}
-        fds, pinned = {}, set()
+        fds = {}
+        pinned = set()
         for pid in (t.ns_pid for t in images.tasks(folder) if images.has_memory(folder, t.ns_pid)):
             table = images.descriptors(folder, pid)
             targets = {fd for one in table for fd in polled.get(one.id, ())}
@@ -164,7 +165,8 @@ def kind_of(
     """
     if not (match := TASK_PATH.fullmatch(path)):
         return KernelFileKind.NODE
-    pid, name = int(match[1]), match[3] or ""
+    pid = int(match[1])
+    name = match[3] or ""
     tid = int(match[2] or pid)
     process = next((leader for leader, tids in threads.items() if pid in tids), 0)
     if tid not in threads.get(process, ()):

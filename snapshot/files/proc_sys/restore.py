@@ -115,7 +115,8 @@ class RestoredKernelFiles:
         refusal for each that can't be restored. Unlike :meth:`plan`, it checks the files that criu will
         really open, not the list in the snapshot's metadata.
         """
-        found, decisions = KernelFileImages(folder), []
+        found = KernelFileImages(folder)
+        decisions = []
         groups = {held.path: held.group for held in self._recorded}
 
         def decided(held: KernelFile) -> KernelFileDecision:
@@ -148,7 +149,9 @@ class RestoredKernelFiles:
             flags = reg.flags & ~(os.O_CLOEXEC | os.O_CREAT | os.O_TRUNC) | os.O_CLOEXEC * one.cloexec
             numbers = map(str, (one.fd, flags, reg.pos))
             self.deferred[one.ns_pid] += *numbers, decision.path, decision.text
-        reg.name, reg.flags, reg.pos = os.devnull, os.O_RDONLY, 0
+        reg.name = os.devnull
+        reg.flags = os.O_RDONLY
+        reg.pos = 0
 
     def reopen(self, stopped: Tree, limit: timedelta) -> None:
         """Make the restored processes open the files of /proc and /sys that criu could not, or must not, open
@@ -205,7 +208,8 @@ def _remap_to_dead_process(folder: Path, files: Sequence[tuple[Any, KernelFile]]
     for reg, held in files:
         match = TASK_PATH.fullmatch(held.path)
         assert match is not None
-        pid, name = int(match[2] or match[1]), match[3] or ""
+        pid = int(match[2] or match[1])
+        name = match[3] or ""
         pid = pid if pid and pid not in used else spare
         name = (
             ""
@@ -214,7 +218,8 @@ def _remap_to_dead_process(folder: Path, files: Sequence[tuple[Any, KernelFile]]
             if UNPRIVILEGED_TASK_FILE.fullmatch(name) and "/" not in name
             else "stat"
         )
-        reg.name, reg.pos = f"/proc/{pid}/{name}".rstrip("/"), 0
+        reg.name = f"/proc/{pid}/{name}".rstrip("/")
+        reg.pos = 0
         reg.flags &= ~images.O_ACCMODE
         yield images.message("remap_file_path", "remap_file_path_entry")(
             orig_id=reg.id, remap_id=pid, remap_type=_PROCFS

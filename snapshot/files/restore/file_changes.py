@@ -172,7 +172,8 @@ def _unused_path(beside: Path, suffix: str, root: Root) -> Path:
     exists already.
     """
     path = beside.with_name(os.fsdecode(os.fsencode(beside.name)[:_LONGEST_STEM]) + suffix)
-    number, found = 1, path
+    number = 1
+    found = path
     while exists(found, root):
         number += 1
         found = path.with_name(f"{path.name}.{number}")
@@ -225,7 +226,8 @@ def create(
     :param overwrite: replace an existing file instead.
     """
     with open_path(path.parent, root, make=0o755) as folder:
-        staged, final = folder.path / f".cw-new-{secrets.token_hex(8)}", folder.path / path.name
+        staged = folder.path / f".cw-new-{secrets.token_hex(8)}"
+        final = folder.path / path.name
         try:
             fd = os.open(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
             try:

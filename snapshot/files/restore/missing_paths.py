@@ -73,14 +73,13 @@ def decide_all(places: Iterable[RequiredPath], root: Root = ROOT, owner: int = 0
             now = stat_path(place.path, root)
             act, why = decide(place, now.st_mode, busy=place.path in listeners)
             if place.mode and now.st_uid not in (0, place.uid, owner):
-                act, why = (
-                    FileAction.REFUSE,
-                    f"the path belongs to uid {now.st_uid}, and belonged to uid {place.uid}",
-                )
+                act = FileAction.REFUSE
+                why = f"the path belongs to uid {now.st_uid}, and belonged to uid {place.uid}"
         except FileNotFoundError:
             act, why = decide(place, None)
         except OSError as error:
-            act, why = FileAction.REFUSE, f"the path can't be opened: {error.strerror}"
+            act = FileAction.REFUSE
+            why = f"the path can't be opened: {error.strerror}"
         decisions.append(FileDecision(_as_file(place), act, why))
     return decisions
 

@@ -32,7 +32,8 @@ def with_input_folders(
     """
     places = map(RequiredPath.from_json, metadata.get(own_inputs.FOLDERS_KEY, ()))
     removable = {place.path: place for place in places}
-    amended, needed = [], dict[str, RequiredPath]()
+    amended = []
+    needed = dict[str, RequiredPath]()
     for decision in decisions:
         record = decision.record
         if decision.act is FileAction.REFUSE and record.carried and not record.writable:

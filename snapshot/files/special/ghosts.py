@@ -47,7 +47,8 @@ def write_image(folder: Path, number: int, file: Path) -> None:
             uid=seen.st_uid, gid=seen.st_gid, mode=seen.st_mode
         )
         for time, nanoseconds in ((entry.atim, seen.st_atime_ns), (entry.mtim, seen.st_mtime_ns)):
-            time.tv_sec, time.tv_usec = nanoseconds // 10**9, nanoseconds % 10**9 // 1000
+            time.tv_sec = nanoseconds // 10**9
+            time.tv_usec = nanoseconds % 10**9 // 1000
         _write(_image(folder, number), entry, source)
 
 
@@ -108,7 +109,8 @@ def make_names_unique(folder: Path, tree: int) -> None:
     """
     if not tree or not (deleted := images.remapped(folder)):
         return
-    suffix, entries = f".tree{tree}", images.load(folder / "files.img", "fdinfo", "file_entry")
+    suffix = f".tree{tree}"
+    entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     for reg in (e.reg for e in entries if e.id in deleted and stat.S_ISREG(e.reg.mode)):
         # A name that is not UTF-8 comes as bytes, and can't be written back.
         if isinstance(reg.name, str) and not absolute(reg.name).startswith(KERNEL_FS_PREFIXES):

@@ -9,7 +9,8 @@ from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.findings import Finding
 
 # linux/timerfd.h
-_ABSOLUTE, _CANCEL_ON_SET = 1, 2
+_ABSOLUTE = 1
+_CANCEL_ON_SET = 2
 
 
 def patch_images(folder: Path) -> list[Finding]:
@@ -38,7 +39,8 @@ def patch_timer(timer: Any) -> bool:
     (criu/pie/restorer.c, timerfd_arm). We make it relative, unless it has TFD_TIMER_CANCEL_ON_SET, which
     works only on an absolute timer.
     """
-    left, period = (timer.vsec, timer.vnsec), (timer.isec, timer.insec)
+    left = (timer.vsec, timer.vnsec)
+    period = (timer.isec, timer.insec)
     unread = timer.ticks > 0 and not any(left) and any(period)
     if unread:
         timer.vsec, timer.vnsec = period

@@ -48,7 +48,8 @@ def large_files_to_copy(
 
     :param outputs: the paths to which the root process's stdout and stderr go.
     """
-    chosen, paths = {r.path for r in small_files(records, in_memory)}, {r.path for r in records}
+    chosen = {r.path for r in small_files(records, in_memory)}
+    paths = {r.path for r in records}
     wanted = [
         r
         for r in primary_records(records)

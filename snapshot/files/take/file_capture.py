@@ -166,8 +166,10 @@ def capture_in_pause(
     for path, group in groups.items():
         if primary_record(group).writable or not group[0].build_id:  # a library can wait
             groups[path] = _with_current_stat(group, root)
-    captured, large = CapturedFiles([], {}), large or LargeFiles(root)
-    records, in_memory = _inspected(groups), tmpfs_below(root)
+    captured = CapturedFiles([], {})
+    large = large or LargeFiles(root)
+    records = _inspected(groups)
+    in_memory = tmpfs_below(root)
     for record in copy_selection.small_files(records, in_memory) + large.choose(records, in_memory):
         in_time = partial(_check_deadline, left, record.path)
         in_time()
@@ -263,7 +265,8 @@ def capture_after_pause(
     :param goes_on: the job keeps running after the take.
     :raises SharedFileMissedError: a mapped file on a tmpfs was not copied in the pause.
     """
-    groups, carried = group_by_path(captured.records), dict(captured.carried)
+    groups = group_by_path(captured.records)
+    carried = dict(captured.carried)
     in_memory = tmpfs_below(root)
     for path, known in groups.items():
         groups[path] = known if known[0].ino else _with_current_stat(known, root)
@@ -303,9 +306,12 @@ def complete_from_precopy(
     :param earlier: the records of the job's files that were made during the pre-copy.
     """
     known = {record.path: record for record in primary_records(earlier) if not record.writable}
-    groups, carried, same = {}, dict(captured.carried), list[FileRecord]()
+    groups = {}
+    carried = dict(captured.carried)
+    same = list[FileRecord]()
     for path, group in group_by_path(captured.records).items():
-        now, then = primary_record(group), known.get(path)
+        now = primary_record(group)
+        then = known.get(path)
         if then is not None and not now.writable and _version(now) == _version(then):
             same += (replace(then, id=r.id, flags=r.flags, pos=r.pos) for r in group)
         else:
@@ -356,7 +362,8 @@ def add_digests(captured: CapturedFiles, root: Root) -> list[FileRecord]:
     groups = group_by_path(captured.records)
     for path, group in groups.items():
         record = primary_record(group)
-        content, sampled = "", not record.carried and record.size > _FULL_DIGEST_BYTES
+        content = ""
+        sampled = not record.carried and record.size > _FULL_DIGEST_BYTES
         if record.carried:
             content = captured.carried[record.carried].digest()
         elif not record.build_id and record.mtime_is_reliable and (record.sampled or not record.digest):

@@ -51,7 +51,8 @@ def write_protect(mapped: Iterable[str], root: Root, devices: Collection[int]) -
 
     :param devices: device numbers of the file systems in :data:`WRITE_PROTECTING`.
     """
-    protected, budget = set(), _FLUSHED_BYTES
+    protected = set()
+    budget = _FLUSHED_BYTES
     for path in sorted(mapped):
         with suppress(OSError), open_path(path, root) as file:
             seen, now = file.stat, time.time_ns()

@@ -238,7 +238,10 @@ def lost_entries(path: Path, name: str, kept: Collection[str]) -> Iterator[str]:
                 return
 
 
-_AT_FDCWD, _AT_SYMLINK_NOFOLLOW, _AT_EMPTY_PATH, _STATX_BTIME = -100, 0x100, 0x1000, 0x800
+_AT_FDCWD = -100
+_AT_SYMLINK_NOFOLLOW = 0x100
+_AT_EMPTY_PATH = 0x1000
+_STATX_BTIME = 0x800
 _BIRTH = struct.Struct("=I76xqI")
 """Unpacks stx_mask and stx_btime from struct statx (linux/stat.h)."""
 

@@ -117,7 +117,8 @@ def nic_filter(status: NcclStatus) -> str:
 
 
 def _listen(statuses: Sequence[NcclStatus], address: str, stack: ExitStack) -> BootstrapGroup:
-    token, listeners = secrets.token_hex(8), {}
+    token = secrets.token_hex(8)
+    listeners = {}
     allowed = nic_filter(statuses[0])
     with netns.network_of(statuses[0]["pid"]):
         wanted = {"": address}

@@ -26,7 +26,8 @@ RECREATED = "recreated"
 """What a take does with the communicators, in reports and in a tree's metadata."""
 
 _KIND = "nccl"
-_ID, _UNIQUE_ID = re.compile("[0-9a-f]{16}"), re.compile("([0-9a-f]{256})?")
+_ID = re.compile("[0-9a-f]{16}")
+_UNIQUE_ID = re.compile("([0-9a-f]{256})?")
 _KEY = re.compile("[0-9a-f]{16}(:[0-9]{1,9}:[0-9]{1,9})?")
 _FIELDS = {
     "state": str,

@@ -21,8 +21,11 @@ from cw_snapshot.snapshot.kernel.net import netlink
 _PREFIX = b"cwsnap-disabled-"
 """native/nccl_net/nics.cc has the same."""
 # linux/rtnetlink.h and linux/if_link.h
-_GET_LINK, _NEW_PROPERTY, _DELETE_PROPERTY = 18, 108, 109
-_PROPERTIES, _ALTERNATIVE_NAME = 52, 53
+_GET_LINK = 18
+_NEW_PROPERTY = 108
+_DELETE_PROPERTY = 109
+_PROPERTIES = 52
+_ALTERNATIVE_NAME = 53
 _LOOPBACK = struct.pack("=BxHiII", socket.AF_UNSPEC, 0, 1, 0, 0)
 
 
@@ -41,7 +44,8 @@ def marked() -> set[str]:
     """Return the names of the disabled NICs of this thread's network namespace."""
     with _route_socket() as link:
         answer = next(netlink.request(link, _GET_LINK, netlink.REQUEST, _LOOPBACK))
-    rest, names = netlink.attributes(answer[len(_LOOPBACK) :]).get(_PROPERTIES, b""), []
+    rest = netlink.attributes(answer[len(_LOOPBACK) :]).get(_PROPERTIES, b"")
+    names = []
     while rest:  # all have the same type
         length, _ = netlink.ATTRIBUTE.unpack_from(rest)
         names.append(rest[netlink.ATTRIBUTE.size : length].rstrip(b"\0"))
@@ -69,7 +73,8 @@ def rails() -> dict[str, list[str]]:
     """Return this machine's RDMA ports under the plugin's names, each with its network interfaces."""
     found = {}
     for port in sorted(_classes().glob("infiniband/*/ports/*")):
-        device, interfaces = port.parents[1], []
+        device = port.parents[1]
+        interfaces = []
         for interface in sorted(device.glob("device/net/*")):
             with suppress(OSError, ValueError):
                 if int((interface / "dev_port").read_text()) + 1 == int(port.name):
@@ -80,7 +85,8 @@ def rails() -> dict[str, list[str]]:
 
 def device_files(names: Collection[str]) -> set[str]:
     """Return the files through which a process uses the RDMA ports among `names`."""
-    devices, found = {name.partition(":")[0] for name in names}, set()
+    devices = {name.partition(":")[0] for name in names}
+    found = set()
     for file in _classes().glob("infiniband_verbs/uverbs*/ibdev"):
         with suppress(OSError):
             if file.read_text().strip() in devices:

@@ -41,7 +41,8 @@ it. SSSD's caches need no header: its clients reject zeros as a header or record
 """
 
 _RECORD_FILE = "daemon-caches"
-_MEMFD_MAGIC, _PAGEMAP_MAGIC = 0x48453499, 0x56084025
+_MEMFD_MAGIC = 0x48453499
+_PAGEMAP_MAGIC = 0x56084025
 _SEAL_SEAL = 1
 
 
@@ -129,7 +130,9 @@ def replace_with_stale(folder: Path) -> None:
             if reg.name not in inodes:
                 inodes[reg.name] = _add_memfd(folder, path, max(size, reg.size))
             memfd = entry.memfd
-            memfd.id, memfd.flags, memfd.pos = entry.id, reg.flags & ~os.O_NOFOLLOW, reg.pos
+            memfd.id = entry.id
+            memfd.flags = reg.flags & ~os.O_NOFOLLOW
+            memfd.pos = reg.pos
             memfd.inode_id = inodes[reg.name]
             memfd.fown.CopyFrom(reg.fown)
             entry.type = images.FD_MEMFD

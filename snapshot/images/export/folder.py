@@ -64,7 +64,8 @@ class CriuExport:
     def __init__(self, folder: Path, metadata: Mapping[str, Any]) -> None:
         self._folder = folder
         self._metadata = metadata
-        files, copies = [FileRecord.from_json(record) for record in metadata["files"]], copies_of(metadata)
+        files = [FileRecord.from_json(record) for record in metadata["files"]]
+        copies = copies_of(metadata)
         self._old = [
             replace(f, carried=copies[f.path])
             for f in files
@@ -126,7 +127,8 @@ class CriuExport:
         :param title: says which job, snapshot and node it is.
         :param user: the user that `run` started the job as; see :func:`privileges.owner_of`.
         """
-        folder, metadata = self._folder, self._metadata
+        folder = self._folder
+        metadata = self._metadata
         if pids := orphans.misparented_by_plain_criu(folder):
             raise NotExportableError(
                 why=f"criu would give the job's background helper with pid {pids[0]} another parent",

@@ -90,7 +90,8 @@ def written_zeros(mappings: Sequence[Vma], zeros: Runs) -> Runs:
     for start, size in zeros:
         while at < len(mappings) and mappings[at].start < start + size:
             vma = mappings[at]
-            begin, end = max(start, vma.start), min(start + size, vma.end)
+            begin = max(start, vma.start)
+            end = min(start + size, vma.end)
             if begin < end and not vma.anonymous:
                 found.append((begin, end - begin))
             if vma.end > start + size:  # the next zeros may be in it too

@@ -287,7 +287,8 @@ def _file_lines(tree: ExportedTree) -> list[str]:
     """Return the lines of `restore.sh` that check the job's files and folders, followed by the lines that
     recreate missing ones. Every argument is quoted for the shell.
     """
-    files, places = primary_records(tree.files), required_paths.from_metadata(tree.metadata)
+    files = primary_records(tree.files)
+    places = required_paths.from_metadata(tree.metadata)
     checks = [shlex.join(["trusted", line]) for line in tree.privileges]
     checks += [shlex.join(["collector", path]) for path in tree.collectors]
     checks += _owner_lines(files, places)
@@ -311,7 +312,8 @@ def _file_lines(tree: ExportedTree) -> list[str]:
         if record.carried or grows:
             asked = privileges.needed_by_files([record], tree.owner)
             checks += [f"[ -e {shlex.quote(record.path)} ] || trusted {shlex.quote(line)}" for line in asked]
-            mode, owner = f"{record.mode & _PERMISSIONS:o}", f"{record.uid}:{record.gid}"
+            mode = f"{record.mode & _PERMISSIONS:o}"
+            owner = f"{record.uid}:{record.gid}"
             changes.append(shlex.join(["there", copy, mode, owner, record.path]))
     return checks + changes
 

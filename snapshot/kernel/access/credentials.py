@@ -26,8 +26,11 @@ from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot
 
 _T = TypeVar("_T")
 _SETRESUID, _SETRESGID, _SETGROUPS = (147, 149, 159) if architecture.ARM else (117, 119, 116)
-_FACCESSAT2, _AT_EACCESS, _AT_EMPTY_PATH = 439, 0x200, 0x1000
-_CAPABILITY_VERSION, _WORD = 0x20080522, 32
+_FACCESSAT2 = 439
+_AT_EACCESS = 0x200
+_AT_EMPTY_PATH = 0x1000
+_CAPABILITY_VERSION = 0x20080522
+_WORD = 32
 _OVER_FILES = 0x1F
 """The bit mask of the capabilities that override file permissions: CAP_CHOWN, CAP_DAC_OVERRIDE,
 CAP_DAC_READ_SEARCH, CAP_FOWNER and CAP_FSETID (linux/capability.h).
@@ -127,7 +130,8 @@ def _set_effective(capabilities: int) -> None:
     capget(2) returns six 32-bit words: effective, permitted and inheritable for the low bits, then for the
     high bits.
     """
-    header, sets = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION, 0), (ctypes.c_uint32 * 6)()
+    header = (ctypes.c_uint32 * 2)(_CAPABILITY_VERSION, 0)
+    sets = (ctypes.c_uint32 * 6)()
     _check(LIBC.capget(header, sets))
     sets[0], sets[3] = sets[1] & capabilities, sets[4] & capabilities >> _WORD
     _check(LIBC.capset(header, sets))

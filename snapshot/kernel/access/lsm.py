@@ -10,7 +10,9 @@ from pathlib import Path
 from cw_snapshot.snapshot.kernel import procfs
 
 _ROOT = Path("/")
-APPARMOR, SELINUX, OTHER = "AppArmor", "SELinux", "a security module"
+APPARMOR = "AppArmor"
+SELINUX = "SELinux"
+OTHER = "a security module"
 _NO_LABEL = ("unconfined", "kernel")
 """The labels that mean that a process is not confined: AppArmor's word for that, and what SELinux reports
 while it has no policy.

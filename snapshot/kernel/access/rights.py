@@ -24,7 +24,8 @@ _DETACH, _SEIZE, _INTERRUPT, _GET_FILTER = 17, 0x4206, 0x4207, 0x420C
 """The request numbers of PTRACE_DETACH, PTRACE_SEIZE, PTRACE_INTERRUPT and PTRACE_SECCOMP_GET_FILTER
 (linux/ptrace.h).
 """
-_INSTRUCTION_BYTES, _MOST_INSTRUCTIONS = 8, 4096
+_INSTRUCTION_BYTES = 8
+_MOST_INSTRUCTIONS = 4096
 _LIMIT_COLUMN = 26
 """Where the numbers begin in /proc/PID/limits (fs/proc/base.c, proc_pid_limits)."""
 _UNLIMITED = (1 << 64) - 1
@@ -58,7 +59,8 @@ def of_process(pid: int) -> ProcessRights:
 
     :raises ProcessGoneError: it has exited.
     """
-    status, base = procfs.status(pid), procfs.PROC / str(pid)
+    status = procfs.status(pid)
+    base = procfs.PROC / str(pid)
     ours = procfs.namespace(pid, "user") == procfs.namespace(os.getpid(), "user")
     try:
         limits = [line[_LIMIT_COLUMN:].split()[1] for line in (base / "limits").read_text().splitlines()[1:]]

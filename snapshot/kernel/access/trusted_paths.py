@@ -142,7 +142,9 @@ def _walk(
 
     :param check: called with each symbolic link and its folder before the link is followed.
     """
-    names, walked, links = path.split("/")[::-1], list[str](), 0
+    names = path.split("/")[::-1]
+    walked = list[str]()
+    links = 0
 
     def up(levels: int) -> None:
         for _ in range(min(levels, len(walked))):

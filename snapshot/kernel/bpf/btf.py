@@ -10,8 +10,11 @@ from pathlib import Path
 
 KERNEL_TYPES = Path("/sys/kernel/btf/vmlinux")
 _MAGIC = 0xEB9F
-_HEADER, _TYPE, _MEMBER = struct.Struct("=HBBIIIII"), struct.Struct("=III"), struct.Struct("=III")
-_STRUCT, _UNION = 4, 5
+_HEADER = struct.Struct("=HBBIIIII")
+_TYPE = struct.Struct("=III")
+_MEMBER = struct.Struct("=III")
+_STRUCT = 4
+_UNION = 5
 _FIXED_BYTES = {1: 4, 3: 12, 14: 4, 17: 4}
 """By kind of type: the bytes that follow its entry. These are int, array, variable and declaration tag."""
 _BYTES_PER_ITEM = {4: 12, 5: 12, 6: 8, 13: 8, 15: 12, 19: 12}
@@ -45,7 +48,8 @@ class KernelTypes:
         """Return the offset in bytes of a member, or of a member of that member and so on."""
         while structure not in self._structs:
             self._read_next(f"struct {structure}")
-        type_id, bits = self._structs[structure], 0
+        type_id = self._structs[structure]
+        bits = 0
         for name in path:
             found = next((one for one in self._members(type_id) if one[0] == name), None)
             if found is None:

@@ -17,7 +17,8 @@ from typing import NamedTuple
 from cw_snapshot._system.libc import LIBC, check
 from cw_snapshot.snapshot.kernel.architecture import call_number
 
-_HASH_MAP, _ALLOCATE_ON_DEMAND = 1, 1
+_HASH_MAP = 1
+_ALLOCATE_ON_DEMAND = 1
 _SOCKET_ADDRESS_PROGRAM = 18
 _ALLOW_OTHER_PROGRAMS = 2
 _MOST_PROGRAMS = 64
@@ -93,7 +94,9 @@ def delete(fd: int, key: bytes) -> None:
 
 def entries(fd: int, key_size: int, value_size: int) -> Iterator[tuple[bytes, bytes]]:
     """Yield a map's keys and values. Nobody may delete entries meanwhile."""
-    key, next_key, value = None, _buffer(key_size), _buffer(value_size)
+    key = None
+    next_key = _buffer(key_size)
+    value = _buffer(value_size)
     while True:
         try:
             _map_call(_Command.MAP_GET_NEXT_KEY, fd, key, next_key)
@@ -106,7 +109,8 @@ def entries(fd: int, key_size: int, value_size: int) -> Iterator[tuple[bytes, by
 
 def attach(cgroup: int, hook: CgroupHook, name: str, code: bytes) -> None:
     """Load a program, and attach it beside a cgroup's others. It stays there when this process ends."""
-    instructions, licence = _buffer(code), _buffer(_LICENCE)
+    instructions = _buffer(code)
+    licence = _buffer(_LICENCE)
     pointers = (ctypes.addressof(instructions), ctypes.addressof(licence))
     attributes = struct.pack(
         "=IIQQ24x16s4xI", _SOCKET_ADDRESS_PROGRAM, len(code) // 8, *pointers, name.encode(), hook

@@ -43,12 +43,19 @@ there is no entry of ours to find.
 # linux/netlink.h and linux/netfilter/nfnetlink_conntrack.h
 _HEADER = struct.Struct("=IHHIIB3x")
 _ERROR_CODE = struct.Struct("=16xi")
-_ERROR, _GET, _DELETE = 2, 0x101, 0x102
+_ERROR = 2
+_GET = 0x101
+_DELETE = 0x102
 _DONE = 3
-_ORIGINAL, _REPLY = 1, 2
-_ADDRESSES, _PORTS = 1, 2
-_V4_SOURCE, _V6_SOURCE = 1, 3
-_PROTOCOL, _SPORT, _DPORT = 1, 2, 3
+_ORIGINAL = 1
+_REPLY = 2
+_ADDRESSES = 1
+_PORTS = 2
+_V4_SOURCE = 1
+_V6_SOURCE = 3
+_PROTOCOL = 1
+_SPORT = 2
+_DPORT = 3
 
 _lock = threading.Lock()
 _COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
@@ -162,7 +169,8 @@ def reply_endpoints(protocol: int, packets: Endpoints) -> Endpoints:
     found = attributes(_exchange(_GET, protocol, packets)) if _tracked() != 0 else {}
     if not found:
         return reverse(packets)
-    original, reply = _ends(found[_ORIGINAL]), _ends(found[_REPLY])
+    original = _ends(found[_ORIGINAL])
+    reply = _ends(found[_REPLY])
     return reply if original == packets else original
 
 

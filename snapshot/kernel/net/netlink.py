@@ -8,12 +8,15 @@ import struct
 from collections.abc import Iterator
 
 # linux/netlink.h and linux/sock_diag.h
-REQUEST, REQUEST_WITH_ACK, REQUEST_ALL = 1, 5, 0x301
+REQUEST = 1
+REQUEST_WITH_ACK = 5
+REQUEST_ALL = 0x301
 BY_FAMILY = 20
 NESTED = 0x8000
 ATTRIBUTE = struct.Struct("=HH")
 _NETLINK_SOCK_DIAG = 4
-_ERROR, _DONE = 2, 3
+_ERROR = 2
+_DONE = 3
 _HEADER = struct.Struct("=IHHII")
 
 
@@ -28,7 +31,8 @@ def messages(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 def attributes(data: bytes) -> dict[int, bytes]:
     """Parse a sequence of netlink attributes, and return their payloads by type."""
-    found, at = {}, 0
+    found = {}
+    at = 0
     while at + ATTRIBUTE.size <= len(data):
         length, kind = ATTRIBUTE.unpack_from(data, at)
         found[kind & ~NESTED] = data[at + ATTRIBUTE.size : at + length]

@@ -28,7 +28,8 @@ from cw_snapshot.snapshot.kernel.net.netlink import (
 Address = IPv4Address | IPv6Address
 
 # linux/sock_diag.h and linux/inet_diag.h
-_BOTH_FAMILIES, _DESTROY = 18, 21
+_BOTH_FAMILIES = 18
+_DESTROY = 21
 _ENDS = struct.Struct("!HH16s16s4x")
 _ANY_COOKIE = b"\xff" * 8
 _ID = slice(4, 52)

@@ -105,7 +105,8 @@ class ShadowPages:
         """
         sources = {}
         for pid, task in memory.items():
-            intact, drop = partial(self._intact, pid), partial(self._drop, pid)
+            intact = partial(self._intact, pid)
+            drop = partial(self._drop, pid)
             sources[pid] = task.source(self._shadow.get(pid, 0), intact, drop)
         parents = {task.ns_pid: task.parent for task in images.tasks(folder)}
         self.families = find_families(self._read_frames(sources, parents), parents)

@@ -199,7 +199,9 @@ def patch_from_shadow(folder: Path, ns_pid: int, shadow: Flags, saved: Collectio
         lost += [f"pid {ns_pid} {vma.start:x}-{vma.end:x}: {fault}" for fault in _faults(vma, names, saved)]
         flags, madv = _patched_flags(vma, names)
         if (flags, madv) != (vma.flags, vma.madv):
-            entry.flags, entry.madv, changed = flags, madv, True
+            entry.flags = flags
+            entry.madv = madv
+            changed = True
     if lost:
         raise MappingChangedError(evidence=lost)
     if changed:

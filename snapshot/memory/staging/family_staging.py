@@ -70,7 +70,8 @@ class StagedFamily:
         memory, for the restored processes to inherit. If None, they all go to an image file, and criu
         restores them from there.
         """
-        reachable, spans = direct_fork_parents(images.tasks(folder)), []
+        reachable = direct_fork_parents(images.tasks(folder))
+        spans = []
         for pid, mm in images.memory_maps(folder).items():
             if not (path := folder / FOLDER / f"pagemap-{pid}.img").exists():
                 continue
@@ -105,7 +106,8 @@ class StagedFamily:
         These mappings do not ask for huge pages. A single 4 KiB page that stays shared would keep its whole
         huge page allocated, even after every process has made its own copy of the rest.
         """
-        spans, claimed = [], Ranges()
+        spans = []
+        claimed = Ranges()
         for flags in sorted({vma.flags for vma in vmas}):
             mapped = Ranges.between(*mappings.bounds([vma for vma in vmas if vma.flags == flags]))
             spans += [(start, end, flags, 0) for start, end in mapped - claimed]

@@ -37,7 +37,8 @@ class PageBuffer:
 
     def write(self, pieces: Sequence[Piece]) -> None:
         for start, data in pieces:
-            left, end = memoryview(data), start + len(data)
+            left = memoryview(data)
+            end = start + len(data)
             while left:
                 into = self.view(end - len(left), end)
                 into[:] = left[: len(into)]

@@ -63,7 +63,8 @@ class _StagedProcess:
     direct: RangeAccumulator = field(default_factory=RangeAccumulator)
 
     def route(self, spans: Sequence[tuple[int, int, _PageTarget]]) -> None:
-        self.edges, self.targets = [], [None]
+        self.edges = []
+        self.targets = [None]
         for start, end, target in sorted(spans, key=lambda span: span[0]):
             self.edges += start, end
             self.targets += target, None
@@ -76,7 +77,8 @@ class _StagedProcess:
                 index = bisect_right(self.edges, start)
                 size = self.edges[index] - start if index < len(self.edges) else len(left)
                 parts[self.targets[index]].append((start, left[:size]))
-                start, left = start + size, left[size:]
+                start = start + size
+                left = left[size:]
         return parts
 
 
@@ -119,7 +121,8 @@ class PageStaging:
         self._files.callback(self._into.close)
         self._from = ProcessMemory(criu)
         self._files.callback(self._from.close)
-        wanted, self._mappings = self._mappings, []
+        wanted = self._mappings
+        self._mappings = []
         for index, mapping in enumerate(wanted):
             if address := self.table.target(index):
                 mapping.shift = address - mapping.start
@@ -207,7 +210,8 @@ class PageStaging:
             batch.append((start, data))
             if (size := size + len(data)) >= BLOCK:
                 yield batch
-                batch, size = [], 0
+                batch = []
+                size = 0
         if batch:
             yield batch
 
@@ -228,7 +232,8 @@ class PageStaging:
         with self._lock:
             self._raise_if_closed()
             assert not self._sealed, "share() comes before skeleton()"
-            child, left = self._processes[ns_pid], Ranges.of(runs)
+            child = self._processes[ns_pid]
+            left = Ranges.of(runs)
             self._unshare(ns_pid, left)
             for mapping, pages in self._sources(parent).items():
                 if common := pages & left:
@@ -262,7 +267,8 @@ class PageStaging:
             if self._mappings:
                 remapped = remap_plan.plan_remap(folder, self.table, self._into.pid, layouts, sources)
             for pid, (layout, _) in layouts.items():
-                process, mapped = self._processes[pid], remapped.get(pid, Ranges())
+                process = self._processes[pid]
+                mapped = remapped.get(pid, Ranges())
                 process.remapped = Ranges.union(list(sources[pid].values())) & mapped
                 others = private_ranges(layout) - mapped
                 for mapping, pages in sources[pid].items():

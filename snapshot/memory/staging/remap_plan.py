@@ -100,8 +100,10 @@ def _premap_areas(criu: int, layouts: Mapping[int, ProcessLayout]) -> dict[int, 
     spans += [(m.start, m.end) for m in procfs.mappings(criu)]
     used = Ranges.of([(0, 1), *((start, end - start) for start, end in spans if end < _KERNEL_SPACE)])
     widest = int(np.argmax(used.starts[1:] - used.ends[:-1]))
-    low, high = int(used.ends[widest]), int(used.starts[widest + 1])
-    at, limit = low + (high - low) // 4 & -huge_page_bytes(), high - (high - low) // 4
+    low = int(used.ends[widest])
+    high = int(used.starts[widest + 1])
+    at = low + (high - low) // 4 & -huge_page_bytes()
+    limit = high - (high - low) // 4
     areas = {}
     for pid, (vmas, _) in layouts.items():
         size = 2 * sum(v.end - v.start for v in vmas)  # no pad is larger than its mapping
@@ -118,7 +120,8 @@ def _choose_mappings(pid: int, vmas: list[Any], sources: StagedPages) -> list[tu
     is left out.
     """
     starts, ends = bounds(vmas)
-    flags, advice = np.array([v.flags for v in vmas]), np.array([advice_of(v) for v in vmas])
+    flags = np.array([v.flags for v in vmas])
+    advice = np.array([advice_of(v) for v in vmas])
     candidates = list(sources)
     worth = np.zeros((len(candidates), len(vmas)), np.int64)
     for row, mapping in zip(worth, candidates, strict=True):
@@ -187,7 +190,8 @@ def _marked_entries(vma: Any, size: int, madv: int, step: int) -> list[Any]:
     MAP_ANONYMOUS and has a unique id. So criu does not inherit it from the parent process (check_cow_vmas),
     and the mmap call fails unless our library answers it.
     """
-    entry, flags = type(vma), images.MAP_PRIVATE | images.MAP_GROWSDOWN
+    entry = type(vma)
+    flags = images.MAP_PRIVATE | images.MAP_GROWSDOWN
     both = {"start": vma.start, "pgoff": step, "shmid": step, "prot": vma.prot, "fd": -1}
     return [
         entry(end=vma.start, flags=0, status=0, **both),

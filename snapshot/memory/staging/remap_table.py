@@ -122,7 +122,8 @@ class RemapTable:
             file.writelines(np.asarray(rows, np.int64).tobytes() for rows in self._waiting)
             file.seek(0)
             file.write(np.array([self._count, huge_page_bytes()], np.int64).tobytes())
-        self._published, self._waiting = self._count, []
+        self._published = self._count
+        self._waiting = []
 
     def _row(self, number: int) -> list[int]:
         return list(memoryview(os.pread(self.fd, _ROW_BYTES, number * _ROW_BYTES)).cast("q"))

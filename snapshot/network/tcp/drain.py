@@ -42,7 +42,9 @@ class AcceptQueueDrain:
     """
 
     def __init__(self, kind: str, name: str, limit: timedelta, *, alone: bool) -> None:
-        self._table, self._limit, self._alone = kind and lock.operation_table(kind, name), limit, alone
+        self._table = kind and lock.operation_table(kind, name)
+        self._limit = limit
+        self._alone = alone
         self._space: BinaryIO | None = None
         self._announce: Callable[[str], None] = lambda _: None
         self._listeners: set[int] = set()
@@ -64,7 +66,8 @@ class AcceptQueueDrain:
         if self._space is not None or not self._table:
             return
         try:
-            self._space, self._announce = (PROC / f"{tree.root.pid}/ns/net").open("rb"), announce
+            self._space = (PROC / f"{tree.root.pid}/ns/net").open("rb")
+            self._announce = announce
         except (FileNotFoundError, ProcessLookupError) as error:
             raise ProcessGoneError(pid=tree.root.pid) from error
         with self._network():
@@ -84,13 +87,16 @@ class AcceptQueueDrain:
         return ours
 
     def _wait(self, ports: set[int]) -> None:
-        fewest, stalled_at, end = None, 0.0, time.monotonic() + self._limit.total_seconds() / 3
+        fewest = None
+        stalled_at = 0.0
+        end = time.monotonic() + self._limit.total_seconds() / 3
         while left := sum(
             one.local_port in ports and not one.empty and (one.within_node or not self._alone)
             for one in in_transit.find(self._listeners)
         ):
             if fewest is None or left < fewest:
-                fewest, stalled_at = left, time.monotonic() + _STALL_TIMEOUT.total_seconds()
+                fewest = left
+                stalled_at = time.monotonic() + _STALL_TIMEOUT.total_seconds()
             if time.monotonic() > min(stalled_at, end):
                 return  # it matters only if the other end is the job's, which the dump will show
             time.sleep(_POLL_INTERVAL.total_seconds())

@@ -68,7 +68,8 @@ class InTransitEnd(NamedTuple):
         return self.local == self.remote or ip_address(self.remote).is_loopback
 
     def __str__(self) -> str:
-        local, remote = f"{self.local}:{self.local_port}", f"{self.remote}:{self.remote_port}"
+        local = f"{self.local}:{self.local_port}"
+        remote = f"{self.remote}:{self.remote_port}"
         if self.queued:
             return f"{remote} -> {local} waits to be accepted"
         return (
@@ -111,7 +112,8 @@ def _belongs_to_listener(listener: TcpSocket, one: TcpSocket) -> bool:
 
 
 def _from_socket(one: TcpSocket) -> InTransitEnd:
-    queued, complete = one.state not in DELIVERING, one.state == TcpState.CLOSE_WAIT
+    queued = one.state not in DELIVERING
+    complete = one.state == TcpState.CLOSE_WAIT
     empty = complete and one.unread <= 1 if queued else one.unacknowledged <= 1
     return InTransitEnd(
         str(one.local), one.local_port, str(one.remote), one.remote_port, queued, complete, empty

@@ -22,7 +22,8 @@ from cw_snapshot.snapshot.network.tcp.in_transit import PortPair
 from cw_snapshot.snapshot.network.translation.real_addresses import flow_of
 
 _TCP_HEADER = struct.Struct("!HHIIBBHHH")
-_RST, _HOPS = 0x04, 64
+_RST = 0x04
+_HOPS = 64
 
 
 def external_connections(trees: Sequence[Iterable[Mapping[str, Any]]]) -> list[list[PortPair]]:
@@ -46,11 +47,13 @@ def reset(folder: Path, connections: Collection[PortPair]) -> Iterator[str]:
     from cw_snapshot.snapshot.network import lock
 
     for isk in in_transit.tcp_sockets_in_images(folder) if connections else ():
-        local, remote = from_words(isk.src_addr), from_words(isk.dst_addr)
+        local = from_words(isk.src_addr)
+        remote = from_words(isk.dst_addr)
         if not (local and remote and isk.state in RECEIVING and (isk.src_port, isk.dst_port) in connections):
             continue
         stream = images.head(folder / f"tcp-stream-{isk.ino:x}.img", "tcp_stream", "tcp_stream_entry")
-        ours, theirs = unmapped(local), unmapped(remote)
+        ours = unmapped(local)
+        theirs = unmapped(remote)
         try:
             family = socket.AF_INET if ours.version == 4 else socket.AF_INET6
             with socket.socket(family, socket.SOCK_RAW, socket.IPPROTO_RAW) as raw:
@@ -64,7 +67,9 @@ def _packet(source: Address, sport: int, target: Address, dport: int, sequence: 
     """Build an IP packet with a TCP RST (RFC 9293). The kernel fills in the IPv4 header's checksum
     (raw(7)).
     """
-    addresses, size, tcp = source.packed + target.packed, _TCP_HEADER.size, socket.IPPROTO_TCP
+    addresses = source.packed + target.packed
+    size = _TCP_HEADER.size
+    tcp = socket.IPPROTO_TCP
 
     def segment(checksum: int) -> bytes:
         return _TCP_HEADER.pack(sport, dport, sequence, 0, size // 4 << 4, _RST, 0, checksum, 0)

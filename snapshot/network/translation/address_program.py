@@ -24,7 +24,8 @@ for any other, and BIND or CONNECT.
 """
 VALUE = struct.Struct("=16sII")
 """The address to use. Then, for whoever removes the entry: pid 1's pid, and the namespace that pid is of."""
-BIND, CONNECT = 1, 2
+BIND = 1
+CONNECT = 2
 _IPV4_PREFIX = bytes(10) + b"\xff\xff"
 
 _NESTED_NAMESPACES = 4
@@ -74,7 +75,8 @@ def assemble(hook: CgroupHook, table: int, offsets: KernelOffsets) -> bytes:
     is_ipv6 = hook in (CgroupHook.BIND6, CgroupHook.CONNECT6)
     # Each word of the address: its offset in the call's context, and in the table's 16 bytes.
     words = [(_CALL_IPV6 + at, at) for at in range(0, 16, 4)] if is_ipv6 else [(_CALL_IPV4, 12)]
-    call, namespace = R6, R7
+    call = R6
+    namespace = R7
     code = Assembler()
 
     def read(to: int, size: int, base: int, offset: int) -> None:

@@ -80,7 +80,8 @@ def port_rule(ip: str, port: Redirect) -> str:
     one. For TCP it matches only a SYN, so a connection that conntrack first sees midstream is left alone.
     """
     match = "tcp flags & (syn | ack) == syn tcp" if port.kind == "tcp" else "udp"
-    old, new = ipaddress.ip_address(port.address), ipaddress.ip_address(port.to)
+    old = ipaddress.ip_address(port.address)
+    new = ipaddress.ip_address(port.to)
     return f"{ip} daddr {old} {match} dport {port.port:d} dnat {ip} to {new}"
 
 

@@ -71,7 +71,8 @@ class AddressResolver:
     """
 
     def __init__(self, pid: int) -> None:
-        self._pid, self._network = pid, nft.network_namespace()
+        self._pid = pid
+        self._network = nft.network_namespace()
         with suppress(procfs.ProcessGoneError, PermissionError):
             self._network = procfs.namespace(pid, "net")
         record = route_records.of_process(pid)
@@ -111,7 +112,8 @@ def resolved(sockets: Iterable[Mapping[str, Any]], root_pid: int) -> list[dict[s
     which the packets really go. The socket itself may still see the address that its peer had before a
     migration or restore.
     """
-    resolver, found = AddressResolver(root_pid), [dict(summary) for summary in sockets]
+    resolver = AddressResolver(root_pid)
+    found = [dict(summary) for summary in sockets]
     for summary in found:
         if summary["kind"] in _PROTOCOLS and (flow := flow_of(summary)).remote_port:
             summary["remote"] = f"{resolver.remote(flow)}:{flow.remote_port}"
@@ -134,10 +136,13 @@ def rewrite_to_real(folder: Path, root_pid: int) -> list[dict[str, Any]]:
         writes them, with `idle` added.
     :raises UntraceableConnectionError: nothing changed.
     """
-    resolver, found, changed = AddressResolver(root_pid), [], False
+    resolver = AddressResolver(root_pid)
+    found = []
+    changed = False
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     for isk in (entry.isk for entry in entries if entry.HasField("isk")):
-        local, seen = from_words(isk.src_addr), from_words(isk.dst_addr)
+        local = from_words(isk.src_addr)
+        seen = from_words(isk.dst_addr)
         if local is None or (kind := _KINDS.get(isk.proto)) is None:
             continue
         state = _TCP_STATES.get(isk.state, str(isk.state)) if kind == "tcp" else ""

@@ -70,7 +70,9 @@ def entries_for(targets: Mapping[str, str], own: Mapping[str, str], here: Collec
     :param own: the new address for each of the tree's own last ones.
     :param here: the addresses that the tree has now.
     """
-    whole, ports, earlier = _whole_addresses(targets), list[tuple[str, int]](), dict[str, str]()
+    whole = _whole_addresses(targets)
+    ports = list[tuple[str, int]]()
+    earlier = dict[str, str]()
     for target, new in targets.items():
         if target.startswith("tcp ") and not target.endswith(" 0"):
             _, old, port = target.split()
@@ -149,10 +151,13 @@ def remove_ended() -> None:
 
 def _remove_ended(table: int) -> list[tuple[bytes, bytes]]:
     """Delete the entries of trees that have ended, and return the others."""
-    found, own_namespace = list(calls.entries(table, KEY.size, VALUE.size)), procfs.own_pid_namespace()
-    lives, kept = dict[tuple[int, int, int], bool](), []
+    found = list(calls.entries(table, KEY.size, VALUE.size))
+    own_namespace = procfs.own_pid_namespace()
+    lives = dict[tuple[int, int, int], bool]()
+    kept = []
     for key, value in found:
-        ticks, (_, init, namespace) = KEY.unpack(key)[1], VALUE.unpack(value)
+        ticks = KEY.unpack(key)[1]
+        (_, init, namespace) = VALUE.unpack(value)
         if (tree := (namespace, init, ticks)) not in lives:
             lives[tree] = _is_alive(init, ticks) if namespace == own_namespace else _may_be_alive(ticks)
         if lives[tree]:

@@ -17,7 +17,8 @@ from collections.abc import Iterable, Mapping
 from cw_snapshot.snapshot.network.translation import old_addresses
 from cw_snapshot.snapshot.network.translation.route_records import Flow, Redirect, RouteRecord
 
-_DONE, _LATE = "0xc7600000", "0xc7700000"
+_DONE = "0xc7600000"
+_LATE = "0xc7700000"
 _MARK_IS = "meta mark & 0xfff00000 =="
 _SKIP_MARKED = f"meta mark & 0xffe00000 == {_DONE} accept"
 _CLEAR = "meta mark set meta mark & 0x000fffff"
@@ -78,7 +79,9 @@ class _FamilyRules:
     """
 
     def __init__(self, version: int, record: RouteRecord, chains: dict[str, list[str]]) -> None:
-        self._version, self._record, self._chains = version, record, chains
+        self._version = version
+        self._record = record
+        self._chains = chains
         self._ip = ip = "ip" if version == 4 else "ip6"
         self.sets: list[str] = []
         # The address that the socket sees is fenced too: a reset from there would reach the socket.

@@ -118,7 +118,8 @@ def _with_watched_children(tree: Tree, servers: Collection[TreeProcess]) -> list
     the `servers`, which hold the listeners, and the children of any resumed process that would notice a
     stopped child, by SIGCHLD or wait(2).
     """
-    found, watched = [], set[int]()
+    found = []
+    watched = set[int]()
     for member in tree.living:
         if member in servers or member.pid in watched:
             found.append(member)

@@ -65,7 +65,8 @@ def reconnect(
     :param pids: each process's pid in this process's pid namespace, by its pid in the images.
     :param owner: the job's owner. Groups that the owner has left since the take are not used for connecting.
     """
-    left, notes = dict(names), []
+    left = dict(names)
+    notes = []
     for ns_pid, fd, file_id in _descriptors(folder, pids) if left else ():
         if (name := left.pop(file_id, None)) is not None:
             # The tasks are still root's: criu gives them their credentials last (criu/cr-restore.c).

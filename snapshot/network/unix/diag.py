@@ -21,7 +21,11 @@ _SHOW = 0x01 | 0x04 | 0x08 | 0x10
 """The flags that ask sock_diag for a unix socket's name, peer, unaccepted connections and queue lengths:
 UDIAG_SHOW_NAME, _PEER, _ICONS and _RQLEN.
 """
-_NAME, _PEER, _ICONS, _RQLEN, _SHUTDOWN = 0, 2, 3, 4, 6
+_NAME = 0
+_PEER = 2
+_ICONS = 3
+_RQLEN = 4
+_SHUTDOWN = 6
 _REQUEST = struct.Struct("=BBHIIIII")
 _MESSAGE = struct.Struct("=xBBxI8x")
 
@@ -71,7 +75,8 @@ def parse(answers: Iterable[bytes], only: Container[int] | None = None) -> dict[
             unread, unsent, *_ = (*_words(has.get(_RQLEN, b"")), 0, 0)
             peer, *_ = (*_words(has.get(_PEER, b"")), 0)
             shutdown = sum(has.get(_SHUTDOWN, b"")[:1])
-            name, waiting = has.get(_NAME, b""), _words(has.get(_ICONS, b""))
+            name = has.get(_NAME, b"")
+            waiting = _words(has.get(_ICONS, b""))
             found[inode] = UnixSocket(inode, type_, state, name, peer, waiting, unread, unsent, shutdown)
     return found
 

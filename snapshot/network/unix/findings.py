@@ -55,7 +55,8 @@ class ExternalConnection:
 
 def finding_for(one: ExternalConnection) -> Finding | None:
     """Return the refusal or warning for a unix connection that leaves the job; None if it is harmless."""
-    end, name = one.end, diag.name_text(one.peer_name)
+    end = one.end
+    name = diag.name_text(one.peer_name)
     client = f"a client of {diag.name_text(end.name)}" if end.name else ""
     peer = " ".join(filter(None, (name or client, one.program and f"({one.program})")))
     target = f"socket:[{end.inode}]"

@@ -63,9 +63,11 @@ def patch_images(folder: Path) -> list[Finding]:
         if listener := listeners.get(inode):
             if end.unsent:
                 raise NotAcceptedError(evidence=[diag.name_text(listener.name)])
-            usk.peer, usk.shutdown = listener.inode, end.shutdown
+            usk.peer = listener.inode
+            usk.shutdown = end.shutdown
         elif end.peer in real and (name or real[end.peer].peer == inode):
-            usk.peer, usk.shutdown = end.peer, end.shutdown
+            usk.peer = end.peer
+            usk.shutdown = end.shutdown
         elif end.type == socket.SOCK_DGRAM and end.peer and name:
             usk.peer = end.peer
             if end.peer not in ours:
@@ -102,7 +104,11 @@ def _external(like: Any, file_id: int, inode: int, name: bytes) -> Any:
     usk = entry.usk
     _clear_name(usk)
     entry.id = usk.id = file_id
-    usk.ino, usk.name, usk.state, usk.uflags, usk.peer = inode, name, diag.LISTEN, EXTERNAL, 0
+    usk.ino = inode
+    usk.name = name
+    usk.state = diag.LISTEN
+    usk.uflags = EXTERNAL
+    usk.peer = 0
     return entry
 
 
@@ -110,9 +116,11 @@ def _peers_first(sockets: Mapping[int, Any]) -> list[Any]:
     """Order the unix socket entries of criu's images so that each socket follows its peer, since criu looks
     for the peer among the earlier ones (criu/sk-unix.c, try_resolve_unix_peer).
     """
-    left, ordered = dict(sockets), list[Any]()
+    left = dict(sockets)
+    ordered = list[Any]()
     for first in sockets:
-        chain, inode = [], first
+        chain = []
+        inode = first
         while inode in left:
             chain.append(left.pop(inode))
             inode = chain[-1].usk.peer

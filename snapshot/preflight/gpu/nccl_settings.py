@@ -25,7 +25,9 @@ _UNLOADS_BY_DEFAULT = 22800
 _USUAL_PLUGIN = "libnccl-net.so"
 _RELEASE = re.compile(rb"NCCL version (\d)\.(\d\d?)\.(\d\d?)[^\0 ]{0,20}\+cuda")
 """Matches the version text in an NCCL library (VERSION_STRING in its init.cc)."""
-_BLOCK, _OVERLAP, _MAX_BLOCKS = 4 << 20, 64, 256
+_BLOCK = 4 << 20
+_OVERLAP = 64
+_MAX_BLOCKS = 256
 _POSITIVE = re.compile(r"\s*\+?(0x)?0*[1-9]")
 """Matches the start of a value that NCCL reads as greater than 0 (strtoll(3))."""
 
@@ -33,7 +35,8 @@ _POSITIVE = re.compile(r"\s*\+?(0x)?0*[1-9]")
 def findings(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
     releases: dict[tuple[str, int], int] = {}
     for status in statuses:
-        who, settings = f"pid {status['pid']}", settings_of(status)
+        who = f"pid {status['pid']}"
+        settings = settings_of(status)
         # Libraries of earlier releases don't report these variables.
         as_read = settings if "NCCL_NVLS_ENABLE" in settings else initial_environment(status["pid"])
         if status["comms"]:

@@ -28,7 +28,8 @@ _NAMESPACES = {
     "ipc": "ipc",
 }
 
-_WAIT4, _WAITID = call_number("wait4"), call_number("waitid")
+_WAIT4 = call_number("wait4")
+_WAITID = call_number("waitid")
 # Flags of linux/wait.h.
 _WUNTRACED = 2
 """The flag with which a wait also returns for stopped children. waitid's WSTOPPED has the same value."""
@@ -164,11 +165,16 @@ def waits_for_stops(call: str, pids: set[int]) -> bool:
     words = call.split()
     if len(words) < 7 or not words[0].isdigit():
         return False  # it runs
-    number, args = int(words[0]), [int(word, 16) for word in words[1:7]]
+    number = int(words[0])
+    args = [int(word, 16) for word in words[1:7]]
     if number == _WAIT4:
-        chosen, one, options = args[0] & 0xFFFFFFFF, args[0] >> 31 & 1 == 0 and args[0] != 0, args[2]
+        chosen = args[0] & 0xFFFFFFFF
+        one = args[0] >> 31 & 1 == 0 and args[0] != 0
+        options = args[2]
     elif number == _WAITID:
-        chosen, one, options = args[1] & 0xFFFFFFFF, args[0] & 0xFFFFFFFF == _P_PID, args[3]
+        chosen = args[1] & 0xFFFFFFFF
+        one = args[0] & 0xFFFFFFFF == _P_PID
+        options = args[3]
     else:
         return False
     return bool(options & _WUNTRACED) and (not one or chosen in pids)

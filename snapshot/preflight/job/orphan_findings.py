@@ -44,7 +44,8 @@ def session_can_be_rebuilt(process: ProcessStat, tree: Mapping[int, ProcessStat]
     Only for children of the tree's root, and for processes whose parent has exited, does criu create a
     temporary session leader (criu/pstree.c, prepare_pstree_ids).
     """
-    session, parent = process.session, tree.get(process.ppid)
+    session = process.session
+    parent = tree.get(process.ppid)
     if session == process.pid or parent is None or parent.pid == root.pid or parent.session == session:
         return True
     while parent.pid != session and parent.ppid in tree and parent.ppid != root.pid:

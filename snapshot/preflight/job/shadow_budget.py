@@ -110,11 +110,9 @@ class ShadowBudget:
     def __init__(self, tree: Tree, facts: TreeSize, buffers: int) -> None:
         # Arenas are in our cgroups, and neither in the job's processes nor in their shadows.
         self._arenas = facts.gpu_bytes if facts.arena_gpus else 0
-        pids, self._facts, self._needs = (
-            [member.pid for member in tree.living],
-            replace(facts, gpu_bytes=facts.gpu_bytes - self._arenas),
-            headroom.overhead(facts),
-        )
+        pids = [member.pid for member in tree.living]
+        self._facts = replace(facts, gpu_bytes=facts.gpu_bytes - self._arenas)
+        self._needs = headroom.overhead(facts)
         self._folders = cgroups.folders(pids, "memory")
         self._groups = self._oom_groups()
         self._shared = {group.place for group in cgroups.memory_of([os.getpid()])}

@@ -22,7 +22,8 @@ _OTHER_DESCRIPTORS = 384
 batch of up to 252 that it copies from a process of the job at a time (criu/parasite-syscall.c).
 """
 _OUTSIDE = (unix.REFUSED, unix.CLOSED)
-_SCANS, _SCAN_INTERVAL = 3, timedelta(milliseconds=100)
+_SCANS = 3
+_SCAN_INTERVAL = timedelta(milliseconds=100)
 # Both have one code, by which a coordinator of any release drops those about connections within the job.
 _IDLE = Finding(
     TCP_OUTSIDE, Severity.WARNING, "a connection to a process outside the job: after a restore it is reset"

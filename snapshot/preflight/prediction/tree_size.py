@@ -75,7 +75,8 @@ def read(tree: Tree, library_bytes: int = BUDGET) -> TreeSize:
     :param library_bytes: the budget for copies of mapped libraries.
     """
     sums = _TreeTotals()
-    begun, cpu = time.monotonic(), _cpu_seconds(tree)
+    begun = time.monotonic()
+    cpu = _cpu_seconds(tree)
     for member in tree.living:
         with suppress(*_GONE):
             _add(sums, member.pid)
@@ -212,7 +213,8 @@ def _unique_share(sums: _TreeTotals) -> float:
     if sums.processes < 2 or not sums.private_bytes:
         return 1.0
     step = max(1, sums.private_bytes // PAGE_SIZE // _SAMPLES) | 1  # odd, to avoid aliasing
-    seen, frames = 0, set[int]()
+    seen = 0
+    frames = set[int]()
     for pid, mappings in sums.anonymous.items():
         with suppress(*_GONE), Pagemap(pid) as pagemap:
             for mapping in mappings:

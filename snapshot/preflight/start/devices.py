@@ -67,7 +67,8 @@ def _check_plugin(start: StartFacts) -> Iterator[Finding]:
     """Warn about a job that has chosen our net plugin's RDMA transport, if NCCL may not use it, or may open
     devices beside it.
     """
-    net, off = start.environment.get("NCCL_NET", ""), start.environment.get(_IB_DISABLE, "")
+    net = start.environment.get("NCCL_NET", "")
+    off = start.environment.get(_IB_DISABLE, "")
     if net.lower() != _OUR_PLUGIN:
         yield Finding(
             "rdma-fallback",
@@ -93,7 +94,8 @@ def _check_plugin(start: StartFacts) -> Iterator[Finding]:
 
 def _check_rdma(start: StartFacts) -> Iterator[Finding]:
     environment = start.environment
-    net, off = environment.get("NCCL_NET", "").lower(), environment.get(_IB_DISABLE, "")
+    net = environment.get("NCCL_NET", "").lower()
+    off = environment.get(_IB_DISABLE, "")
     ours = _OUR_PLUGIN in (net or environment.get("NCCL_NET_PLUGIN", "").rpartition("/")[2])
     if net == "socket" or ours or not (device := _rdma_device(start)):
         return

@@ -38,7 +38,8 @@ def _check_gpus(start: StartFacts) -> Iterator[Finding]:
     with which NVIDIA's driver can't checkpoint it. The job uses no GPU yet, so we refuse only if all its GPUs
     are partitioned, or its environment selects MIG or MPS. Unhealthy GPUs are judged alike.
     """
-    pid, environment = start.placeholder or os.getpid(), start.environment
+    pid = start.placeholder or os.getpid()
+    environment = start.environment
     try:
         gpus = may_open([pid], CudaBackend.inventory())
     except NoInventoryError as error:

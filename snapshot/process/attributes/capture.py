@@ -72,11 +72,13 @@ def _sample(member: TreeProcess) -> _ProcessSample:
     seen = _ProcessSample(coredump_filter=_number(member.pid, "coredump_filter", 16))
     with suppress(*_GONE):
         seen.sockets = tcp_options.read(member.pid)
-    main, each = None, False
+    main = None
+    each = False
     ends: dict[int, int] = {}
     with suppress(*_GONE):  # or the kernel has no NUMA
         mappings = procfs.mappings(member.pid)
-        shown, ends = numa_policies.of_mappings(member.pid), {m.start: m.end for m in mappings}
+        shown = numa_policies.of_mappings(member.pid)
+        ends = {m.start: m.end for m in mappings}
         # Nobody binds the kernel's own code, so its line has the thread's policy.
         main = next((shown.get(m.start) for m in mappings if m.name == "[vdso]"), None)
         if main is not None:
@@ -133,7 +135,8 @@ class TuningCapture:
         assert self._origin is not None
         self._given, mask = self._origin.cpus(), ctypes.create_string_buffer(MAX_CPUS // 8)
         for member in tree.living:
-            seen, masks = self._seen.setdefault(member, _ProcessSample()), self._masks.setdefault(member, {})
+            seen = self._seen.setdefault(member, _ProcessSample())
+            masks = self._masks.setdefault(member, {})
             with suppress(*_GONE):
                 for tid in procfs.thread_ids(member.pid):
                     if not LIBC.sched_getaffinity(tid, len(mask), mask):
@@ -172,7 +175,8 @@ class TuningCapture:
     def _process(
         self, member: TreeProcess, pinned: dict[bytes, tuple[int, ...]], folder: Path | None
     ) -> ProcessTuning:
-        seen, usual = self._seen[member], self._inherited
+        seen = self._seen[member]
+        usual = self._inherited
         alike = defaultdict[ThreadTuning, list[int]](list)
         for tid, mask in self._masks[member].items():
             one = seen.threads[tid]
@@ -186,7 +190,8 @@ class TuningCapture:
         ranges = sorted(seen.ranges, key=lambda r: r.start)
         if ranges and folder is not None:
             vmas = images.vmas(folder, member.ns_pid)
-            starts, ends = {v.start for v in vmas}, {v.end for v in vmas}
+            starts = {v.start for v in vmas}
+            ends = {v.end for v in vmas}
             ranges = [r for r in ranges if r.start in starts and r.end in ends]
         threads = tuple(
             replace(own, tids=tuple(tids)) for own, tids in alike.items() if own != ThreadTuning()

@@ -89,7 +89,8 @@ def fit(
 
 class _TuningFitter:
     def __init__(self, tuning: Tuning, new: CpuAllocation) -> None:
-        self._old, self._new = tuning.allocation, new
+        self._old = tuning.allocation
+        self._new = new
         used = {cpu for process in tuning.processes for one in process.threads for cpu in one.cpus or ()}
         self._cpus, self._nodes = cpu_map(self._old, new, used), node_map(self._old, new)
         self.dropped: dict[str, str] = {}
@@ -123,7 +124,8 @@ class _TuningFitter:
             return replace(policy, nodes=self._new.nodes if everywhere else nodes)
         if policy.nodes == self._old.nodes:
             return replace(policy, nodes=self._new.nodes)
-        cpus_on, memory_on = _format_id_list(self._new.cpu_nodes), _format_id_list(self._new.nodes)
+        cpus_on = _format_id_list(self._new.cpu_nodes)
+        memory_on = _format_id_list(self._new.nodes)
         here = f"here the job has CPUs on NUMA nodes {cpus_on} and memory on {memory_on}"
         self.dropped.setdefault(
             "numa-policy", f"the policy of pid {pid} names NUMA nodes {_format_id_list(policy.nodes)}; {here}"

@@ -106,7 +106,8 @@ class InheritedSettings:
         :meth:`to_wire`. An empty text gives the defaults, and fields that a later version of cw-snapshot has
         added are ignored.
         """
-        document, known = json.loads(text or "{}"), {field.name for field in fields(cls)}
+        document = json.loads(text or "{}")
+        known = {field.name for field in fields(cls)}
         values: dict[str, Any] = {k: tuple(v) if isinstance(v, list) else v for k, v in document.items()}
         return cls(**{name: values[name] for name in known & values.keys()})
 
@@ -120,7 +121,8 @@ def of_process(pid: int) -> InheritedSettings:
 
     :raises ProcessGoneError, OSError: the process has exited.
     """
-    status, base = procfs.status(pid), procfs.PROC / str(pid)
+    status = procfs.status(pid)
+    base = procfs.PROC / str(pid)
 
     def number(name: str, radix: int, otherwise: int) -> int:
         with suppress(FileNotFoundError, PermissionError, ValueError):  # the kernel or our rights lack it

@@ -71,6 +71,7 @@ def _sample(runs: Runs) -> list[int]:
 def _nodes_at(pid: int, addresses: Sequence[int]) -> list[int]:
     """Return the node of the page at each address. Without target nodes, move_pages(2) only tells that."""
     count = len(addresses)
-    pages, status = (ctypes.c_void_p * count)(*addresses), (ctypes.c_int * count)()
+    pages = (ctypes.c_void_p * count)(*addresses)
+    status = (ctypes.c_int * count)()
     failed = LIBC.syscall(call_number("move_pages"), pid, ctypes.c_ulong(count), pages, None, status, 0)
     return [] if failed else list(status)

@@ -14,7 +14,9 @@ from cw_snapshot.snapshot.kernel.id_lists import parse_id_list
 from cw_snapshot.snapshot.process.attributes.records import MAX_NUMA_NODES, NumaPolicy
 
 _MODES = ("default", "prefer", "bind", "interleave", "local", "prefer (many)", "weighted interleave")
-PREFER, BIND, PREFER_MANY = 1, 2, 5
+PREFER = 1
+BIND = 2
+PREFER_MANY = 5
 _FLAGS = {"static": 1 << 15, "balancing": 1 << 13}
 """The bit of each NUMA policy flag, by its name in /proc/PID/numa_maps. `relative` is left out: numa_maps
 shows the nodes after that flag has been applied, so setting it again would remap them twice.
@@ -70,8 +72,12 @@ def mask(policy: NumaPolicy) -> list[int]:
 @contextmanager
 def thread_policy(policy: NumaPolicy) -> Iterator[None]:
     """Give the calling thread this NUMA policy until the block ends, if the kernel allows it."""
-    mode, nodes, size = ctypes.c_int(), _Mask(), ctypes.c_ulong(MAX_NUMA_NODES + 1)
-    get, put, none = call_number("get_mempolicy"), call_number("set_mempolicy"), ctypes.c_ulong(0)
+    mode = ctypes.c_int()
+    nodes = _Mask()
+    size = ctypes.c_ulong(MAX_NUMA_NODES + 1)
+    get = call_number("get_mempolicy")
+    put = call_number("set_mempolicy")
+    none = ctypes.c_ulong(0)
     known = not LIBC.syscall(get, ctypes.byref(mode), nodes, size, none, none)
     changed = known and not LIBC.syscall(put, policy.mode, _Mask(*mask(policy)), size)
     try:

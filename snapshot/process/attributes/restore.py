@@ -152,7 +152,9 @@ class NumaPlacingSink:
     """
 
     def __init__(self, tuning: RestoredTuning, pid: int, sink: ProcessSink) -> None:
-        self._tuning, self._pid, self._sink = tuning, pid, sink
+        self._tuning = tuning
+        self._pid = pid
+        self._sink = sink
 
     def destinations(self, data: RunArray) -> list[Destination]:
         return [part for one in self._sink.destinations(data) for part in self._tuning.place(self._pid, one)]
@@ -169,10 +171,12 @@ def _split_by_range(
     """
     ranges = process.ranges
     for start, data in pieces:
-        at, end = start, start + len(data)
+        at = start
+        end = start + len(data)
         while at < end:
             index = bisect_right(ranges, at, key=lambda r: r.end)
-            policy, stop = None, end
+            policy = None
+            stop = end
             if index < len(ranges) and (one := ranges[index]).end > at:
                 policy, stop = (one.policy, one.end) if one.start <= at else (None, one.start)
             stop = min(stop, end)

@@ -39,7 +39,8 @@ def _borrowed(pid: int, fd: int) -> Iterator[int]:
 
 def _get(fd: int, name: int) -> bytes:
     """Read a TCP option. The result is empty if the descriptor is not a TCP socket."""
-    value, size = ctypes.create_string_buffer(_NAME_BYTES), ctypes.c_uint(_NAME_BYTES)
+    value = ctypes.create_string_buffer(_NAME_BYTES)
+    size = ctypes.c_uint(_NAME_BYTES)
     failed = LIBC.getsockopt(fd, socket.SOL_TCP, name, value, ctypes.byref(size))
     return b"" if failed else value.raw[: size.value]
 

@@ -11,8 +11,10 @@ import fcntl
 import os
 import signal
 
-_MFD_CLOEXEC, _MFD_ALLOW_SEALING = 1, 2
-_F_ADD_SEALS, _F_SEAL_GROW = 1033, 4
+_MFD_CLOEXEC = 1
+_MFD_ALLOW_SEALING = 2
+_F_ADD_SEALS = 1033
+_F_SEAL_GROW = 4
 # The same on all architectures (include/uapi/asm-generic/unistd.h).
 _SYS_PIDFD_SEND_SIGNAL = 424
 _SYS_PIDFD_OPEN = 434

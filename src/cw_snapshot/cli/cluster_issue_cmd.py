@@ -71,7 +71,8 @@ def issue_command(
         from cw_snapshot.coordinator.schedulers.host_lists import compress
 
     with (setup := SetupFolder(folder)).locked():
-        before, members_before = setup.nodes(), setup.etcd_members()
+        before = setup.nodes()
+        members_before = setup.etcd_members()
         nodes = setup.endpoints(
             named_hosts(hosts, slurm, partition, exclude, before if everybody else ()), port
         )

@@ -40,7 +40,8 @@ def publish_command(context: CommandContext) -> None:
                 "file's nodes and spares directly"
             )
         )
-    own, before = members.own, None
+    own = members.own
+    before = None
     with audit.action(context.settings, "publish"):
         with suppress(StateDamagedError):
             before = members.published()

@@ -81,7 +81,8 @@ def write_command(
         from cw_snapshot.coordinator.schedulers.host_lists import compress
 
     setup = SetupFolder(folder)
-    issued, path = setup.nodes(), setup.cluster_file
+    issued = setup.nodes()
+    path = setup.cluster_file
     named = named_hosts(hosts, slurm, partition, exclude, () if hosts or slurm or partition else issued)
     spare_hosts = parse_hosts([spares or ""])
     for name, address in spare_hosts.items():

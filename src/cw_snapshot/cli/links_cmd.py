@@ -132,7 +132,8 @@ def _show(context: CommandContext, job: str, watch: bool, last: float) -> None:
         if nobody_reads():
             return
         time.sleep(_PERIOD)
-        before, since = uses, asked
+        before = uses
+        since = asked
         uses, silent = _query_links(context, job)
         asked = time.monotonic()
         rates = nic_usage.rates(before, uses, asked - since)
@@ -182,7 +183,8 @@ def _print(
     waited_for: Straggler,
     probes: LatestVerdict,
 ) -> None:
-    nics, rails = [], []
+    nics = []
+    rails = []
     for use in uses:
         rate = rates.get((use.node, use.pid, use.nic))
         event = f"{use.last_event}, {use.last_event_s} s ago" if use.last_event_s >= 0 else "-"

@@ -117,13 +117,16 @@ def list_command(context: CommandContext, job: str | None) -> int:
     if job is not None and not refs and not drafts:
         raise SnapshotNotFoundError(token=f"latest:{job}")
     commits, damaged = repository.read_commits(refs)
-    pinned, bad = list_pins(repository), bad_snapshots(repository, job)
+    pinned = list_pins(repository)
+    bad = bad_snapshots(repository, job)
     now = datetime.now(UTC)
     ordered = in_order_with_cached(commits, drafts)
-    commits, notes = timeline(ordered), clock_notes(ordered, now) + caches.notes
+    commits = timeline(ordered)
+    notes = clock_notes(ordered, now) + caches.notes
 
     def text() -> None:
-        rows, tensor_rows = [], []
+        rows = []
+        tensor_rows = []
         for c in commits:
             if kind_of(c) is EntryKind.SNAPSHOT:
                 rows.append(_row(c, pinned=c.ref in pinned, marked=c.ref in bad, draft=c in drafts))

@@ -104,7 +104,8 @@ def _emit(job: str, reads: Mapping[str, ReadLog], tail: int | None) -> None:
     memory.
     """
     paths = {name: read(0, 0).path for name, read in reads.items()}  # an error now is the only document
-    write, begun = sys.stdout.write, False
+    write = sys.stdout.write
+    begun = False
     write(f'{{"schema": "cw-snapshot/logs/1", "job": {json.dumps(job)}, ')
     write("" if "" in reads else '"trees": [')
     try:

@@ -130,7 +130,8 @@ def run_network_test(
 
 
 def _print(report: LinkTestReport) -> None:
-    found, rows = report.comparison, []
+    found = report.comparison
+    rows = []
     for name, paths in found.paths.items():
         counts = len(found.networks[name]), len(paths), len(found.bad.intersection(paths))
         lowest = min(found.results[path].rate for path in paths)

@@ -72,10 +72,12 @@ def disable_command(context: CommandContext, node: str | None, within: float, ni
     cw-snapshot network disable mlx5_0 --node n1
     """
     with _asking(context, "nic-disable", node, nic) as ask:
-        found, deadline = ask(True), time.monotonic() + within
+        found = ask(True)
+        deadline = time.monotonic() + within
         while found["users"]:
             time.sleep(_POLL_SECONDS)
-            before, found = found["users"], ask(None)
+            before = found["users"]
+            found = ask(None)
             settled = before == found["users"] and all(one["cause"].startswith("other") for one in before)
             if settled or time.monotonic() > deadline:
                 break

@@ -23,7 +23,9 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.fabric.verdict import FabricLink, NetworkVerdict
 
 NICS = "^docker,virbr"
-_SHORTEST, _LONGEST, _SHOWN = 3, 3600, 5
+_SHORTEST = 3
+_LONGEST = 3600
+_SHOWN = 5
 _MEANINGS = {
     ExitCode.OK: "the network is clear",
     ExitCode.REFUSED: "the nodes have no NICs that could probe each other",

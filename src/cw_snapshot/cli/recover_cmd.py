@@ -137,7 +137,8 @@ def recover_command(
             what=f"job {job} was started without --nodes; use `cw-snapshot restore latest:{job}`"
         )
     cluster = context.cluster()
-    dead, failed = _nodes(assume_dead), _nodes(broken)
+    dead = _nodes(assume_dead)
+    failed = _nodes(broken)
     for node in (*(spares or ()), *failed):
         cluster.address(node)
     outage = noted_outage(context.settings, job)

@@ -213,7 +213,8 @@ def restore_command(
         raise UsageError(what="--assume-dead applies to the nodes of a cluster; give --nodes too")
     if nodes is not None and into is not None:
         raise UsageError(what="--into names a container of this node; leave out --nodes")
-    store, repository = context.store(), context.repository()
+    store = context.store()
+    repository = context.repository()
     ref = repository.find(snapshot)
     if ref in bad_snapshots(repository, ref.job):
         note(f"warning: {ref.snapshot} is marked as damaged; `cw-snapshot verify` shows what is wrong")

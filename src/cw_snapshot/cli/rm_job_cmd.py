@@ -42,7 +42,9 @@ def rm_job_command(context: CommandContext, jobs: tuple[str, ...]) -> None:
 
 
 def remove_jobs(context: CommandContext, jobs: Sequence[str]) -> None:
-    store, state, uid = context.store(), context.settings.state_dir, caller_context.ordinary_uid()
+    store = context.store()
+    state = context.settings.state_dir
+    uid = caller_context.ordinary_uid()
     for job in jobs:
         here = removal.stores_with_job(state, job, uid)
         if not (here or store.cluster.find(job)):
@@ -77,7 +79,8 @@ def _remove_from_nodes(context: CommandContext, job: str) -> None:
     )
     from cw_snapshot.coordinator.protocol.messages import topics
 
-    jobs, cluster = context.store().cluster, context.cluster()
+    jobs = context.store().cluster
+    cluster = context.cluster()
     with jobs.restart_lock(job), jobs.lock(job):
         if (known := jobs.find(job)) is None:
             raise BusyError(job=job)

@@ -112,7 +112,8 @@ def _show_tensors(context: CommandContext, commit: Commit, *, pinned: bool, mark
             + (", pinned" if pinned else "")
             + (", marked as bad: it is damaged" if marked else "")
         )
-        size, stored = size_text(summary.get("tensor_bytes", 0)), size_text(summary.get("stored_bytes", 0))
+        size = size_text(summary.get("tensor_bytes", 0))
+        stored = size_text(summary.get("stored_bytes", 0))
         click.echo(
             printable(f"{summary.get('tensors', '?')} tensors, {size}; it added {stored} to the repository")
         )

@@ -118,7 +118,8 @@ def status_command(context: CommandContext, job: str | None, everything: bool) -
     \b
     cw-snapshot status llama
     """
-    records, problems = context.store(), list[str]()
+    records = context.store()
+    problems = list[str]()
     found = summaries(context.settings, job, problems.append)
     # Don't wait twice for a store that is away.
     unhealed = list(unhealed_jobs(context.settings, records, job, problems.append, on_nodes=not problems))

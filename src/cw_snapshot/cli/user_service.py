@@ -65,7 +65,8 @@ def offer(path: Path, settings: Settings, config: Path | None) -> None:
 
 
 def _receive(connection: socket.socket) -> UserRequest:
-    data, deadline = bytearray(), time.monotonic() + connections.REQUEST_SECONDS
+    data = bytearray()
+    deadline = time.monotonic() + connections.REQUEST_SECONDS
     with suppress(TimeoutError):
         while (left := deadline - time.monotonic()) > 0:
             connection.settimeout(left)
@@ -149,7 +150,10 @@ class OutputRelay:
     """
 
     def __init__(self, client: socket.socket, child: int, pipes: dict[int, bytes], *, may_wait: bool) -> None:
-        self._client, self._child, self._pipes, self._may_wait = client, child, pipes, may_wait
+        self._client = client
+        self._child = child
+        self._pipes = pipes
+        self._may_wait = may_wait
         self._unsent: deque[bytes] = deque()
         self._backlog = 0
         self._gone = self._interrupted = self._stalled = False
@@ -163,7 +167,8 @@ class OutputRelay:
         killed it.
         """
         self._client.setblocking(False)
-        client, ended = self._client.fileno(), os.pidfd_open(self._child)
+        client = self._client.fileno()
+        ended = os.pidfd_open(self._child)
         while True:
             waiting = select.poll()
             for fd in (ended, *(() if self._may_wait and self._backlog > _BACKLOG else self._pipes)):
@@ -218,7 +223,8 @@ class OutputRelay:
         """Tell a client that has stopped reading, in case it reads again, that output was lost. A command
         that changes a job or snapshot keeps its exit status; one that only reads is reported as failed.
         """
-        allowed, fix = f"{user_limits.UNREAD_SECONDS:g} s", "write the output to a file, and read it there."
+        allowed = f"{user_limits.UNREAD_SECONDS:g} s"
+        fix = "write the output to a file, and read it there."
         error = LimitError("time that a client reads nothing", allowed, "output was lost", fix)
         _, text, refused = user_limits.refusal(error)
         with suppress(OSError):  # the buffer is full; the kernel doubles the size that it is given
@@ -253,7 +259,8 @@ class OutputRelay:
 
 
 def main() -> int:
-    connection, settings = socket.socket(fileno=int(sys.argv[1])), load_settings(os.environ, {})
+    connection = socket.socket(fileno=int(sys.argv[1]))
+    settings = load_settings(os.environ, {})
     # Records are about the machine and other people's jobs: they stay in the agent's log.
     set_up_logging("user-service", stream=os.fdopen(os.dup(2), "w"))
     pid, uid, _ = local_socket.credentials(connection)

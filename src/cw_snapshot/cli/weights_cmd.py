@@ -141,12 +141,14 @@ def _follow(replica: Replica, copy: FolderCopy, then: str | None, every: float) 
                 del staged  # a file that is mapped can't be used again for a later version
                 _run(then, copy.path, version)
                 _print(copy.path, version)
-                done, pause = version.id, 0
+                done = version.id
+                pause = 0
             warned = ""
         except (StoreError, IntegrityError, TensorsDamagedError, ThenFailedError) as error:
             if warned != error.message:
                 note(f"warning: {error.message} Trying again every {_RETRY_SECONDS:.0f} s.")
-            warned, pause = error.message, _RETRY_SECONDS
+            warned = error.message
+            pause = _RETRY_SECONDS
         raise_if_interrupted()
         time.sleep(pause)
 

@@ -169,7 +169,8 @@ def namespaces_of(folder: Path) -> set[int]:
     """Return the inodes of the network namespaces in which a lab's agents run, including those whose names
     were deleted.
     """
-    hosts, found = Path("/proc/self/ns/net").stat().st_ino, set()
+    hosts = Path("/proc/self/ns/net").stat().st_ino
+    found = set()
     for process in Path("/proc").glob("[0-9]*"):
         with suppress(OSError):
             words = (process / "cmdline").read_bytes().decode(errors="replace").split("\0")

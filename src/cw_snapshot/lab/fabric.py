@@ -192,7 +192,8 @@ def degrade(
     :param cut: only note that; see `set_cut`.
     """
     (space, device), mark = link.entry, _mark(folder, link)
-    inside, pid = namespaces.command_prefix(space), 0
+    inside = namespaces.command_prefix(space)
+    pid = 0
     with suppress(FileNotFoundError, ProcessLookupError):
         if (before := json.loads(mark.read_text())["pid"]) in namespaces.processes([space]):
             os.kill(before, signal.SIGKILL)

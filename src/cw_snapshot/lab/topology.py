@@ -23,7 +23,8 @@ from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, IPv6Network
 
 MAX_NODES = 200
 MAX_NICS = 16
-MAX_LEAVES, MAX_SPINES = 32, 16
+MAX_LEAVES = 32
+MAX_SPINES = 16
 MANAGEMENT = "mgmt0"
 """Name of the management NIC in every node. Only isolating or killing the node cuts it."""
 HOST_PORT = "host"
@@ -33,7 +34,8 @@ _FIRST_BLOCK, _BLOCKS = 64, 64
 """The first value and the number of values of N in 10.N.0.0/16, a lab's network: 10.64.0.0/16 to
 10.127.0.0/16.
 """
-_GATEWAY_NETS, _MANAGEMENT_NET = 128, 255
+_GATEWAY_NETS = 128
+_MANAGEMENT_NET = 255
 _HOST_NUMBER = 254
 _ETCD_NUMBERS = (251, 252, 253)
 

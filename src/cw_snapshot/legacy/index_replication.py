@@ -101,7 +101,8 @@ class IndexReplication:
         sizes = {}
         for turn, at in enumerate(range(0, len(packs), _PACKS_PER_INDEX)):
             data = encode_index(packs[at : at + _PACKS_PER_INDEX], self.repository.cipher)
-            name, node = layout.index_name(layout.content_digest(data)), self.nodes[turn % len(self.nodes)]
+            name = layout.index_name(layout.content_digest(data))
+            node = self.nodes[turn % len(self.nodes)]
             self.entry.put(node, name, data)
             sizes[name], self.inventory.having[name, len(data)] = len(data), [node]
         return sizes

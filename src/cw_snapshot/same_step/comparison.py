@@ -29,7 +29,9 @@ class RankComparison:
     """
 
     def __init__(self, number: int, file: IO[bytes], *, hold: bool, at_version: bool = False) -> None:
-        self.number, self._file, self.hold = number, file, hold
+        self.number = number
+        self._file = file
+        self.hold = hold
         self.at_version = at_version
 
     def report(self, hook: RankHook) -> None:

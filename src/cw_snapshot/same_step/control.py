@@ -64,7 +64,8 @@ class RankControl:
     """Answers the requests for one process, one at a time."""
 
     def __init__(self, hook: RankHook | None, fault: str = "") -> None:
-        self.hook, self._fault = hook, fault
+        self.hook = hook
+        self._fault = fault
         self._rescue: Any = None
         self._taken_at = 0
 
@@ -100,7 +101,8 @@ class RankControl:
         hook = self.hook
         if hook is None or hook.gate is None:
             return {"rank": None, "obstacle": hook.ban if hook else self._fault}
-        step, stops = hook.log.step - 1, list(hook.gate.own.stops)
+        step = hook.log.step - 1
+        stops = list(hook.gate.own.stops)
         # One stop only costs the steps up to it. A row of them up to now leaves nothing to skip.
         in_a_row = len(stops) > 2 and stops[-3][0] >= max(step - 5, UNWATCHED_STEPS)
         return {

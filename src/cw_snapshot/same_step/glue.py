@@ -35,7 +35,9 @@ class _OperatorCall:
     """One call of an operator. It remembers its outcome, so that an error of the hook's never repeats it."""
 
     def __init__(self, operator: Any, args: Any, keywords: Any) -> None:
-        self.operator, self.args, self.keywords = operator, args, keywords
+        self.operator = operator
+        self.args = args
+        self.keywords = keywords
         self.error: Exception | None = None
         self._results: list[Any] = []
 
@@ -57,7 +59,8 @@ class _OperatorCall:
             self.error = None  # its traceback leads back here, and would keep the tensors alive
 
     def written(self) -> list[Any]:
-        args, places = self.args, _traits(self.operator)[2]
+        args = self.args
+        places = _traits(self.operator)[2]
         return marks.tensors_in(
             [args[at] if at < len(args) else self.keywords.get(name) for at, name in places]
         )
@@ -70,7 +73,10 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
 
     def __init__(self, log: StepLog, state: TrainingState, late: ReadsAfterStep, kept: KeptTensors) -> None:
         super().__init__()
-        self._log, self._state, self._late, self._kept = log, state, late, kept
+        self._log = log
+        self._state = state
+        self._late = late
+        self._kept = kept
         self.collectives = collectives.SkippedCollectives(log)
         self.exported = ExportedValues(log, late)
         self.files = SavedFiles(log, late)
@@ -104,7 +110,8 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         self._kept.add(marks.tensors_in(result))
 
     def _follow(self, call: _OperatorCall) -> Any:
-        log, operator = self._log, call.operator
+        log = self._log
+        operator = call.operator
         inputs = marks.tensors_in((call.args, call.keywords))
         self._state.note_leaves(inputs)
         name, kind, _ = _traits(operator)
@@ -244,7 +251,9 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
 
     def _is_state(self, tensor: Any, inputs: list[Any], name: str) -> bool:
         """Tell whether a tensor that is about to be written is rescued. A moving average becomes so here."""
-        log, storage, role = self._log, marks.storage_of(tensor), marks.role_of(tensor)
+        log = self._log
+        storage = marks.storage_of(tensor)
+        role = marks.role_of(tensor)
         if is_running_value(tensor, log.step):
             if not _only_weights(inputs):
                 log.cannot_skip(f"{name} keeps a large running value of gradients or activations")
@@ -271,7 +280,8 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
 
     def _leave_out(self, name: str, call: Any, written: list[Any], returns: bool) -> Any:
         """Pass over a write whose effect the installed tensors already hold."""
-        log, state = self._log, self._state
+        log = self._log
+        state = self._state
         log.expect(name, name)
         keys = {id(marks.storage_of(one)): one for one in written if marks.role_of(one) == "state"}
         if (len(written) > 1 and returns) or any(state.writes[key] > state.ahead.get(key, 0) for key in keys):
@@ -293,7 +303,8 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         clears = "zero_." in name and all(one.nbytes == marks.storage_of(one).nbytes() for one in written)
         if not clears:
             self._late.note(inputs, name, written)
-        note, of_weights = log.expect(name, name), _of_weights(inputs)
+        note = log.expect(name, name)
+        of_weights = _of_weights(inputs)
         hollow = not clears and marks.HOLLOW in map(marks.level_of, inputs)
         if note is not None and (log.skipping or hollow):
             if not log.skipping and "state" in map(marks.role_of, written):
@@ -407,7 +418,8 @@ class _Slot:
 
 def _rebuild(note: Any, written: list[Any], step: int, number: int) -> Any:
     """:param number: the note's position in its step."""
-    entries, (slots, form) = note[0], tree_flatten(note[1])
+    entries = note[0]
+    (slots, form) = tree_flatten(note[1])
     made = list({id(one): one for one in written}.values())
     for at, (tensor, entry) in enumerate(zip(made, entries)):
         if entry.data is not None:

@@ -72,8 +72,10 @@ class RankHook:
     """The hook's state in one rank. Other threads may set `replay`, and hold `update` to stop the rank."""
 
     def __init__(self) -> None:
-        self.log, self.state = StepLog(), TrainingState()
-        self.late, self.kept = ReadsAfterStep(self.log), KeptTensors()
+        self.log = StepLog()
+        self.state = TrainingState()
+        self.late = ReadsAfterStep(self.log)
+        self.kept = KeptTensors()
         self.glue = JournalingMode(self.log, self.state, self.late, self.kept)
         self.regions = RegionRunner(self.log, self.state, self.late, self.kept)
         self.gate: StepGate | None = None
@@ -113,7 +115,8 @@ class RankHook:
 
     def meet(self, model: Any) -> None:
         """Count a model's weights and buffers among the rank's state."""
-        log, state = self.log, self.state
+        log = self.log
+        state = self.state
         if id(model) in state.positions:
             return
         log.cannot_skip(f"a new {type(model).__name__} is called")
@@ -146,7 +149,9 @@ class RankHook:
     @contextmanager
     def stepping(self, optimizer: Any, update: Callable[[], Any]) -> Iterator[None]:
         """Pass the gate, and end the step. The body changes the weights as `update` does, unless skipping."""
-        log, state, voted = self.log, self.state, 0
+        log = self.log
+        state = self.state
+        voted = 0
         record = self._record(optimizer)
         if not log.ban:
             with log.guard:
@@ -163,7 +168,8 @@ class RankHook:
             voted = self._pass_gate(record, optimizer)
         held = None
         with self.update:
-            self.pending_update, stop = None, ""
+            self.pending_update = None
+            stop = ""
             if log.skipping or log.ban:
                 self._found = {}
                 yield
@@ -212,14 +218,16 @@ class RankHook:
             log.notes.append((_COUNTERS, state.counters))
 
     def report_comparison(self) -> None:
-        comparison, self.comparison = self.comparison, None
+        comparison = self.comparison
+        self.comparison = None
         if comparison:
             with self.log.guard:
                 comparison.report(self)
 
     def _pass_gate(self, record: StepRecord, optimizer: Any) -> int:
         """Return the number of the plan or the comparison that all ranks have, or 0."""
-        log, voted = self.log, 0
+        log = self.log
+        voted = 0
         with log.guard:
             self.gate = gate = self.gate or StepGate()
             if log.ban:
@@ -268,7 +276,8 @@ class RankHook:
         return stops
 
     def _record(self, optimizer: Any) -> StepRecord:
-        log, state = self.log, self.state
+        log = self.log
+        state = self.state
         if not log.ban:
             with log.guard:
                 groups = [{k: v for k, v in one.items() if k != "params"} for one in optimizer.param_groups]
@@ -303,7 +312,8 @@ class RankHook:
         with log.guard:
             users_code = not frameworks.is_plain_optimizer(optimizer)
             before = self.regions.watch.read(users_code=users_code)
-            generators, log.stop = results.random_states() if users_code else None, ""
+            generators = results.random_states() if users_code else None
+            log.stop = ""
             buffers = self.state.buffer_versions() if users_code else None
             if users_code:
                 self.kept.begin_region(optimizer=True)
@@ -331,7 +341,8 @@ class RankHook:
 
     def _after_update(self) -> str:
         """Look for new state. Return why the next step can't be skipped, or ""."""
-        log, state = self.log, self.state
+        log = self.log
+        state = self.state
         stop = "the optimizer has new state" if state.retaint() else ""
         if stop or log.step >= self._next_search:
             log.ban = log.ban or frameworks.why_unsupported(state, mirrored=bool(self.mirror))
@@ -341,7 +352,8 @@ class RankHook:
         roots = [(type(one).__name__, one) for one in (*state.modules, *state.optimizers)]
         roots += [("a compiled function", one) for one in self.compiled.values()]
         rescued = {id(one.state): ("", None) for one in state.optimizers}
-        earlier, self._found = self._found, find_state(roots + users_globals(), state.positions, rescued)
+        earlier = self._found
+        self._found = find_state(roots + users_globals(), state.positions, rescued)
         if earlier:
             # Only what two searches in a row find is held: the rest would keep activations alive.
             lasting = {key: one for key, one in self._found.items() if key in earlier}
@@ -350,7 +362,8 @@ class RankHook:
                     stop = f"a new {type(one).__name__} is found"
                     state.add_model(one)
                     state.taint()
-            self.regions.watch, self._found = StateWatch(state.modules, {**lasting, **rescued}), {}
+            self.regions.watch = StateWatch(state.modules, {**lasting, **rescued})
+            self._found = {}
             self._next_search = log.step + _SEARCH_EVERY - 1
         return stop if log.step > UNWATCHED_STEPS else ""
 
@@ -365,4 +378,6 @@ class RankHook:
             self.mirror.detach()
         self.kept.let_go()
         self.state.let_go()
-        self.regions.watch, self._found, self.compiled = StateWatch(), {}, {}
+        self.regions.watch = StateWatch()
+        self._found = {}
+        self.compiled = {}

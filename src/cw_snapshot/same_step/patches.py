@@ -35,7 +35,8 @@ def _is_distributed() -> bool:
 
 class _Patches:
     def __init__(self, hook: RankHook) -> None:
-        self.hook, self.thread = hook, threading.get_ident()
+        self.hook = hook
+        self.thread = threading.get_ident()
         self.journals = self.forked = False
         self.running = ""
         """The kind of the region that runs."""
@@ -79,7 +80,8 @@ class _Patches:
     def after_fork(self) -> None:
         if self.journals and self.in_glue:  # a loader's worker has inherited the mode
             self._set_mode(active=False)
-        self.forked, self.journals = True, False
+        self.forked = True
+        self.journals = False
 
     def _wraps(self, plain: Callable[..., Any]) -> Callable[[Any], Any]:
         def wrap(patched: Any) -> Any:
@@ -182,7 +184,8 @@ class _Patches:
         return patched
 
     def _step(self, plain: Callable[..., Any], optimizer: Any, args: Any, kwargs: Any) -> Any:
-        hook, call = self.hook, functools.partial(plain, optimizer, *args, **kwargs)
+        hook = self.hook
+        call = functools.partial(plain, optimizer, *args, **kwargs)
         if self.forked or not _is_distributed():
             return call()
         hook.meet_optimizer(optimizer)  # an inner one too
@@ -204,7 +207,8 @@ class _Patches:
 
     def _step_with(self, closure: Callable[[], Any], optimizer: Any, step: Callable[[Any], Any]) -> Any:
         """Run a closure, with its forward and backward passes, as glue. The gate follows when it returns."""
-        hook, passed = self.hook, False
+        hook = self.hook
+        passed = False
         with ExitStack() as rest_of_step:
 
             def then_gate() -> Any:
@@ -310,7 +314,8 @@ class _Patches:
 
     def as_data(self, plain: Any) -> property:
         """`Tensor.data` gives an alias whose writes leave the tensor's version as it is."""
-        kept, guard = self.hook.kept, self.hook.log.guard
+        kept = self.hook.kept
+        guard = self.hook.log.guard
 
         def get(tensor: Any) -> Any:
             alias = plain.__get__(tensor)

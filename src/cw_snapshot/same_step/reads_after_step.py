@@ -83,7 +83,8 @@ class ReadsAfterStep:
             if all(key in values and values[key][0] == _form(view) for key, view in views.items()):
                 for key, view in views.items():
                     marks.overwrite(view, values[key][1])
-                storage.cw_level, storage.cw_recorded = marks.TAINTED, True
+                storage.cw_level = marks.TAINTED
+                storage.cw_recorded = True
 
 
 def _form(tensor: Any) -> tuple[Any, ...]:

@@ -24,7 +24,9 @@ from .state.training_state import TrainingState
 from .state.watch import ABSENT, SCALARS, StateWatch, WatchReading
 from .step_log import StepLog
 
-FORWARD, COMPILED, CLIPPING = "forward", "a compiled function", "clipping"
+FORWARD = "forward"
+COMPILED = "a compiled function"
+CLIPPING = "clipping"
 SHARDED_UPDATE = "the update of sharded weights"
 """The only region that may change the weights and the optimizer's state."""
 PIPELINE = "a pipeline's step"
@@ -44,7 +46,10 @@ class RegionRunner:
     """Runs regions and journals what they produce, or skips them and produces that from the journal."""
 
     def __init__(self, log: StepLog, state: TrainingState, late: ReadsAfterStep, kept: KeptTensors) -> None:
-        self._log, self._state, self._late, self._kept = log, state, late, kept
+        self._log = log
+        self._state = state
+        self._late = late
+        self._kept = kept
         self._kinds_of_calls: set[tuple[Any, ...]] = set()
         self._meshes: list[Any] = []
         """The device meshes of the results so far. The journal names them by position."""
@@ -64,7 +69,8 @@ class RegionRunner:
 
     def notes_so_far(self) -> list[Any]:
         """Return the notes of the step under way, for a rescue. A running region gets a census."""
-        running, notes = self._running, list(self._log.notes)
+        running = self._running
+        notes = list(self._log.notes)
         arrived = next((at for at, note in enumerate(notes) if not devices.has_arrived(note)), None)
         if arrived is not None or running is None or not devices.has_arrived(running[0]):
             return notes[:arrived]
@@ -144,7 +150,8 @@ class RegionRunner:
 
     def run(self, kind: str, call: Callable[[], Any], arguments: Any, callbacks: Sequence[Any] = ()) -> Any:
         """:param callbacks: as for `StateWatch.read`."""
-        log, state = self._log, self._state
+        log = self._log
+        state = self._state
         stale = StaleGradients(())
         with log.guard:
             leaves = flatten(arguments, [])
@@ -158,11 +165,13 @@ class RegionRunner:
                 log.notes.append((key, note))
                 return self._skip(*note)
             stale = self._before_real_call(kind, inputs)
-            users_code, versions = kind != CLIPPING, _versions(inputs)
+            users_code = kind != CLIPPING
+            versions = _versions(inputs)
             generators = results.random_states() if users_code else None
             before = self.watch.read(users_code=users_code, callbacks=callbacks)
             call = self._traced_if_sought(kind, call, before)
-            self.repeated_calls, self._running = [], (key, before)
+            self.repeated_calls = []
+            self._running = (key, before)
             self._note_kind_of_call(kind)
             self._kept.begin_region(inputs, optimizer=kind == SHARDED_UPDATE, backward=kind == "backward")
         try:
@@ -180,7 +189,8 @@ class RegionRunner:
         self._running = None
         if not log.ban:
             with log.guard:
-                assigned, after = self.changes_since(kind, before), flatten(arguments, [])
+                assigned = self.changes_since(kind, before)
+                after = flatten(arguments, [])
                 if versions != _versions(inputs) or not _same_leaves(leaves, after):
                     log.cannot_skip(f"{kind} changes its input")
                 self._check_weights(kind)
@@ -246,7 +256,9 @@ class RegionRunner:
         return None
 
     def _describe(self, kind: str, outcome: Any, generators: dict[str, Any] | None) -> tuple[Any, ...]:
-        log, pickled, gradients = self._log, io.BytesIO(), []
+        log = self._log
+        pickled = io.BytesIO()
+        gradients = []
         pickler = ResultPickler(pickled, self._state, self._meshes)
         known_meshes = len(self._meshes)
         try:
@@ -260,7 +272,9 @@ class RegionRunner:
                 if (gradient := parameter.grad) is not None:
                     gradients.append((at, _own_layout(gradient, parameter)))
                     storage = marks.storage_of(gradient)
-                    storage.cw_level, storage.cw_role, storage.cw_step = marks.TAINTED, "gradient", log.step
+                    storage.cw_level = marks.TAINTED
+                    storage.cw_role = "gradient"
+                    storage.cw_step = log.step
         whole = sum(one.nbytes for one in pickler.made) <= self._late.whole_bytes
         entries = [
             results.describe(one, log.step, (len(log.notes), at), whole=whole)
@@ -271,7 +285,8 @@ class RegionRunner:
         return pickled.getvalue(), entries, advanced, gradients
 
     def _skip(self, pickled: bytes, entries: list[Any], generators: Any, gradients: list[Any]) -> Any:
-        state, step = self._state, self._log.step
+        state = self._state
+        step = self._log.step
         note = len(self._log.notes) - 1
         made = [results.rebuild(entry, step, (note, at), with_graph=True) for at, entry in enumerate(entries)]
         self._kept.add(made, is_result=True)

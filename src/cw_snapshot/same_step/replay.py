@@ -52,7 +52,9 @@ class RankReplay:
         :param progress: gets a line of JSON for each phase, which outlives the rank.
         """
         self.number, (self._start, self._target), self._sources = number, steps, sources
-        self._journal, self._tensors, self._progress = journal, tensors, progress
+        self._journal = journal
+        self._tensors = tensors
+        self._progress = progress
         self._first_skipped = 0
         self._is_tolerant = False
         self._records: dict[int, StepRecord] = {}
@@ -146,7 +148,8 @@ class RankReplay:
         self.enter("skipping")
 
     def _install(self, hook: RankHook) -> None:
-        log, state = hook.log, hook.state
+        log = hook.log
+        state = hook.state
         try:
             offsets = {group: read_offsets(file) for group, file in self._tensors.items()}
             groups = self._sources or [group for group, found in offsets.items() for _ in found]
@@ -195,4 +198,6 @@ class RankReplay:
             file.close()
         self.enter(phase)
         self._progress.close()  # before a take is allowed, which would have to restore these files
-        hook.log.first_run, hook.log.on_refusal, hook.replay = {}, None, None
+        hook.log.first_run = {}
+        hook.log.on_refusal = None
+        hook.replay = None

@@ -41,7 +41,9 @@ class RankRescue:
 
     def write_journals(self, own: IO[bytes], mirrored: IO[bytes]) -> RescueReport:
         """Stop the rank, which must have a gate, and write its journal and the one that it mirrors."""
-        hook, log, gate = self._hook, self._hook.log, self._hook.gate
+        hook = self._hook
+        log = self._hook.log
+        gate = self._hook.gate
         assert gate is not None
         if hook.mirror:
             hook.mirror.stop()
@@ -84,7 +86,8 @@ class RankRescue:
         """
         hook = self._hook
         if self.stopped and hook.pending_update and hook.log.step == step:
-            update, hook.pending_update = hook.pending_update, None
+            update = hook.pending_update
+            hook.pending_update = None
             update()
             self._finished = 1
         if not self.stopped or hook.log.step - 1 + self._finished != step or hook.log.unusable:

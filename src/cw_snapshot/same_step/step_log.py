@@ -92,7 +92,10 @@ class StepLog:
         self._tolerance = 0.0
 
     def next_step(self) -> None:
-        self.step, self.notes, self.stop, self.unusable = self.step + 1, [], "", ""
+        self.step = self.step + 1
+        self.notes = []
+        self.stop = ""
+        self.unusable = ""
         record = self.first_run.get(self.step)
         self._expected = pickle.loads(record.notes) if record else []  # noqa: S301 - from this job
         is_tolerant = self.determinism.is_refuted and not self.skipping

@@ -44,7 +44,8 @@ class Chain:
     @classmethod
     def of(cls, commit: Commit) -> Chain:
         """Return the chain of a version. Raises ValueError if its commit has none."""
-        fields, nodes = JsonFields(commit.summary).fields("chain"), iter(commit.nodes)
+        fields = JsonFields(commit.summary).fields("chain")
+        nodes = iter(commit.nodes)
         rows = [JsonFields(row, "a link") for row in fields.sequence("links")]
         ranks = fields.number("ranks")
         if not rows or not ranks or ranks * len(rows) != len(commit.nodes):

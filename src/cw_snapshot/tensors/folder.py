@@ -43,7 +43,9 @@ from cw_snapshot.tensors.streams import parsing
 MODEL = "model.safetensors"
 ADAPTER = "adapter_model.safetensors"
 """Where PEFT and the engines look for an adapter. It is a link to `MODEL`."""
-_SPARE, _NEXT, _LOCK = ".previous", ".next", ".lock"
+_SPARE = ".previous"
+_NEXT = ".next"
+_LOCK = ".lock"
 _WITH_LEASES = ("tmpfs", "ext4", "xfs")
 """Where a lease tells whether a file is mapped. overlayfs grants one although it is."""
 _LENGTH = struct.Struct("<Q")
@@ -220,7 +222,8 @@ class FolderCopy:
         layout = SafetensorsLayout(tensors)
         header = self._new_header(layout, tensors, files) if state is None else b""
         self._files = files
-        spare, following = self._file(_SPARE), self._file(_NEXT)
+        spare = self._file(_SPARE)
+        following = self._file(_NEXT)
         following.unlink(missing_ok=True)
         spare_version = read_version(spare)
         # Once it has another name, a process that is killed leaves nothing that passes for a version.
@@ -242,7 +245,8 @@ class FolderCopy:
             return layout.map(stream, mmap.ACCESS_WRITE)
 
     def finish(self, version: WeightsVersion) -> None:
-        model, following = self._file(MODEL), self._file(_NEXT)
+        model = self._file(MODEL)
+        following = self._file(_NEXT)
         with _open(following, "r+b") as stream:
             _write_version(stream, version)
             self._readers.admit(stream.fileno())

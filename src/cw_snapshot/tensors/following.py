@@ -94,7 +94,9 @@ class VersionReader:
     """Reads one version of weights."""
 
     def __init__(self, series: Series, commit: Commit) -> None:
-        self._series, self._commit, self._name = series, commit, f"{commit.job}/{commit.snapshot}"
+        self._series = series
+        self._commit = commit
+        self._name = f"{commit.job}/{commit.snapshot}"
         with parsing(self._name):
             self._chain = Chain.of(commit)
             number = JsonFields(commit.summary).number("version")

@@ -89,7 +89,8 @@ class Piece:
         """Return `part`, a box within this piece, widened to this piece's size in all dimensions but the
         first. Its bytes are adjacent in this piece's.
         """
-        offsets, sizes = part.offsets[:1] + self.offsets[1:], part.sizes[:1] + self.sizes[1:]
+        offsets = part.offsets[:1] + self.offsets[1:]
+        sizes = part.sizes[:1] + self.sizes[1:]
         return replace(self, offsets=offsets, sizes=sizes)
 
     def start_of(self, rows: Piece) -> int:

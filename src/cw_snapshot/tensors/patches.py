@@ -33,9 +33,12 @@ _STRIDE = BLOCK_WORDS + 320
 _ENTROPY_ONLY = zstandard.ZstdCompressionParameters.from_level(1, min_match=7, hash_log=6)
 """Short matches occur by chance here, and cost more bits than Huffman codes of their bytes."""
 
-_find, _apply = LIBRARY.cw_find_changes, LIBRARY.cw_apply_changes
-_find.argtypes, _find.restype = (c_void_p, c_void_p, c_size_t, c_size_t, c_void_p, c_size_t), c_size_t
-_apply.argtypes, _apply.restype = (c_void_p, c_size_t, c_size_t, c_void_p, c_size_t), c_bool
+_find = LIBRARY.cw_find_changes
+_apply = LIBRARY.cw_apply_changes
+_find.argtypes = (c_void_p, c_void_p, c_size_t, c_size_t, c_void_p, c_size_t)
+_find.restype = c_size_t
+_apply.argtypes = (c_void_p, c_size_t, c_size_t, c_void_p, c_size_t)
+_apply.restype = c_bool
 
 
 def digest(data: ByteArray) -> str:
@@ -56,7 +59,8 @@ class PatchEncoder:
         :param width: the bytes of an element.
         """
         assert len(old) == len(new)
-        width, parts = min(width, _WIDEST), []
+        width = min(width, _WIDEST)
+        parts = []
         for at in range(0, len(new), BLOCK_WORDS * width):
             words = min(BLOCK_WORDS, (len(new) - at) // width)
             count = _find(
@@ -74,7 +78,8 @@ def apply_patch(data: ByteArray, patch: ByteArray, width: int) -> None:
     :raises ValueError: it is no patch for so many bytes. A part of it may have been applied.
     """
     width = min(width, _WIDEST)
-    header, decompressor = struct.Struct(f"<{1 + _GAP_PLANES + width}I"), zstandard.ZstdDecompressor()
+    header = struct.Struct(f"<{1 + _GAP_PLANES + width}I")
+    decompressor = zstandard.ZstdDecompressor()
     rest = patch.data
     for at in range(0, len(data), BLOCK_WORDS * width):
         words = min(BLOCK_WORDS, (len(data) - at) // width)

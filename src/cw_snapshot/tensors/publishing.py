@@ -117,8 +117,11 @@ class VersionWriter:
         rank: int = 0,
         all_gather: AllGather = lambda value: [value],
     ) -> None:
-        self._series, self._files, self._keep_last = series, files, keep_last
-        self._rank, self._all_gather = rank, all_gather
+        self._series = series
+        self._files = files
+        self._keep_last = keep_last
+        self._rank = rank
+        self._all_gather = all_gather
         self._layout: RankLayout | None = None
         self._aliases: dict[str, str] = {}
         self._copies: dict[Piece, ByteArray] = {}
@@ -136,7 +139,8 @@ class VersionWriter:
 
         :param get_pieces: its errors reach all ranks, as those of the store do.
         """
-        base, self._base = self._base, None
+        base = self._base
+        self._base = None
         pieces: dict[Piece, ByteArray] = {}
         watch = Stopwatch()
 
@@ -168,7 +172,8 @@ class VersionWriter:
 
     def maintain(self) -> None:
         """Do what no replica waits for: delete old versions, and store a keyframe if one is due."""
-        base, self._base = self._base, None
+        base = self._base
+        self._base = None
         assert base is not None
         self._on_first(lambda: self._series.retention.keep_last(self._ids, self._keep_last))
         if base.chain.keyframe_due:
@@ -198,7 +203,8 @@ class VersionWriter:
         def encode(piece: Piece) -> tuple[ByteArray, str] | None:
             if not take(piece, piece.nbytes):
                 return None
-            encoder, copy = self._encoders.pop(), self._copies[piece]
+            encoder = self._encoders.pop()
+            copy = self._copies[piece]
             try:
                 patch = encoder.advance(copy, pieces[piece], piece.width)
             finally:
@@ -295,7 +301,8 @@ class VersionWriter:
 
         Whoever has deleted that one may not have seen our commit, and frees the chain.
         """
-        backend, name = self._series.repository.backend, self._series.name
+        backend = self._series.repository.backend
+        name = self._series.name
         if backend.head(SnapshotRef(name, patched_id).name) is not None:
             return False
         backend.delete(SnapshotRef(name, new_id).name)

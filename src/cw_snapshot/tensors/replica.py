@@ -34,7 +34,8 @@ class Replica:
     """
 
     def __init__(self, series: Series, folder: FolderCopy | None = None) -> None:
-        self._series, self._folder = series, folder
+        self._series = series
+        self._folder = folder
         self._copy = folder or MemoryCopy()
 
     def stage(self, which: str = LATEST) -> StagedWeights:

@@ -77,7 +77,8 @@ def given_keys(key_file: str | os.PathLike[str] | None, passphrase: str | None) 
 
     keys: list[WrappingSecret] = []
     if key_file is None and passphrase is None:
-        key_file, passphrase = os.getenv("CW_SNAPSHOT_KEY_FILE"), os.getenv("CW_SNAPSHOT_PASSPHRASE")
+        key_file = os.getenv("CW_SNAPSHOT_KEY_FILE")
+        passphrase = os.getenv("CW_SNAPSHOT_PASSPHRASE")
         if path := os.getenv("CW_SNAPSHOT_PASSPHRASE_FILE"):
             keys.append(Passphrase(read(path), path))
     if key_file:
@@ -106,7 +107,8 @@ class Series:
         check_identity("name", name)
         if not isinstance(repository, Repository):
             repository = Repository.open(os.fspath(repository), given_keys(key_file, passphrase))
-        self.repository, self.name = repository, name
+        self.repository = repository
+        self.name = name
         self._kinds = (kind,) if kind else (EntryKind.CHECKPOINT, EntryKind.WEIGHTS)
         self.retention = SeriesRetention(repository, name, self._kinds[0])
         self._written: Stopwatch | None = None

@@ -166,7 +166,8 @@ class _Concatenation:
         return [(0, round_up(self.size))] if self.size else []
 
     def read_into(self, start: int, buffer: memoryview) -> None:
-        target, filled = np.frombuffer(buffer, np.uint8), 0
+        target = np.frombuffer(buffer, np.uint8)
+        filled = 0
         for number in range(bisect_right(self.starts, start) - 1, len(self.starts)):
             at = self.starts[number] - start
             if at >= len(target):
@@ -232,7 +233,9 @@ class RankReader:
     """
 
     def __init__(self, repository: Repository, ref: ManifestRef, entry: str) -> None:
-        self._repository, self._ref, self._entry = repository, ref, entry
+        self._repository = repository
+        self._ref = ref
+        self._entry = entry
         with ThreadPoolExecutor(1) as pool:
             index = pool.submit(self._own_packs)
             self._manifest = load_manifest(repository, ref)

@@ -107,8 +107,10 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
         self._series = Series(
             repository, name, EntryKind.CHECKPOINT, key_file=key_file, passphrase=passphrase
         )
-        self._keep_last, self._defer = keep_last, defer
-        self._next, self._current = SaveInProgress(), SaveInProgress()
+        self._keep_last = keep_last
+        self._defer = defer
+        self._next = SaveInProgress()
+        self._current = SaveInProgress()
         self._rank = 0
         self._staged = threading.local()
         """`turns` has those of this thread's saves that DCP is yet to start. A signal handler adds one."""
@@ -193,7 +195,8 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
         return plans
 
     def write_data(self, plan: Any, planner: Any) -> Any:
-        identity, turn = self._current.identity, self._current.turn
+        identity = self._current.identity
+        turn = self._current.turn
         if identity is None or self._current.written:
             raise UsageError(
                 what="A signal handler has used this Writer during a save: give the handler its own Writer."
@@ -235,7 +238,8 @@ def _resolve(
     objects: dict[str, Any] = {}
     subclasses: dict[str, list[str]] = {}
     for item in items:
-        name, about = item.index.fqn, item.tensor_data
+        name = item.index.fqn
+        about = item.tensor_data
         if not about:
             objects[name] = encode_value(name, _object_of(item, planner))
             continue
@@ -330,11 +334,14 @@ class Reader(StorageReader):  # type: ignore[misc]
     def read_metadata(self) -> Any:
         # A load changes tensors that a save may still be copying.
         saves().wait()
-        which, self._which = self._which, LATEST
+        which = self._which
+        self._which = LATEST
         commit = self._series.find(which)
         with self._series.reading(commit):
             entry = self._series.open(commit)
-        found, paths, objects = {}, {}, {}
+        found = {}
+        paths = {}
+        objects = {}
         with parsing(entry.name):
             for name, tensor in entry.tensors.items():
                 # As one chunk: the Entry knows which rank has stored what.
@@ -346,7 +353,9 @@ class Reader(StorageReader):  # type: ignore[misc]
                 objects.update(fields.mapping("objects"))
                 paths.update({name: _path(path) for name, path in fields.mapping("paths").items()})
         found.update({name: dcp_metadata.BytesStorageMetadata() for name in objects})
-        self._which, self._entry, self._objects = which, entry, objects
+        self._which = which
+        self._entry = entry
+        self._objects = objects
         self._commit = commit
         about = dcp_metadata.StorageMeta(checkpoint_id=commit.summary.get("label"), save_id=commit.snapshot)
         return dcp_metadata.Metadata(found, planner_data=paths, storage_meta=about)
@@ -365,7 +374,8 @@ class Reader(StorageReader):  # type: ignore[misc]
         return plans
 
     def read_data(self, plan: Any, planner: Any) -> Any:
-        entry, self._entry = self._entry, None
+        entry = self._entry
+        self._entry = None
         assert entry and self._commit
         # Whatever may be refused comes first, before the state is changed.
         with parsing(entry.name):

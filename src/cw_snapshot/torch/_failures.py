@@ -44,7 +44,8 @@ class PendingFailures:
         """Raise the first failure, and forget all."""
         if not self._errors:
             return
-        errors, self._errors = self._errors, []
+        errors = self._errors
+        self._errors = []
         errors[0].evidence += [f"later: {error.message}" for error in errors[1:]]
         _unraised.discard(self)
         if self._errors:  # another thread has added one meanwhile

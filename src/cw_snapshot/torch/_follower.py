@@ -110,12 +110,14 @@ class Update:
                 follower.version = follower.id = None
                 for target, source in pairs:
                     target.copy_(source)
-            follower.version, follower.id = self.version, self.id
+            follower.version = self.version
+            follower.id = self.id
 
 
 def _pairs(targets: Mapping[str, torch.Tensor], update: Update) -> list[tuple[torch.Tensor, torch.Tensor]]:
     """Return each of the model's tensors or shards with what to copy into it, tied ones once."""
-    sources, aliases = update.state_dict(), update._staged.aliases
+    sources = update.state_dict()
+    aliases = update._staged.aliases
     used = {aliases.get(name, name) for name in targets}
     faults = [
         f"{name} is in the published weights, but not in the model"
@@ -131,7 +133,8 @@ def _pairs(targets: Mapping[str, torch.Tensor], update: Update) -> list[tuple[to
         elif (source := sources[name]).shape != target.shape:
             faults.append(f"{name} is {list(source.shape)} in the version, {list(target.shape)} in the model")
         else:
-            piece, local = piece_of(name, target, target.dtype), local_tensor(target)
+            piece = piece_of(name, target, target.dtype)
+            local = local_tensor(target)
             box = tuple(slice(at, at + size) for at, size in zip(piece.offsets, piece.sizes, strict=True))
             if local.numel():
                 pairs[id(source), local.data_ptr() or id(local)] = copyable(local, source[box])

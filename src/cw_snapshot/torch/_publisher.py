@@ -111,7 +111,9 @@ class Publisher:
             raise UsageError(what='a Publisher needs a group of its own: dist.new_group(backend="gloo")')
         self._series = Series(repository, name, EntryKind.WEIGHTS, key_file=key_file, passphrase=passphrase)
         self._series.previous()  # refuses a name that holds something else
-        self._dtype, self._files, self._keep_last = dtype, _read_files(files), keep_last
+        self._dtype = dtype
+        self._files = _read_files(files)
+        self._keep_last = keep_last
         facts = model_facts(self._files, dtype)
         if facts.names != engine_names.EngineNames():
             self._files[engine_names.FILE] = facts.names.encode()
@@ -119,7 +121,8 @@ class Publisher:
         self._keep_dtype = (*_ROUTER_BIASES, *([keep_dtype] if isinstance(keep_dtype, str) else keep_dtype))
         self._keeps_dtype: dict[str, bool] = {}
         """By name, so that the patterns are matched once."""
-        self._group, self._staging = group, Staging(defer)
+        self._group = group
+        self._staging = Staging(defer)
         self._in_call = threading.Lock()
         self._writer: VersionWriter | None = None
         self._thread = ThreadPoolExecutor(1, "cw-snapshot publish")

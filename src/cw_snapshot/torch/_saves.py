@@ -172,8 +172,11 @@ class StagedState(Mapping[str, Any]):
         defer: bool,
         alone: bool,
     ) -> None:
-        self._name, self._save, self._claim = name, save, claim
-        self._label, save.label = save.label, None
+        self._name = name
+        self._save = save
+        self._claim = claim
+        self._label = save.label
+        save.label = None
         self._caller = threading.get_ident()
         self._state: dict[str, Any] | None = None
         self._error: Exception | None = None
@@ -298,7 +301,8 @@ class _StagedShards(torch.Tensor):  # type: ignore[misc]
     @classmethod
     def of(cls, original: Any, shards: Mapping[tuple[int, ...], Any]) -> torch.Tensor:
         staged = torch.empty(0).as_subclass(cls)
-        staged.original, staged.shards = original, shards
+        staged.original = original
+        staged.shards = shards
         return staged
 
     def __create_write_items__(self, fqn: str, _: object) -> Any:

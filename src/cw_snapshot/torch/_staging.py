@@ -181,7 +181,10 @@ class Staging:
             self._copying = None
 
     def _release(self) -> None:
-        self._memory, self._pinned, self._layout, self._buffers = np.empty(0, np.uint8), False, [], []
+        self._memory = np.empty(0, np.uint8)
+        self._pinned = False
+        self._layout = []
+        self._buffers = []
 
     def _allocate(self, layout: list[tuple[torch.dtype, torch.Size]], pinned: bool) -> None:
         if layout == self._layout and pinned <= self._pinned:
@@ -190,7 +193,8 @@ class Staging:
         starts = np.cumsum([0, *(size + -size % _ALIGNMENT for size in sizes)]).tolist()
         if starts[-1] > self._memory.size or pinned > self._pinned:
             self._release()
-            self._memory, self._pinned = _host_memory(starts[-1], pinned), pinned
+            self._memory = _host_memory(starts[-1], pinned)
+            self._pinned = pinned
         arrays = [self._memory[start : start + size] for start, size in zip(starts, sizes, strict=False)]
         with torch.inference_mode(False):
             self._buffers = [(one, tensor_of(one, *form)) for one, form in zip(arrays, layout, strict=True)]
@@ -206,7 +210,8 @@ class _BackgroundCopy:
         self._versions = [(one.key, one.given, one.given._version) for one in copies]
         self._changed: list[Any] = []
         self._events: dict[torch.device, Any] = {}
-        self._queued, self._lock = threading.Event(), threading.Lock()
+        self._queued = threading.Event()
+        self._lock = threading.Lock()
         threading.Thread(target=self._run, args=(copies, streams, result), name="cw-snapshot staging").start()
 
     def allow_changes(self) -> None:
@@ -279,7 +284,9 @@ def _host_memory(nbytes: int, pinned: bool) -> ByteArray:
             require_memory(nbytes - start + _ROOM_TO_STORE, purpose)
         memory[start : start + _GROWTH : mmap.PAGESIZE] = 0
     if pinned:
-        runtime, address, portable = torch.cuda.cudart(), memory.ctypes.data, 1
+        runtime = torch.cuda.cudart()
+        address = memory.ctypes.data
+        portable = 1
         torch.cuda.check_error(runtime.cudaHostRegister(address, memory.size, portable))
         weakref.finalize(memory, runtime.cudaHostUnregister, address).atexit = False
     return memory

@@ -142,7 +142,9 @@ def stored_form(
     flat: FlattenedSubclass, item: Any
 ) -> tuple[StoredSubclass | None, dict[Piece, torch.Tensor]]:
     """Return what the rank stores for DCP's write item. The first shard stores what all shards share."""
-    name, shape, offsets = item.index.fqn, tuple(item.tensor_data.size), tuple(item.tensor_data.chunk.offsets)
+    name = item.index.fqn
+    shape = tuple(item.tensor_data.size)
+    offsets = tuple(item.tensor_data.chunk.offsets)
     try:
         if flat.sizes != tuple(item.tensor_data.chunk.sizes):
             raise UnstorableError(f"a {flat.kind.__name__} that has not the shape for which DCP plans")

@@ -264,7 +264,8 @@ class RepositoryCheckpointer:
         return chosen[0]
 
     def _own_values(self, prepared: PreparedObjects) -> dict[str, Any]:
-        accelerator, device = self._accelerator, self._accelerator.device
+        accelerator = self._accelerator
+        device = self._accelerator.device
         where = self._loaded_position
         if self._cursor:
             where = self._number_of(self._cursor.loader), self._cursor.position_to_save()
@@ -299,7 +300,8 @@ class RepositoryCheckpointer:
     def _load(
         self, prepared: PreparedObjects, stored: Any, *, restart_epoch: bool, accept_other_base: bool
     ) -> None:
-        accelerator, entries = self._accelerator, stored.state_dict_metadata
+        accelerator = self._accelerator
+        entries = stored.state_dict_metadata
         label = stored.storage_meta.checkpoint_id or stored.storage_meta.save_id
         if _OUTLINE not in entries:
             raise UsageError(

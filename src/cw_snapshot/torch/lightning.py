@@ -71,8 +71,11 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
     ) -> None:
         super().__init__()
         warn_if_untested("lightning")
-        self._repository, self._name, self._defer = repository, name, defer
-        self._key_file, self._passphrase = key_file, passphrase
+        self._repository = repository
+        self._name = name
+        self._defer = defer
+        self._key_file = key_file
+        self._passphrase = passphrase
         self._pending: list[Future[None]] = []
         self._saving: Future[Any] | None = None
         # A wrong address or key fails now, and optimizers are noted from their first step.
@@ -114,7 +117,9 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
 
     def teardown(self) -> None:
         """Wait for saves and removals, and raise their failure."""
-        pending, self._pending, self._saving = self._pending, [], None
+        pending = self._pending
+        self._pending = []
+        self._saving = None
         if files := self.__dict__.pop("_files", None):  # a fork would not have its thread
             files.shutdown()
         for one in pending:
@@ -180,7 +185,9 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
         """Make `path` name the new checkpoint, and delete the one that it named before."""
         if saving.exception():  # the Writer raises it
             return
-        files, before, part = get_filesystem(path), _read_pointer(path), f"{path}.part"
+        files = get_filesystem(path)
+        before = _read_pointer(path)
+        part = f"{path}.part"
         files.makedirs(files._parent(path), exist_ok=True)
         files.pipe_file(part, encode_pointer(_POINTER_SCHEMA, SnapshotRef(self._name, saved_id(saving))))
         files.mv(part, path)

@@ -26,7 +26,8 @@ def call(library: ctypes.CDLL, name: str, *arguments: object) -> None:
 class Gpu:
     def __init__(self, number: int) -> None:
         self.driver = ctypes.CDLL("libcuda.so.1")
-        device, context = c_int(), c_void_p()
+        device = c_int()
+        context = c_void_p()
         call(self.driver, "cuInit", 0)
         call(self.driver, "cuDeviceGet", byref(device), number)
         call(self.driver, "cuDevicePrimaryCtxRetain", byref(context), device)

@@ -17,7 +17,9 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.torch import Reader, Writer
 from cw_snapshot.torch._saves import saves
 
-TENSORS, ELEMENTS, NAME = 16, 1 << 18, "gpu.checkpoints"
+TENSORS = 16
+ELEMENTS = 1 << 18
+NAME = "gpu.checkpoints"
 
 
 class StepNumberOptimizer(torch.optim.Optimizer):  # type: ignore[misc]
@@ -46,7 +48,8 @@ def main() -> None:
 
 def check(writer: Writer, reader: Reader) -> None:
     numbers = [filled(number, "cuda") for number in range(4)]
-    weights, statistics = [filled(0, "cuda") for _ in range(TENSORS)], filled(0, "cuda")
+    weights = [filled(0, "cuda") for _ in range(TENSORS)]
+    statistics = filled(0, "cuda")
     optimizer = StepNumberOptimizer(weights, numbers[1:])
     state = {"weights": weights, "statistics": statistics, "host": torch.ones(3), "empty": statistics[:0]}
 

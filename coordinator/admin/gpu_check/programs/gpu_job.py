@@ -42,8 +42,10 @@ NAP_SECONDS = 0.02
 NUMBERS = 1 << 14
 TIMED_SUMS = 4
 STREAM_NON_BLOCKING = 1
-NCCL_INT64, NCCL_SUM = 4, 0
-NCCL_SYSTEM_ERROR, NCCL_REMOTE_ERROR = 2, 6
+NCCL_INT64 = 4
+NCCL_SUM = 0
+NCCL_SYSTEM_ERROR = 2
+NCCL_REMOTE_ERROR = 6
 
 
 class UniqueId(ctypes.Structure):
@@ -59,7 +61,8 @@ def copies(gpu: Gpu, size: int) -> dict[str, float]:
         call(gpu.driver, "cuCtxSynchronize")
         return round(size / (time.perf_counter() - begun) / 1e9, 2)
 
-    there, found = gpu.allocate(size), {}
+    there = gpu.allocate(size)
+    found = {}
     hosts = {"pinned": gpu.allocate(size, "cuMemAllocHost_v2"), "pageable": ctypes.create_string_buffer(size)}
     for kind, here in hosts.items():
         found[f"{kind}_to_host_gb_s"] = max(rate("cuMemcpyDtoH_v2", here, there) for _ in range(3))
@@ -71,11 +74,15 @@ class SumCommunicator:
     def __init__(self, gpu: Gpu, library: str, count: int = NUMBERS) -> None:
         ctypes.CDLL(library, ctypes.RTLD_GLOBAL)
         self._nccl = ctypes.CDLL(None)  # as in a linked program, what is preloaded comes first
-        self._gpu, self._count, self._numbers, self._handle = gpu, count, gpu.allocate(8 * count), c_void_p()
+        self._gpu = gpu
+        self._count = count
+        self._numbers = gpu.allocate(8 * count)
+        self._handle = c_void_p()
         call(self._nccl, "ncclCommInitRank", byref(self._handle), WORLD, self._shared_id(), RANK)
 
     def _shared_id(self) -> UniqueId:
-        master, unique = (os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])), UniqueId()
+        master = (os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
+        unique = UniqueId()
         while RANK:
             with suppress(ConnectionRefusedError), socket.create_connection(master) as peer:
                 return UniqueId.from_buffer_copy(peer.recv(ctypes.sizeof(unique), socket.MSG_WAITALL))
@@ -143,7 +150,9 @@ class SumCommunicator:
         if RANK:
             time.sleep(0.5)  # rank 0 may still be receiving the first sum
         else:
-            begun, at, one = time.monotonic(), self._numbers, c_size_t(1)
+            begun = time.monotonic()
+            at = self._numbers
+            one = c_size_t(1)
             error = c_int(self._nccl.ncclAllReduce(at, at, one, NCCL_INT64, NCCL_SUM, self._handle, None))
             while not error.value:
                 time.sleep(NAP_SECONDS)
@@ -171,7 +180,8 @@ def rates(gpu: Gpu, size: int, library: str) -> None:
     peers = SumCommunicator(gpu, library, size // 8)
     for step in itertools.count(1):
         peers.add_up(step)
-        bus, small = 2 * (WORLD - 1) / WORLD * size / peers.seconds(size // 8), peers.seconds(1)
+        bus = 2 * (WORLD - 1) / WORLD * size / peers.seconds(size // 8)
+        small = peers.seconds(1)
         rate = "" if RANK else f"rate: {bus / 1e9:.4g} GB/s, {small * 1e6:.1f} us\n"
         os.write(1, f"{rate}{RANK} {step} right\n".encode())
 

@@ -22,7 +22,8 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 PART_MIB = 64
-BATCH, EPOCH_STEPS = 64, 200
+BATCH = 64
+EPOCH_STEPS = 200
 
 
 def part(seed: int) -> torch.Tensor:
@@ -42,7 +43,8 @@ def batches() -> Iterator[list[torch.Tensor]]:
 
 
 def main() -> None:
-    mib, nap = int(sys.argv[1]), float(sys.argv[2])
+    mib = int(sys.argv[1])
+    nap = float(sys.argv[2])
     rank = os.environ.get("RANK", "0")
     torch.use_deterministic_algorithms(True)
     torch.manual_seed(0)

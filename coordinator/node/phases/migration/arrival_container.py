@@ -36,7 +36,9 @@ class ArrivalContainer:
     """
 
     def __init__(self, state_dir: Path, job: str, owner: str, key: str, required: Mapping[str, Any]) -> None:
-        self._standbys, self._job, self._identity = StandbyRegistry(state_dir), job, (key, owner)
+        self._standbys = StandbyRegistry(state_dir)
+        self._job = job
+        self._identity = (key, owner)
         self._waiting = found = self.require_waiting()
         self.target = container_requirements.target_for(required, found.placeholder)
         self.limits = ContainerLimits(found.placeholder.pid)

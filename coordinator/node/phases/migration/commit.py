@@ -83,7 +83,8 @@ class PreparedState:
         self._role = MigrationRole(record.role)
         self._routes = routes or TreeRoutes(record.job, record.tree, self.tree.top)
         self._decisions = DecisionLog(state_dir)
-        self._state_dir, trees = state_dir, tree_store(state_dir, record.tree)
+        self._state_dir = state_dir
+        trees = tree_store(state_dir, record.tree)
         self._store = JobStore(state_dir) if record.container.get("alone") else trees
         self._path = trees.folder(record.job) / PREPARED_FILE
         self._standby = record.container.get("standby", "")
@@ -168,7 +169,8 @@ class PreparedState:
     def _resume(self, *, moved: bool) -> None:
         gpu = self.record.gpu
         if gpu and self._role is not MigrationRole.STAYING:
-            release, self.release_gpus = self.release_gpus, None
+            release = self.release_gpus
+            self.release_gpus = None
             self.lost = gpu_resume.resume_gpus(self.tree, release) or self.lost
         self.tree.resume()
         if gpu:

@@ -73,7 +73,8 @@ class DestinationParticipant(MigrationParticipant):
         return self._context.store.folder(self._request.job) / FOOTPRINT_FILE
 
     def _pre_copy(self) -> JsonObject:
-        request, new = self._request, self._request.addresses
+        request = self._request
+        new = self._request.addresses
         assert new is not None
         addresses = AddressMap(new.own, new.peers, new.endpoints)
         self._check(addresses)
@@ -84,7 +85,8 @@ class DestinationParticipant(MigrationParticipant):
         else:
             self._part = self._tree = self._new_target(addresses)
             self._stream = PageStreamReceiver(request.link_host, self._tree.receive, self._tree.fail)
-        port, ports = self._source["port"], self._source.get("ports", {})
+        port = self._source["port"]
+        ports = self._source.get("ports", {})
         paths = self._source.get("paths", {}).items()
         more = [PagePath(host, ports[host], own, deadlines.DIAL / 4) for host, own in paths if host in ports]
         for one in {port, *(path.port for path in more)}:
@@ -99,14 +101,16 @@ class DestinationParticipant(MigrationParticipant):
         return {"notes": self._stream.notes}
 
     def _check(self, addresses: AddressMap) -> None:
-        request, required = self._request, self._source["outline"]
+        request = self._request
+        required = self._source["outline"]
         ignored = self._settings.ignore_cpu_flags
         if "container" not in required:
             self._findings += check_target(required, addresses, find_criu(), ignored_flags=ignored)
             return
         if self._container.get("alone"):
             self._use_own_store()
-        owner, key = self._source["record"].get("owner", ""), self._container.get("standby", "")
+        owner = self._source["record"].get("owner", "")
+        key = self._container.get("standby", "")
         self._into = ArrivalContainer(self._settings.state_dir, request.job, owner, key, required)
         target = self._into.target
         self._findings += container_requirements.check(required, target, trust=request.trust)
@@ -164,7 +168,9 @@ class DestinationParticipant(MigrationParticipant):
         """Write this node's record of the arriving tree, with the pid of its cw-init, so that `stop` and
         `restore` find the tree. Also start its lease guard if it has a lease. Does nothing if already done.
         """
-        request, launched, old = self._request, self._target.launched, self._source["record"]
+        request = self._request
+        launched = self._target.launched
+        old = self._source["record"]
         assert launched is not None and self._own is not None
         if self._saved is not None and self._saved.init == launched.init:
             return
@@ -200,7 +206,8 @@ class DestinationParticipant(MigrationParticipant):
         if not (self._container.get("alone") and self._into and self._into.target.container.own_network):
             return {}
         assert self._request.addresses is not None
-        new, before = self._request.addresses.own, self._source["record"].get("former_addresses", {})
+        new = self._request.addresses.own
+        before = self._source["record"].get("former_addresses", {})
         leads = {**{address: new.get(to, to) for address, to in before.items()}, **new}
         return {address: to for address, to in leads.items() if address not in new.values()}
 

@@ -24,7 +24,9 @@ def predict_gpu_pause(take: Prediction, gpu_bytes: Collection[int], *, nccl: boo
     :param gpu_bytes: the tree's memory on each of its GPUs.
     :param nccl: the tree has ranks with NCCL communicators.
     """
-    parts, rates, assumed = take.parts, take.rates, []
+    parts = take.parts
+    rates = take.rates
+    assumed = []
     # A measured rate is per byte of all GPUs together. The assumed one is a single GPU's; all copy at once.
     copied = sum(gpu_bytes)
     if copied and rates.gpu_seconds_per_byte == ASSUMED_GPU_SECONDS_PER_BYTE:

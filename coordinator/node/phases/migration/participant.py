@@ -188,7 +188,8 @@ class MigrationParticipant(Participant):
         for handlers in (common, self._handlers()):
             if phase in handlers:
                 result.update(handlers[phase]() or {})
-        found, self._findings = self._findings, []
+        found = self._findings
+        self._findings = []
         return {**result, **PhaseFindings(findings=[finding.to_json() for finding in found])}
 
     def _open_decision_log(self) -> None:
@@ -198,7 +199,8 @@ class MigrationParticipant(Participant):
             self._decisions.open(request.operation, request.decider.key if request.decides else None)
 
     def _reach_decider(self) -> None:
-        request, decider = self._request, self._request.decider
+        request = self._request
+        decider = self._request.decider
         old_addresses.exempt_port(int(decider.address.rpartition(":")[2]), "udp")
         if not any(decider.is_reachable(request.operation, deadlines.OUTCOME_RETRY) for _ in range(5)):
             what = "if the `migrate` command dies, the job may stay paused until `cw-snapshot settle`"
@@ -228,7 +230,8 @@ class MigrationParticipant(Participant):
         self._nccl.check_down()
 
     def _gpu_record(self) -> GpuRecord | None:
-        request, size = self._request, self._most_gpu_bytes
+        request = self._request
+        size = self._most_gpu_bytes
         if request.nccl is None:
             return None
         arrives = request.addresses if request.role is MigrationRole.DESTINATION else None
@@ -260,7 +263,9 @@ class MigrationParticipant(Participant):
         return self._state
 
     def _prepare(self) -> None:
-        request, part, pid = self._request, self._part, os.getpid()
+        request = self._request
+        part = self._part
+        pid = os.getpid()
         assert part is not None and self.stopped_since is not None
         us = {"pid": pid, "starttime": procfs.read_stat(pid).starttime}
         record = PreparedRecord(
@@ -291,7 +296,8 @@ class MigrationParticipant(Participant):
     def _go(self) -> PauseResult:
         assert self.stopped_since is not None
         self._prepared.go()
-        paused, self.stopped_since = runtime.monotonic() - self.stopped_since, None
+        paused = runtime.monotonic() - self.stopped_since
+        self.stopped_since = None
         return {"pause_seconds": round(paused, 6)}
 
     def _complete(self) -> MigrationCompleteResult:

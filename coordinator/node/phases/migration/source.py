@@ -99,7 +99,8 @@ class SourceParticipant(MigrationParticipant):
         self._gpus.hold()
 
     def _plan(self) -> SourcePlanResult:
-        found, gpus = self._tree.preflight(self._job), self._tree.gpus
+        found = self._tree.preflight(self._job)
+        gpus = self._tree.gpus
         self._findings += (
             self._nccl.filter_findings(found, plan_only=self._request.plan_only) if gpus else found
         )

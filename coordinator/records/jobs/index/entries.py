@@ -36,7 +36,8 @@ class JobIndex:
     """
 
     def __init__(self, state_dir: Path, kind: str, *, durable: bool = False) -> None:
-        self._folder, self._records = state_dir / "running" / kind, state_dir / kind
+        self._folder = state_dir / "running" / kind
+        self._records = state_dir / kind
         self._durable = durable
 
     def entries(self) -> dict[str, list[str]]:

@@ -27,7 +27,8 @@ class NodeJobIndex(JobIndex):
 
     def __init__(self, state_dir: Path, is_over: Callable[[str], bool]) -> None:
         super().__init__(state_dir, "jobs")
-        self._jobs, self._is_over = state_dir / "jobs", is_over
+        self._jobs = state_dir / "jobs"
+        self._is_over = is_over
 
     def jobs(self) -> dict[str, list[str]]:
         """Return the jobs that may be running on this node, each with the names of its index files. Includes

@@ -28,7 +28,8 @@ class DirectoryJobDocuments(JobDocuments):
     """A job has the files `JOB.json` and `JOB.move`, and a lock file for each kind of hold."""
 
     def __init__(self, state_dir: Path) -> None:
-        self._store, self._folder = DirectoryStore(state_dir), state_dir / FOLDER
+        self._store = DirectoryStore(state_dir)
+        self._folder = state_dir / FOLDER
         self._index = JobIndex(state_dir, FOLDER, durable=True)
         self._own_change = partial(backfill.indexed_change, self._index, self._folder)
 
@@ -73,7 +74,9 @@ class DirectoryJobDocuments(JobDocuments):
         return bool(lock_is_held(self._folder / f"{job}.{kind}"))
 
     def candidates(self, has_ended: Callable[[str], bool]) -> set[str]:
-        found, stamp, now = set[str](), self._index.stamp, backfill.modification_time(self._folder)
+        found = set[str]()
+        stamp = self._index.stamp
+        now = backfill.modification_time(self._folder)
         if now is not None and now != stamp:  # an older release may have written records
             since = stamp if stamp is not None and stamp < now else None
             written = partial(backfill.change_times, self._folder, ".json", since)

@@ -35,7 +35,8 @@ class JobEntries:
     """The entries of all jobs in one store. The threads of a process share one object."""
 
     def __init__(self, store: ClusterStore, state_dir: Path) -> None:
-        self.store, self.copies = store, LastReadCopies(state_dir, store.name)
+        self.store = store
+        self.copies = LastReadCopies(state_dir, store.name)
         self._newest: dict[str, PackedEntry] = {}
         """The last entry seen of each running job, so that its parts are read and decompressed once."""
         self._failure: tuple[float, ClusterStoreUnreachableError] | None = None

@@ -28,7 +28,8 @@ class LastReadCopies:
     """
 
     def __init__(self, state_dir: Path, store: str) -> None:
-        self.folder, self._store = state_dir / LAST_READ, store
+        self.folder = state_dir / LAST_READ
+        self._store = store
 
     def has(self, job: str) -> bool:
         return (self.folder / f"{job}.json").exists()

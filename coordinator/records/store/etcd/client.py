@@ -111,7 +111,8 @@ class EtcdClient:
 
         :raises ClusterStoreUnreachableError: no member has answered, or etcd has refused.
         """
-        loop, endpoints = asyncio.get_running_loop(), self.config.endpoints
+        loop = asyncio.get_running_loop()
+        endpoints = self.config.endpoints
         deadline = loop.time() + DEADLINE_SECONDS
         order = cycle((*endpoints[self._preferred :], *endpoints[: self._preferred]))
         attempts: dict[asyncio.Task[_M | str], str] = {}
@@ -130,7 +131,8 @@ class EtcdClient:
                 for task in done:
                     endpoint = attempts.pop(task)
                     if not isinstance(result := task.result(), str):
-                        self._preferred, self._away = endpoints.index(endpoint), False
+                        self._preferred = endpoints.index(endpoint)
+                        self._away = False
                         return EtcdAnswer(result, repeated=sent > 1)
                     failures[endpoint] = result
                     sent -= bool(_NOT_CONNECTED.search(result))

@@ -80,7 +80,8 @@ class EtcdFacts:
 
 async def examine(client: EtcdClient) -> EtcdFacts:
     """Ask every member. Takes one deadline if a member is silent."""
-    endpoints, inside = client.config.endpoints, api.Range(key=f"{client.config.prefix}/".encode())
+    endpoints = client.config.endpoints
+    inside = api.Range(key=f"{client.config.prefix}/".encode())
     try:
         reads = (client.attempt(one, "KV/Range", inside, api.Entries, DEADLINE_SECONDS) for one in endpoints)
         answers = dict(zip(endpoints, await asyncio.gather(*reads), strict=True))

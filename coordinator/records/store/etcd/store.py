@@ -88,7 +88,8 @@ class EtcdStore(ClusterStore):
 
 
 def _document(entry: api.Entry) -> StoredDocument:
-    where, version = f"etcd's key {entry.key.decode(errors='replace')}", str(entry.modified)
+    where = f"etcd's key {entry.key.decode(errors='replace')}"
+    version = str(entry.modified)
     value = decode_document(entry.value, where, version).document
     if value.get("schema") != SCHEMA or not isinstance(value.get("document"), dict):
         raise StateDamagedError(path=where, why=f"it is not of the form {SCHEMA}", version=version)

@@ -41,7 +41,8 @@ it seems fresh.
 """
 _LOOK = _RENEWAL / 4
 _REMEMBERED = 3 * TERM
-_WHO, _ROLE = "cw-snapshot/who", "cw-snapshot/role"
+_WHO = "cw-snapshot/who"
+_ROLE = "cw-snapshot/role"
 
 
 @dataclass(slots=True)
@@ -89,7 +90,9 @@ class KubernetesHolds:
             if holder is not None:
                 raise busy_error(key, holder)
             write = secrets.token_hex(8)
-            session, version, may_exist = self._join(write), None, True
+            session = self._join(write)
+            version = None
+            may_exist = True
             try:
                 try:
                     version = self._take(key, who, found, session, write)
@@ -131,7 +134,8 @@ class KubernetesHolds:
             if session and time.monotonic() - session.renewed > _FRESH.total_seconds():
                 self._renew(session)  # we may have been stopped, and the session deleted
             if session is None or session.ended.is_set():
-                key, begun = f"sessions/{secrets.token_hex(8)}", time.monotonic()
+                key = f"sessions/{secrets.token_hex(8)}"
+                begun = time.monotonic()
                 spec = {"holderIdentity": this_process(), "leaseDurationSeconds": TERM.seconds, **_renewal()}
                 lease = self._leases.put(key, spec, None, labels={_ROLE: "session"})
                 session = self._session = _LeaseSession(lease, begun)
@@ -185,7 +189,8 @@ class KubernetesHolds:
             raise
 
     def _is_held(self, hold: KubernetesObject) -> bool:
-        name, own = _session_of(hold), self._session
+        name = _session_of(hold)
+        own = self._session
         if own and name == own.lease.name and (own.ended.is_set() or hold.write not in own.writes):
             return False
         return bool(name) and self._lives(name)

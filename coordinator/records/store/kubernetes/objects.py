@@ -31,7 +31,8 @@ _PATHS = {
     "ConfigMap": "/api/v1/namespaces/{}/configmaps",
     "Lease": "/apis/coordination.k8s.io/v1/namespaces/{}/leases",
 }
-_KEY, _WRITE = "cw-snapshot/key", "cw-snapshot/write"
+_KEY = "cw-snapshot/key"
+_WRITE = "cw-snapshot/write"
 _CALL = timedelta(seconds=4.5)
 """The time for a read or a write, with all its tries."""
 _WRITE_TRY = timedelta(seconds=3)
@@ -74,7 +75,8 @@ class KubernetesObject:
 
     @classmethod
     def from_json(cls, found: Any) -> KubernetesObject:
-        about, content = found["metadata"], found.get("data") or found.get("spec") or {}
+        about = found["metadata"]
+        content = found.get("data") or found.get("spec") or {}
         name, uid, version = (str(about[field]) for field in ("name", "uid", "resourceVersion"))
         annotations = {key: str(value) for key, value in about.get("annotations", {}).items()}
         return cls(name, uid, version, annotations, {**content})
@@ -110,7 +112,8 @@ class NamespacedObjects:
     """The ConfigMaps or the Leases of a namespace. All methods may raise ClusterStoreUnreachableError."""
 
     def __init__(self, api: KubernetesApi, namespace: str, kind: Literal["ConfigMap", "Lease"]) -> None:
-        self._api, self._path = api, _PATHS[kind].format(namespace)
+        self._api = api
+        self._path = _PATHS[kind].format(namespace)
         self._content = "data" if kind == "ConfigMap" else "spec"
         self.store = f"Kubernetes at {api.host} (namespace {namespace})"
 
@@ -138,7 +141,9 @@ class NamespacedObjects:
         :param write: a new id for this write, by which it is recognized if its answer gets lost.
         :raises StoreConflictError: it has another version.
         """
-        name, write, call = object_name(key), write or secrets.token_hex(8), _ApiCall.begin()
+        name = object_name(key)
+        write = write or secrets.token_hex(8)
+        call = _ApiCall.begin()
         metadata["annotations"] = {**metadata.get("annotations", {}), _KEY: key, _WRITE: write}
         metadata["name"] = name
         body = {"metadata": metadata, self._content: content}
@@ -192,7 +197,8 @@ class NamespacedObjects:
         """Send a request, and again while the server is busy. Each write names its version, so a repetition
         can't happen twice. Return a success, a conflict, or that the object does not exist.
         """
-        path, broken = f"{self._path}/{name}".rstrip("/"), False
+        path = f"{self._path}/{name}".rstrip("/")
+        broken = False
         while True:
             limit = max(call.left if method == "GET" else min(call.left, _WRITE_TRY), _PAUSE)
             try:

@@ -68,7 +68,9 @@ class LazyGroup(CommandGroup):
         **options: Any,
     ) -> None:
         super().__init__(*words, **options)
-        self._sections, self._prefix, self._suggestions = sections, prefix, suggestions or {}
+        self._sections = sections
+        self._prefix = prefix
+        self._suggestions = suggestions or {}
         self._unlisted = unlisted
 
     def summaries(self) -> Mapping[str, str]:

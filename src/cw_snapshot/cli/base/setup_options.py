@@ -16,8 +16,10 @@ from cw_snapshot.errors import UsageError
 
 ETC = Path(CONFIG_FILE).parent
 """Where the agent's systemd unit expects its files."""
-AUTHORITY_DAYS, CERTIFICATE_DAYS = 3650, 365
-DAYS, PORT = click.IntRange(1, 36500), click.IntRange(1, 65535)
+AUTHORITY_DAYS = 3650
+CERTIFICATE_DAYS = 365
+DAYS = click.IntRange(1, 36500)
+PORT = click.IntRange(1, 65535)
 Step = tuple[str, Sequence[str]]
 """What to do next, and the commands that do it."""
 

@@ -152,11 +152,10 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
             raise UsageError(what=f"--pass-env: {error}") from error
         folder = Path()
         if around := caller_context.current:
-            user, folder = (
-                str(caller_context.ordinary_uid()),
-                Path(f"/proc/self/fd/{around.folder}").readlink(),
-            )
-        job, labelled = check_name("job id", job_id), parse_labels(labels)
+            user = str(caller_context.ordinary_uid())
+            folder = Path(f"/proc/self/fd/{around.folder}").readlink()
+        job = check_name("job id", job_id)
+        labelled = parse_labels(labels)
         labelled = with_between_steps(labelled, on=between_steps, gpu=gpu)
         labelled = with_keeping(labelled, on=keep_communicators, gpu=gpu)
         nodes = len(others["nodes"] or ())

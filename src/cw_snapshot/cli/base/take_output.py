@@ -176,7 +176,8 @@ def _print_nodes_plan(plan: TakePlan) -> None:
     for node in shown:
         p = predictions[node]
         sizes = size_text(p["read_bytes"]), size_text(p["extra_memory_bytes"])
-        pause, durable = seconds_text(p["pause_seconds"]), f"{p['durable_seconds']:.1f} s"
+        pause = seconds_text(p["pause_seconds"])
+        durable = f"{p['durable_seconds']:.1f} s"
         rows.append([node, str(p["processes"]), str(p["threads"]), pause, *sizes, durable])
     print_table(["NODE", "PROCESSES", "THREADS", "PAUSE", "TO READ", "EXTRA MEMORY", "DURABLE"], rows)
     findings = merge_lines(

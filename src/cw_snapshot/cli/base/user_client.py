@@ -26,8 +26,13 @@ from cw_snapshot.legacy import result_pickles
 
 PACKET = 1 << 15
 """The most bytes of data in one packet."""
-REQUEST, GO, INTERRUPT = b"q", b"g", b"i"
-STDOUT, STDERR, RESULT, STATUS = b"1", b"2", b"r", b"x"
+REQUEST = b"q"
+GO = b"g"
+INTERRUPT = b"i"
+STDOUT = b"1"
+STDERR = b"2"
+RESULT = b"r"
+STATUS = b"x"
 CHANGING = ("run", "take", "restore", "stop", "rm", "rm-job")
 """The names of the commands that change a job or a snapshot, as opposed to only reading. Losing their output
 is no failure, since their exit status says the same.
@@ -108,7 +113,8 @@ def _print_answer(agent: socket.socket, output: CommandOutput) -> int:
             packet = agent.recv(PACKET + 1)
         except ConnectionResetError:  # comes once, ahead of the packets that are left
             continue
-        kind, data = packet[:1], packet[1:]
+        kind = packet[:1]
+        data = packet[1:]
         if kind in (STDOUT, STDERR):
             stream = (sys.stdout if kind == STDOUT else sys.stderr).buffer
             stream.write(data)

@@ -75,7 +75,8 @@ class _PartialCommandLine:
 def complete(root: click.Group, words: Sequence[str]) -> list[str]:
     """Return the lines that `__complete` prints. The last of `words` is the one under the cursor."""
     *before, partial = words or [""]
-    line, kept = _PartialCommandLine(click.Context(root, **root.context_settings)), ""
+    line = _PartialCommandLine(click.Context(root, **root.context_settings))
+    kept = ""
     if not all(map(line.read, before)):
         return ["words"]
     if line.is_option(partial) and "=" in partial:

@@ -74,7 +74,8 @@ def _names(kind: NameKind, settings: Settings) -> Iterator[str]:
 
 
 def _jobs(state_dir: Path, kind: str, suffix: str) -> Iterator[str]:
-    folder, names = state_dir / kind, JobIndex(state_dir, kind).recent()
+    folder = state_dir / kind
+    names = JobIndex(state_dir, kind).recent()
     return (name for name in names if (folder / f"{name}{suffix}").exists())
 
 
@@ -103,6 +104,7 @@ def _snapshots(settings: Settings) -> Iterator[str]:
     for record in map(read_record, _operations(settings)):
         if (record.get("kind"), record.get("outcome")) != ("take", "ok"):
             continue
-        job, snapshot = record["job"], record["result"].get("snapshot", "")
+        job = record["job"]
+        snapshot = record["result"].get("snapshot", "")
         if record.get("repository") == repository if stored is None else (job, snapshot) in stored:
             yield from (snapshot, f"latest:{job}", record.get("options", {}).get("name") or "")

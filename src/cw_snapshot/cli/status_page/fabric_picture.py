@@ -115,7 +115,8 @@ def _ends_and_tiers(drawn: DrawnLink) -> Iterator[tuple[str, int]]:
 
 def _rows(links: Sequence[DrawnLink]) -> list[list[str]]:
     """Return the names in each tier, the highest first. Each NIC stands below its leaf."""
-    tiers, leaf = dict[str, int](), dict[str, str]()
+    tiers = dict[str, int]()
+    leaf = dict[str, str]()
     for one in links:
         ends = one.link.source, one.link.target
         tiers |= _ends_and_tiers(one)
@@ -138,7 +139,8 @@ def _ends(source: _Point, target: _Point) -> tuple[_Point, _Point]:
     if not down:
         lift = math.copysign(_BOX / 2 + 4, target[0] - source[0])
         return (source[0], source[1] + lift), (target[0], target[1] + lift)
-    side, edge = 4 * down, _BOX / 2 * down
+    side = 4 * down
+    edge = _BOX / 2 * down
     return (source[0] + side, source[1] + edge), (target[0] + side, target[1] - edge)
 
 
@@ -159,7 +161,8 @@ def _names(
     """Yield a tier's switches or NICs: a box with the name where that fits, and else a dot. The `wanted`
     names get their room first.
     """
-    taken, boxes = list[tuple[float, float]](), []
+    taken = list[tuple[float, float]]()
+    boxes = []
     for name in dict.fromkeys([*(name for name in wanted if name in row), *row]):
         (x, y), text = at[name], truncate(name, _LONGEST_NAME)
         width = len(text) * _LETTER + 12

@@ -200,10 +200,13 @@ def _series(found: StatusOverview) -> Iterator[Html]:
 
 
 def _job(rated: Risk, now: float, window: int) -> Html:
-    job, newest, events = rated.job, rated.job.newest, _events(rated.job)
+    job = rated.job
+    newest = rated.job.newest
+    events = _events(rated.job)
     nodes = count_text(len(job.nodes), "node") if job.nodes else ""
     about = " · ".join(filter(None, (job.state, nodes, job.stats.policy and f"policy {job.stats.policy}")))
-    loss, age = ("unknown" if job.may_run else "-", ""), ("unknown" if job.snapshots is None else "none", "")
+    loss = ("unknown" if job.may_run else "-", "")
+    age = ("unknown" if job.snapshots is None else "none", "")
     if rated.loss is not None:
         loss = span_text(rated.loss), _cost(rated.node_seconds) if len(job.nodes) > 1 else ""
     if newest is not None:

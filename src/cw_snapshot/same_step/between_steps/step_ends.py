@@ -69,7 +69,8 @@ class _StepEnds(threading.local):
 
     def _trim(self) -> None:
         try:
-            sizes, failure = allocator.trim(self._torch), ""
+            sizes = allocator.trim(self._torch)
+            failure = ""
         except Exception as error:  # the take goes on with all bytes, and the job must not get our error
             sizes, failure = (0, 0, 0), repr(error)[:200]
         self._trimmed(*sizes, failure.encode(errors="replace"))

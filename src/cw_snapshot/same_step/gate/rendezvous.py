@@ -29,7 +29,8 @@ _REVISION = 1
 _TOKEN_BYTES = 16
 _HELLO = struct.Struct(f"<{_TOKEN_BYTES}sI")
 """A rank's first message: the token of the rank that it has dialled, and its own rank."""
-_SECONDS, _SECONDS_FOR_A_RANK = 30.0, 0.01
+_SECONDS = 30.0
+_SECONDS_FOR_A_RANK = 0.01
 _HELLO_SECONDS = 2.0
 _LONGEST_POLL = 0.25
 _SIOCGIFADDR = 0x8915
@@ -54,7 +55,8 @@ class Rendezvous:
     """One rank's part. All ranks must make theirs at about the same time."""
 
     def __init__(self, rank: int, world: int) -> None:
-        self._rank, self._world = rank, world
+        self._rank = rank
+        self._world = world
         self._store: Any = dist.distributed_c10d._get_default_store()
         # torchrun's store may outlive the ranks that it restarts.
         start = self._store.add(f"cw-snapshot/gate/{world}/starts/{rank}", 1)
@@ -75,7 +77,9 @@ class Rendezvous:
             raise GateOffError(why) from None
 
     def _connect(self, on_failure: ExitStack) -> Peers:
-        rank, world, token = self._rank, self._world, os.urandom(_TOKEN_BYTES)
+        rank = self._rank
+        world = self._world
+        token = os.urandom(_TOKEN_BYTES)
         host, listener = _listen(self._store, world)
         with listener:
             address = [host, listener.getsockname()[1], token.hex()]

@@ -40,8 +40,10 @@ class StepGate:
     """
 
     def __init__(self) -> None:
-        rank, self.world = dist.get_rank(), dist.get_world_size()
-        self.own, self.mirrored = StepJournal(rank), StepJournal(rank)
+        rank = dist.get_rank()
+        self.world = dist.get_world_size()
+        self.own = StepJournal(rank)
+        self.mirrored = StepJournal(rank)
         self.off = ""
         """Why the gate is off. Records then go only into the rank's own journal."""
         self.mirror_vote = NOT_READY
@@ -94,7 +96,8 @@ class StepGate:
         except GateOffError as error:
             self.turn_off(str(error))
         except SystemExit:  # from a signal handler
-            links.dying, self.off = True, "the rank is exiting"
+            links.dying = True
+            self.off = "the rank is exiting"
             raise
         except BaseException as error:
             # After an interrupted exchange the ranks would take each other's messages for later ones.
@@ -113,7 +116,8 @@ class StepGate:
     def _vote(self, step: int, optimizer: int, number: int, mirror_vote: int, patience: float) -> int:
         """A dissemination barrier, of log2(ranks) rounds."""
         assert self._peers
-        links, rank = self._peers.links, self.own.rank
+        links = self._peers.links
+        rank = self.own.rank
         digest = self.collectives
         self.collectives = 0
         for distance in distances(self.world):

@@ -25,7 +25,8 @@ class ChangingLineTracer:
     """Asks `has_changed` after each line of the user's code that the calling thread runs."""
 
     def __init__(self, has_changed: Callable[[], bool]) -> None:
-        self._has_changed, self._running = has_changed, ""
+        self._has_changed = has_changed
+        self._running = ""
         self.line = ""
 
     def run(self, call: Callable[[], Any]) -> Any:

@@ -26,7 +26,8 @@ class _QueuedCopy:
     """A tensor's bytes, or their checksum, on the way from a GPU. Pickling or comparing it waits for them."""
 
     def __init__(self, tensor: Any, *, summed: bool) -> None:
-        self._copy, self._summed = tensor.detach().to("cpu", non_blocking=True, copy=True), summed
+        self._copy = tensor.detach().to("cpu", non_blocking=True, copy=True)
+        self._summed = summed
         self._done = torch.cuda.current_stream(tensor.device).record_event()
 
     def _value(self) -> Any:
@@ -72,7 +73,8 @@ def gather(rows: Sequence[Any]) -> list[memoryview]:
         groups.setdefault((row.get_device(), row.dtype), []).append(at)
     found = [memoryview(b"")] * len(rows)
     for members in groups.values():
-        data, begin = marks.bytes_of(torch.cat([rows[at] for at in members])), 0
+        data = marks.bytes_of(torch.cat([rows[at] for at in members]))
+        begin = 0
         for at in members:
             end = begin + rows[at].nbytes
             found[at], begin = data[begin:end], end

@@ -39,9 +39,11 @@ from . import devices, marks
 
 MOST_TENSORS = 100_000
 _MOST_ACTIVE = 1000
-_SAMPLED_AT_A_GATE, _SAMPLED_AT_ONCE = 16, 1024
+_SAMPLED_AT_A_GATE = 16
+_SAMPLED_AT_ONCE = 1024
 _SAMPLE_ELEMENTS = 1024
-_MOST_COMPARED, _MOST_COMPARED_BYTES = 256, 64 << 20
+_MOST_COMPARED = 256
+_MOST_COMPARED_BYTES = 64 << 20
 _MOST_REPLACEMENTS = 16
 """Each costs a search of the heap."""
 _LASTING_STEPS = 16
@@ -135,8 +137,12 @@ class KeptTensors:
                 continue
             kept = KeptTensor(tensor, self._note_freed)
             kept.may_be_torchs = False
-            kept.key, kept.since, kept.sample = id(tensor), self.step, None
-            kept.has_version, kept.reported, kept.is_result = not tensor.is_inference(), reported, is_result
+            kept.key = id(tensor)
+            kept.since = self.step
+            kept.sample = None
+            kept.has_version = not tensor.is_inference()
+            kept.reported = reported
+            kept.is_result = is_result
             marks.storage_of(tensor).cw_kept = True
             self._known[kept.key] = self._active[kept.key] = kept
             added.append(kept)
@@ -152,7 +158,10 @@ class KeptTensors:
         self._to_sample.clear()
 
     def let_go(self) -> None:
-        self._known, self._suspects, self._found_late, self._reading = {}, {}, {}, None
+        self._known = {}
+        self._suspects = {}
+        self._found_late = {}
+        self._reading = None
         self._active = {}
         self._written_weights = []
         self._to_sample.clear()
@@ -165,7 +174,9 @@ class KeptTensors:
         """
         # What a search finds right after a new kind of call is that call's, and not a loader's.
         kept_from = self.step if self.search_due else self.step + _LASTING_STEPS
-        is_first, self._searched, self.search_due = not self._searched, True, False
+        is_first = not self._searched
+        self._searched = True
+        self.search_due = False
         # Frozen objects are hidden. Only the first search looks at them, since it freezes the others too.
         frozen = is_first and gc.get_freeze_count() > 0
         if frozen:
@@ -203,7 +214,8 @@ class KeptTensors:
         if torch.is_inference_mode_enabled():  # nothing else can write a tensor without a version
             given = set(map(id, inputs))
             compared += [kept for kept in known if not kept.has_version and kept.key not in given]
-        self._change, self._in_optimizer = None, optimizer
+        self._change = None
+        self._in_optimizer = optimizer
         tensors = [kept.tensor() for kept in compared]
         nbytes = sum(tensor.nbytes for tensor in tensors if _is_comparable(tensor))
         if len(compared) > _MOST_COMPARED or nbytes > _MOST_COMPARED_BYTES:
@@ -218,8 +230,10 @@ class KeptTensors:
 
     def end_region(self) -> Change | None:
         """Return what the region has done to a kept tensor, if anything."""
-        reading, self._reading = self._reading, None
-        aliases, self._aliases = self._aliases, []
+        reading = self._reading
+        self._reading = None
+        aliases = self._aliases
+        self._aliases = []
         if reading is None:
             return None
         # A replaced tensor is not freed while the script has it too, say for its log.
@@ -253,12 +267,15 @@ class KeptTensors:
         :param guard: takes the errors of our own code.
         """
         in_region = self._reading is not None and threading.get_ident() == self._thread
-        in_optimizer, change, paused = self._in_optimizer, None, None
+        in_optimizer = self._in_optimizer
+        change = None
+        paused = None
         if in_region:
             with guard:
                 change = self.end_region()
                 self.begin_region()
-                paused, self._reading = self._reading, None
+                paused = self._reading
+                self._reading = None
         with self._repeating:
             try:
                 yield

@@ -102,7 +102,11 @@ class TrainingState:
 
     def let_go(self) -> None:
         """Keep nothing of the script's alive."""
-        self.modules, self.positions, self.optimizers, self.parameters, self._storages = [], {}, [], [], []
+        self.modules = []
+        self.positions = {}
+        self.optimizers = []
+        self.parameters = []
+        self._storages = []
         self._weights = []
         self._turn = None
         self._copies = WeightCopies()
@@ -257,9 +261,11 @@ class TrainingState:
         """
         inner = [one for each in self.optimizers for entry in each.state.values() for one in _values(entry)]
         groups = [len(group["params"]) for each in self.optimizers for group in each.param_groups]
-        before, self._sizes = self._sizes, (len(inner), groups, len(self.modules))
+        before = self._sizes
+        self._sizes = (len(inner), groups, len(self.modules))
         # By id, so that tensors which the optimizer has replaced are freed.
-        ids, self._ids = self._ids, list(map(id, inner + self.buffers()))
+        ids = self._ids
+        self._ids = list(map(id, inner + self.buffers()))
         has_new_tensors = before != self._sizes or ids != self._ids or not self._marked(inner[-2:])
         if has_new_tensors or self.replaced() or self._average_has_gradient():
             self.taint()
@@ -440,7 +446,8 @@ class TrainingState:
                     holder, key = places[name]
                     holder[key] = header
                     continue
-                tensor, (form, checksum, writes) = entry[name], header
+                tensor = entry[name]
+                (form, checksum, writes) = header
                 data = file.read(marks.local(tensor).nbytes)
                 if (form, checksum) != (_form(tensor), zlib.crc32(data) if checksums else None):
                     raise ValueError(f"the rescued state of parameter {position} is damaged")

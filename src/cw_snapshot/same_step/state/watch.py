@@ -23,7 +23,8 @@ from . import marks
 SCALARS = frozenset((type(None), bool, int, float, str))
 ABSENT = object()
 _CONTAINERS = (dict, list, set, deque, types.CellType)
-_MOST_ITEMS, _MOST_ARRAY_ITEMS = 1000, 4096
+_MOST_ITEMS = 1000
+_MOST_ARRAY_ITEMS = 4096
 _LIBRARIES = (
     *(f"{sysconfig.get_path(name)}/" for name in ("stdlib", "purelib")),
     f"{Path(torch.__file__).parent}/",  # it may be on PYTHONPATH
@@ -274,7 +275,8 @@ class StateWatch:
         new lists at each `reset`.
         """
         ids = list(map(id, itertools.chain.from_iterable(map(dict.values, self._attributes))))
-        last, self._last_ids = self._last_ids, ids
+        last = self._last_ids
+        self._last_ids = ids
         if ids == last or not self.found:
             return
         old = set(last)
@@ -299,7 +301,8 @@ class StateWatch:
             members = (one for group, _ in before.groups for one in group.leading_to(what))
             alone = [(group := _Group([one]), group.read()) for one in members]
             return lambda: any(group.changed_since(reading) == what for group, reading in alone)
-        attributes, name = self._attributes[what[0]], what[1]
+        attributes = self._attributes[what[0]]
+        name = what[1]
         old = attributes.get(name, ABSENT)
         return lambda: attributes.get(name, ABSENT) is not old
 
@@ -307,7 +310,8 @@ class StateWatch:
         """Return the modules' attributes that have changed, by position and name. `ABSENT` if deleted."""
         assigned: dict[tuple[int, str], Any] = {}
         for at in _differing(before.attributes, self._attributes) if before.attributes else ():
-            old, new = before.attributes[at], self._attributes[at]
+            old = before.attributes[at]
+            new = self._attributes[at]
             values = ((name, new.get(name, ABSENT)) for name in {**old, **new})
             assigned.update({(at, name): one for name, one in values if old.get(name, ABSENT) is not one})
         return assigned

@@ -234,7 +234,8 @@ class ResumableLoader:
         return self.position.batches == length
 
     def _resumed(self) -> Iterator[Any]:
-        loader, position = self.loader, self.position
+        loader = self.loader
+        position = self.position
         at_save = generator_states(loader)
         skipped = position.skippable_batches()
         source = loader
@@ -299,7 +300,8 @@ class ResumableLoader:
 
         Persistent workers draw their seed only once. A stateful loader has begun its first epoch already.
         """
-        loader, position = self.loader, self.position
+        loader = self.loader
+        position = self.position
         states = generator_states(loader)
         if position.epoch and position.loader_state is not None and not position.skippable_batches():
             loader.load_state_dict(position.loader_state)

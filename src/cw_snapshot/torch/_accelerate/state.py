@@ -231,7 +231,8 @@ def _optimizer_shards(
     for name, place in places.items():
         if place[0] != "optimizers" or place[2] != "state":
             continue
-        parameter, about = parameters[place[1]].get(place[3]), stored[name]
+        parameter = parameters[place[1]].get(place[3])
+        about = stored[name]
         if not isinstance(parameter, DTensor):
             continue
         if not isinstance(about, TensorStorageMetadata):
