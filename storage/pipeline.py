@@ -177,7 +177,8 @@ class Turns:
         """End the current turn."""
         with self._monitor.changed:
             self._current += 1
-            if following := self._waiting.pop(self._current, None):
+            following = self._waiting.pop(self._current, None)
+            if following:
                 following.notify_all()
 
 

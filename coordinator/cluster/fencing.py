@@ -48,7 +48,8 @@ def fence_nodes(
 
     :raises HoldLostError: the caller is an earlier holder itself.
     """
-    if not (epoch := jobs.epoch(job)):
+    epoch = jobs.epoch(job)
+    if not epoch:
         return 0
     answers = _describe(job, cluster, nodes, epoch, limit)
     return jobs.confirm(job, max((facts.fence for facts in answers.values()), default=0))
@@ -61,7 +62,8 @@ def doubt_about_copy(
 
     :param trees: what its nodes say of its trees.
     """
-    if (outage := jobs.outage(job.id)) is None:
+    outage = jobs.outage(job.id)
+    if outage is None:
         return None
     told = {tree: facts for tree, facts in trees.items() if not isinstance(facts, CwError)}
     others = {job.nodes[t] for t, facts in told.items() if facts.incarnation != job.incarnation}
@@ -86,9 +88,11 @@ def trees_of_copy(
 
     A tree that was killed may have been migrated or restored elsewhere, which only the store knows.
     """
-    if (outage := jobs.outage(job.id)) is None:
+    outage = jobs.outage(job.id)
+    if outage is None:
         return trees
-    if doubt := doubt_about_copy(jobs, job, trees, cluster):
+    doubt = doubt_about_copy(jobs, job, trees, cluster)
+    if doubt:
         return dict.fromkeys(trees, doubt)
 
     def is_plain(facts: wire.JobFacts | CwError) -> bool:
@@ -96,7 +100,8 @@ def trees_of_copy(
             return True
         return job.stop_asked or (facts.state == wire.JobFacts.ENDED and not facts.exit_code + facts.signal)
 
-    if not (gone := [tree for tree, facts in trees.items() if not is_plain(facts)]):
+    gone = [tree for tree, facts in trees.items() if not is_plain(facts)]
+    if not gone:
         return trees
     why = f"the job no longer runs on {nodes_text(dict.fromkeys(job.nodes[tree] for tree in gone))}"
     return trees | dict.fromkeys(gone, RecordUnconfirmedError(job=job.id, evidence=[outage.message, why]))

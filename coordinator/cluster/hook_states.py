@@ -108,7 +108,8 @@ def _unobstructed_states(
     for tree, state in sorted(hook_states(job, cluster, fingerprints).items()):
         if isinstance(state, CwError):
             raise _NotReadyError(job.nodes[tree], state.message)
-        if why := state["refusal"] or state["obstacle"]:
+        why = state["refusal"] or state["obstacle"]
+        if why:
             raise _NotReadyError(job.nodes[tree], why)
         states.append(state)
     return states
@@ -119,7 +120,8 @@ def _check_each_tree(job: ClusterJob, states: Sequence[HookAnswer]) -> None:
     for node, state in zip(job.nodes, states, strict=True):
         if {"skipping", "proving"}.intersection(state.get("phases", ())):
             raise _NotReadyError(node, "its last replay is not proven yet")
-        if doubt := state.get("doubt"):
+        doubt = state.get("doubt")
+        if doubt:
             raise _NotReadyError(node, doubt)
         if state["step"] <= UNWATCHED_STEPS:
             raise _NotReadyError(node, f"its first {UNWATCHED_STEPS} steps can't be skipped")
@@ -135,7 +137,8 @@ def _check_state_survives(
             raise _NotReadyError(node, f"its last step can't be skipped: {state['why_last_stop']}")
     step = min(state["step"] for state in states)
     ranks = _live_ranks(job, _unobstructed_states(job, cluster, {"step": step, "whole": False}))
-    if alone := unmirrored_rank(ranks):
+    alone = unmirrored_rank(ranks)
+    if alone:
         why = (
             f"the only copy of the journal of rank {alone.rank} is on that rank's own node, which has most "
             "of the ranks"

@@ -140,9 +140,11 @@ def _learn_outcome(
         }
     )
     known = {node: answer.verdict for node, answer in answers.items() if not isinstance(answer, CwError)}
-    if outcome := next(filter(None, known.values()), None):
+    outcome = next(filter(None, known.values()), None)
+    if outcome:
         return outcome
-    if silent := [node for node in migration.nodes if node not in known and node not in assume_dead]:
+    silent = [node for node in migration.nodes if node not in known and node not in assume_dead]
+    if silent:
         evidence = [answer.message for answer in answers.values() if isinstance(answer, CwError)]
         raise MigrationUndecidedError(
             job=migration.job, nodes=nodes_text(silent), node=silent[0], evidence=evidence

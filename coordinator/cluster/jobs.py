@@ -132,7 +132,8 @@ def refuse_if_running(
     needed = dict.fromkeys(node for node in nodes if node not in assume_dead)
     optional = assume_dead if patient else cluster.nodes
     answers, slow = describe_nodes_patiently(job, cluster, needed, optional, epoch)
-    if running := [node for node, answer in answers.items() if _running_trees(answer)]:
+    running = [node for node, answer in answers.items() if _running_trees(answer)]
+    if running:
         raise ClusterJobRunsError(job=job, nodes=nodes_text(running))
     _refuse_if_restored(job, answers, operation)
     silent = [f"{node}: is not in the cluster any more" for node in needed if node not in answers]
@@ -198,7 +199,8 @@ def describe_nodes_patiently(
         return slow_nodes(cluster, {node: answers[node] for node in answers if node not in assume_dead})
 
     answers = describe_nodes(job, cluster, needed, epoch)
-    if not (again := slow({node: answer for node, answer in answers.items() if node not in needed})):
+    again = slow({node: answer for node, answer in answers.items() if node not in needed})
+    if not again:
         return answers, []
     later = describe_nodes(job, cluster.only(again), again)
     return answers | later, slow(later)

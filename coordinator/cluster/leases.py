@@ -138,7 +138,8 @@ def lease_status(job_id: str, cluster: Cluster, incarnation: int | None = None) 
     """
     with dropping(NoMajorityError), quorum_of(job_id, cluster) as quorum:
         replies = _read_quorum(quorum)
-        if (lease := _newest(replies, incarnation)) and not _is_void(lease, replies):
+        lease = _newest(replies, incarnation)
+        if lease and not _is_void(lease, replies):
             return _status(lease, replies)
     return None
 
@@ -326,7 +327,8 @@ def void_leases(job_id: str, awake: Cluster, confirm: Callable[[], object] | Non
     with quorum_of(job_id, awake) as quorum:
         if confirm:
             quorum.send(witnesses, {})
-            if (lease := _newest(quorum.wait_for_rest(_VOID_TIMEOUT))) is None:
+            lease = _newest(quorum.wait_for_rest(_VOID_TIMEOUT))
+            if lease is None:
                 return
             confirm()
             newest = lease.serial
@@ -401,7 +403,8 @@ def _ended_guards(
     gone = {guard for guard, held in holders.items() if held.node in dead and held.serial not in rivals}
     vacant = _vacant_nodes(quorum, [holders[guard].node for guard in live.keys() - gone], restore)
     gone |= {guard for guard, held in holders.items() if held.node in vacant}
-    if others := live.keys() - gone:
+    others = live.keys() - gone
+    if others:
         evidence = [
             f"tree {holders[g].tree} on {holders[g].node}: {live[g]:.0f} s left of its lease" for g in others
         ]

@@ -50,14 +50,16 @@ class MirrorState:
 
 def mirror_state(job: ClusterJob, cluster: Cluster) -> MirrorState | None:
     """Return the state of a running job's mirror; None if it has none."""
-    if not (budget := mirror_budget(job.labels)):
+    budget = mirror_budget(job.labels)
+    if not budget:
         return None
     with cluster.connect(job.nodes) as clients:
         asked = {t: (clients[n], MirrorStateQuestion(job=job.id, tree=t)) for t, n in enumerate(job.nodes)}
         answers = ask_each(MIRROR_STATE, asked, only_reads=True)
     trees = []
     for tree, node in enumerate(job.nodes):
-        if isinstance(answer := answers[tree], CwError):
+        answer = answers[tree]
+        if isinstance(answer, CwError):
             why = "its agent is too old for a mirror; upgrade it" if is_too_old(answer) else answer.message
             return MirrorState(f"on {node}: {why}", budget)
         trees.append(answer)

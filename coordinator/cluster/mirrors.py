@@ -38,7 +38,8 @@ def set_up(job: ClusterJob, cluster: Cluster, *, check_budget: bool = False) -> 
         budget: what the ranks really need may fit.
     :raises CwError: a node is silent, or its agent is too old. All others are set up as far as possible.
     """
-    if not (budget := asked.mirror_budget(job.labels)):
+    budget = asked.mirror_budget(job.labels)
+    if not budget:
         return
     holders = holders_of(job.nodes, cluster.zones)
     trees: dict[str, list[int]] = {node: [] for node in holders}
@@ -57,7 +58,8 @@ def set_up(job: ClusterJob, cluster: Cluster, *, check_budget: bool = False) -> 
             _refuse_beyond_capacity(budget, opened)
         questions = {}
         for node, to in holders.items():
-            if not isinstance(answer := opened[to], CwError) and not isinstance(opened[node], CwError):
+            answer = opened[to]
+            if not isinstance(answer, CwError) and not isinstance(opened[node], CwError):
                 host = cluster.host(to)
                 holder = asked.HolderJson(node=to, host=host, port=answer["port"], key=answer["key"])
                 questions[node] = (clients[node], asked.HolderQuestion(job=job.id, holder=holder))

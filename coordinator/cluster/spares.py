@@ -98,7 +98,8 @@ def require_no_other_job(job: str, cluster: Cluster, nodes: Collection[str]) -> 
     :raises NoSpareError: one of them runs another job.
     """
     answers = answers_of(describe_nodes(job, cluster.only(nodes), nodes))
-    if busy := [node for node, facts in answers.items() if set(facts.running_jobs) - {job}]:
+    busy = [node for node, facts in answers.items() if set(facts.running_jobs) - {job}]
+    if busy:
         raise NoSpareError(job=job, evidence=reasons_by_node(dict.fromkeys(busy, "runs another job")))
 
 
@@ -207,7 +208,8 @@ class NodeReplacement:
         :raises NoSpareError: another command holds one.
         """
         with ExitStack() as held:
-            if unfit := self._hold(named, named if self._if_idle else (), held):
+            unfit = self._hold(named, named if self._if_idle else (), held)
+            if unfit:
                 raise self._too_few_named(old, unfit)
             self._members.warn_of_drained(named)
             yield
@@ -232,13 +234,15 @@ class NodeReplacement:
             # A named node that was busy before is shared on purpose.
             must_be_idle = [node for node in new if self._if_idle or node in found.idle]
             with ExitStack() as holds:
-                if not (taken := self._hold(new, must_be_idle, holds)):
+                taken = self._hold(new, must_be_idle, holds)
+                if not taken:
                     held.enter_context(holds.pop_all())
                     return new
             unfit |= taken
 
     def _pick_named(self, old: Sequence[str], named: Sequence[str], unfit: Mapping[str, str]) -> list[str]:
-        if len(left := [node for node in named if node not in unfit]) < len(old):
+        left = [node for node in named if node not in unfit]
+        if len(left) < len(old):
             raise self._too_few_named(old, unfit)
         return left[: len(old)]
 
@@ -293,7 +297,8 @@ class NodeReplacement:
                 *(self._jobs.find(self._job.id) or self._job).nodes,
                 *undecided_migration_nodes(self._jobs, self._job.id),
             ]
-            if unused := [node for node in self._granted if node not in used]:
+            unused = [node for node in self._granted if node not in used]
+            if unused:
                 with self._errors_as_notes():
                     # A recovery on another machine may use our spare, and leaves no trace in our records.
                     self._scheduler.release(vacant_nodes(self._job.id, self._cluster.only(unused)))

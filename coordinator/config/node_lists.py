@@ -62,7 +62,8 @@ def expand(pattern: str) -> list[str]:
 def _ranges(text: str) -> list[tuple[range, int]]:
     found = []
     for part in text.split(","):
-        if not (match := _RANGE.fullmatch(part)) or int(match[1]) > int(match[2] or match[1]):
+        match = _RANGE.fullmatch(part)
+        if not match or int(match[1]) > int(match[2] or match[1]):
             raise ValueError(f"{part!r} is not a number or a rising range, such as 001-128")
         found.append((range(int(match[1]), int(match[2] or match[1]) + 1), len(match[1])))
     return found

@@ -65,7 +65,8 @@ def configured_keys(settings: Settings, environment: Mapping[str, str] = os.envi
         keys.append(read_key_file(settings.key_file))
     if settings.passphrase_file is not None:
         keys.append(read_passphrase(settings.passphrase_file))
-    if text := environment.get(PASSPHRASE_VARIABLE, "").rstrip("\r\n"):  # such secrets often come from files
+    text = environment.get(PASSPHRASE_VARIABLE, "").rstrip("\r\n")
+    if text:  # such secrets often come from files
         keys.append(Passphrase(os.fsencode(text), PASSPHRASE_VARIABLE))
     return keys
 

@@ -81,7 +81,8 @@ def _suggest_duration(text: str) -> str:
     """For a rejected duration such as `1h30m` or `1:30:00`, return a hint for the error message that gives it
     in one unit ("; write 90m"). Return "" for any other text.
     """
-    if clock := re.fullmatch(r"(\d{1,4}):(\d\d)(?::(\d\d))?", text):
+    clock = re.fullmatch(r"(\d{1,4}):(\d\d)(?::(\d\d))?", text)
+    if clock:
         first, second, third = (int(part or 0) for part in clock.groups())
         if clock[3]:
             return f"; write {_in_one_unit(3600 * first + 60 * second + third)}"

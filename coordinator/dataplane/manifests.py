@@ -41,7 +41,8 @@ def open_tree(repository: Repository, ref: ManifestRef) -> TreeReader:
     carried = {file.get("carried", "") for file in records} - {""}
     carried |= {build.stream(file) for build in stored_builds(reader.metadata) for file in build.sizes}
     carried |= set(copies_of(reader.metadata).values())
-    if absent := sorted((carried | streams_of(reader.metadata)) - files):
+    absent = sorted((carried | streams_of(reader.metadata)) - files)
+    if absent:
         raise ManifestDamagedError(
             name=name, what=f"the stream {absent[0]}, which holds the content of a file, is missing"
         )
@@ -72,7 +73,8 @@ def _check_metadata(metadata: Mapping[str, Any], name: str) -> None:
     schema = str(metadata.get("schema"))
     if schema not in (SCHEMA, CONTAINER_SCHEMA):
         raise UnsupportedFormatError(name=name, found=schema[:80], supported=SCHEMA)
-    if fault := find_problem(metadata):
+    fault = find_problem(metadata)
+    if fault:
         if fault.unknown:
             raise UnsupportedFormatError(name=name, found=f"{schema} with {fault.what}", supported=SCHEMA)
         raise ManifestDamagedError(name=name, what=fault.what)

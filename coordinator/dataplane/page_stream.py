@@ -333,7 +333,8 @@ class PageStreamSender(_StreamEnd):
         def work() -> None:
             lane = None
             try:
-                if first := take():
+                first = take()
+                if first:
                     lane = lanes.get()
                     if kind == _RAW and not urgent:
                         # The kernel would also end a connection whose reader makes it wait (tcp(7)).

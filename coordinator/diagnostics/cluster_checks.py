@@ -116,7 +116,8 @@ def summarize(code: str, all_well: str, found: Iterable[tuple[str, Finding]]) ->
     merged = []
     for finding, details in alike.items():
         lines = [compress(nodes) + (f": {detail}" if detail else "") for detail, nodes in details.items()]
-        if rest := [node for nodes in list(details.values())[_MOST_SHOWN:] for node in nodes]:
+        rest = [node for nodes in list(details.values())[_MOST_SHOWN:] for node in nodes]
+        if rest:
             lines[_MOST_SHOWN:] = [f"also {compress(rest)}"]
         merged.append(replace(finding, evidence="; ".join(lines)))
     return merged or [Finding(code, Severity.OK, all_well)]

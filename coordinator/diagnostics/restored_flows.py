@@ -64,7 +64,8 @@ def _probe(client: AgentClient, limit: timedelta) -> Finding | None:
         family, *_, theirs = socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)[0]
         with socket.socket(family, socket.SOCK_DGRAM) as route, socket.socket(family) as end:
             route.connect(theirs)  # sends nothing
-            if (ours := route.getsockname()[0]) == theirs[0]:
+            ours = route.getsockname()[0]
+            if ours == theirs[0]:
                 return None
             end.bind((ours, 0))
             establish(end, (), theirs)
@@ -74,7 +75,8 @@ def _probe(client: AgentClient, limit: timedelta) -> Finding | None:
                 "peer": end.getsockname()[:2],
                 "seconds": seconds,
             }
-            if problem := client.ask(topics.FLOW_ECHO, question)["problem"]:
+            problem = client.ask(topics.FLOW_ECHO, question)["problem"]
+            if problem:
                 return _not_checked(f"node {client.node}: {problem}")
             why = _echo_failure(end, limit)
     except OSError as error:

@@ -16,7 +16,8 @@ from cw_snapshot.storage.errors import KeyNeededError, RepositoryNotFoundError
 
 def check_repository(settings: Settings) -> Finding:
     """Open the configured repository with the configured keys. Nothing is written."""
-    if (name := repository_name(settings)) is None:
+    name = repository_name(settings)
+    if name is None:
         if settings.cluster is None:
             return Finding("repository", Severity.OK, "no repository is configured; commands need --repo")
         what = "the cluster has no repository configured, so a take without --repo fails"

@@ -85,7 +85,8 @@ def with_allocation_labels(given: Mapping[str, str], environment: Mapping[str, s
     set from `environment`. Such labels from an earlier allocation are dropped.
     """
     ours = {label: value for label, name in _LABELS.items() if (value := _variable(environment, name))}
-    if number := _slurm_job_id(environment):
+    number = _slurm_job_id(environment)
+    if number:
         ours[JOB_LABEL] = number
     return {key: value for key, value in given.items() if key != JOB_LABEL and key not in _LABELS} | ours
 

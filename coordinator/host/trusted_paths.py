@@ -61,7 +61,8 @@ def check_parents(path: Path) -> Path:
     for step in steps:
         folder = step.parent.stat()
         sticky = folder.st_mode & stat.S_ISVTX and not is_foreign(folder)
-        if (who := other_writers(folder)) and not sticky and not _read_only(step.parent):
+        who = other_writers(folder)
+        if who and not sticky and not _read_only(step.parent):
             warn_once(
                 f"{who} can write {step.parent} and so replace {path}; keep it where only root can write"
             )

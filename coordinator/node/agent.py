@@ -315,7 +315,8 @@ class Agent:
             CALLER.set(caller := self.authenticate("watch", context))
             with self.calls.counting("watch", caller):
                 while context.is_active():
-                    if (facts := self.job(request)) != sent or runtime.monotonic() >= due:
+                    facts = self.job(request)
+                    if facts != sent or runtime.monotonic() >= due:
                         sent, due = facts, runtime.monotonic() + service.WATCH_REPEAT.total_seconds()
                         yield facts
                     runtime.sleep(_WATCH_INTERVAL.total_seconds())
@@ -490,7 +491,8 @@ class Agent:
                 may_commit |= message.vote.yes and message.vote.phase == Phase.YIELD
                 yield message
             frames.end()
-            if status := worker.wait():
+            status = worker.wait()
+            if status:
                 raise WorkerDiedError(how=_exit_text(status), log=record)
         except WorkerDiedError as error:
             _fail_call(context, error)

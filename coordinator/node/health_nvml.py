@@ -64,7 +64,8 @@ class _Nvml:
             self.problem = f"NVML can't be loaded: {error}"
             return
         count = c_uint()
-        if status := self._call("Init_v2") or self._call("DeviceGetCount_v2", byref(count)):
+        status = self._call("Init_v2") or self._call("DeviceGetCount_v2", byref(count))
+        if status:
             self.problem = (
                 "no NVIDIA driver is loaded" if status == _DRIVER_NOT_LOADED else f"NVML error {status}"
             )
@@ -115,7 +116,8 @@ class _Nvml:
             found |= {"remap_pending": bool(pending), "remap_failed": bool(failed)}
         if self._ask(index, "GetTotalEccErrors", _CORRECTED, _VOLATILE, byref(errors)):
             found["ecc_errors"] = errors.value
-        if (temperature := self._temperature(index)) is None:
+        temperature = self._temperature(index)
+        if temperature is None:
             found["no_temperature"] = True
         else:
             found |= {"temperature": temperature, "slowdown": self._slowdown(index, temperature)}

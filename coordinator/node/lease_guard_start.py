@@ -67,7 +67,8 @@ class LeaseGuardProcess:
 
         self._job = lease["job"]
         self._tree = tree
-        if (traced := lookup.namespace_init(init)) is None:
+        traced = lookup.namespace_init(init)
+        if traced is None:
             raise NotGuardedError(tree=tree, job=self._job, why="the tree has no pid namespace of its own")
         request = {"lease": lease, "node": node, "tree": tree, "init": traced}
         # Not in the job's record: snapshots and `ps` would show the key.
@@ -119,7 +120,8 @@ def _open_log(log: Path) -> int:
 
 def lease_of(store: JobStore, record: JobRecord) -> LeaseJson | None:
     """Return the lease under which a running tree is guarded, or None."""
-    if not (kept := read_json(store.folder(record.id) / _FILE)):
+    kept = read_json(store.folder(record.id) / _FILE)
+    if not kept:
         return None
     watched = _watched_pid(record)
     if kept["init"] != [watched, procfs.read_stat(watched).starttime]:
@@ -155,7 +157,8 @@ def guard(node: str, settings: Settings, question: GuardQuestion) -> NoAnswer:
                 raise BusyError(
                     job=job, evidence=["the job's tree on this node waits for the outcome of a migration"]
                 )
-            if (held := lease_of(store, record)) is None:
+            held = lease_of(store, record)
+            if held is None:
                 for port in {int(at.rpartition(":")[2]) for at in lease["witnesses"].values()}:
                     old_addresses.exempt_port(
                         port, "udp"

@@ -191,7 +191,8 @@ def listen(path: Path) -> socket.socket:
 
 def _listen(path: Path) -> socket.socket:
     with trusted_paths.open_path(path.parent, make=0o755) as folder:
-        if who := other_writers(folder.stat):
+        who = other_writers(folder.stat)
+        if who:
             raise UntrustedPathError(path=path.parent, why=f"{who} can write it")
         check_parents(path.parent)
         name = folder.path / path.name

@@ -118,7 +118,8 @@ class WorkerLauncher:
         """
         with self._lock:
             self._needs.update(needs)
-            if worker := self._request("fork", connection):
+            worker = self._request("fork", connection)
+            if worker:
                 return worker
         # An upgrade is under way, or the installed release has no spawner.
         return self._run(connection, str(connection.fileno()), self._node)
@@ -190,7 +191,8 @@ class _LoadedModules:
             with suppress(Exception):  # the worker that needs it reports why
                 importlib.import_module(name)
         for module in list(sys.modules.values()):
-            if not (path := getattr(module, "__dict__", {}).get("__file__")):
+            path = getattr(module, "__dict__", {}).get("__file__")
+            if not path:
                 continue
             version = (0, 0)
             with suppress(OSError):
@@ -256,7 +258,8 @@ def _fork_on_request(requests: socket.socket, code: _LoadedModules) -> tuple[int
             os.close(ticket)
             continue
         gc.freeze()  # or a worker's collections would copy every page
-        if (pid := os.fork()) == 0:
+        pid = os.fork()
+        if pid == 0:
             for pidfd, (_, other) in workers.items():
                 os.close(pidfd)
                 os.close(other)

@@ -149,7 +149,8 @@ class OperationWorker:
         """
         if self._no_more:
             raise NodeGaveUpError(why=self._no_more)
-        if (now := runtime.monotonic()) < self._progress_due and not 0 < done == total:
+        now = runtime.monotonic()
+        if now < self._progress_due and not 0 < done == total:
             return
         self._progress_due = now + deadlines.PROGRESS.total_seconds()
         told = wire.Progress(phase=Phase.PAGES, done_bytes=done, total_bytes=total)
@@ -166,7 +167,8 @@ class OperationWorker:
         :raises NodeGaveUpError: the phase was abandoned.
         """
         self.send(wire.FromNode(question=json.dumps(question)))
-        if not (text := self._replies.get()):
+        text = self._replies.get()
+        if not text:
             raise NodeGaveUpError(why=self._no_more)
         reply: QuiesceReply = json.loads(text)
         check(reply, QuiesceReply, "The coordinator's reply in the search for a quiesce point")
@@ -291,7 +293,8 @@ class OperationWorker:
 
     def _run_phase(self, participant: Participant, phase: Phase) -> JsonObject:
         _log.info("phase %s begins", phase)
-        if text := self._inputs.pop(phase, ""):
+        text = self._inputs.pop(phase, "")
+        if text:
             received = json.loads(text)
             phase_types.check_input(phase, received)
             participant.receive_input(received)

@@ -119,7 +119,8 @@ class ClusterExecutor(Executor):
         return self._loaded
 
     def job(self, job: str) -> ClusterJob:
-        if (found := self._taken or self.store.cluster.find(job)) is None:
+        found = self._taken or self.store.cluster.find(job)
+        if found is None:
             raise JobNotFoundError(job=job)
         return found
 
@@ -240,7 +241,8 @@ class ClusterExecutor(Executor):
         store, or else one from this machine's own count.
         """
         newest = max(max(facts.newest_epoch, facts.fence) for facts in self._facts.values())
-        if held := self.store.cluster.epoch(job):
+        held = self.store.cluster.epoch(job)
+        if held:
             return held if held > newest else self.store.cluster.confirm(job, newest)
         return Epochs(self.settings.state_dir / "epochs.json").next(job, newest)
 
@@ -252,7 +254,8 @@ class ClusterExecutor(Executor):
 
         The agent would refuse too, but gRPC may lose its reason when a stream ends while we write to it.
         """
-        if old := [node for node in dict.fromkeys(nodes) if self._facts[node].protocol < wanted]:
+        old = [node for node in dict.fromkeys(nodes) if self._facts[node].protocol < wanted]
+        if old:
             facts = self._facts[old[0]]
             evidence = [f"too old: {nodes_text(old)}"]
             raise NewerProtocolError(
@@ -428,10 +431,12 @@ class ClusterExecutor(Executor):
         cluster = self.cluster
         known = self.store.cluster.find(commit.job)
         jobs = self.store.cluster
-        if outage := jobs.outage(job):
+        outage = jobs.outage(job)
+        if outage:
             raise outage
         where = incarnations.may_run_on(jobs, commit, known, cluster.nodes)
-        if term := incarnations.lease_term(request, commit, known):
+        term = incarnations.lease_term(request, commit, known)
+        if term:
             leases.check_term(cluster, term)
         if request.replaces:
             if known and known.stop_asked:
@@ -527,7 +532,8 @@ class ClusterExecutor(Executor):
         placement = placement.after_migrations(job, old)
         if all(target.interfaces is None for target in request.into):  # else addresses are not the nodes'
             placement = keep_remembered(placement, old, job, self.interfaces)
-            if evidence := self.ports_of_others(commit.job, placement.redirects, nodes):
+            evidence = self.ports_of_others(commit.job, placement.redirects, nodes)
+            if evidence:
                 error = PlacementError(nodes=nodes_text(self.nodes), evidence=evidence)
                 error.fix = "end that program, or give each tree the node on which it was started."
                 raise error

@@ -132,7 +132,8 @@ class Executor(ABC):
         """Return the owner of a running job, who may see the operation's record."""
         with dropping(CwError):
             if self.in_cluster:
-                return owner_of(known) if (known := self.store.cluster.find(job)) else ROOT
+                known = self.store.cluster.find(job)
+                return owner_of(known) if known else ROOT
             record = self.store.find(job).record
             if record.root_pid == details.get("root"):  # `take --pid` may use any name
                 return owner_of(record)

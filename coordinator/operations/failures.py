@@ -61,7 +61,8 @@ def raise_if_harmed(done: OperationResult, snapshot: str) -> None:
     """Raise if a node reports that a take has killed or harmed the job's processes, which can happen after
     the pause even though the snapshot is durable.
     """
-    if (harm := _harm(done)) is not None:
+    harm = _harm(done)
+    if harm is not None:
         harm.evidence.append(f"the snapshot {snapshot} is durable")
         raise harm
 
@@ -78,7 +79,8 @@ def take_error(done: OperationResult) -> CwError:
     """Combine the nodes' errors of a failed take into one for the user. What it says about the job, such as
     that it runs on or was harmed, follows the most severe of them.
     """
-    if (harm := _harm(done)) is not None:
+    harm = _harm(done)
+    if harm is not None:
         return harm
     barrier = done.barrier
     evidence = barrier.why[1:]
@@ -127,7 +129,8 @@ def migration_error(done: OperationResult) -> Exception:
     """Return the error for an aborted migration. A refusal, or an error that says the job was harmed, is
     returned unchanged; any other is wrapped as the cause of the abort.
     """
-    if (harm := _harm(done)) is not None:
+    harm = _harm(done)
+    if harm is not None:
         return harm
     if done.raised is not None and not isinstance(done.raised, InterruptedBySignalError):
         return done.raised

@@ -255,7 +255,8 @@ class LocalExecutor(Executor):
         }
 
     def raise_take_failure(self, done: OperationResult, snapshot: str) -> None:
-        if (error := self._transport.error or done.raised) is None:
+        error = self._transport.error or done.raised
+        if error is None:
             return
         if snapshot:
             reported = SystemFailedError(error) if isinstance(error, OSError) else error
@@ -294,7 +295,8 @@ class LocalExecutor(Executor):
         yield RestorePlacement(self.nodes, incarnation, placement)
 
     def raise_restore_failure(self, job: str, done: OperationResult, placed: RestorePlacement) -> None:
-        if error := self._transport.error or done.raised:
+        error = self._transport.error or done.raised
+        if error:
             raise error
 
 

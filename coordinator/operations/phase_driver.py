@@ -150,7 +150,8 @@ class PhaseDriver:
 
     def _abort(self, why: str) -> None:
         _log.info("giving up: %s", why)
-        if (following := self._barrier.fail(why)) is not None:
+        following = self._barrier.fail(why)
+        if following is not None:
             self._transport.send_phase(following)
 
     def _run(self, before: Callable[[Phase], None]) -> None:

@@ -210,7 +210,8 @@ def place(
     kept |= {a for tree in old for a in _all(tree.management)}.difference(*(t.hosts("remote") for t in old))
     leads = {**{a: peers.get(then, then) for a, then in (former or {}).items()}, **peers}
     placement = Placement(placed, peers, endpoints, {a: now for a, now in leads.items() if a not in kept})
-    if evidence := [*_unmapped(old, placement), *_collisions(old, placement)]:
+    evidence = [*_unmapped(old, placement), *_collisions(old, placement)]
+    if evidence:
         raise PlacementError(nodes=nodes_text(dict.fromkeys(nodes)), evidence=evidence)
     return replace(placement, needs_all_sockets=_needs_all_sockets(old, placement))
 

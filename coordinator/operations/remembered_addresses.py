@@ -119,7 +119,8 @@ def keep_remembered(
     shared: dict[tuple[str, int], set[int]] = {}
     for address, tree, now in _first_addresses(placement, old, job, interfaces, tree_at):
         own = ports([tree], now)
-        if (node := node_at.get(address)) is not None:
+        node = node_at.get(address)
+        if node is not None:
             theirs = ports(trees_on[node], address)
             for port in sorted(own - theirs):
                 redirects.setdefault(("tcp", address, port), now)
@@ -150,7 +151,8 @@ def _first_addresses(
     found: dict[str, tuple[int, str]] = {}
     if not job.first_nodes:  # an older release has moved it, so any earlier address may be the first
         for address in job.former_addresses:
-            if (now := placement.peers.get(address, "")) in tree_at:
+            now = placement.peers.get(address, "")
+            if now in tree_at:
                 found[address] = tree_at[now], now
     had = {*placement.peers, *(redirect[1] for redirect in placement.redirects)}
     for tree, first in zip(placement.trees, job.start_nodes, strict=False):
@@ -168,10 +170,12 @@ def _displaced_note(node: str, tree: int, kept: Iterable[int], shared: Iterable[
     """
     name = " (MASTER_ADDR)" if tree == 0 else ""
     text = f"the job knows tree {tree} by the address of {node}{name}, where another tree now runs: "
-    if ports := ", ".join(map(str, sorted(kept))):
+    ports = ", ".join(map(str, sorted(kept)))
+    if ports:
         text += f"only TCP port {ports} there leads to tree {tree}, for every process on the job's nodes"
     else:
         text += f"new connections to that address no longer reach tree {tree}"
-    if ports := ", ".join(map(str, sorted(shared))):
+    ports = ", ".join(map(str, sorted(shared)))
+    if ports:
         text += f"; both listen on port {ports}, which reaches the other tree"
     return f"{text}. With tree {tree} on {node}, all ports would reach it"

@@ -210,20 +210,25 @@ def _keep_start_findings(request: RestoreRequest, executor: Executor, report: Re
     report.start_findings = start_findings.to_record(report.job, found, strict=False)
     if found and executor.in_cluster and executor.op:
         with dropping(OSError, CwError):  # no reason to fail a restore whose job runs
-            if job := executor.store.cluster.find(report.job):
+            job = executor.store.cluster.find(report.job)
+            if job:
                 executor.store.cluster.update(job, start_findings=report.start_findings)
 
 
 def _restored_tree(done: OperationResult, participant: str) -> RestoredTree:
     """Return one participant's results of all phases that it has completed."""
     tree: RestoredTree = {}
-    if plan := done.results(restore_messages.PLAN).get(participant):
+    plan = done.results(restore_messages.PLAN).get(participant)
+    if plan:
         tree = {**tree, **plan}
-    if pages := done.results(restore_messages.PAGES).get(participant):
+    pages = done.results(restore_messages.PAGES).get(participant)
+    if pages:
         tree = {**tree, **pages}
-    if go := done.results(restore_messages.GO).get(participant):
+    go = done.results(restore_messages.GO).get(participant)
+    if go:
         tree = {**tree, **go}
-    if complete := done.results(restore_messages.COMPLETE).get(participant):
+    complete = done.results(restore_messages.COMPLETE).get(participant)
+    if complete:
         tree = {**tree, **complete}
     return tree
 

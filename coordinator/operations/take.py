@@ -232,7 +232,8 @@ def _take(
             report.notes.append(f"the snapshot is durable, but not cached: {caches.why_not}")
     executor.raise_take_failure(done, report.snapshot)
     if request.stop:
-        if found := restore_obstacles(report.findings):
+        found = restore_obstacles(report.findings)
+        if found:
             raise NotEndedError(evidence=[*found, f"the snapshot {report.snapshot} is durable"])
         if not request.restart:
             report.notes += executor.mark_stopped(request.job)
@@ -258,7 +259,8 @@ def _previous_snapshot(request: TakeRequest, executor: Executor, repository: Rep
 
     :raises WrongKindError: the job's id is the name of checkpoints or weights.
     """
-    if last := previous_commit(repository, request.job):
+    last = previous_commit(repository, request.job)
+    if last:
         require_kind(last, EntryKind.SNAPSHOT)
     incarnation, restored = executor.origin(request)
     if last and restored and restored != last.snapshot and last.incarnation != incarnation:
@@ -272,7 +274,8 @@ def _previous_trees(last: Commit | None, trees: int, groups: Sequence[Sequence[i
 
 
 def _previous_tree(last: Commit | None, tree: int, group_number: int | None) -> PreviousTree:
-    if (ref := tree_of(last, tree)) is None:
+    ref = tree_of(last, tree)
+    if ref is None:
         return {}
     return {
         "manifest": ref.digest,

@@ -112,14 +112,16 @@ class Election:
 
     def close(self) -> None:
         """Give up the hold, so that another runner leads at once."""
-        if hold := self._hold:
+        hold = self._hold
+        if hold:
             self._hold = None
             hold.close()
 
     def vote(self) -> None:
         """Find out who leads, and become the leader if nobody does. Blocks, and never raises."""
         try:
-            if store := self._open():
+            store = self._open()
+            if store:
                 with dropping(StoreConflictError):  # the next round tells who has won
                     self._elect(store)
                 if self.status.away:

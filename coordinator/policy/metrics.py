@@ -183,7 +183,8 @@ def _network_families(reading: LatestVerdict) -> Iterator[Metric]:
     def gauge(name: str, text: str, *labels: str) -> GaugeMetricFamily:
         return GaugeMetricFamily(f"cw_snapshot_network_{name}", text, labels=labels)
 
-    if (verdict := reading.verdict) is None and not reading.problem:
+    verdict = reading.verdict
+    if verdict is None and not reading.problem:
         return
     states = gauge(
         "verdict", "1 for the fabric probes' current verdict, and 0 for the other verdicts.", "verdict"
@@ -279,7 +280,8 @@ def _healing_samples(supervisor: JobSupervisor) -> Iterator[tuple[str, dict[str,
         yield "moves_left", {}, migrations_left(state, rules.migrate, supervisor.ticks)
     for node, sign, fatal in sorted({(s.node, s.sign, s.fatal) for s in supervisor.issues}):
         yield "sick_node", {"node": node, "sign": sign, "fatal": str(fatal).lower()}, 1
-    if slow := supervisor.straggler:
+    slow = supervisor.straggler
+    if slow:
         named = {"kind": slow.kind, "node": slow.node, "rank": slow.rank, "link": slow.link}
         yield "straggler", {label: "" if value is None else str(value) for label, value in named.items()}, 1
     totals: Counter[tuple[str, str, str]] = Counter()

@@ -396,7 +396,8 @@ class PolicyRunner:
     ) -> None:
         """Plan an hourly prune, if any policy deletes snapshots."""
         applied = rules_of(self._document) if for_all_runners else self._rules
-        if keeping := [rules for rules in applied.values() if rules.retention]:
+        keeping = [rules for rules in applied.values() if rules.retention]
+        if keeping:
             self._load_state(REPOSITORY, documents, now)
             self._rules[REPOSITORY] = keeping[0]
             hourly = JobTiming(every=PRUNE_INTERVAL.total_seconds(), start_after=0.0)
@@ -523,7 +524,8 @@ class PolicyRunner:
         """Save a job's state if that is possible. Return False if another runner serves the job by now."""
         job_state = self._job_states[job]
         for task, table in self._tables.items():
-            if last_run := table.last_runs.get(job):
+            last_run = table.last_runs.get(job)
+            if last_run:
                 job_state.last_runs[task] = last_run
         try:
             with dropping(ClusterStoreUnreachableError):  # the election logs it

@@ -171,7 +171,8 @@ class CommandTaskExecutor(TaskExecutor):
     async def _take(self, run: _TaskRun, why: RunReason) -> RunOutcome:
         job = run.job
         rules = run.rules
-        if failed := await self._hooks(rules.hooks.before, run, run.event("before")):
+        failed = await self._hooks(rules.hooks.before, run, run.event("before"))
+        if failed:
             return await self._report_failure(run, "hook-failed", failed)
         noticed = why in URGENT_REASONS
         words = ["take", job, "--json"]
@@ -224,7 +225,8 @@ class CommandTaskExecutor(TaskExecutor):
         paused = "" if pause is None else f", paused {pause * 1e3:.0f} ms"
         self._log(f"{run.job}: took {report['snapshot']} ({run.why}{paused})")
         self._warn(run.job, report)
-        if failed := await self._hooks(run.rules.hooks.after, run, run.event("after", take=report)):
+        failed = await self._hooks(run.rules.hooks.after, run, run.event("after", take=report))
+        if failed:
             self._log(f"{run.job}: {failed}")
         await self._report_success(run, take=report)
 
@@ -311,7 +313,8 @@ class CommandTaskExecutor(TaskExecutor):
         if not ended.document.get("skipped"):
             freed = ended.document.get("freed_bytes", 0)
             self._log(f"repository: pruned, {freed / (1 << 30):.1f} GiB freed")
-        if behind := ended.document.get("behind"):
+        behind = ended.document.get("behind")
+        if behind:
             self._log(f"repository: warning: {behind}")
         return RunOutcome.GOOD
 
@@ -330,7 +333,8 @@ class CommandTaskExecutor(TaskExecutor):
         return RunOutcome.FAILED
 
     async def _on_error(self, run: _TaskRun, event: Mapping[str, Any]) -> None:
-        if failed := await self._hooks(run.rules.hooks.on_error, run, event):
+        failed = await self._hooks(run.rules.hooks.on_error, run, event)
+        if failed:
             self._log(f"{run.job}: {failed}")
 
     async def _report_success(self, run: _TaskRun, **more: Any) -> None:

@@ -159,7 +159,8 @@ class EncryptedConnection:
     def _read(self, buffer: memoryview) -> memoryview:
         at = 0
         while at < len(buffer):
-            if not (got := self._link.recv_into(buffer[at:], 0, socket.MSG_WAITALL)):
+            got = self._link.recv_into(buffer[at:], 0, socket.MSG_WAITALL)
+            if not got:
                 raise ConnectionError("the other end has closed the connection")
             at += got
         return buffer

@@ -151,7 +151,8 @@ class LeaseState:
 
         :param gone: guards whose trees are known to have ended.
         """
-        if (current := self.current) and current.key == lease.key:
+        current = self.current
+        if current and current.key == lease.key:
             return replace(
                 self, leases=(*self.leases[:-1], current if current.complete else lease), void=False
             )
@@ -163,7 +164,8 @@ class LeaseState:
 
     def grant(self, serial: int, guard: str, tree: int, node: str) -> LeaseState | None:
         """Return the state after renewing a guard's lease, or None if the renewal is refused."""
-        if (lease := self.current) is None or lease.serial != serial:
+        lease = self.current
+        if lease is None or lease.serial != serial:
             return None
         if guard in self.holders:
             return self

@@ -165,7 +165,8 @@ class QuiesceRounds:
         for participant, groups in self._groups.items():
             for group, reached in zip(groups, reports[participant]["reached"], strict=True):
                 group.reached = reached
-        if failed := [ring for ring in self._rings if not ring.evaluate()]:
+        failed = [ring for ring in self._rings if not ring.evaluate()]
+        if failed:
             why = [fault for ring in failed for fault in ring.faults][:_MAX_REASONS]
             return self._replies(reports, {m: FailureReply(step="refuse", why=why) for m in self._groups})
         if any(ring.nics for ring in self._rings):

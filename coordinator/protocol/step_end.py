@@ -55,12 +55,14 @@ class StepEndSearch:
         if not any(own["wanted"] for own in seeking.values()):
             return _ended(seeking, ["the job has not asked for it"])
         why = [f"the agent of {name} is too old" for name in sorted(reports.keys() - seeking.keys())]
-        if why := why or self._obstacles(names, ranks):
+        why = why or self._obstacles(names, ranks)
+        if why:
             return _ended(seeking, why)
         behind = [bool(calls) for calls in unreached_targets(raise_targets({}, ranks), ranks)]
         if all(map(_stands, ranks)) and not any(behind):
             return _ended(seeking, [])
-        if why := self._overdue(names, ranks, now - self._begun, len(reports)):
+        why = self._overdue(names, ranks, now - self._begun, len(reports))
+        if why:
             return _ended(seeking, why)
         each = iter(self._orders(ranks, behind))
         return {

@@ -75,7 +75,8 @@ class Epochs:
         has let it grow too large.
         """
         with self._lock, dropping(OSError, CwError):
-            if len(known := self._read()) > _MAX_JOBS + 1:
+            known = self._read()
+            if len(known) > _MAX_JOBS + 1:
                 write_json(self._path, _newest(known))
 
 

@@ -47,7 +47,8 @@ def require_term(store: ClusterStore) -> None:
 
     Call it with a job just held: from then on the job's epoch fences the command.
     """
-    if (term := os.environ.get(TERM)) and store.shared:
+    term = os.environ.get(TERM)
+    if term and store.shared:
         check_term(store, term)
 
 

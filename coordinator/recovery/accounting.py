@@ -47,7 +47,8 @@ def record_recovery(
 
 def same_step_costs(report: RecoverReport, down: float) -> SameStepCosts | None:
     """Divide the `down` seconds of a recovery into its parts. Return None if the job has no hook."""
-    if (replay := report.same_step) is None:
+    replay = report.same_step
+    if replay is None:
         return None
     # A job that has computed all its steps again has paid for a rollback, though it has lost none.
     rolled_back = replay.steps_lost is None or not replay.skipped_steps

@@ -204,7 +204,8 @@ class ContainerRollback:
         :raises DeathUnprovenError, SurvivorsCannotStayError, NoReplacementContainerError: the job can't be
             rolled back, or not yet.
         """
-        if (loss := found.loss) is None:
+        loss = found.loss
+        if loss is None:
             raise SurvivorsCannotStayError(
                 job=self.job, evidence=["no container is left that has run the job"]
             )
@@ -218,7 +219,8 @@ class ContainerRollback:
         if faults:
             raise SurvivorsCannotStayError(job=self.job, evidence=faults[:_SHOWN])
         chosen = choose_replacements(loss, found.waiting)
-        if lacking := [str(tree) for tree in loss.lost if tree not in chosen]:
+        lacking = [str(tree) for tree in loss.lost if tree not in chosen]
+        if lacking:
             slurm_job = _slurm_job(loss)
             foreign = [
                 f"rank {one.tree} on {one.node} waits in Slurm job {other}; the job runs in {slurm_job}"

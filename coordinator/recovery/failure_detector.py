@@ -188,7 +188,8 @@ class FailureDetector:
     def _ask_nodes(self) -> tuple[ClusterJob | None, set[str], NodeSurvey]:
         """Return the job's record, the nodes that are marked off, and the answers of all others."""
         while True:
-            if job := self.jobs.find(self.job):
+            job = self.jobs.find(self.job)
+            if job:
                 with dropping(MigrationUndecidedError):
                     job = current_record(self.jobs, job, self.cluster)
             before = self.jobs.find(self.job)
@@ -222,7 +223,8 @@ class FailureDetector:
         members = [one.node for one in found.seen if one.state != "lost"]
         with recovery_sources(self.settings, self.cluster, self.job, found.awake, members=members) as offered:
             for candidate in offered.snapshots:
-                if taken := summary_of(candidate.commit).get("cluster_job"):
+                taken = summary_of(candidate.commit).get("cluster_job")
+                if taken:
                     job = reconstruct_job(candidate.commit, found.seen)
                     if lease and lease.incarnation == job.incarnation and lease.started >= taken["started"]:
                         # Witnesses know the exact start, and trees that have moved to silent nodes.

@@ -120,7 +120,8 @@ class RecoveryTimer:
         """Count the steps that the survivors have made since :meth:`time_death`. Trees that don't wait for
         each other go on until they are killed.
         """
-        if (before := self._last) is not None and not self._is_retry:
+        before = self._last
+        if before is not None and not self._is_retry:
             survivor = {before.tree: job.nodes[before.tree]}
             last = step_numbers.last_step(job.id, survivor, self._cluster, self._pattern)
             if last and last.number != before.number:
@@ -160,7 +161,8 @@ class RecoveryTimer:
         report.death_to_first_step_seconds = round(installed_at - self._died, 3)
 
     def await_first_step(self, restored: RestoreReport) -> None:
-        if (last := self._last) is None:
+        last = self._last
+        if last is None:
             return
         first = step_numbers.first_step(
             self.report.job,

@@ -224,7 +224,8 @@ class SameStepRecovery:
 
     def begin_copy(self, nodes: Sequence[str]) -> None:
         """Begin to copy what was rescued to the job's next `nodes`, so that it arrives during the restore."""
-        if (kept := self._kept) is None:
+        kept = self._kept
+        if kept is None:
             return
         offer = asked.OfferQuestion(job=self._job, number=kept["number"], key=self._key)
         try:
@@ -275,7 +276,8 @@ class SameStepRecovery:
         """
         try:
             with jobs.lock(self._job):
-                if job := jobs.find(self._job):
+                job = jobs.find(self._job)
+                if job:
                     self.hand_over(job)
                 if job and self._refusal:
                     note_refusal(jobs, job, self._refusal)
@@ -287,7 +289,8 @@ class SameStepRecovery:
 
     def hand_over(self, job: ClusterJob) -> None:
         """Give the plan to the restored job, which computes its steps until then. No take may be running."""
-        if (kept := self._kept) is None:
+        kept = self._kept
+        if kept is None:
             return
         if self._early is not None:
             self._early.result()
@@ -324,7 +327,8 @@ class SameStepRecovery:
 
         :raises ReplayBrokenError: the job does not go on.
         """
-        if why := next((state["refusal"] for state in states if state["refusal"]), ""):
+        why = next((state["refusal"] for state in states if state["refusal"]), "")
+        if why:
             raise ReplayRefusedError(why)
         phases = {phase for state in states for phase in state["phases"]}
         running = [state["runs"] for state in states]
@@ -386,7 +390,8 @@ class SameStepRecovery:
         plan = kept["plan"]
         report = self.report
         report.step = plan["target"]
-        if first := max(one["first_skipped"] for one in states):
+        first = max(one["first_skipped"] for one in states)
+        if first:
             report.skipped_steps = plan["target"] - first + 1
             if plan["start"] > self._taken_at:
                 report.reason = f"step {plan['start']} can't be skipped: {plan['why_start']}"
@@ -417,7 +422,8 @@ def _earlier_plans(answers: Sequence[RescueAnswer], snapshot: str) -> list[Store
     :raises _RefusedBeforeError: a rank has refused one, and would again.
     """
     earlier = [kept for answer in answers for kept in _stored_rescues(answer) if kept["snapshot"] == snapshot]
-    if refusal := next((kept["refusal"] for kept in earlier if kept["refusal"]), ""):
+    refusal = next((kept["refusal"] for kept in earlier if kept["refusal"]), "")
+    if refusal:
         raise _RefusedBeforeError(refusal)
     return [
         StoredReplayPlan(
@@ -434,7 +440,8 @@ def _earlier_plans(answers: Sequence[RescueAnswer], snapshot: str) -> list[Store
 
 def _new_plan(told: Sequence[RescueAnswer], number: int, snapshot: str) -> StoredReplayPlan | Exception:
     """Return the plan that the survivors' reports and the mirror's versions allow, or why there is none."""
-    if not (reports := [one for answer in told for one in answer["reports"]]):
+    reports = [one for answer in told for one in answer["reports"]]
+    if not reports:
         return RollbackNeededError("no rank survived whose state could be saved")
     try:
         plan = make_plan(

@@ -112,7 +112,8 @@ def start_watch(settings: Settings, node: str) -> None:
 
 def ask_silent_nodes(settings: Settings, node: str) -> None:
     """Tell each node that was counted as dead to end its older copies, and forget the nodes that answer."""
-    if not (pending := _pending(settings.state_dir)):
+    pending = _pending(settings.state_dir)
+    if not pending:
         return
     from cw_snapshot.coordinator.cluster.agents import Cluster
     from cw_snapshot.coordinator.cluster.calls.rounds import ask_each  # gRPC is slow to import
@@ -145,7 +146,8 @@ def _pending(state_dir: Path) -> dict[Path, AssumedDeaths]:
     found = {}
     for path in _folder(state_dir).glob("*.json"):
         with dropping(StateDamagedError):  # one damaged file must not keep other jobs running twice
-            if (assumed := read_typed(path, AssumedDeaths)) and not assumed.is_starting:
+            assumed = read_typed(path, AssumedDeaths)
+            if assumed and not assumed.is_starting:
                 found[path] = assumed
     # A start that has failed just now has deleted its file before its process ended.
     return {path: assumed for path, assumed in found.items() if path.exists()}

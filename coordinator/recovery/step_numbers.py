@@ -55,7 +55,8 @@ def last_step(
     for tree in sorted({min(survivors), max(survivors)}) if survivors else ():
         with dropping(CwError), cluster.connect([survivors[tree]]) as clients:
             tail = clients[survivors[tree]].log(job, tree, 0, _TAIL).data
-            if found := steps_in(tail, pattern):
+            found = steps_in(tail, pattern)
+            if found:
                 last_line = re.split(rb"[\r\n]", tail.rstrip())[-1]
                 return LastStep(tree, found[-1], bool(steps_in(last_line + b"\n", pattern)))
     return None
@@ -78,7 +79,8 @@ def first_step(
     with dropping(CwError), cluster.connect([node]) as clients:
         while runtime.monotonic() < deadline:
             block = clients[node].log(job, tree, offset, None)
-            if found := steps_in(block.data, pattern):
+            found = steps_in(block.data, pattern)
+            if found:
                 return found[0]
             if block.ended:
                 break

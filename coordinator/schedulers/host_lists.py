@@ -50,7 +50,8 @@ def compress(names: Iterable[str]) -> str:
     numbers: dict[tuple[str, str], list[str]] = {}
     plain = []
     for name in dict.fromkeys(names):
-        if match := _NUMBERED.fullmatch(name):
+        match = _NUMBERED.fullmatch(name)
+        if match:
             numbers.setdefault((match[1], match[3]), []).append(match[2])
         else:
             plain.append(name)

@@ -71,7 +71,8 @@ class MemberList:
             for node, address in other.nodes.items()
             if self.nodes.get(node, address) != address
         ]
-        if (old := _spares_text(self.spares)) != (new := _spares_text(other.spares)):
+        old = _spares_text(self.spares)
+        if old != (new := _spares_text(other.spares)):
             found.append(f"has the spares {new}, not {old}")
         return found
 
@@ -190,7 +191,8 @@ class Membership:
     def publish(self) -> None:
         """Replace the shared store's nodes and spares by those of this machine's cluster file."""
         try:
-            version = found.version if (found := self.store.get(MEMBERS_KEY)) else None
+            found = self.store.get(MEMBERS_KEY)
+            version = found.version if found else None
         except StateDamagedError as error:
             version = error.fields.get("version")
         self.store.put(MEMBERS_KEY, asdict(self.own), version)
@@ -250,7 +252,8 @@ class Membership:
         holders = dict[str, str | None]()
         try:
             drains, agreed = self._shared_drains(), self.published()
-            if len(spares := self._pool(agreed) or ()) <= _MAX_HOLDS_READ:
+            spares = self._pool(agreed) or ()
+            if len(spares) <= _MAX_HOLDS_READ:
                 holders = {node: self.store.holder(spare_key(node)) for node in spares}
         except CwError as error:
             problems.append(f"drains and spares may be missing: {error.message} Fix: {error.fix}")

@@ -72,7 +72,8 @@ class SlurmScheduler(Scheduler):
             warn_once(" ".join([error.message, *error.evidence]))  # the proof does not depend on Slurm
             return states
         for node, state in states.items():
-            if (one := known.get(node)) and one.out_of_service:
+            one = known.get(node)
+            if one and one.out_of_service:
                 states[node] = replace(state, draining=True, reason=state.reason or one.reason or one.state)
         return states
 
@@ -85,7 +86,8 @@ class SlurmScheduler(Scheduler):
         self._acquire(len(named), named, None, plan_only=False)
 
     def release(self, nodes: Sequence[str]) -> None:
-        if added := [node for node in nodes if node in self._added]:
+        added = [node for node in nodes if node in self._added]
+        if added:
             client.shrink(self._allocation()[0], added)
 
     def leave(self, node: str, reason: str | None) -> None:
@@ -112,7 +114,8 @@ class SlurmScheduler(Scheduler):
         if not re.fullmatch(r"[0-9]{1,10}(_[0-9]{1,10})?", self._number):
             raise self._unusable("that is not a job number")
         found = client.job(f"--jobs={self._number}")
-        if (other := of_uid(found.uid)) != (owner := owner_of(self._job)):
+        other = of_uid(found.uid)
+        if other != (owner := owner_of(self._job)):
             raise AllocationNotOwnedError(
                 job=self._job.id,
                 owner=owner,

@@ -159,7 +159,8 @@ def check_expansion(target: SlurmJob) -> None:
     if not (target.asked_gres or target.exclusive):
         return
     shown = run("show its configuration", "scontrol", "show", "config").stdout
-    if why := target.expansion_obstacle(slurm_output.parse_configuration(shown)):
+    why = target.expansion_obstacle(slurm_output.parse_configuration(shown))
+    if why:
         raise SlurmRefusedError(
             what=f"add nodes to job {target.number}: it can't expand a job with GPUs or other GRES",
             evidence=[why, "SelectType is select/cons_tres", "nothing was queued or preempted"],
@@ -198,7 +199,8 @@ def expand(target: SlurmJob, count: int, excluded: Collection[str], limit: timed
 def shrink(target: SlurmJob, leaving: Collection[str]) -> None:
     """Take nodes out of a running job. Slurm kills the job's steps there."""
     what = f"take {nodes_text(leaving)} out of job {target.number}"
-    if kept := [node for node in nodes_of(target) if node not in leaving]:
+    kept = [node for node in nodes_of(target) if node not in leaving]
+    if kept:
         held, said = _resize(what, target, f"JobId={target.number}", f"NodeList={','.join(kept)}")
         if held & set(leaving):
             raise _refusal(what, *said)

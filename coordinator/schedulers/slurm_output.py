@@ -176,7 +176,8 @@ def parse_cpus(text: str) -> dict[str, int]:
 
     :raises ValueError: there is no node in :data:`CPU_FORMAT`.
     """
-    if not (found := re.findall(r"^([^|\s]+)\|(\d{1,9})\|", text, re.MULTILINE)):
+    found = re.findall(r"^([^|\s]+)\|(\d{1,9})\|", text, re.MULTILINE)
+    if not found:
         raise ValueError(f"expected nodes, got {text[:200]!r}")
     return {node: int(cpus) for node, cpus in found}
 

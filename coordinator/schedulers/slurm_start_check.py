@@ -33,7 +33,8 @@ def findings(number: str, nodes: Sequence[str]) -> list[Finding]:
 
 def _gaps(number: str, nodes: Sequence[str]) -> Iterator[str]:
     found = client.job(f"--jobs={number}")
-    if outside := sorted(set(nodes) - set(client.nodes_of(found))):
+    outside = sorted(set(nodes) - set(client.nodes_of(found)))
+    if outside:
         yield f"Slurm job {number} does not have {first_names(outside, _NAMED)}"
     if not found.exclusive and found.cpus < (total := client.cpus_of(found)):
         yield f"Slurm job {number} has {found.cpus} of the {total} CPUs of its nodes"

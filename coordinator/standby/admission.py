@@ -93,7 +93,8 @@ def admit(caller: StandbyClient) -> None:
         from cw_snapshot.coordinator.standby import container_lease  # gRPC is slow to import
 
         container_lease.check(caller, caller.request.lease)
-    if found := hard_refusals(caller.peer.pid):
+    found = hard_refusals(caller.peer.pid)
+    if found:
         raise ContainerUnprotectableError(evidence=list(map(str, found)))
     start_findings.to_record(
         job, start_findings.from_record(caller.findings), strict=caller.settings.strict_start

@@ -95,7 +95,8 @@ def leased_start(caller: StandbyClient, job: ClusterJob, silent: Sequence[str]) 
     """
     cluster = _cluster(caller)
     awake = cluster.only(node for node in cluster.nodes if node not in silent)
-    if not (term := caller.request.lease):
+    term = caller.request.lease
+    if not term:
         leases.void_leases(job.id, awake)
         yield
         return

@@ -240,7 +240,8 @@ class _Attempts:
                     _send_decision(caller, [*standbys, *spares], error=error_document(error))
                 raise
             nodes = error.evidence if error.code in ("nodes-may-run-job", "pod-node-silent") else []
-            if (line := " ".join(["waiting:", error.message, *nodes])) != self._logged:
+            line = " ".join(["waiting:", error.message, *nodes])
+            if line != self._logged:
                 caller.log(line)
             self._logged = line
             return False
@@ -271,7 +272,8 @@ class _Attempts:
             # gRPC is slow to import.
             from cw_snapshot.coordinator.standby.waiting.stay import gather_for_rollback
 
-            if rollback := gather_for_rollback(caller, lease):
+            rollback = gather_for_rollback(caller, lease)
+            if rollback:
                 standbys, survey = rollback
                 self._end_earlier_claims(standbys, survey.silent, hosts, lease)
                 self._rolls_back = True
@@ -362,7 +364,8 @@ def _uses_spare(caller: StandbyClient, standbys: Sequence[Standby]) -> bool:
 
 
 def _send_decision(caller: StandbyClient, standbys: Sequence[Standby], **decision: object) -> None:
-    if others := standbys[1:]:
+    others = standbys[1:]
+    if others:
         from cw_snapshot.coordinator.standby import peers
 
         peers.send_decision(caller, others, decision)
@@ -378,7 +381,8 @@ def _resume(
             resume_from_caches,
         )  # gRPC is slow to import
 
-        if (cached := resume_from_caches(caller, silent, bring_back)).snapshot:
+        cached = resume_from_caches(caller, silent, bring_back)
+        if cached.snapshot:
             return cached
     store = open_repository(caller.settings)
     admit_to_snapshots(caller, store)

@@ -20,7 +20,8 @@ def handle_ended(caller: StandbyClient) -> None:
     saved and stopped it, or because it has migrated.
     """
     view = caller.own_tree()
-    if (node := caller.standbys.moved_to(caller.key)) is not None:
+    node = caller.standbys.moved_to(caller.key)
+    if node is not None:
         _wait_until_unused(caller)
         caller.log(f"{caller.job} has moved to {node or 'another node'}, and goes on there")
         send(caller.connection, "exit 0")
@@ -82,7 +83,8 @@ def _end_for_eviction(caller: StandbyClient, record: JobRecord, *, is_saved: boo
 def _stays(caller: StandbyClient, record: JobRecord) -> bool:
     from cw_snapshot.coordinator.standby.waiting.stay import reason_to_stay  # gRPC is slow to import
 
-    if not (why := reason_to_stay(caller, record)):
+    why = reason_to_stay(caller, record)
+    if not why:
         return False
     mark_stayed(record)
     caller.log(f"{caller.job} has ended here, and this container stays: {why}")

@@ -76,7 +76,8 @@ def _last_seen_on(caller: StandbyClient, awake: Collection[str], running: Sequen
     waited beside the job, as for a migration, does not show that a scheduler has given them up.
     """
     before = caller.standbys.hosts(caller.key)
-    if (seen := sorted({*running, *(node for node in before if node not in awake)})) != before:
+    seen = sorted({*running, *(node for node in before if node not in awake)})
+    if seen != before:
         caller.standbys.remember_hosts(caller.key, seen)
     return seen
 

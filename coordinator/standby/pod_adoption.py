@@ -58,7 +58,8 @@ def _adopt(settings: Settings, node: str, folder: JobStore, tree: JobRecord, *, 
             with shared.lock(job.id):
                 if not folder.find(job.id).runs:  # its next incarnation may have a record by now
                     return
-                if (stored := shared.find(job.id)) is None or stored.started < job.started:
+                stored = shared.find(job.id)
+                if stored is None or stored.started < job.started:
                     shared.save(job)
             nodes = job.nodes
         elif alone:

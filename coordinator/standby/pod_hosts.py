@@ -54,9 +54,11 @@ class PodHosts:
 
         :raises ClusterStoreUnreachableError: the API server is away.
         """
-        if not isinstance(store := open_store(settings), KubernetesStore):
+        store = open_store(settings)
+        if not isinstance(store, KubernetesStore):
             return None
-        if (found := store.get(f"pods/{job}.json")) is None:
+        found = store.get(f"pods/{job}.json")
+        if found is None:
             return cls(store, job)
         nodes = found.document.get("nodes", ())
         standby = found.document.get("standby", "")

@@ -84,12 +84,14 @@ def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
     :raises UsageError, InvalidNameError: it is not valid.
     """
     first, *rest = message.decode(errors="replace").split("\0")
-    if not (head := _HEAD.fullmatch(first)):
+    head = _HEAD.fullmatch(first)
+    if not head:
         raise UsageError(what="the agent does not know this request; use the cw-standby beside its socket")
     fields = [field.partition("=")[::2] for field in rest]
     given = dict(fields)
     trees = _number("--nnodes", given.get("nnodes", "1"), 1, _MAX_TREES)
-    if (files := given.get("files", "rewind")) not in _POLICIES:
+    files = given.get("files", "rewind")
+    if files not in _POLICIES:
         raise UsageError(what=f"--files takes {', '.join(_POLICIES)}; not {files!r}")
     labels = _labels(fields)
     # Only a start gives a job these labels: a restore has the hook if its snapshot has.
@@ -128,7 +130,8 @@ def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
 
 def _labels(fields: Sequence[tuple[str, str]]) -> dict[str, str]:
     labels = parse_labels(value for name, value in fields if name == "label")
-    if reserved := [key for key in labels if key.startswith("kubernetes.")]:
+    reserved = [key for key in labels if key.startswith("kubernetes.")]
+    if reserved:
         raise UsageError(what=f"the label {reserved[0]} is set by the agent")
     return labels
 

@@ -64,7 +64,8 @@ class RestartProof:
 
         # The survey takes silence as given. What lacks proof even so is not worth a probe.
         survey, doubts = ask_kubernetes(survey, self.caller.settings, [self.caller.node])
-        if unproven := assess(survey).unproven:
+        unproven = assess(survey).unproven
+        if unproven:
             if pod_hosts:
                 evidence = [f"{node}: {doubts.get(node, 'it does not answer')}" for node in unproven]
                 raise PodNodeSilentError(job=job, evidence=evidence[:_SHOWN])
@@ -85,7 +86,8 @@ class RestartProof:
             )
             for node, sign in signs.items()
         }
-        if unproven := assess(replace(survey, silent={**survey.silent, **probed})).unproven:
+        unproven = assess(replace(survey, silent={**survey.silent, **probed})).unproven
+        if unproven:
             evidence = [
                 f"{node}: {_SEEN_THERE if node in long_silent else signs[node].value}" for node in unproven
             ]
@@ -100,7 +102,8 @@ class RestartProof:
             return
         caller = self.caller
         hosts = {*self._recorded_hosts(), *caller.standbys.hosts(caller.key)}
-        if unproven := assess(self._survey(JobKind.NEW_CONTAINERS_WITH_PROOF, silent, hosts)).unproven:
+        unproven = assess(self._survey(JobKind.NEW_CONTAINERS_WITH_PROOF, silent, hosts)).unproven
+        if unproven:
             why = "a spare replaces that node only once the node is marked as fenced"
             raise NodesMayRunJobError(job=caller.job, evidence=[f"{node}: {why}" for node in unproven])
 

@@ -60,7 +60,8 @@ def check_container_rights(needed: Mapping[str, Any], given: ProcessRights) -> l
         for number in needed[f"{kind}s"]
         if number != own and not given.permitted & any_other
     ]
-    if lacking := needed["capabilities"] & ~given.permitted:
+    lacking = needed["capabilities"] & ~given.permitted
+    if lacking:
         lines.append(f"the container lacks the capabilities {lacking:#x} (`capsh --decode` names them)")
     what = "the job has rights that the new container does not give"
     fix = "start the container with the user and the capabilities of the old container"
@@ -69,7 +70,8 @@ def check_container_rights(needed: Mapping[str, Any], given: ProcessRights) -> l
 
 def check_own_capabilities(needed: Mapping[str, Any], ours: ProcessRights) -> list[Finding]:
     """Return a refusal if the job has capabilities that our criu would lack, and so could not restore."""
-    if not (lacking := needed["capabilities"] & ~ours.reachable):
+    lacking = needed["capabilities"] & ~ours.reachable
+    if not lacking:
         return []
     what = "the job has capabilities that cw-snapshot itself lacks here"
     fix = "add these capabilities to the container or service that runs the agent or this command"

@@ -42,7 +42,8 @@ def hard_refusals(pid: int) -> list[Finding]:
 
 
 def _refusal_reasons(pid: int) -> Iterator[tuple[str, str]]:
-    if (foreign := namespaces.UserNamespace(pid).why_untrusted()) and (why := _id_mapping_problem(pid)):
+    foreign = namespaces.UserNamespace(pid).why_untrusted()
+    if foreign and (why := _id_mapping_problem(pid)):
         yield f"{foreign}, {why}", _OWN_IDS
     elif problem := mount_checks.container_mount_problem(pid, foreign or "it is a sandbox"):
         yield problem
@@ -73,7 +74,8 @@ def can_trace_us(pid: int) -> bool:
     We also read the runtime's configuration, because that process may have dropped a capability that others
     in the container still have.
     """
-    if (space := procfs.namespace(pid, "pid")) == procfs.own_pid_namespace():
+    space = procfs.namespace(pid, "pid")
+    if space == procfs.own_pid_namespace():
         return False  # it gains nothing: root's processes are in its sight anyway
     for bundle in bundles.running():
         with suppress(*bundles.UNREADABLE):

@@ -151,7 +151,8 @@ def reconnect(folder: Path, streams: Mapping[str, int]) -> dict[str, int]:
     keys = {}
     plain = {}
     for file_id, (name, old) in (external | fifos | terminals | pipes).items():
-        if (number := streams.get(name)) is None:
+        number = streams.get(name)
+        if number is None:
             continue
         path = os.devnull if number == NULL else f"/proc/cw-stdio/{number}"
         reg = {"id": file_id, "flags": old.flags, "pos": 0, "fown": old.fown, "name": path}

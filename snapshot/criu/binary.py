@@ -152,7 +152,8 @@ def _on_path() -> Iterator[Criu | str]:
         if not shutil.which(binary) or (real := binary.resolve()) in seen:
             continue
         seen.add(real)
-        if bundled := bundled_criu(real.parent):  # its script; we must preload into criu, not into a shell
+        bundled = bundled_criu(real.parent)
+        if bundled:  # its script; we must preload into criu, not into a shell
             yield bundled
         elif not (version := _version([str(binary), "--version"])):
             yield f"{binary} does not start"

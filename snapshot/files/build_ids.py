@@ -83,7 +83,8 @@ class _ElfReader:
             return ""
         at, count = layout.segments.unpack(header)
         for _ in range(count if at else 0):
-            if not (entry := self._read(at, layout.segment.size)):
+            entry = self._read(at, layout.segment.size)
+            if not entry:
                 break
             kind, start, size = layout.segment.unpack(entry)
             if kind == _PT_NOTE and start and (found := self._find_note(start, size)):

@@ -76,7 +76,8 @@ class FileContents:
                 offset = data // STORED_PAGE * STORED_PAGE
                 while offset < at:
                     in_time()
-                    spend(count := min(_READ_BYTES, (min(at, room) if offset < room else at) - offset))
+                    count = min(_READ_BYTES, (min(at, room) if offset < room else at) - offset)
+                    spend(count)
                     if buffer is not None and offset < room:
                         piece = buffer[offset : offset + count]
                         parts.append((offset, piece[: os.preadv(fd, [piece], offset)]))

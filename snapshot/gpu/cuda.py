@@ -260,7 +260,8 @@ class CudaBackend(GpuBackend):
             answer = json.loads(done.stdout)
         except (subprocess.TimeoutExpired, ValueError):
             return "the driver does not report its version", fix
-        if (version := answer["cuda"]) >= since:
+        version = answer["cuda"]
+        if version >= since:
             lacks = needs is DriverFeature.CUSTOM_STORAGE and not answer["custom_storage"]
             return ("the driver lacks the custom storage calls", fix) if lacks else ("", "")
         reason = (
@@ -374,11 +375,13 @@ class CudaBackend(GpuBackend):
             raise
 
     def _step(self, name: str, limit: timedelta) -> None:
-        if evidence := self._try_step(name, limit):
+        evidence = self._try_step(name, limit)
+        if evidence:
             raise GpuStepFailedError(step=name, evidence=evidence)
 
     def unlock(self, limit: timedelta) -> None:
-        if evidence := self._try_step("back", limit):
+        evidence = self._try_step("back", limit)
+        if evidence:
             in_copy = self._arenas and any(state in _IN_A_COPY for state in self.state().values())
             lost = GpuCopyLostError if in_copy else GpuLostError
             raise (GpuProcessStoppedError if self._waits else lost)(evidence=evidence)

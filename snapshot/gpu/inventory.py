@@ -115,7 +115,8 @@ def parse(text: str) -> list[GpuDevice]:
     found = []
     for line in text.splitlines():
         uuid, name, total, used, free, mig = (word.strip() for word in line.split(","))
-        if words := [size for size in (total, used, free) if not size.isdecimal()]:
+        words = [size for size in (total, used, free) if not size.isdecimal()]
+        if words:
             uuid = uuid if uuid.startswith("GPU-") else ""
             found.append(GpuDevice(uuid, name, 0, 0, 0, mig == "Enabled", failure=words[0] or "no answer"))
         else:

@@ -60,7 +60,8 @@ def describe(
     if sum(gpu.used > 0 for gpu in gpus) > 1:
         layout["links"] = gpu_inventory.links([gpu.uuid for gpu in gpus if not gpu.failure])
     for status in statuses:
-        if nics := plugin_control.interfaces(status["pid"]):
+        nics = plugin_control.interfaces(status["pid"])
+        if nics:
             need: NicRequirement = {
                 "choice": nic_filter(status).replace("\0", ""),
                 "ipv6": any(nic.ipv6 for nic in nics),
@@ -77,7 +78,8 @@ def describe(
 def check_recorded(layout: KeptLayout, gpus: Sequence[GpuDevice]) -> Iterator[Finding]:
     """Yield a warning if a restore won't be able to compare the links between the tree's GPUs."""
     used = [gpu.uuid for gpu in gpus if gpu.used]
-    if unknown := [pair for pair in combinations(used, 2) if not _link(layout["links"], *pair)]:
+    unknown = [pair for pair in combinations(used, 2) if not _link(layout["links"], *pair)]
+    if unknown:
         what = "the links between the job's GPUs can't be read, so a restore onto other GPUs may be refused"
         fix = "put libnvidia-ml.so.1 on the library path of cw-snapshot"
         yield Finding(_UNCHECKED, Severity.WARNING, what, " and ".join(unknown[0]), fix)

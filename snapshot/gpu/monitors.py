@@ -209,7 +209,8 @@ class TreeMonitors:
             if not obstacles:
                 break
             # The thread's name is only a report, and a process may have started CUDA meanwhile.
-            if refused := without_cuda(list(obstacles)):
+            refused = without_cuda(list(obstacles))
+            if refused:
                 kept = {pid: obstacles[pid] for pid in refused}
                 raise MonitorKeepsGpuError(evidence=_evidence(kept, "keeps them"))
             monitors -= obstacles.keys()
@@ -229,7 +230,8 @@ class TreeMonitors:
             self._renewal.start()
 
     def _block_cuda(self, step: str) -> None:
-        if obstacles := _wait_for(self._cuda, _block_calls):
+        obstacles = _wait_for(self._cuda, _block_calls)
+        if obstacles:
             raise GpuStepFailedError(step=step, evidence=_evidence(obstacles, "is still in NVML"))
 
     def _renew(self) -> None:
@@ -275,7 +277,8 @@ class TreeMonitors:
         known = {member.pid for member in tree.members}
         try:
             for _ in range(_STOP_TRIES):
-                if not (late := self._holders(tree)):
+                late = self._holders(tree)
+                if not late:
                     return tree
                 pids = [member.pid for member in late]
                 self._others.update(pids)

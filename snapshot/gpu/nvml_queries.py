@@ -66,7 +66,8 @@ def _devices(nvml: ctypes.CDLL) -> Iterator[tuple[c_void_p, int]]:
     _require(nvml.nvmlDeviceGetCount_v2(byref(count)), "counting the GPUs")
     for index in range(count.value):
         device = c_void_p()
-        if (status := nvml.nvmlDeviceGetHandleByIndex_v2(index, byref(device))) != _NO_PERMISSION:
+        status = nvml.nvmlDeviceGetHandleByIndex_v2(index, byref(device))
+        if status != _NO_PERMISSION:
             yield device, status
 
 
@@ -136,7 +137,8 @@ def _link_rows(nvml: ctypes.CDLL, *uuids: str) -> Iterator[str]:
         if not nvml.nvmlDeviceGetHandleByUUID(uuid.encode(), byref(device)):
             devices[uuid] = device
     for one, other in itertools.combinations(devices, 2):
-        if link := _link(nvml, devices[one], devices[other]):
+        link = _link(nvml, devices[one], devices[other])
+        if link:
             yield f"{one} {other}, {link}"
 
 

@@ -126,7 +126,8 @@ def ports(root: Root) -> list[RdmaPort] | None:
     """Return the ports of the RDMA devices that a job with this root folder can open; None if some are
     unknown.
     """
-    if (devices := available(root)) is None:
+    devices = available(root)
+    if devices is None:
         return None
     found = []
     for device in devices:

@@ -197,7 +197,8 @@ def memory_groups(places: Iterable[Path]) -> list[MemoryGroup]:
         # (mm/memcontrol.c, mem_cgroup_get_oom_group).
         with suppress(OSError):
             kills_all |= _number(folder / "memory.oom.group") == 1
-        if group := memory_group(folder, kills_all=kills_all):
+        group = memory_group(folder, kills_all=kills_all)
+        if group:
             found.append(group)
     return [*found, machine(kills_all=kills_all)]
 
@@ -289,7 +290,8 @@ def join(member: int, pids: Iterable[int]) -> None:
             for line in wanted - _membership(pid):
                 if not line.isprintable():  # users can name groups, and one line must not pass for two
                     raise OSError(errno.EINVAL, "its name has control characters", line)
-                if not (places := group_folders(line.split(":")[1].split(",")[0], mounted, line)):
+                places = group_folders(line.split(":")[1].split(",")[0], mounted, line)
+                if not places:
                     raise FileNotFoundError(
                         errno.ENOENT, "not mounted here, or in another cgroup namespace", line
                     )

@@ -53,7 +53,8 @@ def reaper_of(root: int) -> int:
     command, and whose other children are therefore orphans of that job; else 0.
     """
     with suppress(ProcessGoneError):
-        if (parent := adopting_parent(root)) and procfs.read_stat(parent).comm in {
+        parent = adopting_parent(root)
+        if parent and procfs.read_stat(parent).comm in {
             *CONTAINER_INITS,
             "cw-init",
         }:

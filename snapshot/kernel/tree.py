@@ -220,7 +220,8 @@ class _StopAttempt:
                     limit_ms=self._limit.total_seconds() * 1e3,
                     evidence=["helpers of the job keep forking and exiting"],
                 )
-            if found := [m for m in (_member(pid, self._known) for pid in pids) if m]:
+            found = [m for m in (_member(pid, self._known) for pid in pids) if m]
+            if found:
                 return found
         return []
 

@@ -76,7 +76,8 @@ def _ours_in(folder: Path, prefix: str, forbidden: int = _OTHERS_WRITE) -> list[
     found = []
     for path in sorted(folder.glob(f"{prefix}*")):
         with suppress(OSError):  # a stranger's entry may be a dead FUSE mount
-            if (fd := _open_ours(path, forbidden)) is not None:
+            fd = _open_ours(path, forbidden)
+            if fd is not None:
                 os.close(fd)
                 found.append(path)
     return found
@@ -99,9 +100,11 @@ def private_base_folder() -> Path:
 
     :raises UnsafeTmpfsError: other users could rename our folders in /dev/shm.
     """
-    if why := why_unsafe():
+    why = why_unsafe()
+    if why:
         raise UnsafeTmpfsError(why=why)
-    if not (homes := _base_folders()):
+    homes = _base_folders()
+    if not homes:
         with suppress(FileExistsError):
             (PARENT / _base_folder_name()).mkdir(mode=0o700)
         homes = _base_folders()
@@ -136,7 +139,8 @@ def _lock(path: Path, how: int) -> int | None:
     :param how: flags for flock.
     :raises BlockingIOError: somebody else holds it, and `how` is non-blocking.
     """
-    if (fd := _open_ours(path)) is None:
+    fd = _open_ours(path)
+    if fd is None:
         return None
     try:
         fcntl.flock(fd, how)
@@ -154,7 +158,8 @@ def read_guard_file(path: Path) -> list[str]:
     has finished.
     """
     try:
-        if (fd := _open_ours(path)) is None:
+        fd = _open_ours(path)
+        if fd is None:
             return []
         try:
             with os.fdopen(os.open(GUARD_FILE, os.O_RDONLY | os.O_CLOEXEC, dir_fd=fd)) as file:
@@ -251,6 +256,7 @@ def registration_lock() -> Iterator[None]:
     private_base_folder()
     with ExitStack() as held:
         for home in _base_folders():  # every list has the oldest, and the same order
-            if (fd := _lock(home, fcntl.LOCK_EX)) is not None:
+            fd = _lock(home, fcntl.LOCK_EX)
+            if fd is not None:
                 held.callback(os.close, fd)
         yield

@@ -43,7 +43,8 @@ class PageFile:
         done = 0
         try:
             while done < len(buffer):
-                if not (count := os.preadv(self.fd, [buffer[done:]], start + done)):
+                count = os.preadv(self.fd, [buffer[done:]], start + done)
+                if not count:
                     raise OSError("the process has died" if self.pid else "a file shrank while it was read")
                 done += count
         except OSError as error:

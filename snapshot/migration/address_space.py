@@ -140,9 +140,8 @@ class PageSet:
         result = _Gathered()
         zeros = None if self.zeros is None else ctypes.create_string_buffer(len(chosen))
         target = ctypes.byref(ctypes.c_char.from_buffer(body))
-        if error := _gather(
-            self.pid, self.exclusive, PAGE_SIZE, chosen, len(addresses), zeros, target, result
-        ):
+        error = _gather(self.pid, self.exclusive, PAGE_SIZE, chosen, len(addresses), zeros, target, result)
+        if error:
             why = "the process has died" if error == errno.ESRCH else os.strerror(error)
             raise MemoryUnreadableError(pid=self.pid, address=result.unreadable, why=why)
         if self.zeros is not None and zeros and result.pages < len(addresses):
@@ -163,6 +162,7 @@ def interleaved(
     size = min(most, max(BATCH_BYTES, sum(pages.bytes for pages in sets) // _FEWEST_BATCHES))
     turns = deque(pages.batches(count, size) for pages in sets)
     while turns:
-        if batch := next(batches := turns.popleft(), None):
+        batch = next(batches := turns.popleft(), None)
+        if batch:
             turns.append(batches)
             yield batch

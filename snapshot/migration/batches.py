@@ -186,7 +186,8 @@ class BatchDecoder:
 
 
 def _pages(ns_pid: int, count: int, body: memoryview) -> PageBatch:
-    if (table := len(body) - count * _RUN.size) < 0:
+    table = len(body) - count * _RUN.size
+    if table < 0:
         raise ValueError("it is too short")
     pieces: list[Piece] = []
     at = 0

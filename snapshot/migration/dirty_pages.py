@@ -129,7 +129,8 @@ class PreCopyBaseline:
             addresses = addresses_of(runs)
             frames = pagemap.shared_frames(addresses)
         # A write may take a page of hugetlbfs away from the shadow, so none was pre-copied.
-        if huge := [(start, end - start) for (start, end), text in layout.flags.items() if "ht" in text]:
+        huge = [(start, end - start) for (start, end), text in layout.flags.items() if "ht" in text]
+        if huge:
             frames[within(addresses, huge)] = np.iinfo(np.uint64).max
         if ns_pid in self._pagemaps:
             changed = ~self._unchanged(ns_pid, addresses, frames)
@@ -209,7 +210,8 @@ def estimate_dirty_bytes(tree: Tree, window: timedelta) -> int:
     for member in tree.living:
         with suppress(ProcessGoneError, OSError), Pagemap(member.pid) as pagemap:
             pages = addresses_of(AddressSpace.read(member.pid).private_pages(pagemap))
-            if chosen := pages[random.sample(range(len(pages)), min(len(pages), _SAMPLES))].tolist():
+            chosen = pages[random.sample(range(len(pages)), min(len(pages), _SAMPLES))].tolist()
+            if chosen:
                 before.append((member.pid, len(pages) / len(chosen), chosen, [*_hashes(member.pid, chosen)]))
     time.sleep(window.total_seconds())
     changed = 0.0

@@ -120,7 +120,8 @@ def undo(made: Sequence[CreatedPath], root: Root = ROOT) -> None:
     for one in sorted(made, reverse=True):  # folders after their content
         with suppress(OSError), open_path(Path(one.path).parent, root) as folder:
             path = folder.path / Path(one.path).name
-            if (now := path.lstat()).st_ino != one.inode:
+            now = path.lstat()
+            if now.st_ino != one.inode:
                 continue
             if one.aside:
                 (folder.path / one.aside).rename(path)

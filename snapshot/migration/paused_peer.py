@@ -107,7 +107,8 @@ class PausedPeer:
             self.end()
 
     def _end_rewinder(self) -> None:
-        if (rewinder := self._rewinder) is not None:
+        rewinder = self._rewinder
+        if rewinder is not None:
             with rewinder:
                 if self._stopped:
                     with suppress(subprocess.TimeoutExpired):

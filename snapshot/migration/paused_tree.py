@@ -75,7 +75,8 @@ class PausedProcess(NamedTuple):
     def state(self) -> str:
         """Return the process's state letter; X once it is gone, even if its pid is reused."""
         with suppress(ProcessGoneError):
-            if (stat := procfs.read_stat(self.pid)).starttime == self.starttime:
+            stat = procfs.read_stat(self.pid)
+            if stat.starttime == self.starttime:
                 return stat.state
         return "X"
 
@@ -220,7 +221,8 @@ class PausedTree:
 
     def verified(self) -> PausedTree:
         """Return this tree, or raise :class:`TreeDisturbedError` if a process has run or died."""
-        if pids := self._disturbed():
+        pids = self._disturbed()
+        if pids:
             raise TreeDisturbedError(pid=pids[0])
         return self
 

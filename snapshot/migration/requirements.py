@@ -148,7 +148,8 @@ def check_target(
 
 def _check_gpus(required: Mapping[str, Any], root: Root) -> Iterator[Finding]:
     yield from check_gpus(required, root)[1]
-    if (names := required["rdma_devices"]) and "rdma_rails" not in required and rdma.available(root) is None:
+    names = required["rdma_devices"]
+    if names and "rdma_rails" not in required and rdma.available(root) is None:
         what = (
             "the names of the destination's RDMA devices can't be read; "
             "if the destination lacks the names that the job uses, the job is lost"

@@ -394,7 +394,8 @@ class MigrationSource:
         except MappingChangedError as error:
             raise MappingMissedError(evidence=error.evidence) from error
         except (ShadowDiedError, MemoryUnreadableError) as error:
-            if cause := self._first.shadow_loss_cause(error):
+            cause = self._first.shadow_loss_cause(error)
+            if cause:
                 raise CopyLostError(why="memory ran short", evidence=cause.evidence) from error
             raise CopyLostError(
                 why="a process of the job, or its shadow (copy-on-write fork), died",

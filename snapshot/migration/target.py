@@ -126,7 +126,8 @@ class _TargetRestore(TreeRestore):
         finally:
             for one in set(coming):
                 with suppress(OSError):
-                    if (inode := lstat_path(one.path, root).st_ino) != one.inode:
+                    inode = lstat_path(one.path, root).st_ino
+                    if inode != one.inode:
                         self.made += (one._replace(inode=inode),)
         self.sockets = tuple(p.path for p in self._files.places if p.need is PathKind.SOCKET)
         if self.sockets and isinstance(root, ContainerRoot):  # the source can share only its volumes

@@ -55,9 +55,8 @@ def raise_if_refused(decisions: Sequence[FileDecision]) -> None:
     """Raise :class:`FilesNotThereError` if any of the job's files was refused on the migration's target. It
     lists each file's cause, without a restore's advice about snapshots.
     """
-    if lines := {
-        f"{d.record.path}: {d.why.partition(';')[0]}" for d in decisions if d.act is FileAction.REFUSE
-    }:
+    lines = {f"{d.record.path}: {d.why.partition(';')[0]}" for d in decisions if d.act is FileAction.REFUSE}
+    if lines:
         raise FilesNotThereError(count=len(lines), evidence=sorted(lines))
 
 

@@ -47,7 +47,8 @@ class AddressMap:
         """Return the address that replaces a socket's old local address on the tree's new node. An address
         without a replacement is returned as it is.
         """
-        if (inner := _mapped_ipv4(address)) is not None:
+        inner = _mapped_ipv4(address)
+        if inner is not None:
             return _as_mapped_ipv6(self.source(inner))
         return self._own.get(address, address)
 
@@ -55,7 +56,8 @@ class AddressMap:
         """Return the address at which a connection's peer is after the restore, given its old address and
         port. An address without a replacement is returned as it is.
         """
-        if (inner := _mapped_ipv4(address)) is not None:
+        inner = _mapped_ipv4(address)
+        if inner is not None:
             return _as_mapped_ipv6(self.target(inner, port))
         found = self._endpoints.get((address, port))
         return found if found is not None else self._peers.get(address, address)

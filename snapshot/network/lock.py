@@ -146,7 +146,8 @@ def _free_ports(folder: Path, locked: Iterable[Connection]) -> None:
     """Destroy the closed sockets that keep criu from binding the job's listeners."""
     own = {(c.local_port, c.remote_port) for c in locked}
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
-        if (isk := entry.isk).proto == _TCP and not isk.dst_port and (bound := from_words(isk.src_addr)):
+        isk = entry.isk
+        if isk.proto == _TCP and not isk.dst_port and (bound := from_words(isk.src_addr)):
             bound_ports.free_port(str(unmapped(bound)), isk.src_port, own)
 
 
@@ -198,7 +199,8 @@ def lock_for_migration(table: str, folder: Path) -> None:
     :raises NetworkLockFailedError: nothing changed.
     """
     locked = list(connections(folder))
-    if (dumped := real_addresses.original_images(folder)).is_dir():
+    dumped = real_addresses.original_images(folder)
+    if dumped.is_dir():
         locked += connections(dumped)
     ports = "".join(f"{match} drop\n" for match in sorted(set(_open_ports(folder))))
     chain = f"chain ports {{ type filter hook input priority 0\n{ports}}}"

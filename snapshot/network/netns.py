@@ -37,7 +37,8 @@ def network_numbered(inode: int, likely: Iterable[int]) -> Iterator[bool]:
     :param likely: the pids to try before all others.
     """
     with ExitStack() as held:
-        if space := _open_numbered(inode, likely):
+        space = _open_numbered(inode, likely)
+        if space:
             held.enter_context(network_at(PROC / f"self/fd/{held.enter_context(space).fileno()}"))
         yield space is not None
 

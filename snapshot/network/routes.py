@@ -97,7 +97,8 @@ class TreeRoutes:
         """Enter the tree's network namespace, and yield the folder of its record. Yield None, and stay where
         we are, if it has ended.
         """
-        if not (folder := route_records.folder_of(self._top)):
+        folder = route_records.folder_of(self._top)
+        if not folder:
             yield None
             return
         with netns.network_numbered(route_records.network_of(folder), [self._top]) as found:
@@ -158,7 +159,8 @@ class TreeRoutes:
                 old_addresses.update(table, self._former, routes["former"], all_tcp=all_tcp)
             # NAT is decided at a connection's first SYN, which the source has dropped. One that has been
             # repeated just now leads to the target already, and must stay tracked.
-            if ports := {port for _, _, port, _ in (*before.redirects, *routes["redirects"])}:
+            ports = {port for _, _, port, _ in (*before.redirects, *routes["redirects"])}
+            if ports:
                 dialling = tcp_diag.sockets(tcp_diag.TcpState.SYN_SENT)
                 conntrack.forget_leading_to(
                     routes["moves"], (s[:4] for s in dialling if s.remote_port in ports)
@@ -392,7 +394,8 @@ def maintain(containers: Iterable[int] = ()) -> None:
     done = {nft.network_namespace()}
     for pid in containers:
         with suppress(procfs.ProcessGoneError):
-            if (network := procfs.namespace(pid, "net")) not in done and route_records.folders(network):
+            network = procfs.namespace(pid, "net")
+            if network not in done and route_records.folders(network):
                 done.add(network)
                 with netns.network_of(pid):
                     _maintain_here()

@@ -95,7 +95,8 @@ def tcp_to_outside(pid: int, ours: Collection[int]) -> list[TcpConnection]:
     job has migrated, they show the real remote address.
     """
     found = list(tcp_connections(pid))
-    if (wire := AddressResolver(pid)).translates:
+    wire = AddressResolver(pid)
+    if wire.translates:
         found = [
             replace(c, remote=(wire.remote(Flow("tcp", *c.local, *c.remote)), c.remote[1])) for c in found
         ]

@@ -358,7 +358,8 @@ def stop_guarded(tree: Tree, guard: Guard | None, limits: TakeLimits, times: Pau
             stopped = trees.stop(tree, limits.stop, guard.record_stopped_before, guard.record_orphan)
         except trees.StopTimeoutError:
             guard.raise_if_took_over()
-            if not (tries := tries - 1):
+            tries = tries - 1
+            if not tries:
                 raise
             time.sleep(limits.stop.total_seconds())
         else:

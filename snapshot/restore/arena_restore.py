@@ -59,7 +59,8 @@ class RestoredArenas:
     def check_room(self) -> None:
         """Raise :class:`NoRoomForArenasError` unless they fit into our memory limits."""
         needed = sum(one["bytes"] for one in self._stored)
-        if short := [str(group) for group in cgroups.memory_of([os.getpid()]) if group.headroom < needed]:
+        short = [str(group) for group in cgroups.memory_of([os.getpid()]) if group.headroom < needed]
+        if short:
             raise NoRoomForArenasError(evidence=[f"{needed >> 20} MiB are needed", *short])
 
     def pin(self, processes: Sequence[Mapping[str, int]], log: Path, limit: timedelta) -> None:

@@ -128,10 +128,12 @@ def _refuse_unfit(before: Sequence[SavedGpu], now: Sequence[GpuDevice], found: M
     """Check that the GPUs which will get the job's memory are healthy, and have room for it."""
     busy = [gpu for gpu in before if gpu.needed] or before  # without sizes, any may be the one that it uses
     targets = {found.get(gpu.uuid, gpu.uuid) for gpu in busy}
-    if evidence := [gpu.describe_failure() for gpu in now if gpu.failure and gpu.uuid in targets]:
+    evidence = [gpu.describe_failure() for gpu in now if gpu.failure and gpu.uuid in targets]
+    if evidence:
         raise GpusDifferError(evidence=evidence)
     wanted = {found.get(gpu.uuid, gpu.uuid): gpu.needed for gpu in before}
-    if evidence := gpu_inventory.shortfalls(wanted, now):
+    evidence = gpu_inventory.shortfalls(wanted, now)
+    if evidence:
         raise GpusDifferError(evidence=evidence)
 
 
@@ -148,7 +150,8 @@ def _replacements(metadata: Mapping[str, Any], now: Sequence[GpuDevice]) -> dict
     node = [SavedGpu(**gpu, needed=sizes.get(gpu["uuid"], 0)) for gpu in metadata["gpu"]["gpus"]]
     now = name_unhealthy(node, now)
     before = guess_job_gpus(node, now) if own is None else [gpu for gpu in node if gpu.uuid in own]
-    if (found := pair_gpus(before, now)) is None:
+    found = pair_gpus(before, now)
+    if found is None:
         evidence = [
             f"the job had: {', '.join(gpu.name for gpu in before)}",
             f"here the job may open: {', '.join(gpu.name for gpu in now) or 'none'}",
@@ -279,11 +282,13 @@ def check_gpus(
     )
     gpu = metadata["gpu"]
     used = {pairs.get(uuid, uuid) for uuid, size in gpu["bytes"].items() if size}
-    if divided := [f"{one.uuid} is partitioned (MIG)" for one in now if one.mig and one.uuid in used]:
+    divided = [f"{one.uuid} is partitioned (MIG)" for one in now if one.mig and one.uuid in used]
+    if divided:
         raise GpusDifferError(evidence=divided)
     check_driver_version(other_gpus=bool(pairs), arenas=bool(gpu.get("arenas")), kept="kept" in gpu)
     warnings = []
-    if rails := metadata.get("rdma_rails"):
+    rails = metadata.get("rdma_rails")
+    if rails:
         warnings += check_rails(rails, rdma.ports(root))
     else:
         _check_rdma_devices(metadata.get("rdma_devices", ()), root)
@@ -294,7 +299,8 @@ def check_gpus(
         warnings.append(
             Finding("gpus", Severity.WARNING, "the job gets other GPUs than it had at the take", evidence)
         )
-    if busy := [f"{one.uuid}: {one.used >> 20} MiB" for one in now if one.uuid in used and one.used >= BUSY]:
+    busy = [f"{one.uuid}: {one.used >> 20} MiB" for one in now if one.uuid in used and one.used >= BUSY]
+    if busy:
         what = (
             "other processes use GPUs that the job gets; the job will be slower, "
             "and fails if those processes allocate more GPU memory"
@@ -319,7 +325,8 @@ class GpuTreeRestore(TreeRestore):
         self, policy: FilePolicy, redirect_to: Path | None = None, ignored_flags: Collection[str] = ()
     ) -> tuple[list[Finding], list[FileDecision]]:
         self._pairs, warnings = check_gpus(self._metadata, self._target.root)
-        if stored := self._metadata["gpu"].get("arenas"):
+        stored = self._metadata["gpu"].get("arenas")
+        if stored:
             self._arenas = RestoredArenas(stored, self._pairs)
             self._arenas.check_room()
         findings, decisions = super().plan(policy, redirect_to, ignored_flags)

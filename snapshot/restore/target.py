@@ -56,7 +56,8 @@ def _check_target_kind(metadata: Mapping[str, Any], into: Placeholder | None) ->
     """Return a refusal if a container's job would be restored on the host, or the host's job in a
     container.
     """
-    if (recorded := metadata.get("container")) and into is None:
+    recorded = metadata.get("container")
+    if recorded and into is None:
         what = (
             "the job ran in a container; here the job would see the node's files, "
             "and run without the container's limits"
@@ -181,7 +182,8 @@ class ContainerTarget(RestoreTarget):
             self._rights = rights.of_process(into.pid)
             self._label = lsm.label_of(into.pid)
             self._inherits_label = lsm.must_inherit(self._label)
-            if (container := lookup.of_pid(into.pid)) is None:
+            container = lookup.of_pid(into.pid)
+            if container is None:
                 raise PlaceholderUnusableError(pid=into.pid, why="that process is in no container")
             self.container = container
             self.placeholder = into

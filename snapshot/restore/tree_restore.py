@@ -206,7 +206,8 @@ class TreeRestore:
 
         :param ignored_flags: processor flags that this node may lack.
         """
-        _refuse(findings := self._target.findings())
+        findings = self._target.findings()
+        _refuse(findings)
         findings += platform_info.check_compatibility(self._metadata["platform"], self._criu, ignored_flags)
         # A restore prints its notes, and only a plan prints its findings.
         self.notes += [str(one) for one in findings if one.code == platform_info.IGNORED_FLAGS_CODE]
@@ -259,7 +260,8 @@ class TreeRestore:
         staging = self._staging = PageStaging(mappings.layout_for_tree(self.images), self._criu)
         self._launch(skeleton.distant_pid).wait_warm(self._limits.skeleton)
         images.load_restore_messages()
-        if why := staging.obstacle:
+        why = staging.obstacle
+        if why:
             self.notes.append(
                 f"memory is copied in the pause, and forked processes no longer share their pages: {why}"
             )

@@ -70,7 +70,8 @@ class _UserRestore(TreeRestore):
         return self.uid
 
     def _load_metadata(self, metadata: Mapping[str, Any]) -> None:
-        if who := self._access.who:  # after `sg`, the command may have a group that the account lacks
+        who = self._access.who
+        if who:  # after `sg`, the command may have a group that the account lacks
             self._access.who = replace(who, groups=tuple({*who.groups, *self.groups}))
         super()._load_metadata(metadata)  # no setting lets a user have root open the kernel's files
         self._kernel = RestoredKernelFiles(metadata, self._target.root, self.uid, trust=False)
@@ -79,7 +80,8 @@ class _UserRestore(TreeRestore):
         self._close_sinks()
         found = {*_group_problems(self.images, self.uid, self.groups), *_descriptor_problems(self.images)}
         with suppress(FileNotFoundError):
-            if (log := stat_path(self._output)).st_uid != self.uid and (log.st_uid or log.st_size):
+            log = stat_path(self._output)
+            if log.st_uid != self.uid and (log.st_uid or log.st_size):
                 found.add(f"{self._output} is the log of another job now")
         if found:
             raise RestoreNeedsRootError(evidence=sorted(found))
@@ -87,7 +89,8 @@ class _UserRestore(TreeRestore):
 
     def skeleton(self) -> None:
         missing_paths.resolve_socket_names(self.images, self._target.root)
-        if (session := self._session) is None:
+        session = self._session
+        if session is None:
             session = self._launch(skeleton.pid_floor)
             session.warm_up(self._limits.skeleton)
         session.wait_warm(self._limits.skeleton)  # it has loaded its libraries, which takes links

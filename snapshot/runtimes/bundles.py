@@ -142,7 +142,8 @@ def _of_shim(monitor: RuntimeMonitor) -> Iterator[OciBundle]:
     seen = monitor.root / bundles.relative_to("/")
     for name in os.listdir(seen):
         with suppress(*UNREADABLE):
-            if (init := int((seen / name / "init.pid").read_bytes())) not in children:
+            init = int((seen / name / "init.pid").read_bytes())
+            if init not in children:
                 continue
             config = monitor.read(bundles / name / "config.json")
             # The bundle of a container that has ended may name a pid that is in use again.

@@ -105,7 +105,8 @@ def namespace_init(pid: int) -> int | None:
         return None
     if procfs.ns_pid(pid) == 1:
         return pid
-    if (container := of_pid(pid)) is None:
+    container = of_pid(pid)
+    if container is None:
         return None
     same_namespace = procfs.namespace(container.init, "pid") == procfs.namespace(pid, "pid")
     return container.init if same_namespace and procfs.ns_pid(container.init) == 1 else None
@@ -246,7 +247,8 @@ def _runtime_cgroups(bundle: OciBundle) -> Iterator[tuple[str, PurePosixPath]]:
     # systemd's form is SLICE:PREFIX:NAME.
     names = (asked.rpartition("/")[2], "-".join(asked.split(":")[1:]) + ".scope")
     for number, path in _cgroups(bundle.init).items():
-        if made := [group for group in (path, *path.parents) if group.name in names]:
+        made = [group for group in (path, *path.parents) if group.name in names]
+        if made:
             yield number, made[0]
 
 

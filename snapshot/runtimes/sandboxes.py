@@ -68,7 +68,8 @@ def placeholder_of(pid: int) -> int | None:
             if program_of(one) != "cw-init" or procfs.status(one)["Uid"].split()[0] != "0":
                 continue
             options = (PROC / str(one) / "cmdline").read_bytes().partition(b"\0--\0")[0]
-            if fd := re.search(rb"\0--placeholder[=\0](\d+)", options):
+            fd = re.search(rb"\0--placeholder[=\0](\d+)", options)
+            if fd:
                 return int(procfs.fdinfo(one, int(fd[1])).partition("\nPid:")[2].partition("\n")[0])
     return None
 

@@ -46,7 +46,8 @@ class ArenaTreeTake(GpuTreeTake):
         why, fix = CudaBackend.missing_support(DriverFeature.CUSTOM_STORAGE)
         if why:
             return [gpu_findings.no_custom_storage(f"the driver is too old: {why}", fix)]
-        if (expected := arenas.expected_sizes(self._gpus, running, users)) is None:
+        expected = arenas.expected_sizes(self._gpus, running, users)
+        if expected is None:
             why = "nvidia-smi does not say which of the job's processes uses which GPU"
             return [gpu_findings.no_custom_storage(why, "run cw-snapshot in the node's pid namespace")]
         self._expected, self.arena_gpus = expected, len({uuid for _, uuid in expected})

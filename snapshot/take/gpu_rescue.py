@@ -72,9 +72,8 @@ def restore_gpu_state(tree: Tree) -> list[int]:
 
 def _check_not_traced(pids: Sequence[int]) -> None:
     holders = {pid: procfs.status(pid)["TracerPid"] for pid in pids}
-    if evidence := [
-        f"pid {pid} is traced by pid {holder}" for pid, holder in holders.items() if holder != "0"
-    ]:
+    evidence = [f"pid {pid} is traced by pid {holder}" for pid, holder in holders.items() if holder != "0"]
+    if evidence:
         raise GpuHeldError(evidence=evidence)
 
 

@@ -77,7 +77,8 @@ class GpuPauseTimes(PauseTimes):
 
 
 def _gpus_of_job(pids: Sequence[int], gpus: Sequence[GpuDevice]) -> list[GpuDevice]:
-    if own := gpu_access.may_open(pids, gpus):
+    own = gpu_access.may_open(pids, gpus)
+    if own:
         return own
     raise NoInventoryError(why=f"pid {pids[0]} may open none of the {len(gpus)} GPUs that cw-snapshot sees")
 
@@ -145,11 +146,13 @@ class GpuTreeTake(TreeTake):
         facts = forks.wait_for_forked_children(self.tree)
         found = nccl_findings.without_closed_rdma(found, facts)
         self._rdma = rdma.in_use((path for one in facts for path in one.files), self._root_dir)
-        if holders := CudaBackend.find(facts):
+        holders = CudaBackend.find(facts)
+        if holders:
             others = without_cuda(holders)
             found += gpu_findings.check_non_cuda_processes(facts, others)
             facts = [one for one in facts if one.member.pid not in others]
-        if users := CudaBackend.find(facts):
+        users = CudaBackend.find(facts)
+        if users:
             gpus = _gpus_of_job(users, CudaBackend.inventory())
             self._rails = self._rail_requirements(users)
             found += nccl_findings.check_rails(self._rails)
@@ -238,7 +241,8 @@ class GpuTreeTake(TreeTake):
         _, guard = self.claim()
         facts = self._monitors.try_out(forks.wait_for_forked_children(self.tree))
         for backend in (AmdBackend, CudaBackend):  # backends that refuse come first
-            if users := backend.find(facts):
+            users = backend.find(facts)
+            if users:
                 guard.record_gpus(held=True)
                 self._copy = self._copy_limit()  # until the lock there is nothing to bring back
                 self._gpu = self._start_cuda(users) if backend is CudaBackend else AmdBackend(users)
@@ -283,7 +287,8 @@ class GpuTreeTake(TreeTake):
         self._node_gpus = [gpu for gpu in self._inventory.read() if gpu.uuid]
         healthy = {gpu.uuid for gpu in self._node_gpus if not gpu.failure}
         # Its memory would be recorded as 0 bytes, and a checkpoint that fails may not be undone.
-        if failed := [gpu.uuid for gpu in self._gpus if gpu.used and gpu.uuid not in healthy]:
+        failed = [gpu.uuid for gpu in self._gpus if gpu.used and gpu.uuid not in healthy]
+        if failed:
             raise GpuStepFailedError(step="lock", evidence=[f"{uuid} has just failed" for uuid in failed])
         own = {gpu.uuid for gpu in self._gpus or _gpus_of_job(pids, self._node_gpus)}
         running = self._inventory.contexts() if any(gpu.shared for gpu in self._gpus) else []
@@ -296,7 +301,8 @@ class GpuTreeTake(TreeTake):
         self._monitors.before_checkpoint()
         self._gpu.checkpoint(self._copy)
         facts = forks.wait_for_forked_children(self.tree)
-        if left := self._gpu.find(self._monitors.close_devices(facts)):
+        left = self._gpu.find(self._monitors.close_devices(facts))
+        if left:
             what = "still has a GPU's device files open; criu can't dump them"
             raise GpuStepFailedError(step="checkpoint", evidence=[f"pid {pid} {what}" for pid in left])
         self._wanted = gpu_inventory.needed_back(self._gpus, self._inventory.read) if self._gpu.pids else {}

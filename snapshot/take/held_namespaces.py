@@ -86,7 +86,8 @@ class HeldNamespaces:
 
         :raises NamespaceChangedError: the root process has left one of them.
         """
-        if left := [n.kind for n in self.namespaces if not n.contains(self.root)]:
+        left = [n.kind for n in self.namespaces if not n.contains(self.root)]
+        if left:
             raise NamespaceChangedError(pid=self.root, kinds=", ".join(left))
 
 
@@ -142,7 +143,8 @@ def hold_namespaces(tree: Tree, container: Container | None) -> HeldNamespaces:
         return hold_host_namespaces(root.pid)
     try:
         held = tuple(Namespace(root.pid, kind) for kind in (*_OF_CONTAINERS, "mnt", "user"))
-        if obstacles := preflight_checks.hard_refusals(root.pid):
+        obstacles = preflight_checks.hard_refusals(root.pid)
+        if obstacles:
             raise PreflightRefusedError(obstacles)
     except (FileNotFoundError, ProcessLookupError) as error:
         raise procfs.ProcessGoneError(pid=root.pid) from error
@@ -165,6 +167,7 @@ def hold_host_namespaces(root: int) -> HeldNamespaces:
         users = UserNamespace(root)  # last: a user must leave ours, for good, to make any of the others
     except (FileNotFoundError, ProcessLookupError) as error:
         raise procfs.ProcessGoneError(pid=root) from error
-    if why := users.why_untrusted() or mounts.why_untrusted():
+    why = users.why_untrusted() or mounts.why_untrusted()
+    if why:
         raise PreflightRefusedError([untrusted_namespace_finding(root, why)])
     return HeldNamespaces(root, (pids, network, mounts, users))

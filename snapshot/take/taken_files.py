@@ -170,7 +170,8 @@ class TakenFiles:
         found = file_records.with_tmpdirs(file_records.records_in_images(images), self.temporary.tmpdirs)
         ids = files_mapped_for_writing(images)
         mapped = {record.path for record in found if record.id in ids}
-        if changes := self._changes:
+        changes = self._changes
+        if changes:
             changes.wait(left)
             self._held = [
                 replace(changes.with_stat_at_stop(r), mapped=r.path in mapped)

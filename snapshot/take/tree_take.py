@@ -437,7 +437,8 @@ class TreeTake:
         images, the job's files and each process's memory. The memory can be read until :meth:`end`.
         """
         assert self._journal is not None and self._root_facts is not None
-        if (allowed := self._limits.pause) is not None and self._paused_for > allowed:
+        allowed = self._limits.pause
+        if allowed is not None and self._paused_for > allowed:
             raise PauseExceededError(
                 seconds=self._paused_for.total_seconds(), allowed=allowed.total_seconds()
             )

@@ -123,9 +123,11 @@ class DirectClient:
     def _call(self, method: str, through_boto3: Callable[..., Any], arguments: Mapping[str, Any]) -> Any:
         exchange = self._exchange
         body = arguments.get("Body")
-        if (example := self._examples.get(method)) and (body is None or body.view):
+        example = self._examples.get(method)
+        if example and (body is None or body.view):
             response = self._send(example, method, arguments)
-            if (result := _plain_result(method, response)) is not None:
+            result = _plain_result(method, response)
+            if result is not None:
                 return result
             exchange.answer = response
             if body is not None:

@@ -197,7 +197,8 @@ def translate_error(error: Exception, *, store: str, bucket: str, asked: str) ->
         return BucketNotFoundError(store=store, bucket=bucket, evidence=evidence)
     if code == "RequestTimeTooSkewed":
         what += " (the clocks of this machine and the S3 server differ)"
-    if region := error.response.get("ResponseMetadata", {}).get("HTTPHeaders", {}).get("x-amz-bucket-region"):
+    region = error.response.get("ResponseMetadata", {}).get("HTTPHeaders", {}).get("x-amz-bucket-region")
+    if region:
         evidence.append(f"the bucket's region is {region[:40]}")
     kinds = {
         StoreKeysError: _KEYS,

@@ -64,7 +64,8 @@ def kind_of(commit: Commit) -> EntryKind:
 
 def require_kind(commit: Commit, *kinds: EntryKind) -> None:
     """Raise :class:`WrongKindError` unless the entry is of one of `kinds`."""
-    if (found := kind_of(commit)) not in kinds:
+    found = kind_of(commit)
+    if found not in kinds:
         raise WrongKindError(
             entry=f"{commit.job}/{commit.snapshot}",
             found=found.phrase,

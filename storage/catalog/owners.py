@@ -70,7 +70,8 @@ def of_user(user: str) -> str:
 
 def owner_of_commit(commit: Commit) -> str:
     summary = cast("OwnedSummary[OwnerFields, OwnerFields]", commit.summary)
-    if owner := summary.get("owner"):
+    owner = summary.get("owner")
+    if owner:
         return str(owner)
     job = summary.get("cluster_job") or summary.get("job") or {}
     return str(job.get("owner") or of_user(job.get("user", "")))

@@ -106,7 +106,8 @@ def store_clock(backend: Backend) -> float:
     try:
         backend.put(name, b"1")
     except StoreFullError:
-        if (now := backend.clock()) is None:
+        now = backend.clock()
+        if now is None:
             raise
         return now
     try:

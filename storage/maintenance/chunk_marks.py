@@ -38,7 +38,8 @@ class ChunkMarks:
         mask = np.zeros(len(pack.entries), np.bool_)
         mask[entries] = True
         old, stored = self._packs.get(pack.digest, (0, 0))
-        if new := int.from_bytes(np.packbits(mask, bitorder="little").tobytes(), "little") & ~old:
+        new = int.from_bytes(np.packbits(mask, bitorder="little").tobytes(), "little") & ~old
+        if new:
             mask = _mask(new, len(mask))
             added = int(pack.entries["stored"][mask].sum(dtype=np.uint64))
             self._packs[pack.digest] = old | new, stored + added

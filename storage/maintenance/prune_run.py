@@ -94,9 +94,11 @@ class PruneRun:
             result.marked, result.marked_bytes = _total(marked)
             result.copied_bytes = sum(pack.needed for pack in plan.copy)
             return result
-        if remaining := self._delete_snapshots():
+        remaining = self._delete_snapshots()
+        if remaining:
             # Some snapshots remain after all, and so does their data: the next run checks again.
-            if problems := scan.keep(self._repository, remaining, options.threads):
+            problems = scan.keep(self._repository, remaining, options.threads)
+            if problems:
                 raise PruneRefusedError(count=len(problems), evidence=sorted({p.message for p in problems}))
             plan = self._plan(scan)
         if plan.delete:
@@ -386,7 +388,8 @@ class PruneRun:
 
 
 def _in_parallel(delete: Callable[[str], None], names: Sequence[str]) -> None:
-    if threads := min(DELETERS, len(names)):
+    threads = min(DELETERS, len(names))
+    if threads:
         run_workers(PipelineMonitor(), names, lambda: delete, name="cw-delete", threads=threads)
 
 

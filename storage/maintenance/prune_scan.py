@@ -145,7 +145,8 @@ def scan_repository(
     going = {decision.ref for decision in decisions if not decision.stays} | options.ignored
     scan = RepositoryScan(began, now, entries, decisions, survey, set(refs))
     for found in repository.list_objects(layout.PACKS):
-        if (digest := layout.digest_of(found.name)) is not None:
+        digest = layout.digest_of(found.name)
+        if digest is not None:
             scan.sizes[digest], scan.modified[digest] = found.size, found.modified
     log(f"reading what data {len(refs)} snapshots need")
     problems = scan.keep(repository, [ref for ref in refs if ref not in going], options.threads)

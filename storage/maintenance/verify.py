@@ -250,7 +250,8 @@ class Verification:
         return problems
 
     def _mark(self, tree: TreeUsage) -> Iterator[IntegrityError]:
-        if (manifest := tree.manifest) is None:
+        manifest = tree.manifest
+        if manifest is None:
             return
         self.manifests += 1
         raw = np.zeros(len(manifest.chunks), dtype=np.uint32)
@@ -260,7 +261,8 @@ class Verification:
             if use.locations:
                 self._locations[use.locations] = None
         extents = [stream.extents for stream in manifest.streams.values()]
-        if (wrong := find_wrong_length(extents, np.flatnonzero(raw), raw)) is not None:
+        wrong = find_wrong_length(extents, np.flatnonzero(raw), raw)
+        if wrong is not None:
             what = f"chunk {id_hex(manifest.chunks[wrong])} has another length in its pack"
             yield ManifestDamagedError(name=layout.manifest_name(tree.node.digest), what=what)
 

@@ -64,7 +64,8 @@ def verify_repository(
     lost: set[SnapshotRef] = set()
 
     def note(ref: SnapshotRef, tree: TreeUsage | IntegrityError) -> None:
-        if problems := run.check_tree(tree):
+        problems = run.check_tree(tree)
+        if problems:
             affected = [ref] if isinstance(tree, IntegrityError) else tree.entries
             intact.update(dict.fromkeys(affected, False))
             if any(map(is_loss, problems)):

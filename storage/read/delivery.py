@@ -84,7 +84,8 @@ class Delivery:
         yield state
         if state.error:
             error = OSError(state.error, os.strerror(state.error))
-            if failure := self._destinations[state.destination].failure:
+            failure = self._destinations[state.destination].failure
+            if failure:
                 raise failure(state.target, error) from error
             raise error
 

@@ -58,7 +58,8 @@ class Prefetcher:
     def _run(self, threads: int, memory: int) -> None:
         reads = []
         for read in plan_reads(self._table, self.limits):
-            if (size := self._buffer_size(read)) <= memory:
+            size = self._buffer_size(read)
+            if size <= memory:
                 memory -= size
                 reads.append(read)
         with suppress(CwError, OSError, MemoryError):

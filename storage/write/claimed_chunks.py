@@ -34,7 +34,8 @@ class ClaimedChunks:
         new = bytearray(len(ids) // ID_BYTES)
         with self._lock:
             count = len(self._ids) // ID_BYTES
-            if (wanted := 2 * (count + len(new))) > len(self._slots):
+            wanted = 2 * (count + len(new))
+            if wanted > len(self._slots):
                 self._slots = np.zeros(1 << (wanted - 1).bit_length(), np.uint32)
                 self._add(0, count, None)
             self._ids += ids

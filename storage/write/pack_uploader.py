@@ -188,7 +188,8 @@ class PackUploader:
         self._threads.submit(lambda: self._upload(pack)).add_done_callback(self._note_failure)
 
     def _note_failure(self, upload: Future[None]) -> None:
-        if error := upload.exception():
+        error = upload.exception()
+        if error:
             self._monitor.fail(error)
 
     def _upload(self, pack: _OpenPack) -> None:

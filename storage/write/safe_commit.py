@@ -184,7 +184,8 @@ def _recheck(repository: Repository, nodes: Sequence[NodeManifest]) -> float:
         search = ChunkSearch(repository.in_folders(node.folders), manifest, ending)
         search.in_locations(node.ref)
         search.in_index()
-        if gone := len(search.missing):
+        gone = len(search.missing)
+        if gone:
             raise PrunedMeanwhileError(
                 what=f"a prune has deleted {gone} chunks that {node.node} relied on, or is about to"
             )

@@ -283,7 +283,8 @@ class StreamWriter:
                     self._read(stream, source, begin)
                 source.finish()
             except StoppedError:
-                if (error := stream.read_error) and error is self._monitor.failure:
+                error = stream.read_error
+                if error and error is self._monitor.failure:
                     raise error from error.__cause__
                 raise
             finally:

@@ -81,7 +81,8 @@ def check_replay(
         for rank, file in undisturbed.items() if report.skipped_steps else ():
             expected = _read(file)
             found = _read(replayed.get(rank))
-            if why := first_difference(expected, found):
+            why = first_difference(expected, found)
+            if why:
                 return DrilledReplay(
                     reason="; ".join(filter(None, [f"on rank {rank}, {why}", report.reason]))
                 )

@@ -61,5 +61,6 @@ class _CutTrial:
             raise StepFailedError("no job was taken")
         facts["steps"] = max(int(step) for _, step, _ in self._losses)
         self._jobs.use(replace(self._training, command=[*self._program, "0"], run_options=()))
-        if wrong := sorted(self._losses - set(self._jobs.goes_on(facts["steps"]))):
+        wrong = sorted(self._losses - set(self._jobs.goes_on(facts["steps"])))
+        if wrong:
             raise StepFailedError(f"{len(wrong)} losses differ from those of an undisturbed run: {wrong[:3]}")

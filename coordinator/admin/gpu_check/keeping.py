@@ -136,7 +136,8 @@ class KeepSteps:
     def _with_custom_storage(self, facts: Facts) -> None:
         training = replace(_with_graph(self._local()), take_options=("--gpu-custom-storage",))
         self._take_and_restore(training, facts)
-        if unused := [one for one in facts["findings"] if one["code"] == "gpu-custom-storage"]:
+        unused = [one for one in facts["findings"] if one["code"] == "gpu-custom-storage"]
+        if unused:
             raise StepFailedError(f"the take did not use custom storage: {unused[0]['evidence']}")
 
     def _cycles(self, facts: Facts) -> None:
@@ -166,7 +167,8 @@ class KeepSteps:
             self._jobs.run(training, facts)
         except StepFailedError as error:
             raise NotAskedError(f"NCCL can't sum with NVLS here: {error}") from error
-        if not (before := len(_USES_NVLS.findall(self._jobs.output()))):
+        before = len(_USES_NVLS.findall(self._jobs.output()))
+        if not before:
             raise NotAskedError("NCCL finds no multicast here")
         try:
             self._runner.parts(training, facts, down=True)

@@ -57,7 +57,8 @@ def communicators_down(tree: Tree, facts: Facts) -> Iterator[None]:
     facts["left_while_down"] = list(map(str, nccl_findings.after_teardown(tree)))
     yield
     begun = time.monotonic()
-    if failed := ranks.resume(deadlines.nccl_resumed(_UP)):
+    failed = ranks.resume(deadlines.nccl_resumed(_UP))
+    if failed:
         raise StepFailedError("; ".join(describe_statuses(failed)))
     facts["up_seconds"] = round(time.monotonic() - begun, 3)
 
@@ -81,7 +82,8 @@ def _cut(ranks: NcclRanks) -> None:
 def _arenas_for(pids: Sequence[int]) -> list[arenas.Arena]:
     running = gpu_inventory.contexts()
     gpus = gpu_inventory.attribute_to_job(gpu_inventory.read(), running, pids)
-    if not (sizes := arenas.expected_sizes(gpus, running, pids)):
+    sizes = arenas.expected_sizes(gpus, running, pids)
+    if not sizes:
         raise StepFailedError("nvidia-smi does not say which process uses which GPU")
     return [arenas.create(pid, uuid, size) for (pid, uuid), size in sizes.items()]
 

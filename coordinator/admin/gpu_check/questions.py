@@ -183,12 +183,14 @@ def _answer(group: str, steps: Sequence[CheckStep]) -> Finding:
     question = QUESTIONS[group]
     code = f"gpu-check-{group}"
     again = "run the check again" + (f" with `--only {group}`" if group in GROUPS else "")
-    if failed := [step for step in steps if step.verdict == "FAILED"]:
+    failed = [step for step in steps if step.verdict == "FAILED"]
+    if failed:
         # Each step adds one thing to the one before, so the first failure is nearest to the cause.
         evidence = f"{failed[0].name}: {_shortened(failed[0].why)}"
         what = f"{question.title}: {len(failed)} of {len(steps)} steps failed"
         return Finding(code, Severity.REFUSAL, what, evidence, _fix(question, failed))
-    if unfinished := [step.name for step in steps if step.verdict == "not done"]:
+    unfinished = [step.name for step in steps if step.verdict == "not done"]
+    if unfinished:
         evidence = f"the check ended during this step: {unfinished[0]}"
         return Finding(code, Severity.WARNING, f"{question.title}: not finished", evidence, again)
     if not steps:
@@ -196,7 +198,8 @@ def _answer(group: str, steps: Sequence[CheckStep]) -> Finding:
             code, Severity.WARNING, f"{question.title}: not checked", "the check ended before", again
         )
     results = [f"{step.name}: {step.facts['result']}" for step in steps if "result" in step.facts]
-    if skipped := [step for step in steps if step.verdict == "skipped"]:
+    skipped = [step for step in steps if step.verdict == "skipped"]
+    if skipped:
         state = (
             "not checked" if len(skipped) == len(steps) else f"{len(skipped)} of {len(steps)} steps skipped"
         )

@@ -88,7 +88,8 @@ class StackSteps:
         )
         self._monitored("nvidia-smi as a child", Training("smi", self._runner.job("--smi")))
         # Without wandb nothing is skipped: the child above does what its monitor does.
-        if python := printed(self._runner.options.python, "-c", _HAS_WANDB):
+        python = printed(self._runner.options.python, "-c", _HAS_WANDB)
+        if python:
             folder = self._jobs.scratch("wandb")
             places = ("TMPDIR", "WANDB_DIR", "WANDB_CACHE_DIR", "WANDB_CONFIG_DIR", "WANDB_DATA_DIR")
             # The check uses no network, so wandb must not report its errors to its makers.
@@ -119,7 +120,8 @@ class StackSteps:
             time.sleep(_POLL_SECONDS)
 
     def _expandable_segments(self) -> None:
-        if python := self._runner.torch_python:
+        python = self._runner.torch_python
+        if python:
             command = ["env", *EXPANDABLE, python, "-B", str(PROGRAMS / "torch_job.py"), "expandable"]
             self._hold_and_snapshot("torch's expandable segments", Training("expandable", command))
         else:

@@ -126,7 +126,8 @@ class DriverSteps:
         for name, one in (("driver", replace(training, take_options=())), ("arenas", training)):
             facts[name] = {}
             self._jobs.take(one, facts[name])
-        if unused := [one for one in facts["arenas"]["findings"] if one["code"] == "gpu-custom-storage"]:
+        unused = [one for one in facts["arenas"]["findings"] if one["code"] == "gpu-custom-storage"]
+        if unused:
             raise StepFailedError(f"the take did not use custom storage: {unused[0]['evidence']}")
         facts["pause_ratio"] = round(facts["arenas"]["pause_seconds"] / facts["driver"]["pause_seconds"], 3)
 
@@ -206,7 +207,8 @@ class DriverSteps:
         log = self._jobs.output()
         self._jobs.stop()
         facts["result"] = re.findall(r"error \d+ came after .*", log)[0]
-        if (notices := log.count("can be rescued")) != 1:
+        notices = log.count("can be rescued")
+        if notices != 1:
             raise StepFailedError(
                 f"{notices} ranks logged that they wait for a rescue; only the surviving rank should"
             )
@@ -262,7 +264,8 @@ class DriverSteps:
         gpus = gpu_inventory.read()
         facts["gpus"] = [asdict(gpu) for gpu in gpus]
         self._runner.gpus = gpus
-        if unhealthy := [gpu.describe_failure() for gpu in gpus if gpu.failure]:
+        unhealthy = [gpu.describe_failure() for gpu in gpus if gpu.failure]
+        if unhealthy:
             raise StepFailedError("; ".join(unhealthy))  # before the jobs' size is derived from its memory
         host = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
         self._runner.mib = facts["mib"] = (
@@ -292,7 +295,8 @@ class DriverSteps:
         self._jobs.make_repository()
         findings = self._jobs.command("doctor", may_fail=True)["findings"]
         facts["doctor"] = [finding for finding in findings if finding["severity"] != "ok"]
-        if failed := [f["what"] for f in findings if f["severity"] == "refusal"]:
+        failed = [f["what"] for f in findings if f["severity"] == "refusal"]
+        if failed:
             raise StepFailedError("; ".join(failed))
         # `doctor` only warns of this, since a machine can still take jobs without GPUs.
         why, fix = CudaBackend.missing_support(DriverFeature.CHECKPOINTS)

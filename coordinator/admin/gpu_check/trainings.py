@@ -146,7 +146,8 @@ class Trainings:
         while True:
             ended = not training.nodes and self._records.find(self._id).state is not JobState.RUNNING
             text = self.output()
-            if failure := re.search("^FAILED on (rank .*)", text, re.MULTILINE):
+            failure = re.search("^FAILED on (rank .*)", text, re.MULTILINE)
+            if failure:
                 raise StepFailedError("; ".join([failure[1], *re.findall("NCCL WARN (.*)", text)[:1]]))
             if ended or "Traceback" in text:
                 raise StepFailedError(f"the job has ended: {_LINE.sub('', text)[-1000:]}")
@@ -155,7 +156,8 @@ class Trainings:
                 break
             time.sleep(0.2)
         right = training.losses
-        if wrong := [t for t in told if "wrong" in t[2] or (right is not None and t[2] != right.get(t[1]))]:
+        wrong = [t for t in told if "wrong" in t[2] or (right is not None and t[2] != right.get(t[1]))]
+        if wrong:
             raise StepFailedError(
                 f"{len(wrong)} losses differ from those of an uninterrupted run: {wrong[:3]}"
             )

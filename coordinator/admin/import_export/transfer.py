@@ -124,7 +124,8 @@ class _Transfer:
     def run(self) -> Iterator[TransferResult]:
         self._shared.listed()
         offered = set(self._source.names())
-        if error := self._shared.outage():
+        error = self._shared.outage()
+        if error:
             raise error
         running = {job for jobs in self._running.values() for job in jobs} if self._importing else set()
         for job in sorted(offered | running):
@@ -150,7 +151,8 @@ class _Transfer:
         return {job.id for job in self._source.active()}
 
     def _job(self, job: str, *, offered: bool) -> Iterator[TransferResult]:
-        if (decision := self._decide(job)) is None or (decision.action == KEPT and not offered):
+        decision = self._decide(job)
+        if decision is None or (decision.action == KEPT and not offered):
             return
         with ExitStack() as held:
             if not self._plan_only:
@@ -171,7 +173,8 @@ class _Transfer:
         """Compare a job's records with the nodes. Return None if it is no job on nodes."""
         stored = _read(self._shared, job)
         local = _read(self._local, job)
-        if error := self._shared.outage(job):
+        error = self._shared.outage(job)
+        if error:
             raise error
         records = [one for one in (stored, local) if one]
         survey = self._survey(job, records)
@@ -265,7 +268,8 @@ class _Transfer:
         """Copy the list of nodes that always probe. If both sides have one, the store's is the newer."""
         stores: tuple[ClusterStore, ClusterStore] = self._directory, self._store
         source, target = stores if self._importing else stores[::-1]
-        if (offered := source.get(ALWAYS_ON_KEY)) is None:
+        offered = source.get(ALWAYS_ON_KEY)
+        if offered is None:
             return
         present = target.get(ALWAYS_ON_KEY)
         kept = present is not None and (self._importing or present.document == offered.document)
@@ -279,7 +283,8 @@ class _Transfer:
         """Add the past recoveries that the other side lacks."""
         stores: tuple[ClusterStore, ClusterStore] = self._directory, self._store
         source, target = stores if self._importing else stores[::-1]
-        if new := set(read_recoveries(source)) - set(read_recoveries(target)):
+        new = set(read_recoveries(source)) - set(read_recoveries(target))
+        if new:
             if not self._plan_only:
                 add_recoveries(target, new)
             yield TransferResult("recoveries", "history", COPIED)
@@ -291,7 +296,8 @@ class _Transfer:
     def _copy_if_newer(self, kind: str, job: str, key: str) -> Iterator[TransferResult]:
         stores: tuple[ClusterStore, ClusterStore] = self._directory, self._store
         source, target = stores if self._importing else stores[::-1]
-        if (offered := source.get(key)) is None:
+        offered = source.get(key)
+        if offered is None:
             return
         present = target.get(key)
         if present is None or present.document["wall"] < offered.document["wall"]:
@@ -335,7 +341,8 @@ def _detail(record: RecordedJob, runs_on: Sequence[str], awake: Sequence[str]) -
         detail = f"runs on {nodes_text(runs_on)}"
     else:
         detail = "stopped" if record.job.stopped else "no tree runs"
-    if silent := [node for node in record.job.may_run_on if node not in awake]:
+    silent = [node for node in record.job.may_run_on if node not in awake]
+    if silent:
         detail += f"; not checked on {nodes_text(silent)}: no answer"
     if record.migration:
         detail += f"; with its open migration {record.migration.operation}"

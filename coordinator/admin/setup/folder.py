@@ -200,7 +200,8 @@ class SetupFolder:
         :param etcd: the members' IP addresses by name.
         """
         signer = self.authority(CURRENT)
-        if (end := signer.certificate.not_valid_after_utc) < datetime.now(UTC):
+        end = signer.certificate.not_valid_after_utc
+        if end < datetime.now(UTC):
             error = CertificateError(path=self._file(CURRENT), why=f"it has expired on {end:%Y-%m-%d}")
             error.fix = "replace the authority with `cw-snapshot cluster rotate`."
             raise error
@@ -233,7 +234,8 @@ class SetupFolder:
         key_file = stem.with_suffix(".key")
         key = None
         if os.path.lexists(key_file):
-            if (old := _certificate(certificate)) and is_signed_by(old, signer.certificate):
+            old = _certificate(certificate)
+            if old and is_signed_by(old, signer.certificate):
                 try:
                     key = load_key(read_pem(key_file))
                 except ValueError as error:
@@ -261,7 +263,8 @@ class SetupFolder:
     def _host_folder(self, kind: str, name: str, trusted: bytes) -> Path:
         (self.path / kind).mkdir(mode=0o700, exist_ok=True)
         # A copy may give this mode to /etc/cw-snapshot, whose settings all users read.
-        (folder := self.path / kind / name).mkdir(mode=0o755, exist_ok=True)
+        folder = self.path / kind / name
+        folder.mkdir(mode=0o755, exist_ok=True)
         write_private(folder / "ca.pem", trusted)
         return folder
 

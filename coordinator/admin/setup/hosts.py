@@ -66,7 +66,8 @@ def _pairs(element: str) -> Iterable[tuple[str, str]]:
     names = [_checked(name) for name in node_lists.expand(left)]
     if not equals:
         return [(name, "") for name in names]
-    if _is_ip(bare := right.removeprefix("[").removesuffix("]")):
+    bare = right.removeprefix("[").removesuffix("]")
+    if _is_ip(bare):
         right = bare
     addresses = [one if _is_ip(one) else _checked(one) for one in node_lists.expand(right)]
     if len(addresses) != len(names):
@@ -105,7 +106,8 @@ def slurm_hosts(partition: str | None) -> Hosts:
     except slurm_client.SlurmRefusedError as error:
         error.fix = "run this where `sinfo` works, or name the hosts instead."
         raise
-    if not (found := re.findall(r"(?m)^([^|\s]+)\|([^|\s]*)\|", printed)):
+    found = re.findall(r"(?m)^([^|\s]+)\|([^|\s]*)\|", printed)
+    if not found:
         fix = "`sinfo --summarize` lists the partitions."
         raise slurm_client.SlurmRefusedError(what=what, fix=fix, evidence=["sinfo printed no node"])
     # Without a NodeAddr, sinfo repeats the name.
@@ -122,7 +124,8 @@ def resolve(hosts: Hosts, known: Mapping[str, str]) -> dict[str, str]:
     asked = {name: given or known.get(name, name) for name, given in hosts.items()}
     with ThreadPoolExecutor(_RESOLVED_AT_ONCE) as pool:
         found = dict(zip(asked, pool.map(_look_up, asked.values()), strict=True))
-    if failed := {name: why for name, (_, why) in found.items() if why}:
+    failed = {name: why for name, (_, why) in found.items() if why}
+    if failed:
         evidence = first_errors(f"{asked[name]}: {why}" for name, why in failed.items())
         raise HostAddressError(hosts=host_lists.compress(failed), evidence=evidence)
     return {name: address for name, (address, _) in found.items()}
@@ -138,7 +141,8 @@ def _look_up(host: str) -> tuple[str, str]:
     except (OSError, UnicodeError) as error:
         return "", getattr(error, "strerror", None) or str(error)
     addresses = [ipaddress.ip_address(answer[4][0]) for answer in answers]
-    if usable := [one for one in addresses if not (one.is_loopback or one.is_link_local)]:
+    usable = [one for one in addresses if not (one.is_loopback or one.is_link_local)]
+    if usable:
         return str(min(usable, key=lambda one: one.version)), ""
     return "", f"on this machine the name resolves to {addresses[0]}, which is of no use to other nodes"
 

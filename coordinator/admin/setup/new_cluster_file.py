@@ -67,7 +67,8 @@ def write_cluster_file(
     if path.exists():
         before = ClusterFile.load(path).nodes
         document = read_cluster_file(path)
-    if (gone := before.keys() - nodes.keys()) and not force:
+    gone = before.keys() - nodes.keys()
+    if gone and not force:
         raise NodesLeftOutError(path=path, nodes=compress(gone))
     # The order stays, since the choice of witnesses depends on it.
     document["nodes"] = {name: nodes[name] for name in (*before, *nodes) if name in nodes}
@@ -81,7 +82,8 @@ def write_cluster_file(
         document |= {"schema": STORE_SCHEMA, "store": {"etcd": members}}
     data = json.dumps(document, indent=1).encode() + b"\n"
     try:
-        if (written := ClusterFile.parse(data, path)).warnings:
+        written = ClusterFile.parse(data, path)
+        if written.warnings:
             raise ClusterFileError.listing(path, written.warnings)
     except ClusterFileError as error:
         raise ClusterFileNotWrittenError(path=path, evidence=error.evidence) from error

@@ -109,7 +109,8 @@ def ask_nodes(listing: NodeListing, cluster: Cluster) -> dict[str, NodeOverview]
         [name for name, answer in answers.items() if isinstance(answer, CwError)], listing, cluster
     )
     # These agents may only be slow, so they get the full time.
-    if listening := [name for name, result in probed.items() if result is ProbeResult.LISTENS]:
+    listening = [name for name, result in probed.items() if result is ProbeResult.LISTENS]
+    if listening:
         answers |= describe_nodes("", cluster.only(listening), listening)
     jobs = {name: answer.running_jobs for name, answer in answers.items() if not isinstance(answer, CwError)}
     return _overviews(listing, cluster, jobs, {name: probed[name] for name in answers.keys() - jobs.keys()})

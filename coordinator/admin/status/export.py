@@ -89,7 +89,8 @@ def export_snapshot(
     require_kind(commit, EntryKind.SNAPSHOT)
     check_targets(commit)  # its script would restore it on the host
     names = participant_names([node.node for node in commit.nodes])
-    if unknown := sorted(set(nodes) - set(names)):
+    unknown = sorted(set(nodes) - set(names))
+    if unknown:
         raise NodeNotInSnapshotError(snapshot=commit.snapshot, node=unknown[0], evidence=names)
     wanted = {
         name: node for name, node in zip(names, commit.nodes, strict=True) if not nodes or name in nodes

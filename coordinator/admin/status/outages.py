@@ -225,7 +225,8 @@ def _recovery(
         return replace(found, waits_for=f"proof that {_subject(unproven)} dead", by_policy=True)
     if of_policy:
         return replace(found, waits_for=of_policy.waits_for, command="", by_policy=True)
-    if busy := next((op for op in job.operations if op.runs and op.kind in ("recover", "restore")), None):
+    busy = next((op for op in job.operations if op.runs and op.kind in ("recover", "restore")), None)
+    if busy:
         return replace(
             found, waits_for="the running recovery", command=f"cw-snapshot wait {busy.id}", condition=""
         )

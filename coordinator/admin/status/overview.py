@@ -205,7 +205,8 @@ class _OverviewReader:
             with self._noting_errors(f"job {name}"):
                 self._record(store, job, active=name in active)
             with self._noting_errors(f"policy history of {name}"):
-                if source := documents if name in self._led else own:
+                source = documents if name in self._led else own
+                if source:
                     self._policy_state(job, source)
         with self._noting_errors("network probes"):
             self._probing = self._store_usable and is_always_on(settings)
@@ -244,12 +245,14 @@ class _OverviewReader:
             risk = Risk(job, RiskLevel.RISK, ["its records are damaged"])
             with self._noting_errors(f"job {job.id}"):
                 runner = self._leader if job.id in self._led else self._runner
-                if outage := assess_outage(job, self._nodes, runner=runner, store_usable=self._store_usable):
+                outage = assess_outage(job, self._nodes, runner=runner, store_usable=self._store_usable)
+                if outage:
                     job.state = "down"
                     outages.append(outage)
                 job.doubt = doubt_of(job, self._nodes, now)
                 risk = assess_risk(job, now, runner=runner)
-                if unknown := self._why_schedule_is_unknown(job):
+                unknown = self._why_schedule_is_unknown(job)
+                if unknown:
                     risk = replace(
                         risk, reasons=[one.replace("no schedule", unknown) for one in risk.reasons]
                     )
@@ -475,7 +478,8 @@ class _OverviewReader:
         for name, entries, errors in found:
             self._unread += errors
             snapshots = [entry for entry in entries if entry.kind == EntryKind.SNAPSHOT]
-            if others := [entry for entry in entries if entry.kind != EntryKind.SNAPSHOT]:
+            others = [entry for entry in entries if entry.kind != EntryKind.SNAPSHOT]
+            if others:
                 self._series[name] = others
                 if all(entry.outcome == "damaged" for entry in snapshots):  # their kind is unknown
                     continue

@@ -15,7 +15,8 @@ def fold_restores(operations: Sequence[Mapping[str, Any]]) -> list[Mapping[str, 
     """
     folded = {operation["id"]: operation for operation in operations}
     for operation in operations:
-        if whole := folded.get(str(operation.get("within"))):
+        whole = folded.get(str(operation.get("within")))
+        if whole:
             del folded[operation["id"]]
             if operation["standing"] == whole["standing"] == "running":
                 folded[whole["id"]] = {**whole, **{key: operation[key] for key in ("phase", "progress")}}
@@ -24,17 +25,21 @@ def fold_restores(operations: Sequence[Mapping[str, Any]]) -> list[Mapping[str, 
 
 def recovery_text(operation: Mapping[str, Any]) -> str:
     """Return what a successful recovery did and cost, from its summary."""
-    if not (recovery := operation.get("recovery")):
+    recovery = operation.get("recovery")
+    if not recovery:
         return "nothing was lost"
     parts = [moves_text(operation["moves"])]
-    if (outage := recovery["outage_seconds"]) is not None:
+    outage = recovery["outage_seconds"]
+    if outage is not None:
         # Only witnesses see a death itself. The survivors may write to their logs long after it.
         least = "" if recovery["death_timed_by"] == "lease" else "at least "
         parts.append(f"down for {least}{_span(outage)}")
-    if (redone := recovery["redone_seconds"]) is not None:
+    redone = recovery["redone_seconds"]
+    if redone is not None:
         work = redone_text(redone, recovery["redone_steps"])
         # A summary that an older release has put into the store lacks the field.
-        if skipped := recovery.get("skipped_steps"):
+        skipped = recovery.get("skipped_steps")
+        if skipped:
             parts.append(f"caught up by skipping {skipped} finished steps and computing {work} again")
         else:
             parts.append(f"{work} of work lost")

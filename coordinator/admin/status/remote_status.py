@@ -64,7 +64,8 @@ def collect_with_timeout(limit: timedelta, items: Callable[[], Iterator[T]]) -> 
     try:
         while (left := deadline - runtime.monotonic()) > 0:
             if ours.poll(min(left, 3600)):  # poll(2) counts milliseconds in an int
-                if isinstance(got := ours.recv(), str):
+                got = ours.recv()
+                if isinstance(got, str):
                     return found, got
                 found += got
         return found, f"no complete answer within {limit.total_seconds():g} s"
@@ -125,7 +126,8 @@ def recent_snapshots(
 
 
 def _event(commit: Commit, outcome: str) -> TimelineEvent:
-    if (kind := kind_of(commit)) is not EntryKind.SNAPSHOT:
+    kind = kind_of(commit)
+    if kind is not EntryKind.SNAPSHOT:
         summary = tensor_summary(commit)
         event = TimelineEvent(commit.snapshot, kind.value, commit.created.timestamp(), outcome)
         event.text = str(summary.get("label") or "")

@@ -111,7 +111,8 @@ def _unpack(reader: TreeReader, folder: Path, threads: int) -> None:
 
 def _pages(folder: Path, pid: int, streams: Mapping[str, PageSpans]) -> PageSpans:
     parts = [streams[name] for name in (f"pages/{pid}",) if name in streams]
-    if share := imaged_memory.family_share(folder, pid):
+    share = imaged_memory.family_share(folder, pid)
+    if share:
         stored = streams[f"{family_images.FOLDER}/{share.pages}"]
         parts.append(page_diff.restrict(page_diff.relocate(stored, share.places), share.own))
     return page_diff.merge_spans(parts)

@@ -187,7 +187,8 @@ class CacheInventory:
         for one in entry["objects"].items():
             if node not in self.having.setdefault(one, []):
                 self.having[one].append(node)
-        if pin := CachePin.from_json(entry["pin"]):
+        pin = CachePin.from_json(entry["pin"])
+        if pin:
             known = self.pinned.setdefault(entry["name"], PinnedSnapshot(pin, entry["name"]))
             known.nodes.append(node)
             known.flags.update(entry["flags"])

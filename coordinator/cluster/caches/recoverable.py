@@ -248,7 +248,8 @@ class _SnapshotSearch:
                 self.unusable.add(snapshot)
                 self.notes.append(f"in the caches: {error.message}")
                 continue
-            if fault := self._locate(pinned, commits[snapshot], in_store=in_store):
+            fault = self._locate(pinned, commits[snapshot], in_store=in_store)
+            if fault:
                 faults[snapshot] = fault
         return commits
 
@@ -271,7 +272,8 @@ class _SnapshotSearch:
         return ""
 
     def _store_has(self, sizes: Mapping[str, int]) -> bool:
-        if listing := self._listing:
+        listing = self._listing
+        if listing:
             answer = runtime.in_background(
                 lambda: all(listing.store.head(name) == size for name, size in sizes.items())
             )

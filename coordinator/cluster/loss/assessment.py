@@ -150,7 +150,8 @@ def assess(survey: JobSurvey) -> JobAssessment:
 
 def _before_restart(survey: JobSurvey) -> JobAssessment:
     """New containers replace all trees. So one that still runs forbids it, and any silent node matters."""
-    if running := {tree.tree: tree for tree in survey.trees if tree.runs}:
+    running = {tree.tree: tree for tree in survey.trees if tree.runs}
+    if running:
         return JobAssessment(survivors=running)
     return JobAssessment(lost=list(range(survey.size)), suspects=list(survey.silent))
 
@@ -258,7 +259,8 @@ def _has_ended_by_itself(tree: TreeRecord) -> bool:
 
 def _merged(orders: Sequence[RollbackOrder | None]) -> RollbackOrder | None:
     """Return all that was declared dead or broken, with the last choice of spares and files."""
-    if not (given := [order for order in orders if order is not None]):
+    given = [order for order in orders if order is not None]
+    if not given:
         return None
     return {
         "dead": sorted({node for order in given for node in order.get("dead", ())}),

@@ -52,12 +52,14 @@ def ask_kubernetes(
     from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
     from cw_snapshot.coordinator.schedulers.kubernetes.dead_nodes import why_not_dead
 
-    if not isinstance(store := open_store(settings), KubernetesStore):
+    store = open_store(settings)
+    if not isinstance(store, KubernetesStore):
         return survey, {}
     silent = dict(survey.silent)
     doubts = {}
     for node in unproven:
-        if doubt := why_not_dead(store.api, node, awake[0]):
+        doubt = why_not_dead(store.api, node, awake[0])
+        if doubt:
             doubts[node] = doubt
         else:
             silent[node] = replace(silent[node], given_up_by_kubernetes=True)

@@ -36,7 +36,8 @@ class NodeSurvey:
 
     def why_not_idle(self, node: str) -> str:
         """Say why a node is not among the idle ones. Only nodes that are known to be off go unasked."""
-        if (error := self.errors.get(node)) is None:
+        error = self.errors.get(node)
+        if error is None:
             return "runs another job" if node in self.awake else "is off"
         return "does not answer" if isinstance(error, NodeUnreachableError) else error.message
 

@@ -95,7 +95,8 @@ def reconstruct_job(newest: Commit, seen: Sequence[TreeRecord]) -> ClusterJob:
     job = recorded
     taken = newest.created.isoformat(timespec="seconds")
     later = [s for s in seen if _restored_since(s, job) or (not s.restored_from and s.started > taken)]
-    if last := max(later, key=lambda one: (one.started, one.incarnation), default=None):
+    last = max(later, key=lambda one: (one.started, one.incarnation), default=None)
+    if last:
         job = replace(
             job, incarnation=last.incarnation, started=last.started, restored_from=last.restored_from
         )

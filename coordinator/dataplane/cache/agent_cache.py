@@ -36,6 +36,7 @@ class AgentCache:
 
     @classmethod
     def find(cls, state_dir: Path) -> AgentCache | None:
-        if (found := read_json(state_dir / _FILE)) is None:
+        found = read_json(state_dir / _FILE)
+        if found is None:
             return None
         return cls(found["node"], Path(found["cluster"]), NodeCache(Path(found["folder"]), found["size"]))

@@ -96,7 +96,8 @@ class NodeCache:
         to reserve space.
         """
         refuse_foreign_links(self.folder)
-        if who := other_writers(make_private_dir(self.folder).lstat()):
+        who = other_writers(make_private_dir(self.folder).lstat())
+        if who:
             raise UntrustedPathError(path=self.folder, why=f"{who} can write it")
         with flocked(self.folder, fcntl.LOCK_EX):
             yield

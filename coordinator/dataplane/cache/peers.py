@@ -77,7 +77,8 @@ class CacheServer:
 def _receive(link: socket.socket, data: memoryview) -> memoryview:
     at = 0
     while at < len(data):
-        if not (got := link.recv_into(data[at:], 0, socket.MSG_WAITALL)):
+        got = link.recv_into(data[at:], 0, socket.MSG_WAITALL)
+        if not got:
             raise ConnectionError("the other node has closed the connection")
         at += got
     return data

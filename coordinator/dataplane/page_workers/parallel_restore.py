@@ -159,7 +159,8 @@ class ParallelRestore:
 
     def _run(self, task: RestoreTask, count: Callable[..., None], monitor: PipelineMonitor) -> None:
         descriptors = {one.fd for several in task.destinations.values() for one in several}
-        if (worker := self._next_worker()) is None:
+        worker = self._next_worker()
+        if worker is None:
             task.write(self._repository, count)
             return
         with worker:

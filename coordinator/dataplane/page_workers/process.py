@@ -125,7 +125,8 @@ class PageWorker:
                 return cast(T, message.result)
             if isinstance(message, TaskFailed):
                 raise message.error
-            if (answer := handle(message)) is not None:
+            answer = handle(message)
+            if answer is not None:
                 self._send(answer)
 
     def __enter__(self) -> Self:

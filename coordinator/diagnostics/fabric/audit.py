@@ -155,7 +155,8 @@ class NetworkAuditor:
         why = "the audit's time was up"
         fix = "allow more time with --within"
         if wait([step], self._left()).done:
-            if not isinstance(error := step.exception(), CwError):
+            error = step.exception()
+            if not isinstance(error, CwError):
                 return step.result()
             why = error.message
             fix = error.fix
@@ -183,7 +184,8 @@ class NetworkAuditor:
             for nic in answer["nics"]
             if matches_ifname(self._choice, nic["name"])
         }
-        if networks := routed_networks(list(found.nics)):
+        networks = routed_networks(list(found.nics))
+        if networks:
             require_time(self._seconds, len(clients), max_rounds(networks))
         elif len(live) == len(clients):
             raise NothingToProbeError()
@@ -198,7 +200,8 @@ class NetworkAuditor:
         nodes = list(dict.fromkeys(nic.node for nics in networks.values() for nic in nics))
         try:
             starting = in_daemon_thread(lambda: run.start(self._choice, self._dscp, self._left()))
-            if started := self._result(starting, "idle", "loaded"):
+            started = self._result(starting, "idle", "loaded")
+            if started:
                 self._tell(f"{started}, for {seconds:.0f} s")
                 time.sleep(min(seconds, self._left()))
                 found.idle = self._result(in_daemon_thread(lambda: run.verdict(required=clients)), "idle")

@@ -60,7 +60,8 @@ def machines(answers: Mapping[str, MachineChecksAnswer | CwError]) -> list[Findi
     problems = [(node, finding) for node, finding in every if finding.severity is not Severity.OK]
     found = left_out(answers, "doctor's checks have not run on some nodes")
     found += summarize("machines", "", problems) if problems else []
-    if healthy := sorted(checked.keys() - {node for node, _ in problems}):
+    healthy = sorted(checked.keys() - {node for node, _ in problems})
+    if healthy:
         found.append(Finding("machines", Severity.OK, f"doctor's checks pass on {compress(healthy)}"))
     return found
 
@@ -162,7 +163,8 @@ def bandwidth(report: LinkTestReport) -> list[Finding]:
         for note in report.notes
     ]
     for network, paths in comparison.paths.items():
-        if good := [comparison.results[path].rate for path in paths if path not in comparison.bad]:
+        good = [comparison.results[path].rate for path in paths if path not in comparison.bad]
+        if good:
             rates = f"usually {rate_text(comparison.usual[network])}, at least {rate_text(min(good))}"
             what = f"{len(good)} of {len(paths)} paths of {network} are alike: {rates}"
             found.append(Finding("bandwidth", Severity.OK, what))

@@ -124,7 +124,8 @@ def find_suspects(
         # The usual rate is that of the rest of the fabric: one that is bad all over has no link to name.
         rest = left
         for _ in range(_WORST):
-            if (scores := rest.scores(floor)).max() >= doubtful:
+            scores = rest.scores(floor)
+            if scores.max() >= doubtful:
                 rest = rest.without(int(scores.argmax()))
         others = rest if rest.tried.any() else left
         share = others.failed.sum() / others.tried.sum()

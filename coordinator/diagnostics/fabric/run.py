@@ -118,7 +118,8 @@ class ProbeRun:
             for nic in answer["nics"]
             if matches_ifname(choice, nic["name"])
         }
-        if not (networks := routed_networks(list(mtus))):
+        networks = routed_networks(list(mtus))
+        if not networks:
             names = sorted({nic["name"] for answer in facts.values() for nic in answer["nics"]})
             raise NothingToProbeError(evidence=[f"the nodes have {', '.join(names[:20])}"])
         ports = self._open_ports(networks, list(facts), seconds)
@@ -168,7 +169,8 @@ class ProbeRun:
                 flows, table, pairs, self.file.switches, silent, required, cache(_name_in_dns)
             )
             found = judge.verdict(symptoms)
-            if not (retrace := set(found.suspect_flows) - traced):
+            retrace = set(found.suspect_flows) - traced
+            if not retrace:
                 break
             earlier = answers
             traced = traced | retrace
@@ -217,7 +219,8 @@ class ProbeRun:
         self, topic: Topic[QuestionT, AnswerT], questions: Mapping[str, QuestionT]
     ) -> dict[str, AnswerT]:
         outcomes = self._ask(topic, questions, CALL_TIMEOUT)
-        if len(answers := _answered(outcomes, self.left_out)) < 2:
+        answers = _answered(outcomes, self.left_out)
+        if len(answers) < 2:
             answers_of(outcomes)
             raise NothingToProbeError()
         return answers

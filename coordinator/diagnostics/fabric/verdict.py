@@ -397,12 +397,14 @@ class FabricAnalysis:
         """Yield what should have been seen, and was not."""
         required = set(self.required)
         flows = self.flows
-        if absent := [name for name in self.silent if name.partition(":")[0] in required]:
+        absent = [name for name in self.silent if name.partition(":")[0] in required]
+        if absent:
             more = f", and {len(absent) - 1} more" * (len(absent) > 1)
             yield InconclusiveFinding(
                 f"{absent[0]} is left out{more}: {self.silent[absent[0]]}", left_out=absent[0]
             )
-        if (few := [link for link, node in unseen.items() if node in required or not required]) or not enough:
+        few = [link for link, node in unseen.items() if node in required or not required]
+        if few or not enough:
             yield InconclusiveFinding(
                 f"too few probes have been counted: a link needs {LEAST_PROBES}",
                 list(map(self._link, few[:MAX_CANDIDATES])),

@@ -166,7 +166,8 @@ def run_link_test(
         missing = list(missing_nics(networks, nodes))
         # A node without any address has a dead NIC; one in a subnet of its own may be behind a router.
         expected = {nic.node for nic in nics} if missing else set(nodes)
-        if apart := sorted(expected - {nic.node for nic in tested}):
+        apart = sorted(expected - {nic.node for nic in tested})
+        if apart:
             raise NoSharedNetworkError(nodes=nodes_text(apart))
         length = round_seconds(max_rounds(networks), seconds)
         plan = list(rounds(networks))
@@ -233,7 +234,8 @@ class _LinkTest:
         }
         answers = self.ask(topics.LINK_LISTEN, questions)
         for nic in nics:
-            if why := answers[nic.node]["errors"].get(nic.name) if nic.carrier else "no carrier":
+            why = answers[nic.node]["errors"].get(nic.name) if nic.carrier else "no carrier"
+            if why:
                 self._unusable[nic] = why
             else:
                 self._ports[nic] = answers[nic.node]["ports"][nic.name]
@@ -247,7 +249,8 @@ class _LinkTest:
         found = {}
         by_node = defaultdict(list)
         for sender, receiver in paths:
-            if why := self._unusable.get(sender) or self._unusable.get(receiver):
+            why = self._unusable.get(sender) or self._unusable.get(receiver)
+            if why:
                 found[sender, receiver] = PathResult(0, why)
             else:
                 by_node[receiver.node].append((sender, receiver))
@@ -295,6 +298,7 @@ def _repeat_bad_paths(
 def _notes(untested: Sequence[NicUnderTest], found: PathComparison, test: _LinkTest) -> list[str]:
     why = "the NIC is alone in its subnet, or its address is not unique"
     notes = [f"{nic} ({nic.address}) was not tested: {why}" for nic in untested]
-    if once := sum(test.tries[path] == 1 for path in found.bad):
+    once = sum(test.tries[path] == 1 for path in found.bad)
+    if once:
         notes.append(f"there was no time to measure {once} bad paths again")
     return notes

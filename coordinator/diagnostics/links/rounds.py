@@ -59,7 +59,8 @@ def rounds(networks: Networks) -> Iterator[list[NicPath]]:
     Every such pair on different nodes of a subnet comes once, and no NIC is twice in a round.
     """
     for parts in zip_longest(*map(_tournament, networks.values()), fillvalue=()):
-        if paths := list(chain.from_iterable(parts)):
+        paths = list(chain.from_iterable(parts))
+        if paths:
             yield paths
             yield [(receiver, sender) for sender, receiver in paths]
 

@@ -76,7 +76,8 @@ def straggler_of(trees: Sequence[tuple[str, WaitsAnswer]]) -> Straggler:
 
     :param trees: each tree's node, and the timings of its processes.
     """
-    if silent := [f"{node}: {tree['silent']}" for node, tree in trees if "silent" in tree]:
+    silent = [f"{node}: {tree['silent']}" for node, tree in trees if "silent" in tree]
+    if silent:
         return unknown(*silent)
     processes = [(node, process) for node, tree in trees for process in tree["processes"]]
     return find_straggler(_groups(processes), list(_lanes(processes)))

@@ -31,7 +31,8 @@ def container_of(pid: int) -> Container:
 
     :raises NotInContainerError: it is an ordinary process of this machine.
     """
-    if (container := lookup.of_pid(pid)) is None:
+    container = lookup.of_pid(pid)
+    if container is None:
         raise NotInContainerError(pid=pid)
     return container
 

@@ -80,7 +80,8 @@ def _capacity(folder: Path) -> int:
 
 def set_holder(_node: str, settings: Settings, question: asked.HolderQuestion) -> NoAnswer:
     old_addresses.exempt_port(question["holder"]["port"])
-    if live := folders.live_folder(settings.state_dir, question["job"]):
+    live = folders.live_folder(settings.state_dir, question["job"])
+    if live:
         write_json(live / HOLDER, question["holder"], durable=False)
     return {}
 
@@ -156,7 +157,8 @@ def keep_tending(state_dir: Path) -> None:
 def tend(state_dir: Path, now: float) -> None:
     """Start the processes that have died, and delete the slots of jobs that have ended or left this node."""
     with _changing:
-        if not (memory := folders.memory_folder(state_dir)):
+        memory = folders.memory_folder(state_dir)
+        if not memory:
             return
         jobs = list(memory.glob("[!.]*"))
         for folder in jobs:

@@ -49,7 +49,8 @@ def _is_private(folder: Path) -> bool:
 
 def make_memory_folder(state_dir: Path, node: str, parent: Path) -> Path:
     """Return the node's folder in memory, which is made in `parent` if it has none."""
-    if folder := memory_folder(state_dir):
+    folder = memory_folder(state_dir)
+    if folder:
         return folder
     folder = Path(tempfile.mkdtemp(prefix=f"cw-mirror-{node}-", dir=parent))
     link = make_private_dir(state_dir).absolute() / _LINK
@@ -60,7 +61,8 @@ def make_memory_folder(state_dir: Path, node: str, parent: Path) -> Path:
 
 
 def remove_memory_folder(state_dir: Path) -> None:
-    if folder := memory_folder(state_dir):
+    folder = memory_folder(state_dir)
+    if folder:
         shutil.rmtree(folder, ignore_errors=True)
     (state_dir / _LINK).unlink(missing_ok=True)
 
@@ -110,9 +112,11 @@ def whole_slots(state_dir: Path, job: str) -> list[WholeSlot]:
     found = []
     folder = job_folder(state_dir, job)
     for path in sorted(folder.glob("*/*")) if folder else ():
-        if name := SLOT_NAME.fullmatch(path.name):
+        name = SLOT_NAME.fullmatch(path.name)
+        if name:
             with suppress(OSError), path.open("rb", buffering=0) as file:
-                if stamp := stamp_of_rank(file.fileno(), int(name[2])):
+                stamp = stamp_of_rank(file.fileno(), int(name[2]))
+                if stamp:
                     found.append(WholeSlot(path, stamp))
     return found
 
@@ -121,7 +125,8 @@ def take_away(state_dir: Path, job: str, number: int) -> list[WholeSlot]:
     """End a job's mirror on this node, keep its slots for the rescue of this number, and return
     :func:`whole_slots`. A restored job gets new files. The ranks must have stopped making versions.
     """
-    if folder := job_folder(state_dir, job):
+    folder = job_folder(state_dir, job)
+    if folder:
         with suppress(FileNotFoundError), locked(folder):
             for live in folder.glob("live-*"):
                 live.rename(folder / f"taken-{int(number)}-{live.name}")
@@ -140,7 +145,8 @@ def drop_live(state_dir: Path, job: str) -> None:
 
 
 def _drop(state_dir: Path, job: str, pattern: str) -> None:
-    if folder := job_folder(state_dir, job):
+    folder = job_folder(state_dir, job)
+    if folder:
         with suppress(FileNotFoundError), locked(folder):
             for one in list(folder.glob(pattern)):
                 # Renamed first, so that the mirror's process can't add a file meanwhile.

@@ -102,7 +102,8 @@ class VersionSender:
         connection = self._connection
         if os.fstat(slot).st_size < self._size:
             raise OSError("a slot was truncated")
-        if not (stamp := stamp_of_rank(slot, self._rank)):
+        stamp = stamp_of_rank(slot, self._rank)
+        if not stamp:
             return None
         add_checksum(slot, self._views[number], stamp)
         connection.send(_MirrorFrame.OFFER, bytes([number]) + stamp.pack())
@@ -131,7 +132,8 @@ class VersionSender:
                 announced = channel.recv(2)
             if announced not in (b"\0", b"\1"):
                 return
-            if stamp := self.send(announced[0]):
+            stamp = self.send(announced[0])
+            if stamp:
                 held(stamp)
                 try:
                     channel.send(stamp.pack(), socket.MSG_DONTWAIT | socket.MSG_NOSIGNAL)

@@ -131,7 +131,8 @@ class JobRanks:
                 with suppress(CwError, OSError, TreeInUseError), self._between_operations(store) as pids:
                     for pid in pids - attached:
                         self._give_way(store)
-                        if (status := ask_status(pid)) and status.slot_bytes and not status.has_obstacle:
+                        status = ask_status(pid)
+                        if status and status.slot_bytes and not status.has_obstacle:
                             found.append(WaitingRank(tree, pid, status.rank, status.slot_bytes))
         return found
 

@@ -83,7 +83,8 @@ def in_container(node: str, settings: Settings, question: ContainerFlowQuestion)
     key = question["standby"]
     if key:
         waiting = (one.target for one in StandbyRegistry(settings.state_dir).waiting(job))
-        if not (pid := next((one.placeholder.pid for one in waiting if one.key == key), 0)):
+        pid = next((one.placeholder.pid for one in waiting if one.key == key), 0)
+        if not pid:
             return {"problem": f"the container on {node} no longer waits", "stopped": ""}
     else:
         pid = tree_store(settings.state_dir, question["tree"]).running(job).root_pid
@@ -115,7 +116,8 @@ def _why_unacknowledged(end: socket.socket) -> str:
         return str(error.strerror)
     for _ in range(deadlines.FLOW_ACK // deadlines.POLL):
         unacknowledged = any(fcntl.ioctl(end, termios.TIOCOUTQ, bytes(4)))  # SIOCOUTQ in tcp(7)
-        if number := end.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+        number = end.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        if number:
             return os.strerror(number)
         if not unacknowledged:
             return ""

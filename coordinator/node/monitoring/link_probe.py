@@ -136,7 +136,8 @@ def close(_node: str, _settings: Settings, question: LinkTestQuestion) -> NoAnsw
 
 
 def _close(key: str) -> None:
-    if test := _tests.pop(key, None):
+    test = _tests.pop(key, None)
+    if test:
         timer, listeners = test
         timer.cancel()
         for listener in listeners:
@@ -180,7 +181,8 @@ def _proof(key: str, nonce: bytes) -> bytes:
 
 
 def _until(peer: socket.socket, deadline: float) -> socket.socket:
-    if (left := deadline - time.monotonic()) <= 0:
+    left = deadline - time.monotonic()
+    if left <= 0:
         raise TimeoutError
     peer.settimeout(left)
     return peer
@@ -189,7 +191,8 @@ def _until(peer: socket.socket, deadline: float) -> socket.socket:
 def _read(peer: socket.socket, count: int, deadline: float) -> bytes:
     data = b""
     while len(data) < count:
-        if not (more := _until(peer, deadline).recv(count - len(data))):
+        more = _until(peer, deadline).recv(count - len(data))
+        if not more:
             raise ConnectionResetError(0, "closed by the peer")
         data += more
     return data

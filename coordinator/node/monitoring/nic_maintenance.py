@@ -40,7 +40,8 @@ class NicUnknownError(CwError):
 
 def answer(node: str, settings: Settings, question: NicUseQuestion) -> NicUseAnswer:
     """Answer the coordinator's question `nic-use`. A change leaves lines in this node's audit trail."""
-    if (disable := question["disable"]) is None:
+    disable = question["disable"]
+    if disable is None:
         return look(settings.state_dir, question["nic"])
     name = "nic-disable" if disable else "nic-enable"
     with audit.action(settings, name, nic=question["nic"], nodes=[node], who=question.get("who", {})):
@@ -121,9 +122,8 @@ def _plugin_user(
 ) -> NicUserJson | None:
     if "silent" in stats:
         return NicUserJson(job=job, pid=pid, cause="silent", count=0)
-    if not (
-        uses := [use for use in nic_usage.uses("", {**stats, "pid": pid, "rank": None}) if use.nic in names]
-    ):
+    uses = [use for use in nic_usage.uses("", {**stats, "pid": pid, "rank": None}) if use.nic in names]
+    if not uses:
         return None
     count = sum(use.lanes_up for use in uses)
     if not all(use.state == "disabled" for use in uses):
@@ -178,7 +178,8 @@ def keep_copying(state_dir: Path) -> None:
         while True:
             time.sleep(deadlines.NIC_MARKS.total_seconds())
             try:
-                if needed := needed or bool(disabled_nics.marked()):
+                needed = needed or bool(disabled_nics.marked())
+                if needed:
                     copy_to_containers(state_dir)
             except Exception as error:
                 log_unexpected(error)

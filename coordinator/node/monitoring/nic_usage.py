@@ -47,7 +47,8 @@ def of_processes(root: int) -> list[dict[str, Any]]:
             )
             found.append(about | _silent(why))
             break
-        if (answer := stats_of(member.pid)) is not None:
+        answer = stats_of(member.pid)
+        if answer is not None:
             room -= len(json.dumps(answer))
             found.append(about | answer)
     return found

@@ -270,7 +270,8 @@ class TreeCommunicators:
         """
         self._destroying = True
         statuses = self._await_down("down")
-        if late := set(self._find_ranks().pids) - set(self.ranks.pids):
+        late = set(self._find_ranks().pids) - set(self.ranks.pids)
+        if late:
             raise NcclFailedError(
                 pid=min(late), why="the process made its first communicator or step during the take"
             )
@@ -308,7 +309,8 @@ class TreeCommunicators:
         for wait in (first_wait, deadlines.NCCL_WATCHDOG, deadlines.NCCL_WATCHDOG):
             runtime.sleep(wait.total_seconds())
             tree = self._find_tree()
-            if not (bad := remaining_refusals(check(tree) if tree else [], force=force)):
+            bad = remaining_refusals(check(tree) if tree else [], force=force)
+            if not bad:
                 return
         raise NcclRefusedError(evidence=[str(finding) for finding in merge_similar(bad)])
 
@@ -324,7 +326,8 @@ class TreeCommunicators:
 
     def check_complete(self, tree: Tree) -> None:
         """Check that the stopped tree has all its ranks."""
-        if gone := set(self.ranks.pids) - {member.pid for member in tree.living}:
+        gone = set(self.ranks.pids) - {member.pid for member in tree.living}
+        if gone:
             raise NcclFailedError(pid=min(gone), why="it has exited")
 
     def follow_tree(self) -> None:
@@ -370,7 +373,8 @@ class TreeCommunicators:
         self._lost = None
         if lost is not None:
             with dropping(CwError):
-                if tree := self._find_tree():
+                tree = self._find_tree()
+                if tree:
                     trees.kill(tree.members)
             lost.evidence += self._cause
             raise lost
@@ -383,7 +387,8 @@ def _ms(time_: timedelta) -> int:
 
 def _expect(statuses: list[NcclStatus], state: str) -> None:
     for status in statuses:
-        if refusals := refusals_of(status):
+        refusals = refusals_of(status)
+        if refusals:
             raise NcclFailedError(pid=status["pid"], why=f"it uses {refusals[0][:100]}")
         if status["state"] != state or status["why"]:
             why = status["why"][:300] or f"the process's NCCL state is {status['state'][:20]}, not {state}"

@@ -79,14 +79,16 @@ class ContainerLimits:
     def require(self, needed: int, threads: int) -> None:
         """As :meth:`check`, for a tree of so many bytes and threads."""
         swap = cgroups.swap_left(self._folders)
-        if short := [str(group) for group in self._memory if group.headroom + swap < needed]:
+        short = [str(group) for group in self._memory if group.headroom + swap < needed]
+        if short:
             why = (
                 f"the job needs at least {-(-needed // _MIB)} MiB of memory besides what the "
                 "container uses now"
             )
             raise ContainerTooSmallError(why=why, limit="memory", evidence=short)
         tasks = _OUR_TASKS + threads
-        if short := [str(group) for group in self._tasks if group.limit - group.tasks < tasks]:
+        short = [str(group) for group in self._tasks if group.limit - group.tasks < tasks]
+        if short:
             why = f"the restore needs at least {tasks} more tasks"
             raise ContainerTooSmallError(why=why, limit="pids", evidence=short)
 
@@ -94,11 +96,13 @@ class ContainerLimits:
         """Return a ContainerTooSmallError if the container hit its memory or pids limit during the failed
         restore; otherwise None.
         """
-        if killed := list(self._kills()):
+        killed = list(self._kills())
+        if killed:
             why = "the container ran out of memory during the restore"
             return ContainerTooSmallError(why=why, limit="memory", evidence=killed)
         for before in self._tasks[:1]:
-            if (now := cgroups.pids_group(Path(before.place))) and now.refused > before.refused:
+            now = cgroups.pids_group(Path(before.place))
+            if now and now.refused > before.refused:
                 why = "the container ran out of tasks during the restore"
                 return ContainerTooSmallError(why=why, limit="pids", evidence=[str(before)])
         return None
@@ -109,7 +113,8 @@ class ContainerLimits:
         containers'.
         """
         for before in self._memory[:1]:
-            if now := cgroups.memory_group(Path(before.place)):
+            now = cgroups.memory_group(Path(before.place))
+            if now:
                 yield from killed_since([before], [now])
             elif killed_since([self._machine], [cgroups.machine()]):
                 yield (

@@ -122,7 +122,8 @@ class NcclTakeParticipant(GpuTakeParticipant):
         return result
 
     def _conclude(self) -> None:
-        if notes := self._nccl.conclude(aborted=self.aborted):
+        notes = self._nccl.conclude(aborted=self.aborted)
+        if notes:
             self._tree_take.notes += notes
 
     def finish(self, *, durable: bool) -> None:

@@ -227,7 +227,8 @@ class RestoreParticipant(Participant):
             repository, reader, request.manifest, self._settings, memory.downloads, self._context.open_caches
         )
         if not request.plan_only:
-            if threads := prefetch_threads(repository.backend, self._settings.threads):
+            threads = prefetch_threads(repository.backend, self._settings.threads)
+            if threads:
                 self._prefetch = partial(reader.prefetch, threads=threads, memory=memory.prefetch)
             self._parallel.start_workers(n for n in reader.streams if n.startswith(("pages/", "gpu/")))
             self._start_prefetch(list(_staged_families(reader)))
@@ -407,7 +408,8 @@ class RestoreParticipant(Participant):
         )
         if "gpu" in reader.metadata:
             record = replace(record, labels=choice.as_gpu_job(record.labels))
-        if into := self._request.into:
+        into = self._request.into
+        if into:
             record = replace(
                 record,
                 standby=process_key(into.pid, into.starttime) if into.tether >= 0 else "",
@@ -457,7 +459,8 @@ class RestoreParticipant(Participant):
     def _nccl_up(self, record: JobRecord) -> None:
         with dropping(procfs.ProcessGoneError, trees.TreeGoneError):  # it may end at once
             ranks = NcclRanks(member.pid for member in trees.find(record.root_pid).living)
-            if new := self._request.addresses:
+            new = self._request.addresses
+            if new:
                 try:
                     ranks.readdress(new.own, new.peers, new.endpoints)
                 except NcclFailedError as error:

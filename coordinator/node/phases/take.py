@@ -279,7 +279,8 @@ class TakeParticipant(Participant):
         if self._request.collapse:
             context.stage("collapse")
             self.report.collapsing = predictor.collapse(node.tree, predicted)
-            if collapsed := self.report.collapsing.collapse.collapsed:
+            collapsed = self.report.collapsing.collapse.collapsed
+            if collapsed:
                 evidence = [
                     f"{collapsed * tree_size.HUGE_BYTES >> 20} MiB were already turned into huge pages"
                 ]
@@ -424,7 +425,8 @@ class TakeParticipant(Participant):
             self._context.repeats.job_runs = not self._request.stop
         begun = runtime.monotonic()
         reported = len(node.notes)
-        if group := self._context.group:
+        group = self._context.group
+        if group:
             group.wait_until_connected()
         manifest = self._upload.finish()
         if group and group.trouble:

@@ -190,7 +190,8 @@ class TreeUpload:
                 self.close()
                 raise
             metadata = self._node.metadata()
-            if fault := find_problem(metadata):  # now, while the job runs, and not at its restore
+            fault = find_problem(metadata)
+            if fault:  # now, while the job runs, and not at its restore
                 raise RuntimeError(f"a restore would refuse this snapshot: {fault}")
             self.metadata = metadata
             return self._writer.finish(metadata)
@@ -214,7 +215,8 @@ class TreeUpload:
         try:
             yield
         except (CwError, OSError) as error:
-            if cause := self._node.shadow_loss_cause(error):
+            cause = self._node.shadow_loss_cause(error)
+            if cause:
                 raise cause from error
             # The stream that we waited for need not be the one that failed, whose error names the fix.
             if isinstance(error, StoppedError) and isinstance(first := error.__cause__, Exception):

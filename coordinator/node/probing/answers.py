@@ -52,7 +52,8 @@ class _OpenRun:
     def start_again(self, plan: ProbeStartQuestion, ports: dict[str, int]) -> None:
         """Start with the ports that the other nodes know, or else note the problem."""
         for nic in plan["nics"]:
-            if (name := nic["name"]) not in self.receivers:
+            name = nic["name"]
+            if name not in self.receivers:
                 try:
                     self.receivers[name] = open_receiver(name, nic["address"], ports[name])
                 except OSError as error:
@@ -116,7 +117,8 @@ def start_run(_node: str, settings: Settings, question: ProbeStartQuestion) -> N
 def read_run(_node: str, _settings: Settings, question: ProbeReadQuestion) -> ProbeReadAnswer:
     with _lock:
         run = _find(question)
-    if (probing := run.probing) is None:
+    probing = run.probing
+    if probing is None:
         raise NotProbingError(why=run.problem)
     answer = probing.read(question)
     answer["pod_network"] = in_pod_network()
@@ -140,7 +142,8 @@ def stop_run(_node: str, settings: Settings, question: ProbeRunQuestion) -> NoAn
     with _lock:
         if question["run"] == ALWAYS_ON:
             (settings.state_dir / ALWAYS_ON_FILE).unlink(missing_ok=True)
-        if run := _runs.pop(question["run"], None):
+        run = _runs.pop(question["run"], None)
+        if run:
             run.close()
     return {}
 

@@ -118,7 +118,8 @@ class ArrivalCounter:
         if not flow.highest:
             flow.highest = arrival.number - 1
             flow.received_at = 0
-        if lost := arrival.number - 1 - flow.highest:
+        lost = arrival.number - 1 - flow.highest
+        if lost:
             shift = arrival.flow // 2  # as in prober.c
             flow.lost += lost
             flow.lost_full += (arrival.number - 1 + shift) // FULL_EVERY - (

@@ -186,6 +186,7 @@ class Prober:
 
     def _read(self, size: int) -> bytes:
         assert self._process.stdout
-        if len(data := self._process.stdout.read(size)) < size:
+        data = self._process.stdout.read(size)
+        if len(data) < size:
             raise BrokenPipeError("cw-prober has ended")
         return data

@@ -159,7 +159,8 @@ class NodeProbeRun:
             answer = ProbeReadAnswer(
                 plan=plan, seconds=asked - since, nics=[], flows=columns, addresses=[], routes=[], lines=[]
             )
-            if (theirs := question["ages"]) is not None:
+            theirs = question["ages"]
+            if theirs is not None:
                 self._heard_at |= {
                     flow["node"]: asked
                     for flow, age in zip(self._flows, theirs, strict=True)
@@ -238,7 +239,8 @@ class NodeProbeRun:
         self._sent = report.sent
         self._drops = report.drops
         for arrival in report.arrivals:
-            if receiver := self._receivers.get(arrival.flow):
+            receiver = self._receivers.get(arrival.flow)
+            if receiver:
                 counter, node = receiver
                 self._heard_at[node] = now
                 if counter not in skipped:

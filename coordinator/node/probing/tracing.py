@@ -137,7 +137,8 @@ class FlowTracer:
 
     def assume(self, address: str, now: float) -> None:
         """Take the first hop on which other flows agree. It never replaces this flow's own answer."""
-        if (question := self._questions.get(1)) is None:
+        question = self._questions.get(1)
+        if question is None:
             return
         if 1 not in self.route:
             self._learn(1, address, now)
@@ -148,7 +149,8 @@ class FlowTracer:
 
     def _learn(self, ttl: int, address: str | None, now: float) -> None:
         """Take an answer for a hop, if that hop is still asked for."""
-        if (question := self._questions.get(ttl)) is None:
+        question = self._questions.get(ttl)
+        if question is None:
             return
         if address is None:
             question.due = now + min(_LONGEST_RETRY, _FIRST_RETRY * 2**question.tries)

@@ -69,11 +69,13 @@ def claim_slot(kind: str, owner: str | None = None) -> None:
     :param owner: the owner against whose limit it counts; None for the connected client.
     :raises LimitError: no slot is free.
     """
-    if (fd := os.environ.pop(_CHANNEL, None)) is None:  # an agent of an earlier release counts connections
+    fd = os.environ.pop(_CHANNEL, None)
+    if fd is None:  # an agent of an earlier release counts connections
         return
     with socket.socket(fileno=int(fd)) as agent:
         agent.send(json.dumps([kind, owner]).encode())
-        if refusal := json.loads(agent.recv(_MESSAGE) or "null"):
+        refusal = json.loads(agent.recv(_MESSAGE) or "null")
+        if refusal:
             raise LimitError(**refusal, retry=Retry.LATER)
 
 
@@ -86,7 +88,8 @@ def caller_of(pid: int, uid: int) -> str:
     """
     if not pid:
         return "out of sight"
-    if (maker := creator_of(pid)) is not None:
+    maker = creator_of(pid)
+    if maker is not None:
         return of_uid(maker) if maker else _cgroups(pid)
     space = procfs.namespace(pid, "pid")
     return of_uid(uid) if space == procfs.own_pid_namespace() else f"pid namespace {space}"

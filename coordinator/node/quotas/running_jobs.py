@@ -20,7 +20,8 @@ def check_job_limit(settings: Settings, owner: str, job: str = "") -> None:
     """
     if owner == ROOT or not owner.startswith("uid:"):
         return
-    if (count := len(running_jobs_of(settings.state_dir, owner) - {job})) >= settings.user_jobs:
+    count = len(running_jobs_of(settings.state_dir, owner) - {job})
+    if count >= settings.user_jobs:
         fix = "stop a job (`cw-snapshot ps` lists yours), or ask an administrator to raise the setting."
         raise LimitError(
             "user_jobs", str(settings.user_jobs), f"{count + 1} running jobs", fix, retry=Retry.LATER

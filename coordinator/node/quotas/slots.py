@@ -43,7 +43,8 @@ class SlotCounter:
         :raises LimitError: the owner's limit or the total limit is reached.
         """
         if not self.has_room(limit, owner):
-            if (held := self._held[limit, owner]) >= limit.each:
+            held = self._held[limit, owner]
+            if held >= limit.each:
                 raise LimitError(limit.name, str(limit.each), str(held + 1), limit.fix, retry=Retry.LATER)
             found = f"{self._totals[limit] + 1} of all owners together, {held + 1} of them yours"
             raise LimitError(limit.name, str(limit.total), found, limit.fix, retry=Retry.LATER)

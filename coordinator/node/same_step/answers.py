@@ -47,7 +47,8 @@ def _ranks(view: JobView) -> tuple[list[HookedRank], str]:
 
 
 def _refusal(lines: list[dict[str, Any]], view: JobView | None) -> str:
-    if why := next((line["why"] for line in lines if line["phase"] == "refused"), ""):
+    why = next((line["why"] for line in lines if line["phase"] == "refused"), "")
+    if why:
         return str(why)[:500]
     failed = view and view.state is JobState.ENDED and (view.exit_code or view.signal)
     return (
@@ -124,7 +125,8 @@ def rescue(_node: str, settings: Settings, question: asked.RescueQuestion) -> as
     job = question["job"]
     answer = asked.RescueAnswer(reports=[], problems=[], kept=[], excerpts=[])
     for earlier in RescueFolder.all_of(settings.state_dir, job):
-        if kept := earlier.plan():
+        kept = earlier.plan()
+        if kept:
             refusal = _earlier_refusal(settings, job, earlier)
             listed = answer["excerpts"] if "parts" in kept else answer["kept"]
             listed.append({**kept, "files": earlier.names(), "refusal": refusal})
@@ -174,7 +176,8 @@ def _earlier_refusal(settings: Settings, job: str, folder: RescueFolder) -> str:
         view = None
         with suppress(CwError):
             view = _view(settings, job, int(path.name.split("-")[1]))
-        if why := _refusal([line], view):
+        why = _refusal([line], view)
+        if why:
             return why
     return ""
 
@@ -280,7 +283,8 @@ def replay(_node: str, settings: Settings, question: asked.ReplayQuestion) -> No
             (f"progress-{tree}-{view.record.incarnation}-{one.rank}", "w+b"),
             *((f"tensors-{group}", "rb") for group in groups),
         ]
-        if lacking := [name for name, mode in names if mode == "rb" and name not in present]:
+        lacking = [name for name, mode in names if mode == "rb" and name not in present]
+        if lacking:
             raise FileNotFoundError(f"the rescue has lost its file {lacking[0]}")
         order: dict[str, Any] = {"sources": part["sources"], "groups": groups}
         order["steps"] = [kept["plan"]["start"], kept["plan"]["target"]]

@@ -60,7 +60,8 @@ def _copy_sources(source: Path, target: Path) -> None:
     with real_folder(target) as real:  # a container with a writable mount could plant links
         for one in source.iterdir():
             if one.suffix == ".py":
-                (new := real / f".{one.name}.new").unlink(missing_ok=True)
+                new = real / f".{one.name}.new"
+                new.unlink(missing_ok=True)
                 with new.open("xb") as file:
                     file.write(one.read_bytes())
                     os.fchmod(file.fileno(), 0o644)

@@ -76,7 +76,8 @@ class ClusterJobHandle(JobHandle):
         return jobs.RunningCheck(self._records, self._record(), self._cluster)
 
     def _record(self) -> ClusterJob:
-        if (found := self._records.find(self.id)) is None:
+        found = self._records.find(self.id)
+        if found is None:
             raise JobNotFoundError(job=self.id)
         return found
 
@@ -165,7 +166,8 @@ class ClusterJobHandle(JobHandle):
         epoch = 0
         outage = None
         try:
-            if (known := self._records.find(self.id)) is not None:
+            known = self._records.find(self.id)
+            if known is not None:
                 if self._records.shared:
                     with dropping(MigrationUndecidedError):
                         known = current_record(self._records, known, self._cluster)
@@ -214,7 +216,8 @@ class ClusterJobHandle(JobHandle):
         """
         state_dir = self.environment.settings.state_dir
         self._records.mark_stop_requested(self._record())
-        if restoring := running_restore(state_dir, self.id):
+        restoring = running_restore(state_dir, self.id)
+        if restoring:
             with dropping(CwError):  # it has just ended
                 abort(operations_dir(state_dir) / restoring)
             # The first mark may have gone to the record that the restore was about to replace.
@@ -233,9 +236,11 @@ class ClusterJobHandle(JobHandle):
         if self._records.outage(self.id):
             job = current_record(self._records, job, self._cluster)
             trees = jobs.tree_states(job, self._cluster)
-            if doubt := doubt_about_copy(self._records, job, trees, self._cluster):
+            doubt = doubt_about_copy(self._records, job, trees, self._cluster)
+            if doubt:
                 raise doubt
-        if unknown := sorted(set(nodes) - set(job.nodes)):
+        unknown = sorted(set(nodes) - set(job.nodes))
+        if unknown:
             raise UsageError(
                 what=f"job {job.id} runs on {nodes_text(job.nodes)}, not on {nodes_text(unknown)}"
             )

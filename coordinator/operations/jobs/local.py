@@ -41,7 +41,8 @@ class LocalJobHandle(JobHandle):
     def refuse_if_id_in_use(self, assume_dead: Sequence[str] = ()) -> None:
         env = self.environment
         try:
-            if (known := env.store.cluster.find(self.id)) is None:
+            known = env.store.cluster.find(self.id)
+            if known is None:
                 return
         except (
             ClusterStoreUnreachableError

@@ -166,9 +166,11 @@ def refuse_if_waiting(job: ClusterJob, settled: SettledMigration) -> list[str]:
     :raises MigratedTreeLostError: a node of the job is dead.
     """
     state = "was migrated" if settled.verdict is MigrationOutcome.WENT else "stays where it was"
-    if lost := [node for node in settled.dead if node in job.nodes]:
+    lost = [node for node in settled.dead if node in job.nodes]
+    if lost:
         raise MigratedTreeLostError(job=job.id, state=state, nodes=nodes_text(lost))
-    if needed := [node for node in settled.waiting if node in job.nodes]:
+    needed = [node for node in settled.waiting if node in job.nodes]
+    if needed:
         raise MigrationUnfinishedError(job=job.id, state=state, nodes=nodes_text(needed))
     return [
         f"{node} may still hold a paused copy of the job's processes; "

@@ -163,11 +163,13 @@ class ContainerMoves:
         own = job.labels.get(JOB_LABEL)
         for tree, node in ((tree, node) for tree, node in enumerate(job.nodes) if node in request.sources):
             there = (one for one in waiting if named.get(node, one.node) == one.node)
-            if not (fitting := destinations_for(there, tree, job.owner)):
+            fitting = destinations_for(there, tree, job.owner)
+            if not fitting:
                 where = named.get(node, "another node that is in service")
                 why = self._misfits(request, tree)
                 raise NoStandbyError(job=job.id, tree=tree, trees=len(job.nodes), where=where, evidence=why)
-            if not (inside := [s for s in fitting if not own or s.target.labels.get(JOB_LABEL, own) == own]):
+            inside = [s for s in fitting if not own or s.target.labels.get(JOB_LABEL, own) == own]
+            if not inside:
                 raise OtherSlurmJobError(job=job.id, own=own, other=fitting[0].target.labels[JOB_LABEL])
             chosen[tree] = inside[0]
             waiting.remove(inside[0])
@@ -235,7 +237,8 @@ class ContainerMoves:
         """Test the network on paths that the migrated connections will take. Return refusals and notes."""
 
         def end(tree: int, address: str) -> FlowEnd:
-            if new := self.into.get(tree):
+            new = self.into.get(tree)
+            if new:
                 return FlowEnd(new.node, tree, new.target.key, address)
             return FlowEnd(self._job.nodes[tree], tree, "", address)
 
@@ -255,7 +258,8 @@ class ContainerMoves:
         job = self._job
         nodes = [self.into[tree].node if tree in self.into else node for tree, node in enumerate(job.nodes)]
         after = replace(rerouted, nodes=nodes, first_nodes=job.start_nodes)
-        if first := self.into.get(0):
+        first = self.into.get(0)
+        if first:
             fields = container_fields(first.target, job.labels, None)
             return replace(after, labels=fields["labels"], ends=fields["ends"])
         return after
@@ -291,7 +295,8 @@ class ContainerMoves:
 
     def _change_hosts(self, without: Iterable[str], fields: Mapping[str, Any]) -> None:
         """Change `pods/JOB.json`, which coordinator/standby/pod_hosts.py describes."""
-        if isinstance(store := open_store(self._executor.settings), KubernetesStore):
+        store = open_store(self._executor.settings)
+        if isinstance(store, KubernetesStore):
             new = {one.node for one in self.into.values()}
             gone = set(without)
             store.update(

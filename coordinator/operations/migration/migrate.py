@@ -113,7 +113,8 @@ def _attempt(
     with executor.session("migrate", request.job, None if plan_only else {"options": options}, progress):
         executor.store.cluster.require_store(request.job)
         job, alone = job_to_migrate(request, executor)
-        if earlier := executor.store.cluster.open_migration(job.id):
+        earlier = executor.store.cluster.open_migration(job.id)
+        if earlier:
             if not plan_only:
                 settle(executor.store.cluster, earlier, executor.cluster)
             job = job if alone else current_record(executor.store.cluster, job, executor.cluster)
@@ -141,7 +142,8 @@ def _link_paths(
         {i.name: min(i.addresses, key=lambda address: ":" in address) for i in f.interfaces if i.addresses}
         for f in (source, destination)
     )
-    if missing := [name for name in chosen if name not in ours]:
+    missing = [name for name in chosen if name not in ours]
+    if missing:
         raise NoLinkInterfaceError(node=node, interface=missing[0], interfaces=", ".join(ours) or "none")
     shared = (n for n in ours if n in theirs and not n.startswith("mgmt") and ours[n] not in theirs.values())
     names = chosen or [job_addresses(node, source, None)[0], *shared]
@@ -296,7 +298,8 @@ class _Migration:
             )
             self._update_report()
         job = self._conclude_record(settled)
-        if unrecorded := self._commit.unrecorded:
+        unrecorded = self._commit.unrecorded
+        if unrecorded:
             fix = (
                 f"`cw-snapshot settle {job.id}`, or any other command about the job, will record the outcome"
             )
@@ -318,7 +321,8 @@ class _Migration:
 
     def _report_after_commit(self, job: ClusterJob) -> None:
         """The job has moved, so an error is only a note, unless ranks are lost."""
-        if lost := [error for error in self._done.errors.values() if error.code in _RANKS_LOST]:
+        lost = [error for error in self._done.errors.values() if error.code in _RANKS_LOST]
+        if lost:
             evidence = [line for error in lost for line in (error.message, *error.evidence)]
             raise MigratedRanksLostError(job=job.id, nodes=nodes_argument(job.nodes), evidence=evidence)
         self._report.notes += [f"after the commit: {why}" for why in self._done.barrier.why]
@@ -355,7 +359,8 @@ class _Migration:
         evidence = [*found.lost.values(), *found.unknown.values()]
         if found.lost:
             raise MigratedRanksLostError(job=job.id, nodes=nodes, evidence=evidence + self._done.barrier.why)
-        if unknown := nodes_text(dict.fromkeys(job.nodes[tree] for tree in found.unknown)):
+        unknown = nodes_text(dict.fromkeys(job.nodes[tree] for tree in found.unknown))
+        if unknown:
             raise MigratedRanksUnknownError(job=job.id, unknown=unknown, nodes=nodes, evidence=evidence)
 
     def _refuse_if_ranks_lost(self, job: ClusterJob) -> None:
@@ -425,7 +430,8 @@ class _Migration:
         ]
         self._findings += self._containers.warnings if self._containers else []
         self._update_report()
-        if bad := remaining_refusals(self._report.findings, force=self._request.force):
+        bad = remaining_refusals(self._report.findings, force=self._request.force)
+        if bad:
             raise MigrationRefusedError(bad)
         # The report comes only when the source, which has these files, is gone.
         for finding in merge_similar(self._report.findings):
@@ -452,7 +458,8 @@ class _Migration:
     def _before_pause(self) -> None:
         """The last checks that cost the job nothing."""
         self._update_report()
-        if bad := remaining_refusals(self._too_slow(), force=self._request.force):
+        bad = remaining_refusals(self._too_slow(), force=self._request.force)
+        if bad:
             raise MigrationRefusedError(bad)
         if self._executor.store.cluster.shared:
             plans = self._of_sources(migration_messages.PLAN)
@@ -546,7 +553,8 @@ class _Migration:
         report.notes = merge_notes((name, note) for name, one in results for note in one.get("notes", []))
         report.notes += self._unchecked
         last = migration_messages.UP if self._request.gpu else migration_messages.GO
-        if len(resumed := done.results(last)) == len(self._nodes):
+        resumed = done.results(last)
+        if len(resumed) == len(self._nodes):
             report.pause_seconds = max(facts["pause_seconds"] for facts in resumed.values())
         report.trees = [self._tree_report(tree) for tree in self._to]
         treatments = (cut.get("communicators") for cut in done.results(migration_messages.CUT).values())
@@ -558,7 +566,8 @@ class _Migration:
         done = self._done
         source = self._before[tree]
         figures: TreeFigures = {}
-        if plan := done.results(migration_messages.PLAN).get(source):
+        plan = done.results(migration_messages.PLAN).get(source)
+        if plan:
             figures = {"bytes": plan["outline"]["bytes"], "processes": plan["processes"]}
         figures |= done.results(migration_messages.PRE_COPY).get(source, {})
         for name in (source, self._after[tree]):

@@ -69,12 +69,14 @@ class MigrationRequest:
         :raises UsageError: the nodes don't fit the job.
         """
         nodes = nodes_text(dict.fromkeys(job.nodes))
-        if strangers := [node for node in self.sources if node not in job.nodes]:
+        strangers = [node for node in self.sources if node not in job.nodes]
+        if strangers:
             raise UsageError(what=f"job {job.id} runs on {nodes}, not on {nodes_text(strangers)}")
         if self.destinations and len(self.destinations) != len(self.sources):
             raise UsageError(what="--to needs one node for each node of --from, in the same order")
         unfit = self.sources if job.in_containers else job.nodes  # they may have networks of their own
-        if taken := [node for node in self.destinations if node in unfit]:
+        taken = [node for node in self.destinations if node in unfit]
+        if taken:
             raise UsageError(what=f"job {job.id} already runs on {nodes_text(taken)}; --to needs other nodes")
 
 
@@ -106,7 +108,8 @@ class MigrationReport:
         Trees of one node measure their network rate at the same time, so each one's rate already allows for
         sharing the link.
         """
-        if not (trees := [t for t in self.trees if "changing_bytes" in t]):
+        trees = [t for t in self.trees if "changing_bytes" in t]
+        if not trees:
             return {}
         parts = {
             name: max(one["seconds"].get(name, 0.0) for one in self.gpu_pauses)
@@ -123,7 +126,8 @@ class MigrationReport:
 
     @property
     def predicted_pause_seconds(self) -> float | None:
-        return round(sum(parts.values()), 3) if (parts := self.predicted_parts) else None
+        parts = self.predicted_parts
+        return round(sum(parts.values()), 3) if parts else None
 
     @property
     def unchecked(self) -> list[str]:

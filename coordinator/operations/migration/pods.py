@@ -76,7 +76,8 @@ def migrate_pods(
     """
     if request.destinations:
         raise UsageError(what=f"job {job.id} runs in pods, and Kubernetes places the new ones; omit --to")
-    if (api := kubernetes_api(site.settings)) is None:
+    api = kubernetes_api(site.settings)
+    if api is None:
         what = "pods migrate only with the cluster store in Kubernetes"
         fix = "apply the current manifests"
         raise MigrationRefusedError([refusal("pod-store", what, "", fix)])
@@ -135,7 +136,8 @@ class _PodMigration:
             report, new = self._migrate(released, progress)
         except BaseException as error:
             defer_signals()
-            if (left := self._conclude(None)) and isinstance(error, CwError):
+            left = self._conclude(None)
+            if left and isinstance(error, CwError):
                 error.evidence = [*error.evidence, *left]
             raise
         defer_signals()
@@ -151,7 +153,8 @@ class _PodMigration:
         return report
 
     def _require_rights(self) -> None:
-        if found := missing_rights(self._api, self._namespace):
+        found = missing_rights(self._api, self._namespace)
+        if found:
             raise MigrationRefusedError(found)
 
     def _checked_pods(self) -> dict[int, Any]:
@@ -170,7 +173,8 @@ class _PodMigration:
             state = next((one for one in answers[node]["trees"] if one["tree"] == tree), None)
             if state is None or state["state"] != "running":
                 raise JobNotRunningError(job=job.id, state=f"has no running tree {tree} on {node}")
-            if not (name := answers[node].get("pods", {}).get(str(tree))):
+            name = answers[node].get("pods", {}).get(str(tree))
+            if not name:
                 found.append(
                     refusal("pod-unknown", "the agent is too old to migrate pods", node, "upgrade it")
                 )
@@ -230,7 +234,8 @@ class _PodMigration:
             return "the Job has made no pod; `kubectl describe job` says why"
         name = alive[-1]["metadata"]["name"]
         node = alive[-1]["spec"].get("nodeName")
-        if why := why_waiting(alive[-1]):
+        why = why_waiting(alive[-1])
+        if why:
             return f"pod {name}: {why}"
         try:
             with cluster.connect([node]) as clients:
@@ -264,7 +269,8 @@ def _namespace_of_job(jobs: ClusterJobStore, job_id: str) -> str:
     except InvalidNameError as error:
         log_dropped(error)
         return ""
-    return namespace_of(job.owner) if (job := jobs.find(job_id)) else ""
+    job = jobs.find(job_id)
+    return namespace_of(job.owner) if job else ""
 
 
 def settle_pods(api: KubernetesApi, jobs: ClusterJobStore, job_id: str, cluster: Cluster) -> dict[str, bool]:
@@ -281,10 +287,12 @@ def settle_pods(api: KubernetesApi, jobs: ClusterJobStore, job_id: str, cluster:
     unsure: Sequence[str] = ()
     if pods and jobs.open_migration(job_id):
         with jobs.lock(job_id):
-            if migration := jobs.open_migration(job_id):
+            migration = jobs.open_migration(job_id)
+            if migration:
                 unsure = settle(jobs, migration, cluster).waiting
     jobs.require_store(job_id)
-    nodes = dict(enumerate(job.nodes if (job := jobs.find(job_id)) else ()))
+    job = jobs.find(job_id)
+    nodes = dict(enumerate(job.nodes if job else ()))
     outcomes = {}
     for pod in pods:
         left = nodes.get(pod.tree, pod.node) != pod.node

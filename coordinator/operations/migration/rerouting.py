@@ -155,7 +155,8 @@ class Rerouting:
         """
         idle = _idle(sockets) if resets_idle else set()
         found = [finding for tree in sockets for finding in self._findings(tree, sockets, idle)]
-        if lost := [a for a in self._retired if self._new_address(self._job.former_addresses[a]) != a]:
+        lost = [a for a in self._retired if self._new_address(self._job.former_addresses[a]) != a]
+        if lost:
             ports = ", ".join(map(str, sorted({one.port for one in self.kept_ports(sockets)})))
             unknown = 0 in self.displaced.values() and 0 not in self._listeners  # its agent is too old
             found.append(

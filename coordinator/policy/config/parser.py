@@ -84,7 +84,8 @@ def parse_policy(text: str, path: Path) -> PolicyDocument:
             for e in error.errors()
         )
         raise PolicyFileError(path=path, evidence=list(dict.fromkeys(first_errors(found)))) from error
-    if mistakes := first_errors(_located_error(path, root, *found) for found in _contradictions(document)):
+    mistakes = first_errors(_located_error(path, root, *found) for found in _contradictions(document))
+    if mistakes:
         raise PolicyFileError(path=path, evidence=mistakes)
     return document
 

@@ -251,7 +251,8 @@ def selects(selector: JobSelector, job: RunningJob) -> bool | None:
         and _all_match(selector.labels, job.labels)
     ):
         return False
-    if (pod := job.pod) is None:
+    pod = job.pod
+    if pod is None:
         return None if selector.pod_labels or selector.pod_owner is not None else True
     return _all_match(selector.pod_labels, pod.labels) and _any_matches(selector.pod_owner, *pod.owners)
 

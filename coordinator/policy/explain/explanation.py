@@ -179,7 +179,8 @@ def _healing_notes(rules: JobRules, job: RunningJob, state: HealingState, now: I
     yield from map(str, [*obstacles_of_kind(job, rules), *(state.obstacles if job.hosts else ())])
     if not job.hosts:
         return
-    if (recover := rules.recover) and not job.namespace:
+    recover = rules.recover
+    if recover and not job.namespace:
         left = max(0, recover.tries - state.tries)
         causes = "a node loss or a GPU's failure" if recover.failed_gpus else "a node loss"
         given = ", if all its containers have --stay" if job.in_container else ""
@@ -190,7 +191,8 @@ def _healing_notes(rules: JobRules, job: RunningJob, state: HealingState, now: I
             yield f"gets a lease of {recover.lease.total_seconds():g} s, unless it has a lease already"
         else:
             yield "the policy arms no lease: unless the job has one, only the scheduler can prove a death"
-    if migrate := rules.migrate:
+    migrate = rules.migrate
+    if migrate:
         left = migrations_left(state, migrate, now.ticks)
         signs = ", ".join(migrate.on)
         yield f"would be migrated on {signs}; {left} of {migrate.per_hour} migrations left this hour"

@@ -53,7 +53,8 @@ def _share(text: str) -> float:
 
 
 def _seconds(text: str, least: int = 0) -> float:
-    if (seconds := parse_duration(text, _LONGEST).total_seconds()) < least:
+    seconds = parse_duration(text, _LONGEST).total_seconds()
+    if seconds < least:
         raise ValueError(f"{text!r} is shorter than {least} s")
     return seconds
 
@@ -228,7 +229,8 @@ def parse_inputs(text: str, path: Path) -> GoodputInputs:
         if _parse(name, value) != _parse(name, values[name].value):
             values[name] = GoodputInput("".join(value.split()), "yours", f"instead of {values[name].value}")
     inputs = GoodputInputs(example, values)
-    if problem := _problem(inputs.fleet()):
+    problem = _problem(inputs.fleet())
+    if problem:
         raise GoodputInputsError(path=path, evidence=[told(None, problem)])
     return inputs
 
@@ -250,7 +252,8 @@ def _is_plain_time(name: str, text: str) -> bool:
 
 
 def _problem(fleet: Fleet) -> str | None:
-    if (failures := fleet.work / fleet.mtbf) > MAX_FAILURES:
+    failures = fleet.work / fleet.mtbf
+    if failures > MAX_FAILURES:
         return (
             f"the job fails every {fleet.mtbf:,.1f} s, or {failures:.0f} times, and the limit is "
             f"{MAX_FAILURES}: check `mtbf`, or shorten `work`"

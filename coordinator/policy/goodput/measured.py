@@ -38,7 +38,8 @@ def inputs_from_mirrors(mirrors: Sequence[MirrorState], step: float | None) -> d
 
     :param step: the seconds of a step; None if they are only assumed. A stall is then of an unknown share.
     """
-    if not (working := [one for one in mirrors if one.every_steps and not one.problem]):
+    working = [one for one in mirrors if one.every_steps and not one.problem]
+    if not working:
         return {}
     behind = max(one.most_steps_again for one in working)
     stall = max(one.stall_seconds / one.every_steps for one in working)
@@ -49,7 +50,8 @@ def inputs_from_mirrors(mirrors: Sequence[MirrorState], step: float | None) -> d
 
 
 def _inputs_from_replays(replays: Sequence[SameStepCosts]) -> dict[str, GoodputInput]:
-    if not (worked := sum(one.since_snapshot_seconds for one in replays)):
+    worked = sum(one.since_snapshot_seconds for one in replays)
+    if not worked:
         return {}
     redone = sum(one.redone_steps for one in replays)
     steps = redone + sum(one.skipped_steps for one in replays)

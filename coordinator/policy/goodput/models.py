@@ -220,7 +220,8 @@ def _optimal(fleet: Fleet, s: _Strategy, moved: float) -> float:
     """Return the best interval between saves. Failures that cost only a share of the work since the last save
     count as that many fewer failures.
     """
-    if not (share := (1 - moved) * s.redone_share(fleet)):
+    share = (1 - moved) * s.redone_share(fleet)
+    if not share:
         return fleet.work
     return choose_interval(
         pause=s.pause, durable=s.lag, mtbf_per_node=fleet.mtbf / share, nodes=1, least=1, most=fleet.work

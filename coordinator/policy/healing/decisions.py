@@ -173,7 +173,8 @@ def pair_with_standbys(
         costs = {}
         for node in free:
             there = [one for one in usable if one.node == node]
-            if (needed := len(trees - {one.tree for one in there})) <= sum(one.spare for one in there):
+            needed = len(trees - {one.tree for one in there})
+            if needed <= sum(one.spare for one in there):
                 costs[node] = (node in nodes, needed)
         if costs:
             pairs[source] = min(costs, key=costs.__getitem__)

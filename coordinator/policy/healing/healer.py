@@ -165,11 +165,13 @@ class Healer:
             if any(bool(job.shared) != bool(term) for job in jobs):
                 return  # the election has yet to see that the cluster file has gained or lost its store
             listed = {job.id: job.shared for job in jobs}
-            if in_pods := {job.id for job in jobs if job.namespace}:
+            in_pods = {job.id for job in jobs if job.namespace}
+            if in_pods:
                 jobs = await asyncio.to_thread(self.pods.annotate, jobs)
             for job, rules in assign_rules(document, jobs).items():
                 # Kubernetes replaces a lost pod, and the standbys restore the job.
-                if (own := replace(rules, recover=None) if job in in_pods else rules).heals_jobs:
+                own = replace(rules, recover=None) if job in in_pods else rules
+                if own.heals_jobs:
                     wanted[job] = own
         for job in supervisors.keys() - wanted.keys():
             supervisors[job].open = False
@@ -199,7 +201,8 @@ class Healer:
                 return
             self._tasks.add(task := asyncio.create_task(self._supervise(supervisors[job])))
             task.add_done_callback(self._tasks.discard)
-        if (supervisor := supervisors[job]).shared is self._shared:  # not one of an earlier term
+        supervisor = supervisors[job]
+        if supervisor.shared is self._shared:  # not one of an earlier term
             supervisor.rules = replace(rules, term=term)
             supervisor.executor = executor
             supervisor.keep_obstacles(actions_of(rules))
@@ -213,7 +216,8 @@ class Healer:
         now = self._shared.now()
         for job in jobs:
             with dropping(StateDamagedError, NoStateDirError, OSError):  # reported if the job is healed again
-                if (state := state_store.load(job, now)) != _unsupervised(state):
+                state = state_store.load(job, now)
+                if state != _unsupervised(state):
                     state_store.save(job, _unsupervised(state), now)
 
     def _new_supervisor(self, job: str, rules: JobRules, executor: CommandTaskExecutor) -> JobSupervisor:

@@ -196,7 +196,8 @@ class HealthChecker:
         if down:
             return down
         self._clients = self._open.enter_context(cluster.connect(job.nodes))
-        if (found := self._poll_trees(job, deadlines.SILENCE)).whole:
+        found = self._poll_trees(job, deadlines.SILENCE)
+        if found.whole:
             self._trees = TreeWatch(job, cluster, self._states, self.on_change)
             return found
         self.close()
@@ -332,7 +333,8 @@ class HealthChecker:
     def _read_sensors(
         self, nodes: Sequence[str], rules: MigrateConfig, listen: Collection[str] = ()
     ) -> dict[str, SensorReadings | CwError]:
-        if not (sensors := [sign for sign in rules.on if sign in ("nic", "gpu")]):
+        sensors = [sign for sign in rules.on if sign in ("nic", "gpu")]
+        if not sensors:
             return {}
 
         def question_for(node: str) -> HealthQuestion:

@@ -153,7 +153,8 @@ def unchecked_warnings(readings: SensorReadings, rules: MigrateConfig) -> Iterat
     temperature or no temperature limit for them.
     """
     gpus = [gpu for gpu in readings.gpus if not gpu.lost]
-    if blind := [str(gpu.index) for gpu in gpus if gpu.no_temperature]:
+    blind = [str(gpu.index) for gpu in gpus if gpu.no_temperature]
+    if blind:
         yield f"the heat of GPU {', '.join(blind)} is not checked: NVML gives no temperature"
     blind = [str(gpu.index) for gpu in gpus if not (gpu.no_temperature or gpu.slowdown)]
     if blind and not rules.gpu_temperature:
@@ -172,7 +173,8 @@ def _gpu_issues(
     if gpu.lost:
         yield "the driver has lost the GPU", True
     for xid in gpu.xids:
-        if meaning := _FATAL_XIDS.get(xid) or _WARNING_XIDS.get(xid):
+        meaning = _FATAL_XIDS.get(xid) or _WARNING_XIDS.get(xid)
+        if meaning:
             yield f"Xid {xid}, {meaning}", xid in _FATAL_XIDS
         elif xid in _RESET_XIDS:
             yield f"Xid {xid}, {_RESET_XIDS[xid]}", failed

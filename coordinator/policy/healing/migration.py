@@ -157,7 +157,8 @@ class AutoMigration:
         kept = []
         for issue in issues:
             if issue.counts_bad_frames:
-                if (fault := await self._fault_beyond(issue.node, rules)) and fault.symptom == "loss":
+                fault = await self._fault_beyond(issue.node, rules)
+                if fault and fault.symptom == "loss":
                     self._excuse(issue.node, issue.sign, issue.evidence, fault, rules)
                 if self._is_excused(issue.node, issue.sign, rules):
                     continue
@@ -286,9 +287,10 @@ class AutoMigration:
         words = await self._command(job, spares, issues, rules)
         trees = {str(tree): node for tree, node in enumerate(job.nodes) if node in spares}
         attempt = MigrationAttempt(job.incarnation, trees, issues)
-        if unsaved := supervisor.save_state(
+        unsaved = supervisor.save_state(
             decisions.begin_migration(supervisor.state, attempt, supervisor.ticks)
-        ):
+        )
+        if unsaved:
             supervisor.state = replace(supervisor.state, moves=before, attempt=None)
             return unsaved
         route = moves_text(spares)

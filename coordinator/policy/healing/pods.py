@@ -39,7 +39,8 @@ class PodHealing:
 
     def drained(self, job: str) -> dict[str, str]:
         """Return the job's nodes that Kubernetes is draining, each with the taint that says so."""
-        return self._tracker.drained(known) if (known := self._jobs.get(job)) else {}
+        known = self._jobs.get(job)
+        return self._tracker.drained(known) if known else {}
 
     def report_obstacle(self, job: RunningJob | str, text: str) -> None:
         """Post in the background, on a job's first pod if it has one, why it can't be healed."""
@@ -63,7 +64,8 @@ class PodHealing:
             await asyncio.sleep(_SWEEP_INTERVAL.total_seconds())
 
     def _settle_abandoned(self) -> None:
-        if (api := kubernetes_api(self._settings)) is None:
+        api = kubernetes_api(self._settings)
+        if api is None:
             return
         lines: list[str] = []
         if ReleasedPod.find(api, cached=True) or tainted_nodes(api, cached=True):

@@ -174,7 +174,8 @@ class AutoRecovery:
         supervisor = self._supervisor
         if not (rules and supervisor.open and job.restored_from and wants_same_step(job.labels)):
             return
-        if nodes := await supervisor.in_thread(supervisor.checker.nodes_that_refuse_replay, job):
+        nodes = await supervisor.in_thread(supervisor.checker.nodes_that_refuse_replay, job)
+        if nodes:
             from cw_snapshot.coordinator.policy.healing.health_checker import Liveness
 
             await self._on_nodes_lost(
@@ -265,7 +266,8 @@ class AutoRecovery:
             partial(supervisor.checker.check_health, failed=True), job, nodes, gpus
         )
         self._faults = [issue for issue in found.issues if issue.fatal]
-        if lost := list(dict.fromkeys([*liveness.lost, *(fault.node for fault in self._faults)])):
+        lost = list(dict.fromkeys([*liveness.lost, *(fault.node for fault in self._faults)]))
+        if lost:
             return replace(liveness, ended=False, lost=lost)
         self._unread_since = self._unread_since or supervisor.ticks
         return replace(
@@ -303,7 +305,8 @@ class AutoRecovery:
             return rules or RecoverConfig()
         # The command of a runner that was killed may still be at work.
         if (liveness.lost or liveness.whole or liveness.ended) and not supervisor.checker.is_locked(job.id):
-            if attempt := supervisor.state.attempt:
+            attempt = supervisor.state.attempt
+            if attempt:
                 if supervisor.checker.find_job(job.id) != job:  # it has only just ended
                     return rules
                 report_interrupted(supervisor, job, attempt)
@@ -438,7 +441,8 @@ class AutoRecovery:
             waited = supervisor.ticks - self._alive_at
             outage = before.outage and before.outage.recovering(before.tries + 1, rules.tries)
             begun = replace(decisions.begin_recovery(before, supervisor.ticks), outage=outage)
-            if (unsaved := supervisor.save_state(begun)) and supervisor.shared.state_store.documents.term:
+            unsaved = supervisor.save_state(begun)
+            if unsaved and supervisor.shared.state_store.documents.term:
                 supervisor.state = before  # the next leader would not know of this try
                 return unsaved
             supervisor.log_once("try", f"recovering, try {supervisor.state.tries} of {rules.tries}")
@@ -525,7 +529,8 @@ class AutoRecovery:
         parts = merge_lines(f"{node} is dead ({proof})" for node, proof in report["proofs"].items())
         parts += _routes(report["trees"])
         parts.append(f"down for {least}{outage:.1f} s")
-        if replay := report.get("same_step"):
+        replay = report.get("same_step")
+        if replay:
             lost = replay["steps_lost"]
             counts = f"{lost} steps lost, {replay['computed_steps']} computed again"
             parts.append(f"a rollback: {replay['reason']}" if lost is None else counts)

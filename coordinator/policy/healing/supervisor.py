@@ -199,7 +199,8 @@ class JobSupervisor:
 
         :param gist: a value to compare instead of the line's text, to tell whether it is a repeat.
         """
-        if new := self._logged.get(topic) != (gist or line):
+        new = self._logged.get(topic) != (gist or line)
+        if new:
             self._logged[topic] = gist or line
             self.log(line)
             self.clear_obstacles(topic)
@@ -234,7 +235,8 @@ class JobSupervisor:
         """
         obstacle = blocker.obstacle(_ACTIONS.get(why, MIGRATE))
         line = f"{what} ({blocker.code}): {obstacle.message.rstrip('.')}. Fix: {obstacle.fix}"
-        if (new := self.log_once(topic, line, blocker.code)) and self.shared.pods:
+        new = self.log_once(topic, line, blocker.code)
+        if new and self.shared.pods:
             self.shared.pods.report_obstacle(self.job, f"{self.job}: {line}")
         if topic not in self._obstacles:  # its details may change at every poll
             self._obstacles[topic] = obstacle
@@ -307,7 +309,8 @@ class JobSupervisor:
         for note in merge_lines(report.get("notes", ())):
             self.log(f"note: {note}")
         with dropping(CwError):  # the next poll sees that the job runs
-            if job := self.checker.find_job(self.job):
+            job = self.checker.find_job(self.job)
+            if job:
                 state = self.note_healed(state, job)
         more = {"evidence": list(evidence), command: report}
         moved = [tree for tree in report.get("trees", ()) if tree["from"] != tree["to"]]

@@ -115,7 +115,8 @@ class SharedPolicyState(PolicyStateStorage):
 
     @contextmanager
     def _reaching(self) -> Iterator[None]:
-        if away := self.away:
+        away = self.away
+        if away:
             raise away.with_traceback(None)
         try:
             yield
@@ -136,7 +137,8 @@ class SharedPolicyState(PolicyStateStorage):
         with self._reaching():
             while True:
                 try:
-                    version = found.version if (found := self._store.get(key)) else None
+                    found = self._store.get(key)
+                    version = found.version if found else None
                 except StateDamagedError as error:
                     version = str(error.fields["version"])
                 check_term(self._store, self.term)

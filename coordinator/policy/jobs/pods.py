@@ -97,7 +97,8 @@ class PodTracker:
     def drained(self, job: RunningJob) -> dict[str, str]:
         """Return the job's nodes that were being drained at the last poll, each with a taint that says so."""
         # The successor of a tolerant pod may land on the same node, and would be stopped again and again.
-        tolerated = pod.tolerated if (pod := self._pods.get(_path(job))) else frozenset()
+        pod = self._pods.get(_path(job))
+        tolerated = pod.tolerated if pod else frozenset()
         return {node: min(taints) for node in self._nodes(job) if (taints := self._taints(node) - tolerated)}
 
     def _taints(self, node: str) -> set[str]:

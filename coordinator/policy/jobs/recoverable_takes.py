@@ -38,11 +38,13 @@ class RecoverableTakes:
         return self._newest
 
     def _read_take(self, name: str) -> None:
-        if not (record := records.read_record(self._folder / name)):
+        record = records.read_record(self._folder / name)
+        if not record:
             return
         if records.status_of(record) != records.RUNNING:
             self._read.add(name)
-        if cached := records.read_recoverable(self._folder / name):
+        cached = records.read_recoverable(self._folder / name)
+        if cached:
             self._not_durable.add(cached["snapshot"])
             if record["outcome"] == "ok":
                 self._not_durable.remove(cached["snapshot"])

@@ -68,6 +68,7 @@ def _policy_with_hook(
             from cw_snapshot.coordinator.policy.config.rules import RunningJob, selects
 
             starting = RunningJob(job, 0, 0.0, labels, namespace=namespace)
-            if (selected := selects(JobSelector(**policy["selector"]), starting)) is not False:
+            selected = selects(JobSelector(**policy["selector"]), starting)
+            if selected is not False:
                 return policy if selected and policy["on"] else {}
     return {}

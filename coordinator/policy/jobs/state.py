@@ -157,7 +157,8 @@ def read_stats(place: Path | PolicyStateStorage, job: str) -> JobStats:
     """
     documents = documents_in(place)
     stats = JobStats()
-    if (document := documents.read(SCHEDULES, job)) is None:
+    document = documents.read(SCHEDULES, job)
+    if document is None:
         return stats
     try:
         if document["schema"] != SCHEMA:

@@ -37,7 +37,8 @@ def _retry_of(document: dict[str, Any]) -> Retry:
 
 
 def _blame_of(document: dict[str, Any]) -> Blame:
-    if stated := document.get("blames") or BLAME_BY_CODE.get(document["code"]):
+    stated = document.get("blames") or BLAME_BY_CODE.get(document["code"])
+    if stated:
         return Blame(stated) if stated in list(Blame) else Blame.UNKNOWN
     # The table has all codes of older agents whose data is not the snapshot's.
     if document["exit_code"] == ExitCode.INTEGRITY:

@@ -302,7 +302,8 @@ class ClusterJobStore:
             nonlocal new
             found = parse_typed(old, ClusterJob, documents.place(job, "record"))
             seen = found if found and self._is_visible(found) else None
-            if (new := change(seen)) is seen:
+            new = change(seen)
+            if new is seen:
                 return old
             if found:
                 self._refuse_replacing(found)
@@ -510,7 +511,8 @@ class ClusterJobStore:
     def require_store(self, job: str) -> None:
         """Raise ClusterStoreUnreachableError unless a job's record can be read from the store itself."""
         self.find(job)
-        if error := self.outage(job):
+        error = self.outage(job)
+        if error:
             raise error
 
     def recorded_epoch(self, job: str) -> int:

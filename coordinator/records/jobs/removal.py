@@ -67,7 +67,8 @@ def remove(state_dir: Path, job: str, uid: int | None, ended_before: float | Non
         records = [(s, record) for s, record in records if uid is None or owner_of(record) == of_uid(uid)]
         if not records or (ended_before and any(_end_of(record) > ended_before for _, record in records)):
             return False
-        if operation := running_restore(state_dir, job):
+        operation = running_restore(state_dir, job)
+        if operation:
             raise JobBeingRestoredError(job=job, operation=operation)
         # The record may be that of an earlier stay here, while the only copy of a tree awaits an outcome.
         if any(
@@ -143,7 +144,8 @@ def expire(settings: Settings, before: float) -> Iterator[None]:
     for store in _stores(settings.state_dir):
         for job in store.names():
             with dropping(CwError, OSError):  # in use or damaged: the next sweep tries again
-                if not (view := store.find(job)).runs and _end_of(view.record) < before:
+                view = store.find(job)
+                if not view.runs and _end_of(view.record) < before:
                     with audit.action(settings, "remove", job=job, owner=owner_of(view.record), who=who):
                         remove(settings.state_dir, job, None, before)
             yield
@@ -174,5 +176,6 @@ def expire_in_background(settings: Settings) -> None:
                 warn_once(f"ended jobs could not be listed: {error}")
             runtime.sleep(max(1, min(age, _SWEEP_EVERY).total_seconds()))
 
-    if age := settings.keep_ended_jobs_for:
+    age = settings.keep_ended_jobs_for
+    if age:
         runtime.start_thread(sweep, age, name="expire")

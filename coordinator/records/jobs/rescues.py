@@ -39,7 +39,8 @@ def make_memory_folder(rescue: Path) -> Path:
 
 def remove_rescues(state_dir: Path, job: str) -> None:
     """Delete a job's rescues on this node."""
-    if (folder := rescues_folder(state_dir, job)).exists():
+    folder = rescues_folder(state_dir, job)
+    if folder.exists():
         shutil.rmtree(folder, ignore_errors=True)
         free_orphaned_memory()
 

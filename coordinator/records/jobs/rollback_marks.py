@@ -74,7 +74,8 @@ def save_replay_outcome(
 
 def replay_outcome(state_dir: Path, job: str) -> dict[str, Any] | None:
     """Return what :func:`save_replay_outcome` has kept, or a report that says why there is nothing."""
-    if (saved := read_json(tree_store(state_dir, 0).folder(job) / _REPLAY)) is None:
+    saved = read_json(tree_store(state_dir, 0).folder(job) / _REPLAY)
+    if saved is None:
         return {"reason": "rank 0's container has not begun a same-step replay"}
     if saved["report"] is None and not pid_of(saved["leader"]):
         return {

@@ -27,7 +27,8 @@ def read_history(record: JobRecord) -> CheckHistory:
     and the next checks replace it.
     """
     with dropping(*_DAMAGE):
-        if kept := read_json(Path(record.status).with_name(_FILE)):
+        kept = read_json(Path(record.status).with_name(_FILE))
+        if kept:
             return CheckHistory(tuple(from_record(kept["shown"])), tuple(from_record(kept["last"])))
     return CheckHistory()
 

@@ -248,7 +248,8 @@ class StandbyRegistry:
     @contextmanager
     def rescuing(self, job: str) -> Iterator[None]:
         """Note, within this context, that this process rescues a job's survivors. `recover` waits so long."""
-        write_json(path := self._path(os.getpid(), "rescue"), job, durable=False)
+        path = self._path(os.getpid(), "rescue")
+        write_json(path, job, durable=False)
         try:
             yield
         finally:

@@ -78,7 +78,8 @@ class _UserClusterJobStore(ClusterJobStore):
         return super().active()  # a damaged record may be anybody's
 
     def refuse_foreign(self, job: str) -> None:
-        if found := self._find_any(job):
+        found = self._find_any(job)
+        if found:
             self._refuse_replacing(found)
 
 

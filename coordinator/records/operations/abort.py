@@ -196,14 +196,16 @@ def abort(operation: Path | RemoteOperation) -> dict[str, Any]:
 
 
 def _abort_remote(operation: RemoteOperation) -> dict[str, Any]:
-    if (record := _read_remote(operation))["outcome"] != RUNNING:
+    record = _read_remote(operation)
+    if record["outcome"] != RUNNING:
         raise OperationEndedError(operation=operation.name, outcome=describe_outcome(record))
     operation.shared.request_abort(operation.name)  # a command that was only stopped finds it later
     return _wait_remote(operation)
 
 
 def _read_remote(operation: RemoteOperation) -> dict[str, Any]:
-    if (record := operation.shared.find(operation.name)) is None:
+    record = operation.shared.find(operation.name)
+    if record is None:
         raise OperationNotFoundError(wanted=operation.name, more=" any more")
     return record
 
@@ -242,7 +244,8 @@ def _abort_here(folder: Path) -> dict[str, Any]:
 
 def abort_remote_takes_and_migrations(settings: Settings, job: str, patience: timedelta) -> list[str]:
     """As :func:`abort_takes_and_migrations`, for the commands of other machines that share a store."""
-    if (shared := SharedOperations.of(settings)) is None:
+    shared = SharedOperations.of(settings)
+    if shared is None:
         return []
     own = {folder.name for folder in operations_by_age(settings.state_dir)}
     running = (name for name, record in shared.all().items() if _is_running_take_or_migration(record, job))
@@ -311,7 +314,8 @@ def _await(folder: Path, command: int) -> None:
 
 def request_abort_of_migrations(settings: Settings, job: str) -> None:
     """Ask a job's running migration to abort, through the cluster's store, and don't wait for that."""
-    if shared := SharedOperations.of(settings):
+    shared = SharedOperations.of(settings)
+    if shared:
         for name, record in shared.all().items():
             if record["kind"] == "migrate" and _is_running_take_or_migration(record, job):
                 shared.request_abort(name)

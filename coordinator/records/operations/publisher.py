@@ -48,7 +48,8 @@ def published(settings: Settings, operation: str, phase: Callable[[], str]) -> I
     """
     publisher = None
     with dropping(CwError, OSError, RuntimeError):  # RuntimeError: no more threads
-        if shared := SharedOperations.of(settings):
+        shared = SharedOperations.of(settings)
+        if shared:
             publisher = _Publisher(shared, settings, operation, phase)
     try:
         yield
@@ -65,7 +66,8 @@ def publish_outcomes(shared: SharedOperations, state_dir: Path) -> None:
         for marker in sorted((state_dir / _UNPUBLISHED).iterdir()):
             folder = operations_dir(state_dir) / marker.name
             if read_record(folder):
-                if (found := summary(folder))["standing"] in (RUNNING, ELSEWHERE):
+                found = summary(folder)
+                if found["standing"] in (RUNNING, ELSEWHERE):
                     continue
                 shared.save(shorten(found))
             marker.unlink(missing_ok=True)

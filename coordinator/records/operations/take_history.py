@@ -67,7 +67,8 @@ def past_takes(state_dir: Path) -> Iterator[PastTake]:
         except StateDamagedError as error:
             log_dropped(error)
             continue
-        if found := _past_take(record):
+        found = _past_take(record)
+        if found:
             yield found
 
 
@@ -137,7 +138,8 @@ def predict_rates(takes: Sequence[PastTake], job: str, repository: str | None, c
         (of_job, "earlier takes of this job"),
         (into, "earlier takes into this repository"),
     ):
-        if rate := _rate(chosen):
+        rate = _rate(chosen)
+        if rate:
             return replace(found, bytes_per_second=rate, source=source)
     return found
 
@@ -162,10 +164,13 @@ def _pause_factor(ratios: Sequence[float]) -> float:
 def _with_gpu_rates(rates: MeasuredRates, takes: Sequence[PastTake], job: str) -> MeasuredRates:
     """The speed of copying is the node's, so all jobs' takes count. NCCL's start-up is the job's own."""
     copies = [(take.gpu_pace, take.arena_gpus) for take in takes if take.gpu_pace]
-    if paces := [pace for pace, arenas in copies if not arenas][:_MEDIAN_TAKES]:
+    paces = [pace for pace, arenas in copies if not arenas][:_MEDIAN_TAKES]
+    if paces:
         rates = replace(rates, gpu_seconds_per_byte=median(paces))
-    if paces := [pace * arenas for pace, arenas in copies if arenas][:_MEDIAN_TAKES]:
+    paces = [pace * arenas for pace, arenas in copies if arenas][:_MEDIAN_TAKES]
+    if paces:
         rates = replace(rates, arena_seconds_per_byte=median(paces))
-    if nccl := [take.nccl_seconds for take in takes if take.job == job and take.nccl_seconds][:_MEDIAN_TAKES]:
+    nccl = [take.nccl_seconds for take in takes if take.job == job and take.nccl_seconds][:_MEDIAN_TAKES]
+    if nccl:
         rates = replace(rates, nccl_seconds=median(nccl))
     return rates

@@ -188,7 +188,8 @@ class ClusterStore(ABC):
         while True:
             found = self.get(key)
             old = found.document if found else None
-            if (new := change(old)) == old:
+            new = change(old)
+            if new == old:
                 return new
             with dropping(StoreConflictError):
                 self.put(key, new, found.version if found else None)
@@ -249,7 +250,8 @@ def readable_documents(
     found = {}
     for key in keys:
         try:
-            if stored := read(key):
+            stored = read(key)
+            if stored:
                 found[key] = stored
         except StateDamagedError as error:
             warn_once(error.message)

@@ -61,7 +61,8 @@ def kubernetes_api(settings: Settings) -> KubernetesApi | None:
     """Return the client of the API server that has the cluster's store; None if that is not in Kubernetes."""
     from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
 
-    return store.api if isinstance(store := open_store(settings), KubernetesStore) else None
+    store = open_store(settings)
+    return store.api if isinstance(store, KubernetesStore) else None
 
 
 def _stamp(path: Path) -> tuple[int, ...]:

@@ -17,7 +17,8 @@ def why_not_dead(api: KubernetesApi, node: str, living: str) -> str:
         return api.get(f"/api/v1/nodes/{name}", taints_of, cached=False)
 
     try:
-        if (found := taints(node)) is None:
+        found = taints(node)
+        if found is None:
             known = taints(living) is not None
             return (
                 ""

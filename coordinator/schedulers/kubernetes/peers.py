@@ -110,5 +110,6 @@ class ClusterFileWriter:
             except KubernetesApiError as error:
                 state = str(error)
             if state != last_logged:
-                log(last_logged := state)
+                last_logged = state
+                log(last_logged)
             time.sleep(_REST.total_seconds())

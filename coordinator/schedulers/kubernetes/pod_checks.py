@@ -96,7 +96,8 @@ def _of_placement(pod: Any, job: Any) -> Iterator[Finding]:
     (pkg/controller/tas/topology_ungater.go). That holds for places wider than a node too, such as racks.
     """
     template = job["spec"].get("template", {}).get("spec", {}) if job else {}
-    if sign := _sign_of_kueue_topology(pod, template):
+    sign = _sign_of_kueue_topology(pod, template)
+    if sign:
         what = "Kueue's topology-aware scheduling has no place for a new pod while the old pod runs"
         fix = (
             "save the job and have Kueue admit it again (docs/reference/kubernetes.md, Kueue), "
@@ -142,7 +143,8 @@ def _of_volumes(api: KubernetesApi, pod: Any) -> Iterator[Finding]:
     what = "only one node can mount a volume"
     fix = "use a claim with ReadWriteMany or ReadOnlyMany"
     for volume in pod["spec"].get("volumes", ()):
-        if claim := volume.get("persistentVolumeClaim", {}).get("claimName"):
+        claim = volume.get("persistentVolumeClaim", {}).get("claimName")
+        if claim:
             path = f"/api/v1/namespaces/{pod['metadata']['namespace']}/persistentvolumeclaims/{claim}"
             modes = api.get(path, lambda found: list(found["spec"]["accessModes"])) or []
             if not _SHARED_MODES.intersection(modes):

@@ -37,7 +37,8 @@ def _job_reference(pod: Any) -> Any:
 
 def job_of(api: KubernetesApi, pod: Any) -> Any:
     """Return the batch/v1 Job that owns a pod, also a released one; None if there is none."""
-    if (owner := _job_reference(pod)) is None:
+    owner = _job_reference(pod)
+    if owner is None:
         return None
     path = f"/apis/batch/v1/namespaces/{pod['metadata']['namespace']}/jobs/{owner['name']}"
     job = api.get(path, dict, cached=False)
@@ -168,7 +169,8 @@ def _set_taint(api: KubernetesApi, name: str, job: str, *, wanted: bool) -> None
     digest = hashlib.sha256(job.encode()).hexdigest()[:_DIGITS]
     ours = {"key": f"{_TAINT}-{digest}", "effect": "NoSchedule"}
     for _ in range(_TRIES):
-        if (node := api.get(path, dict, cached=False)) is None:
+        node = api.get(path, dict, cached=False)
+        if node is None:
             return
         others = [one for one in node["spec"].get("taints", ()) if one["key"] != ours["key"]]
         metadata = {

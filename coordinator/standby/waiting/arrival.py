@@ -44,7 +44,8 @@ class ArrivalWatch:
         while (view := caller.own_tree()) is None:
             if not self._expected and caller.tree_is_arriving():
                 self.expect()
-            if (left := deadline - runtime.monotonic()) <= 0:
+            left = deadline - runtime.monotonic()
+            if left <= 0:
                 return False
             runtime.sleep(min(left, interval.total_seconds()))
         caller.warn(view.record.start_findings)

@@ -38,7 +38,8 @@ class StandbyReplay:
         found = rollback.survey()
         self._recovery = recovery = SameStepRecovery(caller.job, rollback.cluster, found.awake)
         recovery.rescue([], snapshot)
-        if why := ((found.loss and found.loss.order) or {}).get("no_replay"):
+        why = ((found.loss and found.loss.order) or {}).get("no_replay")
+        if why:
             recovery.give_up(RollbackNeededError(why))
         recovery.begin_copy(nodes)
 

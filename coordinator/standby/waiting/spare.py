@@ -182,18 +182,21 @@ class SpareWatch:
 
     def _require_same_slurm_job(self, cluster: Cluster, first_node: str) -> None:
         caller = self._caller
-        if not (other := caller.standby.target.labels.get(JOB_LABEL)):
+        other = caller.standby.target.labels.get(JOB_LABEL)
+        if not other:
             return
         labels: Mapping[str, str] = {}
         with dropping(CwError):
             if caller.records.cluster.shared:
-                labels = known.labels if (known := caller.records.cluster.find(caller.job)) else {}
+                known = caller.records.cluster.find(caller.job)
+                labels = known.labels if known else {}
             else:
                 with cluster.connect([first_node]) as clients:
                     question = {0: (clients[first_node], ContainerQuestion(job=caller.job, tree=0))}
                     record = answers_of(ask_each(CONTAINER, question, only_reads=True))[0]["job"]
                 labels = record["labels"] if record else {}
-        if (own := labels.get(JOB_LABEL, other)) != other:
+        own = labels.get(JOB_LABEL, other)
+        if own != other:
             raise OtherSlurmJobError(job=caller.job, own=own, other=other)
 
     def _saw(self, hosts: list[str]) -> None:

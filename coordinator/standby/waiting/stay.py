@@ -335,7 +335,8 @@ def gather_for_rollback(
     """
     rollback = _rollback(caller, lease)
     found = rollback.survey()
-    if (loss := found.loss) is None or not any(one.standby for one in loss.survivors.values()):
+    loss = found.loss
+    if loss is None or not any(one.standby for one in loss.survivors.values()):
         return None
     if not loss.is_down:
         return None

@@ -115,12 +115,14 @@ class OpenedFiles:
             path = absolute(reg.name)
             record = self._records.get(reg.id)
             if reg.flags & _LINK_ITSELF == _LINK_ITSELF and stat.S_ISLNK(reg.mode):
-                if above := self._check_name(str(Path(path).parent), wanted=os.X_OK, always=True):
+                above = self._check_name(str(Path(path).parent), wanted=os.X_OK, always=True)
+                if above:
                     self._exposed[reg.id] = str(Path(above, Path(path).name))
                     self._named.pop(reg.id, None)  # a link has no permissions
                 continue
             wanted = uses.of_record(record) if record and record.mapped else uses.of_entry(reg, working)
-            if exposed := self._check_name(path, reg.id, wanted):
+            exposed = self._check_name(path, reg.id, wanted)
+            if exposed:
                 self._exposed[reg.id] = exposed
                 if self._access.who:
                     self._named[reg.id] = path
@@ -160,7 +162,8 @@ class OpenedFiles:
         return False
 
     def _check_owner(self, file_id: int, now: os.stat_result) -> None:
-        if (record := self._records.get(file_id)) and (why := why_wrong_owner(record, now)):
+        record = self._records.get(file_id)
+        if record and (why := why_wrong_owner(record, now)):
             raise _refusal(record.path, why)
 
     def check(self, pids: Mapping[int, int]) -> None:
@@ -177,8 +180,10 @@ class OpenedFiles:
                     watching[file_id] = procfs.fdinfo(pid, int(name.removeprefix("fd/")))
                 if file_id not in self._exposed and file_id not in self._named:
                     continue
-                now = (link := procfs.PROC / str(pid) / name).stat()
-                if path := self._exposed.get(file_id):
+                link = procfs.PROC / str(pid) / name
+                now = link.stat()
+                path = self._exposed.get(file_id)
+                if path:
                     self._check_opened(file_id, path, link, now)
                 if file_id in self._named:
                     file = (file_id, now.st_dev, now.st_ino)
@@ -192,11 +197,13 @@ class OpenedFiles:
             self._access.call(lambda: self._check_access(held, watching))
 
     def _check_opened(self, file_id: int, path: str, link: Path, now: os.stat_result) -> None:
-        if (opened := os.readlink(link)) != path:
+        opened = os.readlink(link)
+        if opened != path:
             raise _refusal(path, f"the path led to {opened} during the restore")
         self._check_owner(file_id, now)
         if isinstance(self._root, ContainerRoot) and (file_id, now.st_dev, now.st_ino) not in self._inside:
-            if why := self._why_not_inside(path, now):
+            why = self._why_not_inside(path, now)
+            if why:
                 raise _refusal(path, why)
             self._inside.add((file_id, now.st_dev, now.st_ino))
 
@@ -235,7 +242,8 @@ class OpenedFiles:
             finally:
                 os.close(fd)
         for file_id, fdinfo in watching.items():
-            if lines := list(watch_checks.misplaced_watches(self._access, fdinfo, self._watches[file_id])):
+            lines = list(watch_checks.misplaced_watches(self._access, fdinfo, self._watches[file_id]))
+            if lines:
                 raise FilesDifferError(count=len(lines), evidence=lines)
 
     def _links(self, ns_pid: int, pid: int) -> Iterator[tuple[int, str]]:
@@ -243,7 +251,8 @@ class OpenedFiles:
         directory, with the name of the link to it in /proc/PID, such as `fd/3`.
         """
         (ids,) = images.load(self._folder / f"ids-{ns_pid}.img", "core", "task_kobj_ids_entry")
-        if (table := self._folder / f"fdinfo-{ids.files_id}.img").exists():
+        table = self._folder / f"fdinfo-{ids.files_id}.img"
+        if table.exists():
             for one in images.load(table, "fdinfo", "fdinfo_entry"):
                 yield self._fifos.get(one.id, one.id), f"fd/{one.fd}"
         (fs,) = images.load(self._folder / f"fs-{ns_pid}.img", "fs", "fs_entry")

@@ -199,7 +199,8 @@ class OwnerAccess:
             refused = decision.act is FileAction.REFUSE
             if only_changes and decision.act in (FileAction.USE, FileAction.APPEND):
                 return decision
-            if not (why := self._why_cannot_apply(decision, redirect_to)):
+            why = self._why_cannot_apply(decision, redirect_to)
+            if not why:
                 return decision
             if refused and not self.why_cannot_open(path, os.F_OK):  # else we would leak its size and owner
                 why = f"{decision.why.partition(';')[0]}, and {why}"

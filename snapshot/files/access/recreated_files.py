@@ -104,7 +104,8 @@ class RecreatedFiles:
         """Edit the job's unix sockets and deleted files in criu's images so that the job's owner can create
         them: replace any uid, gid, mode or path that this user could not set.
         """
-        if (who := self._who) is None:
+        who = self._who
+        if who is None:
             return
         entries = images.load(self._folder / "files.img", "fdinfo", "file_entry")
         for entry in entries:
@@ -131,14 +132,16 @@ class RecreatedFiles:
         if self._spare and not (theirs and all(places)):
             self._spare.mkdir(0o700, exist_ok=True)
             for reg in regs:
-                (above := self._spare / str(reg.id)).mkdir(0o700)
+                above = self._spare / str(reg.id)
+                above.mkdir(0o700)
                 reg.name = str(above / _as_utf8(Path(absolute(reg.name)).name))
             return
         if not all(places):  # criu sees no folder of ours in a container
             usable = (
                 path for path in _TEMPORARY if self._creatable_path(f"{path}/{self._token}", who, False)
             )
-            if folder := next(usable, ""):
+            folder = next(usable, "")
+            if folder:
                 places = [f"{folder}/{self._token}.{reg.id}" for reg in regs]
                 ghost.mode &= ~(stat.S_IRWXG | stat.S_IRWXO)
         changed = ghost.SerializeToString() != as_it_was
@@ -168,8 +171,10 @@ class RecreatedFiles:
         """Write the file that tells our library in criu which paths to create as the owner. Call it after the
         last change to the images.
         """
-        (instructions := self._folder / _INSTRUCTIONS).unlink(missing_ok=True)
-        if (who := self._who) is None:
+        instructions = self._folder / _INSTRUCTIONS
+        instructions.unlink(missing_ok=True)
+        who = self._who
+        if who is None:
             return
         deleted = images.remapped(self._folder)
         fields = [" ".join(map(str, (who.uid, who.gid, who.capabilities, *who.groups))), self._spare or ""]

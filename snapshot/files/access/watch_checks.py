@@ -29,7 +29,8 @@ def misplaced_watches(access: OwnerAccess, fdinfo: str, paths: Mapping[int, str]
         ours = check(LIBC.inotify_init1(os.O_CLOEXEC), "inotify_init1")
     try:
         for number, file in _WATCH.findall(fdinfo):
-            if not (path := paths.get(int(number, 16))):
+            path = paths.get(int(number, 16))
+            if not path:
                 continue
             try:
                 with access.hold(path, os.R_OK) as held, as_ourselves():

@@ -150,7 +150,8 @@ class RestoredChanges:
         """After a failed restore, remove the files that it added to the container. If that undoes all its
         changes, also clear the extended attribute that would warn a later restore of leftovers.
         """
-        if (writer := self._writer) is None:
+        writer = self._writer
+        if writer is None:
             return
 
         def remove() -> None:
@@ -236,14 +237,16 @@ class RestoredChanges:
         self, entries: Mapping[str, ChangeEntry], present: Mapping[str, WalkedEntry]
     ) -> None:
         def is_replaced(seen: WalkedEntry) -> bool:
-            if (entry := entries.get(seen.path)) is None:
+            entry = entries.get(seen.path)
+            if entry is None:
                 return False
             # A plain folder counts on the image's files in it.
             return entry.type is not ChangeType.FOLDER or (
                 stat.S_ISDIR(seen.stat.st_mode) and not seen.opaque
             )
 
-        if begun := self._read_mark(_BEGUN):
+        begun = self._read_mark(_BEGUN)
+        if begun:
             left = [s.path for s in present.values() if s.stat.st_ctime_ns >= begun and not is_replaced(s)]
             _refuse([f"{path}: a restore that failed has changed it" for path in left])
 
@@ -305,7 +308,8 @@ def _marked_folder(areas: WritableAreas) -> str | None:
 def mark_used(root: ContainerRoot, areas: WritableAreas | None = None) -> None:
     """Record that a restore into a container is complete, and that its job has run there."""
     with suppress(OSError):  # the container may have ended with its job
-        if marked := _marked_folder(areas or of_container(root)):
+        marked = _marked_folder(areas or of_container(root))
+        if marked:
             with open_path(marked, root) as folder:
                 os.setxattr(folder.path, _RAN, b"1")
                 os.setxattr(folder.path, _BEGUN, b"0")

@@ -146,7 +146,8 @@ class _ChangeScan:
                     if self.names > MAX_ENTRIES:
                         most = _largest_folder(dict.fromkeys([*self.copies, self.at], 1))
                         raise ChangesNotCarriedError(why=f"more than {MAX_ENTRIES} names, most in {most}")
-                    if copy := self._unchanged(seen) or self._copy(seen, in_memory):
+                    copy = self._unchanged(seen) or self._copy(seen, in_memory)
+                    if copy:
                         self.copies[seen.path] = copy
         except OSError as error:
             raise ChangesNotCarriedError(why=f"{str(error.filename)[:200]}: {error.strerror}") from error
@@ -184,7 +185,8 @@ class _ChangeScan:
         The folder's own ctime shows whether files were added or removed. That holds on an overlay too, which
         reports the ctime of the folder in its upper layer.
         """
-        if (folder := self.folders.get(path)) is None:
+        folder = self.folders.get(path)
+        if folder is None:
             return None
         then = folder.itself
         now = self.copies[path]
@@ -232,7 +234,8 @@ class _ChangeScan:
             return _EntryCopy(
                 _entry(seen.path, ChangeType.OPAQUE if seen.opaque else ChangeType.FOLDER, now), now
             )
-        if first := self.linked.get((now.st_dev, now.st_ino)):
+        first = self.linked.get((now.st_dev, now.st_ino))
+        if first:
             return _EntryCopy(ChangeEntry(seen.path, ChangeType.HARDLINK, target=first.entry.path), now)
         try:
             with opened_beneath(seen.folder, seen.name, os.O_PATH) as fd:
@@ -374,7 +377,8 @@ class TakenChanges:
                 *found,
                 Finding("container-files", Severity.REFUSAL, what, str(error.fields["why"]), _FIX),
             ]
-        if (slow := sum(scan.read_in_pause.values())) > _SLOW_BYTES:
+        slow = sum(scan.read_in_pause.values())
+        if slow > _SLOW_BYTES:
             what = "the container's files that are in memory, or being written, are copied in the pause"
             evidence = f"{slow >> 20} MiB, most in {_largest_folder(scan.read_in_pause)}"
             found.append(Finding("container-files-pause", Severity.WARNING, what, evidence, _FIX))

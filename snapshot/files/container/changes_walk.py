@@ -82,7 +82,8 @@ def walk(
         while pending:
             path, opaque = pending.pop()
             try:
-                if (below := known(path, top, path[len(area) :].lstrip("/"))) is not None:
+                below = known(path, top, path[len(area) :].lstrip("/"))
+                if below is not None:
                     pending += below
                     continue
                 with (
@@ -105,7 +106,8 @@ def _list(parent: str, folder: int, names: int, areas: WritableAreas) -> Iterato
     with os.scandir(names) as entries:
         for entry in entries:
             name = entry.name
-            if (path := f"{parent}/{name}") in areas.points:  # not even stat: a volume may hang
+            path = f"{parent}/{name}"
+            if path in areas.points:  # not even stat: a volume may hang
                 continue
             try:
                 yield WalkedEntry(path, os.lstat(name, dir_fd=folder), folder, name)

@@ -131,7 +131,8 @@ class ChangeWriter:
         pending = [top]
         folders = []
         while pending:
-            if (path := pending.pop()) in self._areas.points:
+            path = pending.pop()
+            if path in self._areas.points:
                 continue
             try:
                 with suppress(FileNotFoundError), self._parent(path) as (folder, name):

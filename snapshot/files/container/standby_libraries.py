@@ -102,7 +102,8 @@ def take(
     for folder in sorted(f for f in folders if exists(f"{_standby_folder(f)}/cw-standby", root))[
         :MAX_BUILDS_PER_OWNER
     ]:
-        if files := as_its_user(root, partial(_read, folder, root)):
+        files = as_its_user(root, partial(_read, folder, root))
+        if files:
             build = StoredBuild(folder, build_name(files), {name: len(data) for name, data in files.items()})
             builds.append(asdict(build))
             streams |= {build.stream(n): FileContents([(0, data)], len(data)) for n, data in files.items()}
@@ -148,9 +149,11 @@ class RestoredStandbyLibraries:
         carried = {build.folder: build for build in stored_builds(metadata)}
         for record, folder, name in _own_libraries(records):
             top = _standby_folder(folder)
-            if not (builds := LibraryBuilds.mounted_at(registry, top, root)):
+            builds = LibraryBuilds.mounted_at(registry, top, root)
+            if not builds:
                 continue
-            if (build := carried.get(folder)) and name in build.sizes:
+            build = carried.get(folder)
+            if build and name in build.sizes:
                 self._needed[folder] = build, builds
                 self.supplied.add(record.id)
                 self.moved[record.path] = f"{top}/{BUILDS}/{build.name}/{name}"

@@ -56,7 +56,8 @@ def findings(folder: Path, forced: Collection[str]) -> list[Finding]:
     """
     found = []
     for row, evidence in _rows(folder):
-        if (refused := row.refusal) and not (row.forcible and refused.code in forced):
+        refused = row.refusal
+        if refused and not (row.forcible and refused.code in forced):
             found.append(replace(refused, code=NOT_RESTORABLE, severity=Severity.WARNING, evidence=evidence))
     return found
 

@@ -85,7 +85,8 @@ class _Classifier:
             return table.RAW
         if not m.name.startswith("/") or m.name.startswith("/SYSV"):
             return table.classify(DescriptorInfo(m.name, outside=not one.own_ipc))
-        if (key := (m.device, m.inode, m.name)) not in self._mapped:
+        key = (m.device, m.inode, m.name)
+        if key not in self._mapped:
             link = f"/proc/{one.member.pid}/map_files/{m.start:x}-{m.end:x}"
             self._mapped[key] = table.classify(self._inspect(m.name, link))
         return self._mapped[key]
@@ -112,7 +113,8 @@ class _Classifier:
         The pid is -1 once the process is reaped. A process that was forked after we listed the job is
         recognized by its parent.
         """
-        if not (match := _PIDFD.search(fdinfo)) or (pid := int(match[2])) < 0:
+        match = _PIDFD.search(fdinfo)
+        if not match or (pid := int(match[2])) < 0:
             return False
         if int(match[1], 8) & _PIDFD_THREAD or not pid:
             return True

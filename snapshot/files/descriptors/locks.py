@@ -65,7 +65,8 @@ class JobFileLock:
 
 def from_images(folder: Path) -> list[JobFileLock]:
     """Return the locks in criu's images that are on files which other processes can open by name."""
-    if not (locks := images.locks(folder)):
+    locks = images.locks(folder)
+    if not locks:
         return []
     deleted = images.remapped(folder)
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")

@@ -83,7 +83,8 @@ def from_images(folder: Path) -> NodeNeeds:
     for file in deleted | {e.tty.regf_id or e.id for e in entries if e.HasField("tty")}:
         regs.pop(file, None)  # criu creates those itself
     needs.special_files.extend(_special_files(regs.values()))
-    if fifos := {e.fifo.pipe_id: e.fifo.regf_id or e.id for e in entries if e.HasField("fifo")}:
+    fifos = {e.fifo.pipe_id: e.fifo.regf_id or e.id for e in entries if e.HasField("fifo")}
+    if fifos:
         filled = (fifos.get(pipe) for pipe in images.filled_pipes(folder / "fifo-data.img"))
         needs.filled_fifos.extend(absolute(regs[file].name) for file in filled if file in regs)
     _add_sockets(needs, entries)

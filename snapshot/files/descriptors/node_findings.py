@@ -26,16 +26,19 @@ def findings(needs: NodeNeeds, root: Root) -> Iterator[Finding]:
     or huge pages, except for file locks (see :mod:`.locks`). Call it in the job's network namespace.
     """
     for path, mode in ((one["path"], one["mode"]) for one in needs.special_files):
-        if why := _difference(path, mode, root):
+        why = _difference(path, mode, root)
+        if why:
             what = "a device or symbolic link that the job has open is missing or has changed"
             yield refusal("special-file", what, f"{path}: {why}", f"put it back, {_ELSEWHERE}")
     for path in needs.deleted_in:
-        if why := _why_not_writable(Path(path), root):
+        why = _why_not_writable(Path(path), root)
+        if why:
             what = "criu can't recreate the job's deleted files in their folder"
             yield refusal("deleted-file", what, why, "make it a writable folder")
     for path in needs.filled_fifos:
         with suppress(OSError):
-            if holder := next(holders.of_file(path, stat_path(path, root)), None):
+            holder = next(holders.of_file(path, stat_path(path, root)), None)
+            if holder:
                 what = "a FIFO is still open, so the job could read its unread bytes twice"
                 yield refusal("fifo-in-use", what, f"{path}, by {holder}", "end that process first")
     for name in needs.abstract_names:

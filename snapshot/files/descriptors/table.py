@@ -297,7 +297,8 @@ def classify(seen: DescriptorInfo) -> DescriptorType:
     name = seen.name
     if name.startswith("/anon_inode:"):  # as some kernels name it in maps
         name = name[1:]
-    if row := _BY_NAME.get(name) or next((r for p, r in _BY_PREFIX.items() if name.startswith(p)), None):
+    row = _BY_NAME.get(name) or next((r for p, r in _BY_PREFIX.items() if name.startswith(p)), None)
+    if row:
         return row
     if name.startswith(PIDFD_NAMES):
         return OTHER_PIDFD if seen.outside else PIDFD

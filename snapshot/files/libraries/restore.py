@@ -41,7 +41,8 @@ def original_path(record: FileRecord) -> str:
     """Return the path from which the job first loaded a file, even if it has used a copy since an earlier
     restore.
     """
-    return match["origin"] if (match := OLD_COPY.fullmatch(record.path)) else record.path
+    match = OLD_COPY.fullmatch(record.path)
+    return match["origin"] if match else record.path
 
 
 def lacks_folder(record: FileRecord, root: Root = ROOT) -> bool:
@@ -126,7 +127,8 @@ class LibraryCopies:
         """
         edits = {}
         for record in (d.record for d in decisions if d.act is FileAction.OLD_COPY):
-            if (version := _version(record)) not in self._made:
+            version = _version(record)
+            if version not in self._made:
                 self._supplied = True
                 self._folder.mkdir(mode=stat.S_IRWXU, exist_ok=True)
                 copy = replace(

@@ -84,6 +84,7 @@ def choose(mapped: Iterable[MappedLibrary], budget: int) -> list[MappedLibrary]:
 
 def _within(ascending: list[MappedLibrary], budget: int) -> list[MappedLibrary]:
     for count, file in enumerate(ascending):
-        if (budget := budget - file.size) < 0:
+        budget = budget - file.size
+        if budget < 0:
             return ascending[:count]
     return ascending

@@ -116,7 +116,8 @@ class TakenLibraries:
             for path, found in mappings.items()
         ]
         for one in choose(mapped, budget):
-            if source := _open(files[one.path], mappings[one.path], one.old_copy):
+            source = _open(files[one.path], mappings[one.path], one.old_copy)
+            if source:
                 self._opened[one.path] = f"library/{len(self._opened)}", source
         return dict(self._opened.values())
 
@@ -178,7 +179,8 @@ def is_old_copy(path: str) -> bool:
     create such a folder, or rename one of root's that is in a folder which the user can write.
     """
     with suppress(OSError):
-        if match := OLD_COPY.fullmatch(path):
+        match = OLD_COPY.fullmatch(path)
+        if match:
             with open_path(match["folder"]) as folder:
                 both = folder.stat, os.fstat(folder.above[-1])
             return all((seen.st_uid, stat.S_IMODE(seen.st_mode)) == (0, stat.S_IRWXU) for seen in both)

@@ -123,7 +123,8 @@ def limit_text(file: CgroupFile, groups: CgroupView, read: ReadText) -> str | No
     """Return the text that a CPU or memory limit file, such as `cpu.max`, would have in the restored job's
     cgroups (`groups`), which lack that file; None for other files.
     """
-    if (form := _LIMITS.get(file.name)) is None:
+    form = _LIMITS.get(file.name)
+    if form is None:
         return None
 
     def words(version: int, name: str) -> list[str]:

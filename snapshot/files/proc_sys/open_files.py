@@ -103,7 +103,8 @@ class KernelFileImages:
         fds, pinned = self._read_tasks(folder)
         for reg in regs:
             path = absolute(reg.name)
-            below = match[3] or "" if (match := TASK_PATH.fullmatch(path)) else ""
+            match = TASK_PATH.fullmatch(path)
+            below = match[3] or "" if match else ""
             if below.startswith("net/") and kind_of(path, threads, fds) is not KernelFileKind.PROCESS:
                 path = reg.name = f"/proc/{tasks[0].ns_pid}/{below}"  # it outlives the task that opened it
             held = KernelFile(
@@ -126,10 +127,8 @@ class KernelFileImages:
         """
         match = TASK_PATH.fullmatch(absolute(reg.name))
         process = next((p for p, tids in threads.items() if match and int(match[1]) in tids), 0)
-        if (
-            not (mm := folder / f"mm-{process}.img").exists()
-            or images.load(mm, "mm", "mm_entry")[0].dumpable == 1
-        ):
+        mm = folder / f"mm-{process}.img"
+        if not mm.exists() or images.load(mm, "mm", "mm_entry")[0].dumpable == 1:
             return False
         open_to_all = reg.mode & stat.S_IROTH and reg.flags & images.O_ACCMODE == os.O_RDONLY
         holders = {d.ns_pid for d in self.descriptors.get(reg.id, ())} - ({process} if open_to_all else set())
@@ -163,7 +162,8 @@ def kind_of(
 
     :param threads, fds: the thread ids and descriptor numbers of the job's processes, by pid.
     """
-    if not (match := TASK_PATH.fullmatch(path)):
+    match = TASK_PATH.fullmatch(path)
+    if not match:
         return KernelFileKind.NODE
     pid = int(match[1])
     name = match[3] or ""

@@ -185,10 +185,12 @@ def _store(folder: Path, found: KernelFileImages) -> None:
         reg.ClearField("size")
         if not stat.S_ISDIR(reg.mode) or reg.name == os.devnull:
             reg.ClearField("mode")
-    if remaps := list(
+    remaps = list(
         _remap_to_dead_process(folder, [pair for pair in found.files if pair[1].kind is KernelFileKind.ENDED])
-    ):
-        if not (path := folder / "remap-fpath.img").exists():
+    )
+    if remaps:
+        path = folder / "remap-fpath.img"
+        if not path.exists():
             path.write_bytes(_REMAP_HEAD)
         images.store(path, [*images.load(path, "remap_file_path", "remap_file_path_entry"), *remaps])
     images.store(folder / "files.img", found.entries)

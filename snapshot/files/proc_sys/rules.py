@@ -100,11 +100,13 @@ def decide(held: KernelFile, node: KernelView, *, trust: bool = False) -> Kernel
     path = held.path
     if not task or name.startswith("net/"):
         places = [f"/proc/thread-self/{name}"] if task else _candidate_paths(held, node)
-        if not (here := next((place for place in places if not node.why_missing(place)), "")):
+        here = next((place for place in places if not node.why_missing(place)), "")
+        if not here:
             return _decide_missing(held, node, places)
         path = path if task else here
         trust &= path == held.path
-        if why := node.why_denied(here, writes=held.writes):
+        why = node.why_denied(here, writes=held.writes)
+        if why:
             if not (node.privileged or trust) and path == held.path:
                 return KernelFileDecision(held, KernelFileAction.CONSENT, text=why)
             if not trust:
@@ -152,7 +154,8 @@ def _decide_opener(
 def _candidate_paths(held: KernelFile, node: KernelView) -> list[str]:
     if held.group:
         return [*map(str, cgroup_files.candidates(held.group, node.groups))]
-    if (match := _CLASS_DEVICE.fullmatch(held.path)) and (device := node.device(match[1], match[2])):
+    match = _CLASS_DEVICE.fullmatch(held.path)
+    if match and (device := node.device(match[1], match[2])):
         return [held.path, device + match[3]]
     return [held.path]
 

@@ -54,7 +54,8 @@ def inspect_file(record: FileRecord, root: Root = ROOT) -> CurrentFile:
     now = _inspect_path(record, root)
     if record.sequential:
         with suppress(OSError), open_path(Path(record.path).parent, root) as folder:
-            if made := birth_time(folder):
+            made = birth_time(folder)
+            if made:
                 return replace(now, folder_newer=made > record.mtime_ns / 1e9)
     return now
 
@@ -73,7 +74,8 @@ def _inspect_existing(record: FileRecord, file: PathHandle) -> CurrentFile:
     now = file.stat
     if not stat.S_ISREG(now.st_mode):
         return CurrentFile(True, mode=now.st_mode)
-    if why := why_wrong_owner(record, now):
+    why = why_wrong_owner(record, now)
+    if why:
         return CurrentFile(True, obstacle=why)
     head = b""
     if record.writable:
@@ -282,5 +284,6 @@ def redirected_path(record: FileRecord, folder: Path) -> Path:
 
 def refuse_if_needed(decisions: Sequence[FileDecision]) -> None:
     """Raise :class:`FilesDifferError` with one line for every file that blocks the restore."""
-    if lines := sorted({f"{d.record.path}: {d.why}" for d in decisions if d.act is FileAction.REFUSE}):
+    lines = sorted({f"{d.record.path}: {d.why}" for d in decisions if d.act is FileAction.REFUSE})
+    if lines:
         raise FilesDifferError(count=len(lines), evidence=lines)

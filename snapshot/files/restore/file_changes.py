@@ -201,7 +201,8 @@ def _copy_prefix(root: Root, source: str, record: FileRecord, target: int) -> No
 def _copy(file: PathHandle, start: int, end: int, target: int) -> None:
     with os.fdopen(reopen(file.fd, os.O_RDONLY), "rb", buffering=0) as source:
         while start < end:
-            if not (count := os.sendfile(target, source.fileno(), start, end - start)):
+            count = os.sendfile(target, source.fileno(), start, end - start)
+            if not count:
                 raise OSError(errno.EIO, "the file shrank while it was copied", os.readlink(file.path))
             start += count
 

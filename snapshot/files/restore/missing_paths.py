@@ -107,7 +107,8 @@ def create_missing(
     """
     decided = {decision.record.path: decision for decision in decisions}
     for place in sorted(places, key=lambda place: place.path):  # folders before what is in them
-        if (decision := decided.get(place.path)) and decision.act is FileAction.CREATE:
+        decision = decided.get(place.path)
+        if decision and decision.act is FileAction.CREATE:
             path = Path(place.path)
             with open_path(path.parent, root, make=0o755) as parent, suppress(FileExistsError):
                 _create_one(place, parent.fd, path.name)

@@ -44,6 +44,7 @@ def rename(folder: Path, paths: Mapping[str, str]) -> None:
         return
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     for entry in entries:
-        if new := paths.get(absolute(entry.reg.name)):
+        new = paths.get(absolute(entry.reg.name))
+        if new:
             entry.reg.name = new
     images.store(folder / "files.img", entries)

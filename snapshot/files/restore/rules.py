@@ -186,7 +186,8 @@ def decide(
 def _decide_present(record: FileRecord, now: CurrentFile, policy: FilePolicy, kind: FileKind) -> FileDecision:
     if record.writable and record.append and kind in (FileKind.PLAIN, FileKind.LOG):
         return FileDecision(record, FileAction.APPEND)
-    if not (why := _difference(record, now)):
+    why = _difference(record, now)
+    if not why:
         return FileDecision(record, FileAction.USE)
     if not record.writable:
         return FileDecision(record, FileAction.REFUSE, why)

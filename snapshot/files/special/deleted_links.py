@@ -327,7 +327,8 @@ def patch_images(folder: Path, root: Root, members: Sequence[TreeProcess] = ()) 
     notes = _LinksFile(folder)
     files = images.load(folder / "files.img", "fdinfo", "file_entry")
     for file in files:
-        if (remap := linked.get(file.id)) is None:
+        remap = linked.get(file.id)
+        if remap is None:
             continue
         seen = notes.links.get(remap.remap_id, (0, 0))
         deleted = absolute(file.reg.name)
@@ -375,7 +376,8 @@ def _name_of(notes: _LinksFile, root: Root, deleted: str, identity: InodeId) -> 
             now = lstat_path(name, root)
             if (now.st_dev, now.st_ino) == identity:
                 return name
-    if (name := other_name(root, deleted, identity)) is not None:
+    name = other_name(root, deleted, identity)
+    if name is not None:
         notes.names[identity] = name  # of all who have it open
     return name
 

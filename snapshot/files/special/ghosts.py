@@ -90,7 +90,8 @@ def temporary_names(folder: Path, root: Root = ROOT) -> list[Path]:
     """Return the temporary paths at which criu recreates the job's deleted files when it restores the images
     in `folder`.
     """
-    if not (remaps := ghost_ids(folder)):
+    remaps = ghost_ids(folder)
+    if not remaps:
         return []
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     paths = (

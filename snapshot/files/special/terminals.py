@@ -51,7 +51,8 @@ def findings(facts: Sequence[ProcessInfo], replaced: Collection[str] = ()) -> It
                 "quit this program before the take (a pager or a password prompt, for example); as an "
                 "interactive shell use bash, not dash",
             )
-        if outside := used - own - {*_MASTERS, *replaced}:
+        outside = used - own - {*_MASTERS, *replaced}
+        if outside:
             yield Finding(
                 "terminal",
                 Severity.REFUSAL,

@@ -123,7 +123,8 @@ class _MountView:
         points = [point for device in devices for point in self._mounts.get(device, [])]
         for top in dict.fromkeys([os.readlink(self._proc / "cwd"), *points]):
             for path, seen in islice(self._walk(top, devices), _MAX_SEARCHED):
-                if watch := wanted.pop((seen.st_dev, seen.st_ino), None):
+                watch = wanted.pop((seen.st_dev, seen.st_ino), None)
+                if watch:
                     found[watch] = path
                 if not wanted:
                     return found
@@ -155,7 +156,8 @@ def findings(one: ProcessInfo) -> Iterator[Finding]:
     can't be found, or it is a deleted file on a tmpfs.
     """
     pid = one.member.pid
-    if not (watches := _watches(pid, one.descriptors)):
+    watches = _watches(pid, one.descriptors)
+    if not watches:
         return
     try:
         view, in_memory = _MountView(pid), carried_files.tmpfs_devices(pid)
@@ -193,7 +195,8 @@ def prepare(folder: Path, members: Iterable[TreeProcess]) -> None:
     found: dict[InotifyWatch, str] = {}
     for member in members:
         with suppress(ProcessGoneError, OSError):
-            if watches := _watches(member.pid, procfs.descriptors(member.pid)).keys() - found.keys():
+            watches = _watches(member.pid, procfs.descriptors(member.pid)).keys() - found.keys()
+            if watches:
                 view = _MountView(member.pid)
                 found |= view.search(watch for watch in watches if not view.path_by_handle(watch))
     if found:

@@ -101,7 +101,8 @@ def digest(path: Path, size: int, *, sampled: bool, valid: Callable[[], bool] = 
         with path.open("rb") as file:
             for at, count in spans:
                 file.seek(at)
-                if len(block := file.read(count)) < count or not valid():
+                block = file.read(count)
+                if len(block) < count or not valid():
                     return ""
                 hasher.update(block)
     except OSError:
@@ -239,7 +240,8 @@ def _hash_outputs(
         kind = kind_of(record, paths=groups, outputs=outputs, sqlite=False, locked=())
         if kind is FileKind.LOG or not record.in_place:
             sampled = not temporary_kind(record)  # two checkpoints may differ in a few bytes
-            if content := _digest_of_prefix(record, root, sampled=sampled, unchanged=False):
+            content = _digest_of_prefix(record, root, sampled=sampled, unchanged=False)
+            if content:
                 _update(groups, record, digest=content, sampled=sampled)
         elif record.settled and kind is not FileKind.DATABASE and record.mtime_ns / 1e9 >= began:
             growing.append(record)
@@ -270,7 +272,8 @@ def capture_after_pause(
     in_memory = tmpfs_below(root)
     for path, known in groups.items():
         groups[path] = known if known[0].ino else _with_current_stat(known, root)
-        if (record := primary_record(groups[path])).in_place and not record.carried:
+        record = primary_record(groups[path])
+        if record.in_place and not record.carried:
             if record.mapped and record.dev in in_memory:
                 raise SharedFileMissedError(path=path)
             if not goes_on or mtimes.is_past(record.mtime_ns, int(began * mtimes.SECOND)):

@@ -79,7 +79,8 @@ class LargeFiles:
         can tell whether the file has changed. Files that the snapshot will store are skipped. It is needed
         only if the job runs on after the take.
         """
-        if left := set(mapped) - set(self._buffers):
+        left = set(mapped) - set(self._buffers)
+        if left:
             self.protected = mtimes.write_protect(
                 left, self._root, devices_below(self._root, mtimes.WRITE_PROTECTING)
             )

@@ -234,7 +234,8 @@ def lost_entries(path: Path, name: str, kept: Collection[str]) -> Iterator[str]:
             mode = entry.stat(follow_symlinks=False).st_mode
             if not (stat.S_ISSOCK(mode) or stat.S_ISFIFO(mode) or f"{name}/{entry.name}" in kept):
                 yield entry.name
-            if (count := count + 1) == _MAX_COUNTED:
+            count = count + 1
+            if count == _MAX_COUNTED:
                 return
 
 

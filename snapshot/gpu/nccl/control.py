@@ -150,7 +150,8 @@ class NcclRanks:
         # Parents come first. A child that has just been forked still holds its parent's socket.
         owners: dict[str, int] = {}
         for pid in pids:
-            if name := plugin_control.control_socket(pid, _KIND):
+            name = plugin_control.control_socket(pid, _KIND)
+            if name:
                 owners.setdefault(name, pid)
         self.pids = list(owners.values())
 

@@ -83,7 +83,8 @@ def _find(pid: int, kind: str) -> tuple[str, str] | None:
     """
     with suppress(OSError):
         rows = _ROW.findall(Path(f"/proc/{pid}/net/unix").read_bytes())
-        if rows := [row for row in rows if row[3].decode() == kind]:
+        rows = [row for row in rows if row[3].decode() == kind]
+        if rows:
             held = set(_sockets(pid))
             # The listener first: connections that it has accepted have its name, and may close any moment.
             rows.sort(key=lambda row: row[0] != _LISTENS)

@@ -119,13 +119,15 @@ def replace_with_stale(folder: Path) -> None:
     """After the dump, replace the SSSD and nscd cache files in criu's images with memfds that read as
     outdated caches, so that a restored job asks its own node's daemon.
     """
-    if not (caches := _recorded_caches(folder)):
+    caches = _recorded_caches(folder)
+    if not caches:
         return
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     inodes: dict[str, int] = {}
     replaced = set()
     for entry in entries:
-        if (reg := entry.reg).ext and reg.name in caches:
+        reg = entry.reg
+        if reg.ext and reg.name in caches:
             path, size = caches[reg.name]
             if reg.name not in inodes:
                 inodes[reg.name] = _add_memfd(folder, path, max(size, reg.size))
@@ -144,7 +146,8 @@ def replace_with_stale(folder: Path) -> None:
     images.set_descriptor_type(folder, replaced, images.FD_MEMFD)
     for pid, mm in images.memory_maps(folder).items():
         of_files = images.VMA_FILE_SHARED | images.VMA_FILE_PRIVATE
-        if mapped := [vma for vma in mm.vmas if vma.shmid in replaced and vma.status & of_files]:
+        mapped = [vma for vma in mm.vmas if vma.shmid in replaced and vma.status & of_files]
+        if mapped:
             for vma in mapped:
                 vma.status |= images.VMA_MEMFD
                 vma.fdflags &= ~os.O_NOFOLLOW

@@ -61,7 +61,8 @@ def check_no_stray_tasks(imaged: Collection[int], restored: Collection[int]) -> 
     """Raise :class:`StrayTasksError` if a process of criu's images (a pid in `imaged`) is not among the pids
     found in the restored tree. criu has then restored it outside the tree.
     """
-    if strays := sorted(set(imaged) - set(restored)):
+    strays = sorted(set(imaged) - set(restored))
+    if strays:
         raise StrayTasksError(evidence=[f"pid {pid}" for pid in strays])
 
 
@@ -76,7 +77,8 @@ def image_sinks(folder: Path, streams: Mapping[str, int]) -> dict[str, FileSink]
     made = {}
     for name, size in streams.items():
         kind, _, file_name = name.partition("/")
-        if place := folders.get(kind):
+        place = folders.get(kind)
+        if place:
             place.mkdir(mode=0o700, exist_ok=True)
             made[name] = FileSink(place / Path(file_name).name, size)
     family_images.link(folder)
@@ -114,7 +116,8 @@ def used_pids(folder: Path) -> set[int]:
     job has open: criu revives them for a moment (criu/files-reg.c, collect_remap_dead_process).
     """
     used = {pid for t in images.tasks(folder) for pid in (t.ns_pid, t.pgid, t.sid, *t.threads)}
-    if (path := folder / "remap-fpath.img").exists():
+    path = folder / "remap-fpath.img"
+    if path.exists():
         remaps = images.load(path, "remap_file_path", "remap_file_path_entry")
         used |= {remap.remap_id for remap in remaps if remap.remap_type == _PROCFS}
     return used
@@ -152,7 +155,8 @@ def pipes_to_log(folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
     outside the tree, stdin's too, as a map from `pipe:[N]` to the descriptor 0, 1 or 2.
     """
     pipes = outside_pipes(folder, stdio)
-    if outputs := {pipe for pipe, fd in pipes.items() if fd}:
+    outputs = {pipe for pipe, fd in pipes.items() if fd}
+    if outputs:
         append_to_log(folder, outputs)
     return pipes
 

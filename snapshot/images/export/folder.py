@@ -84,7 +84,8 @@ class CriuExport:
 
         :raises NotExportableError: plain criu would restore a damaged job.
         """
-        if (size := platform_info.page_size(self._metadata["platform"])) != str(procfs.PAGE_SIZE):
+        size = platform_info.page_size(self._metadata["platform"])
+        if size != str(procfs.PAGE_SIZE):
             raise NotExportableError(
                 why=f"the snapshot's pages have {size} bytes",
                 advice="export the snapshot on a machine with that page size",
@@ -129,7 +130,8 @@ class CriuExport:
         """
         folder = self._folder
         metadata = self._metadata
-        if pids := orphans.misparented_by_plain_criu(folder):
+        pids = orphans.misparented_by_plain_criu(folder)
+        if pids:
             raise NotExportableError(
                 why=f"criu would give the job's background helper with pid {pids[0]} another parent",
                 advice="restore the snapshot with `cw-snapshot restore`",
@@ -140,7 +142,8 @@ class CriuExport:
                 advice="restore the snapshot with `cw-snapshot restore`",
             )
         kernel_s = for_plain_criu(folder)
-        if late := [file.path for file in kernel_s if file.kind is KernelFileKind.THREAD]:
+        late = [file.path for file in kernel_s if file.kind is KernelFileKind.THREAD]
+        if late:
             raise NotExportableError(
                 why=f"criu can't open {late[0]} again",
                 advice="restore the snapshot with `cw-snapshot restore`",

@@ -326,7 +326,8 @@ def carried_name(record: FileRecord) -> str:
 def _network_instructions(tree: ExportedTree) -> list[str]:
     more = []
     connections = [s for s in tree.metadata["sockets"] if s["kind"] == "tcp"]
-    if used := sorted({s["local"].rpartition(":")[0] for s in connections}):
+    used = sorted({s["local"].rpartition(":")[0] for s in connections})
+    if used:
         more.append(f"- the addresses that it used: {', '.join(used)}.")
     if {s["remote"] for s in connections if s["remote"]} - {s["local"] for s in connections}:
         more.append(

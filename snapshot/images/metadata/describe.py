@@ -115,7 +115,8 @@ class RootProcessInfo:
 
 def root_process_info(root: TreeProcess) -> RootProcessInfo:
     stdio = {str(d.fd): d.target for d in procfs.descriptors(root.pid) if d.fd <= 2}
-    if log := log_pipe.of_root(root.pid):
+    log = log_pipe.of_root(root.pid)
+    if log:
         stdio = {fd: log.path if target == log.pipe else target for fd, target in stdio.items()}
     stat = procfs.read_stat(root.pid)
     since_boot = stat.starttime / os.sysconf("SC_CLK_TCK")

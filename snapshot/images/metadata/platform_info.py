@@ -186,13 +186,15 @@ def _check_processor(recorded: Mapping[str, Any], ignored: Collection[str]) -> I
         evidence = f"{page_size(recorded)} bytes at the take, {procfs.PAGE_SIZE} here"
         yield refusal("page-size", "this kernel's page size differs from the snapshot's", evidence)
     lacking = set(recorded["instructions"]) - cpu_instructions() - HARMLESS_FLAGS.keys()
-    if accepted := sorted(lacking.intersection(ignored)):
+    accepted = sorted(lacking.intersection(ignored))
+    if accepted:
         what = (
             "this processor lacks instructions that the setting `ignore_cpu_flags` lists; "
             "if the job uses them, it dies of SIGILL"
         )
         yield Finding(IGNORED_FLAGS_CODE, Severity.WARNING, what, " ".join(accepted))
-    if missing := sorted(lacking.difference(ignored)):
+    missing = sorted(lacking.difference(ignored))
+    if missing:
         what = "this processor lacks instructions that the job may use; the job would die of SIGILL"
         fix = (
             "restore on a node of the same kind. To restore anyway, "

@@ -253,7 +253,8 @@ def find_problem(metadata: Mapping[str, Any]) -> MetadataProblem | None:
     """Return what is wrong with a tree's metadata, if anything is. The caller has checked that we know its
     format version.
     """
-    if fault := _check_shape(dict(metadata), _TREE, "its tree"):
+    fault = _check_shape(dict(metadata), _TREE, "its tree")
+    if fault:
         return fault
     if ("container" in metadata) != (metadata["schema"] == CONTAINER_SCHEMA):
         return MetadataProblem("the tree's schema version contradicts its container record")
@@ -275,12 +276,14 @@ def _check_shape(found: object, shape: Shape, where: str) -> MetadataProblem | N
         return None if shape(found) else MetadataProblem(f"{where} can't be {str(found)[:40]!r}")
     if not isinstance(found, dict):
         return MetadataProblem(f"{where} is no object")
-    if missing := [name for name in shape if name[-1] not in "?*" and name not in found]:
+    missing = [name for name in shape if name[-1] not in "?*" and name not in found]
+    if missing:
         return MetadataProblem(f"{where} has no {missing[0]}")
     for name, value in found.items():
         known = shape.get(name) or shape.get(f"{name}?") or shape.get("*")
         if known is None:
             return MetadataProblem(f"{where}.{name[:40]}", unknown=True)
-        if fault := _check_shape(value, known, f"{where}.{name}"):
+        fault = _check_shape(value, known, f"{where}.{name}")
+        if fault:
             return fault
     return None

@@ -106,7 +106,8 @@ def acting_as() -> Credentials | None:
 @contextmanager
 def as_ourselves() -> Iterator[None]:
     """Within :func:`call_as`, switch back to our own ids and capabilities for the length of the block."""
-    if who := acting_as():
+    who = acting_as()
+    if who:
         _become(_OURS)
     try:
         yield
@@ -150,7 +151,8 @@ def check_access(fd: int, wanted: int) -> None:
     """
     if not wanted or not LIBC.syscall(_FACCESSAT2, fd, b"", wanted, _AT_EACCESS | _AT_EMPTY_PATH):
         return
-    if (number := ctypes.get_errno()) != errno.ENOSYS:
+    number = ctypes.get_errno()
+    if number != errno.ENOSYS:
         raise OSError(number, os.strerror(number))
     _check_by_opening(fd, wanted)
 

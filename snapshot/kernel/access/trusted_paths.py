@@ -165,7 +165,8 @@ def _walk(
         if not stat.S_ISLNK(seen.st_mode):
             continue
         check("/" + "/".join(walked), seen, fds[-2])
-        if (links := links + 1) > _MOST_LINKS:
+        links = links + 1
+        if links > _MOST_LINKS:
             raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), path)
         target = os.readlink("", dir_fd=fds[-1])
         up(len(walked) if target.startswith("/") else 1)

@@ -81,7 +81,8 @@ class KernelTypes:
         if self._next >= self._end:
             raise BtfError(f"the kernel's type information has no {wanted}")
         name_at, info, _ = self._unpack(_TYPE, self._next)
-        if (kind := _kind(info)) > _NEWEST_KIND:
+        kind = _kind(info)
+        if kind > _NEWEST_KIND:
             raise BtfError(f"the kernel's type information has the unknown kind {kind}")
         self._places.append(self._next)
         if kind == _STRUCT and name_at:

@@ -55,7 +55,8 @@ def request(link: socket.socket, kind: int, flags: int, body: bytes) -> Iterator
     while True:
         for answer_kind, answer in messages(link.recv(1 << 16)):
             if answer_kind in (_ERROR, _DONE):
-                if code := -struct.unpack_from("=i", answer)[0]:
+                code = -struct.unpack_from("=i", answer)[0]
+                if code:
                     raise OSError(code, f"sock_diag: {os.strerror(code)}")
                 return
             yield answer

@@ -61,7 +61,8 @@ def load_library() -> None:
     """Load libnftables if it is installed, which makes later calls of :func:`apply` fast enough for
     a pause.
     """
-    if (key := (os.getpid(), network_namespace())) in _libraries:
+    key = (os.getpid(), network_namespace())
+    if key in _libraries:
         return
     # The library exits the process if it can't open this socket.
     with suppress(OSError), socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, NETLINK_NETFILTER) as probe:
@@ -74,7 +75,8 @@ def apply(commands: str) -> None:
 
     :raises NftError: a command failed, so none has taken effect.
     """
-    if library := _libraries.get((os.getpid(), network_namespace())):
+    library = _libraries.get((os.getpid(), network_namespace()))
+    if library:
         library.apply(commands)
     else:
         _run(commands)

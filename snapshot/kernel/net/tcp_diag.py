@@ -122,7 +122,8 @@ def destroy_closed(connections: Iterable[tuple[Address, int, Address, int]]) -> 
             ends = _ENDS.pack(local_port, remote_port, local.packed, remote.packed)
             try:
                 found = next(request(link, BY_FAMILY, REQUEST, head + ends + _ANY_COOKIE))
-                if (sock := _parsed(found)).state in closed and not sock.inode:
+                sock = _parsed(found)
+                if sock.state in closed and not sock.inode:
                     # The cookie makes sure that it is still that socket.
                     list(request(link, _DESTROY, REQUEST_WITH_ACK, head + ends + found[_ID][-8:]))
             except OSError as error:

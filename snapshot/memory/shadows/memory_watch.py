@@ -129,7 +129,8 @@ class MemoryWatch:
         """Return the error to report if memory pressure explains `error`, a failure to read the shadows; else
         None.
         """
-        if killed := killed_since(self._before.values(), self.read_limits()):
+        killed = killed_since(self._before.values(), self.read_limits())
+        if killed:
             return ShadowKilledForMemoryError(evidence=[*killed, str(error)])
         if self._short is not None:
             return MemoryShortError(evidence=[str(self._short)])

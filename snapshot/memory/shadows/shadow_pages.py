@@ -58,7 +58,8 @@ class ShadowPages:
 
     def __init__(self, space: int, made: Mapping[int, int], ready: timedelta, watch: MemoryWatch) -> None:
         self._shadow = shadow_host_pids(space, made)
-        if lost := made.keys() - self._shadow.keys():
+        lost = made.keys() - self._shadow.keys()
+        if lost:
             raise ShadowDiedError(pid=min(lost))
         self._shadows = ShadowKeeper(list(self._shadow.values()), ready)
         leave_pids_groups(self._shadow.values())
@@ -113,7 +114,8 @@ class ShadowPages:
         found = [self._family(family, sources, folder) for family in self.families]
         found += [TakeStream(f"pages/{pid}", source, f"pages-{pid}") for pid, source in sources.items()]
         for pid, source in sources.items():
-            if (owner := memory[pid].member.pid) in shrinking and isinstance(source, ProcessPages):
+            owner = memory[pid].member.pid
+            if owner in shrinking and isinstance(source, ProcessPages):
                 self._cost_before[pid] = 0 if stopped else procfs.private_bytes(self._shadow[pid])
                 own = sum(size for _, size in source.read_from_process())
                 self._unread[pid] = own, _resident(self._shadow[pid])

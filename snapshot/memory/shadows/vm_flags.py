@@ -133,7 +133,8 @@ def carry_over(known: MappingInfo, now: Sequence[procfs.Mapping]) -> MappingInfo
     guessed = []
     for one in now:
         anonymous = not one.inode and (one.name in ("", "[heap]") or one.name.startswith("[anon:"))
-        if (text := before.get(_identity(one))) is not None:
+        text = before.get(_identity(one))
+        if text is not None:
             flags[one.start, one.end] = text
         elif one.private and anonymous:
             guessed.append((one.start, one.end))

@@ -73,7 +73,8 @@ class StagedFamily:
         reachable = direct_fork_parents(images.tasks(folder))
         spans = []
         for pid, mm in images.memory_maps(folder).items():
-            if not (path := folder / FOLDER / f"pagemap-{pid}.img").exists():
+            path = folder / FOLDER / f"pagemap-{pid}.img"
+            if not path.exists():
                 continue
             root = images.head(path, "pagemap", "pagemap_head").pages_id
             if stream != f"{FOLDER}/pages-{root}.img":

@@ -124,7 +124,8 @@ class PageStaging:
         wanted = self._mappings
         self._mappings = []
         for index, mapping in enumerate(wanted):
-            if address := self.table.target(index):
+            address = self.table.target(index)
+            if address:
                 mapping.shift = address - mapping.start
                 self._mappings.append(mapping)
             else:
@@ -208,7 +209,8 @@ class PageStaging:
             except OSError as error:
                 raise RemapFailedError(why=f"criu's memory: {error.strerror}") from error
             batch.append((start, data))
-            if (size := size + len(data)) >= BLOCK:
+            size = size + len(data)
+            if size >= BLOCK:
                 yield batch
                 batch = []
                 size = 0
@@ -236,7 +238,8 @@ class PageStaging:
             left = Ranges.of(runs)
             self._unshare(ns_pid, left)
             for mapping, pages in self._sources(parent).items():
-                if common := pages & left:
+                common = pages & left
+                if common:
                     mapping.lent[ns_pid] = mapping.lent.get(ns_pid, Ranges()) | common
                     self._borrowers.add(ns_pid)
                     child.kept = RangeAccumulator(child.kept.all() - common)
@@ -306,7 +309,8 @@ class PageStaging:
             copied = (process.kept.all() | direct) & wanted
             for pieces in process.pages.drain(copied - direct):
                 sink.write(pieces)
-            if stale := (process.remapped | direct) - wanted:
+            stale = (process.remapped | direct) - wanted
+            if stale:
                 zeros = memoryview(bytearray(BLOCK))
                 sink.write([(start, zeros[: end - start]) for start, end in stale.split_at(BLOCK)])
             self.poured_bytes += copied.bytes

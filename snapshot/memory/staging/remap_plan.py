@@ -59,7 +59,8 @@ def plan_remap(
     for pid, mm in images.memory_maps(folder).items():
         if pid not in parents or pid not in areas or not sources[pid]:
             continue
-        if chosen := _choose_mappings(pid, remappable(folder, pid, mm), sources[pid]):
+        chosen = _choose_mappings(pid, remappable(folder, pid, mm), sources[pid])
+        if chosen:
             rseq = Ranges.of([(kept.start, kept.size) for kept in layouts[pid][1]])
             remapped[pid] = _add_fixup_steps(table, pid, chosen, sources[pid], rseq)
             _mark_for_remap(table, pid, mm, {vma.start: mapping for vma, mapping in chosen})
@@ -165,7 +166,8 @@ def _mark_for_remap(table: RemapTable, pid: int, mm: Any, homes: Mapping[int, St
     """
     entries = []
     for vma in mm.vmas:
-        if (mapping := homes.get(vma.start)) is None:
+        mapping = homes.get(vma.start)
+        if mapping is None:
             entries.append(vma)
             continue
         size = vma.end - vma.start

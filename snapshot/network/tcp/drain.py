@@ -71,7 +71,8 @@ class AcceptQueueDrain:
         except (FileNotFoundError, ProcessLookupError) as error:
             raise ProcessGoneError(pid=tree.root.pid) from error
         with self._network():
-            if ports := {one.local_port for one in self._block_new_connections(set(_socket_inodes(tree)))}:
+            ports = {one.local_port for one in self._block_new_connections(set(_socket_inodes(tree)))}
+            if ports:
                 self._wait(ports)
 
     def _network(self) -> AbstractContextManager[None]:
@@ -197,7 +198,8 @@ def _socket_inodes(tree: Tree) -> Iterator[int]:
         with suppress(FileNotFoundError, ProcessLookupError):  # jobs have short-lived children
             for fd in os.listdir(folder):
                 with suppress(FileNotFoundError):
-                    if (target := os.readlink(f"{folder}/{fd}")).startswith("socket:["):
+                    target = os.readlink(f"{folder}/{fd}")
+                    if target.startswith("socket:["):
                         yield int(target[8:-1])
 
 

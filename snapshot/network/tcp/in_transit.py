@@ -164,7 +164,8 @@ def refuse(unheld: Iterable[InTransitEnd]) -> None:
     """Raise :class:`ConnectionInTransitError` if `unheld`, the job's connection ends that a dump can't save,
     is not empty.
     """
-    if lines := evidence_lines(list(unheld)):
+    lines = evidence_lines(list(unheld))
+    if lines:
         raise ConnectionInTransitError(evidence=lines)
 
 

@@ -94,7 +94,8 @@ class TreeAddresses:
 
     def __init__(self, pid: int) -> None:
         with _as_unavailable():
-            if (init := lookup.namespace_init(pid)) is None:
+            init = lookup.namespace_init(pid)
+            if init is None:
                 raise UnavailableError("the job has no pid namespace of its own")
             _check_own_clock()
             self._init = init
@@ -116,7 +117,8 @@ class TreeAddresses:
         if keep_bound:
             entries = entries | {key: to for key, to in self._entries.items() if key[2] == BIND}
         with _as_unavailable(), _locked_root() as root, ExitStack() as held:
-            if (table := _open_table(root, held)) is None:
+            table = _open_table(root, held)
+            if table is None:
                 raise UnavailableError("somebody has removed cw-snapshot's BPF programs")
             for key, address in entries.items() - self._entries.items():
                 self._put(table, key, address)
@@ -144,7 +146,8 @@ def remove_ended() -> None:
     if not _LOCK.exists():  # nothing was attached since the boot
         return
     with suppress(UnavailableError), _as_unavailable(), _locked_root() as root, ExitStack() as held:
-        if (table := _open_table(root, held)) is not None and not _remove_ended(table):
+        table = _open_table(root, held)
+        if table is not None and not _remove_ended(table):
             for hook, program in _our_programs(root).items():
                 calls.detach(root, hook, program.id)
 
@@ -158,7 +161,8 @@ def _remove_ended(table: int) -> list[tuple[bytes, bytes]]:
     for key, value in found:
         ticks = KEY.unpack(key)[1]
         (_, init, namespace) = VALUE.unpack(value)
-        if (tree := (namespace, init, ticks)) not in lives:
+        tree = (namespace, init, ticks)
+        if tree not in lives:
             lives[tree] = _is_alive(init, ticks) if namespace == own_namespace else _may_be_alive(ticks)
         if lives[tree]:
             kept.append((key, value))
@@ -197,7 +201,8 @@ def _our_programs(root: int) -> dict[CgroupHook, calls.AttachedProgram]:
 
 
 def _open_table(root: int, held: ExitStack) -> int | None:
-    if not (programs := _our_programs(root)):
+    programs = _our_programs(root)
+    if not programs:
         return None
     held.callback(os.close, table := calls.open_map(next(iter(programs.values())).first_map))
     return table
@@ -205,9 +210,11 @@ def _open_table(root: int, held: ExitStack) -> int | None:
 
 def _attach(root: int, held: ExitStack) -> int:
     """Return the table, and attach the programs that are missing. Somebody may have been killed halfway."""
-    if (table := _open_table(root, held)) is None:
+    table = _open_table(root, held)
+    if table is None:
         held.callback(os.close, table := calls.create_map(NAME, KEY.size, VALUE.size, _MOST_ENTRIES))
-    if missing := set(CgroupHook) - _our_programs(root).keys():
+    missing = set(CgroupHook) - _our_programs(root).keys()
+    if missing:
         offsets = address_program.KernelOffsets.of(KernelTypes(KERNEL_TYPES.read_bytes()))
         for hook in missing:
             calls.attach(root, hook, NAME, address_program.assemble(hook, table, offsets))

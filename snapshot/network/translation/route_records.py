@@ -160,7 +160,8 @@ def folder_of(top: int) -> Path | None:
     if that process has exited.
     """
     with suppress(procfs.ProcessGoneError):
-        if (stat := procfs.read_stat(top)).state not in "ZX":
+        stat = procfs.read_stat(top)
+        if stat.state not in "ZX":
             return RECORDS_FOLDER / f"{procfs.namespace(top, 'net')}-{top}-{stat.starttime}"
     return None
 

@@ -97,7 +97,8 @@ class _FamilyRules:
         self._connections("tcp", "conns")  # native/criu_cow/base/connections.h knows this name
         self._connections("udp", "datagrams")
         self._redirects()
-        if aliases := [alias for alias in record.aliases if self._in_family(alias.to)]:
+        aliases = [alias for alias in record.aliases if self._in_family(alias.to)]
+        if aliases:
             self._translate_outgoing(
                 "aliases", f"{ip} daddr . udp dport", {(a.address, a.port): a.to for a in aliases}
             )
@@ -126,7 +127,8 @@ class _FamilyRules:
         return f"@{name}"
 
     def _connections(self, kind: str, name: str) -> None:
-        if flows := [(f, wire) for f, wire in self._record.flows if f.kind == kind and self._in_family(wire)]:
+        flows = [(f, wire) for f, wire in self._record.flows if f.kind == kind and self._in_family(wire)]
+        if flows:
             key = f"{self._ip} saddr . {kind} sport . {self._ip} daddr . {kind} dport"
             listed = self._declare(name, {flow[1:]: "" for flow, _ in flows})
             self._chains["untrack"].append(f"{key} {listed} notrack")
@@ -165,12 +167,14 @@ class _FamilyRules:
         redirects = [each for each in record.redirects if self._in_family(each.to)]
         # On loopback a packet is tracked only as it leaves, so NAT can't be undone on top of an alias.
         local = {alias[:3]: alias.to for alias in record.aliases if alias.to in record.here}
-        if direct := ", ".join(sorted({r.address for r in redirects if (r.kind, r.to, r.port) in local})):
+        direct = ", ".join(sorted({r.address for r in redirects if (r.kind, r.to, r.port) in local}))
+        if direct:
             redirects = [r._replace(to=local.get((r.kind, r.to, r.port), r.to)) for r in redirects]
             self._chains["arrive"].append(f'iifname "lo" ct original {self._ip} daddr {{ {direct} }} accept')
         # Aliases need connection tracking too: it reassembles fragments, which have no ports.
         old = {each.address for each in (*redirects, *record.aliases)} | set(record.retired)
-        if dialled := sorted(filter(self._in_family, old)):
+        dialled = sorted(filter(self._in_family, old))
+        if dialled:
             # Even an empty chain keeps the kernel translating connections that were redirected earlier.
             self._chains["dial"] += [old_addresses.port_rule(self._ip, each) for each in redirects]
             for chain, rule in old_addresses.view_rules(self._ip, dialled).items():

@@ -90,7 +90,8 @@ def stop(
     while True:
         tree = stop_all(tree)
         try:
-            if blocked := _blocked(tree):
+            blocked = _blocked(tree)
+            if blocked:
                 # Without the job's other processes, the queue of even a saturated server runs empty. Its
                 # clients may have inherited the listener, so each of the holders gets its turn.
                 servers = {b.holders[turn % len(b.holders)] for b in blocked}
@@ -139,7 +140,8 @@ def _blocked(tree: Tree) -> list[_BlockedListener]:
     lose. A connection whose client has closed it always counts, since that client may have been a process of
     the job.
     """
-    if not (busy := [one for one in _listeners(tree).values() if one.waiting]):
+    busy = [one for one in _listeners(tree).values() if one.waiting]
+    if not busy:
         return []
     holders: dict[int, list[TreeProcess]] = {}
     for member in tree.living:

@@ -68,7 +68,8 @@ def reconnect(
     left = dict(names)
     notes = []
     for ns_pid, fd, file_id in _descriptors(folder, pids) if left else ():
-        if (name := left.pop(file_id, None)) is not None:
+        name = left.pop(file_id, None)
+        if name is not None:
             # The tasks are still root's: criu gives them their credentials last (criu/cr-restore.c).
             (core,) = images.load(folder / f"core-{ns_pid}.img", "core", "core_entry")
             creds = core.thread_core.creds
@@ -100,7 +101,8 @@ def _connect(end: socket.socket, name: bytes, creds: Any, root: Root) -> None:
     if name[:1] == b"\0":
         end.connect(name)  # in the socket's own network namespace; it has no permissions (unix(7))
         return
-    if not (path := diag.path_of(name)).startswith("/"):
+    path = diag.path_of(name)
+    if not path.startswith("/"):
         raise OSError(0, "the socket's path is relative to an unknown folder")
     roots.act_as(creds.fsuid, creds.fsgid, creds.groups)
     _limit_capabilities(creds.cap_eff)

@@ -118,7 +118,8 @@ def findings(viewer: int, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
         if (end.peer not in holders) if end.peer else unaccepted_outside:
             process, fd = min(holders[end.inode], key=lambda holder: holder[1])
             with suppress(OSError):  # closed meanwhile
-                if finding := finding_for(_inspect(end, process, fd)):
+                finding = finding_for(_inspect(end, process, fd))
+                if finding:
                     yield finding
 
 

@@ -34,7 +34,8 @@ def order_pairs(folder: Path) -> list[Finding]:
 
     :raises DescriptorsCrossError: both ends have some, in different processes, so that no order is right.
     """
-    if not (receivers := images.sockets_with_descriptors(folder)):
+    receivers = images.sockets_with_descriptors(folder)
+    if not receivers:
         return []
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     sockets = {entry.usk.ino: entry for entry in entries if entry.HasField("usk")}

@@ -60,7 +60,8 @@ def patch_images(folder: Path) -> list[Finding]:
     for inode, end in real.items():
         usk = ours[inode].usk
         name = names.get(inode, b"")
-        if listener := listeners.get(inode):
+        listener = listeners.get(inode)
+        if listener:
             if end.unsent:
                 raise NotAcceptedError(evidence=[diag.name_text(listener.name)])
             usk.peer = listener.inode

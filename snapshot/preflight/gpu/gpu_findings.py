@@ -162,7 +162,8 @@ def _check_process(one: ProcessInfo, gpus: Sequence[GpuDevice], copied: int) -> 
     with suppress(procfs.ProcessGoneError):
         names = {procfs.read_stat(tid).comm for tid in procfs.thread_ids(one.member.pid)}
     shared = [m.name for m in one.mappings if m.name.startswith("/dev/shm/nccl-")]
-    if evidence := [name for name in names if name.startswith(_NCCL_THREADS)] + shared:
+    evidence = [name for name in names if name.startswith(_NCCL_THREADS)] + shared
+    if evidence:
         yield refusal(
             "nccl",
             "the job has an NCCL communicator, which no driver can checkpoint",
@@ -187,7 +188,8 @@ def _check_process(one: ProcessInfo, gpus: Sequence[GpuDevice], copied: int) -> 
         )
     yield from sharing_findings.findings(one)
     # The next two signs are side effects. They also show in a process that has not loaded our library.
-    if ipc := [name for name in one.files if name.startswith(_IPC)]:
+    ipc = [name for name in one.files if name.startswith(_IPC)]
+    if ipc:
         yield refusal(
             "cuda-ipc",
             "the process shares GPU memory or events with others, which the driver can't checkpoint",
@@ -196,7 +198,8 @@ def _check_process(one: ProcessInfo, gpus: Sequence[GpuDevice], copied: int) -> 
             pid=one.member.pid,
         )
     # Each CUDA context maps this device once.
-    if (mapped := sum(m.name == _UVM for m in one.mappings)) > (contexts := _contexts(one, gpus)):
+    mapped = sum(m.name == _UVM for m in one.mappings)
+    if mapped > (contexts := _contexts(one, gpus)):
         yield refusal(
             "managed-memory",
             "the job seems to use managed memory, which the driver can't checkpoint",

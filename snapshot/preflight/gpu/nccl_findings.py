@@ -201,7 +201,8 @@ def multi_node_nvlink(domain: str) -> Finding:
 
 def check_rails(needs: Sequence[rdma.RailRequirement]) -> Iterator[Finding]:
     """Yield a refusal if no RDMA port that our net plugin uses in some process has a link."""
-    if dead := [need for need in needs if need["ports"] and not need["active"]]:
+    dead = [need for need in needs if need["ports"] and not need["active"]]
+    if dead:
         what = "no RDMA port of the job has a link, so NCCL could not connect its ranks after the take"
         fix = "repair a link; to restore elsewhere instead, use `take --stop --force`"
         yield Finding("rdma-ports-down", Severity.REFUSAL, what, f"{dead[0]['ports']} ports are down", fix)

@@ -42,7 +42,8 @@ def findings(statuses: Sequence[NcclStatus]) -> Iterator[Finding]:
         if status["comms"]:
             yield from check_environment(as_read, f"{who} ")
         with suppress(procfs.ProcessGoneError):
-            if plugin := _lost_plugin(status, settings, releases):
+            plugin = _lost_plugin(status, settings, releases)
+            if plugin:
                 yield Finding(
                     "nccl-plugin",
                     Severity.REFUSAL,
@@ -174,9 +175,11 @@ def release_in(library: BinaryIO) -> int:
     """
     tail = b""
     for _ in range(_MAX_BLOCKS):
-        if not (block := library.read(_BLOCK)):
+        block = library.read(_BLOCK)
+        if not block:
             break
-        if found := _RELEASE.search(tail + block):
+        found = _RELEASE.search(tail + block)
+        if found:
             return int(found[1]) * 10000 + int(found[2]) * 100 + int(found[3])
         tail = block[-_OVERLAP:]
     return 0

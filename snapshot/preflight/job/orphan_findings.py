@@ -85,7 +85,8 @@ def after_dump(tree: Tree, folder: Path) -> list[Finding]:
     session. `folder` has criu's images.
     """
     found = [replace(finding, severity=Severity.WARNING) for finding in escaped_processes(tree)]
-    if (adopted := orphans_image.adopted_by_root(folder)) and not orphans_image.root_is_subreaper(folder):
+    adopted = orphans_image.adopted_by_root(folder)
+    if adopted and not orphans_image.root_is_subreaper(folder):
         what = "a child of the job's root is in a session that the root has left, which criu can't restore"
         found += [Finding(NOT_RESTORABLE, Severity.WARNING, what, f"pid {p}", _FOREGROUND) for p in adopted]
     return found

@@ -199,7 +199,8 @@ class ShadowBudget:
         job runs.
         """
         for group in self._groups:
-            if more := limit_to_add(group, self._demand(group)):
+            more = limit_to_add(group, self._demand(group))
+            if more:
                 yield Finding(
                     "oom-group",
                     Severity.REFUSAL,

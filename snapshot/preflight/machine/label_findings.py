@@ -33,7 +33,8 @@ def of_container(pid: int) -> list[Finding]:
     label = lsm.label_of(pid)
     if label is None or not label.name or lsm.must_inherit(label):
         return []
-    if not (why := lsm.hidden_from_criu(label.module)):
+    why = lsm.hidden_from_criu(label.module)
+    if not why:
         return []
     what = (
         "no job can be restored into a container with this security label: criu can't set labels of "
@@ -54,7 +55,8 @@ def of_machine() -> Iterator[Finding]:
     ours = lsm.label_of(os.getpid())
     if ours is None or (ours.module != lsm.APPARMOR and not ours.name):  # SELinux without a policy
         return
-    if why := lsm.hidden_from_criu(ours.module):
+    why = lsm.hidden_from_criu(ours.module)
+    if why:
         # With AppArmor, runtimes give every unprivileged container a profile. SELinux they must be asked for.
         severity = Severity.REFUSAL if ours.module == lsm.APPARMOR else Severity.WARNING
         what = f"no job can be restored into a container that {ours.module} confines"

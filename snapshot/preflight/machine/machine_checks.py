@@ -294,7 +294,8 @@ def check_limits() -> Iterable[Finding]:
     else:
         yield _ok("overcommit", f"vm.overcommit_memory is {overcommit}")
     shm = shutil.disk_usage("/dev/shm")
-    if why := why_unsafe():
+    why = why_unsafe()
+    if why:
         fix = "chown root /dev/shm && chmod 1777 /dev/shm"
         yield _fail("tmpfs", "other users could replace cw-snapshot's work folders", why, fix)
     elif shm.free < _TMPFS_LEAST:

@@ -29,7 +29,8 @@ def check_transport() -> Iterator[Finding]:
         yield Finding("rdma", Severity.WARNING, what, fix="set CWSNAP_NET_TRANSPORT to 'rdma' or 'tcp'")
     chosen = transport == "rdma"
     lack = Severity.WARNING if chosen else Severity.OK
-    if not (rails := disabled_nics.rails()):
+    rails = disabled_nics.rails()
+    if not rails:
         if chosen:
             what = "CWSNAP_NET_TRANSPORT is rdma, but this machine has no RDMA device"
             yield Finding(

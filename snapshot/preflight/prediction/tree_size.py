@@ -143,7 +143,8 @@ def _add(sums: _TreeTotals, pid: int) -> None:
         pinned_bytes=min(_bytes(status, "VmPin"), private),
     )
     for link, seen in _copied_by_criu(pid, descriptors, mappings):
-        if (identity := (seen.st_dev, seen.st_ino)) not in sums.shared:
+        identity = (seen.st_dev, seen.st_ino)
+        if identity not in sums.shared:
             zeros = nccl_zeros.zero_bytes(link, seen)
             sums.shared[identity] = 512 * seen.st_blocks - zeros
             sums.nccl_zero_bytes += zeros

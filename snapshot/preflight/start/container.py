@@ -79,4 +79,5 @@ def _member(pid: int) -> TreeProcess:
 
 
 def _single_process_tree(pid: int) -> Tree:
-    return Tree(member := _member(pid), (member,))
+    member = _member(pid)
+    return Tree(member, (member,))

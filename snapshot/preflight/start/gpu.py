@@ -26,7 +26,8 @@ def findings(start: StartFacts) -> Iterator[Finding]:
     yield from nccl_settings.start_findings(environment)
     if start.restored:  # it brings its libraries, and the restore checks the driver and the GPUs
         return
-    if why := why_no_preload():
+    why = why_no_preload()
+    if why:
         evidence, _, fix = why.rpartition("; ")
         what = "libcwnccl.so can't be preloaded, so a job with NCCL can't be taken"
         yield Finding("no-preload", Severity.REFUSAL, what, evidence, fix)

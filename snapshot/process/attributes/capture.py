@@ -167,7 +167,8 @@ class TuningCapture:
         given = self._given.union(*cpus.values())
         pinned = {mask: some for mask, some in cpus.items() if set(some) not in (given, self._given)}
         processes = [self._process(member, pinned, folder) for member in self._masks]
-        if not (tuned := tuple(p for p in processes if p != ProcessTuning(p.pid))):
+        tuned = tuple(p for p in processes if p != ProcessTuning(p.pid))
+        if not tuned:
             return {}
         assert self._origin is not None
         return {"tuning": Tuning(allocations.describe(given, self._origin.nodes), tuned).to_json()}

@@ -119,7 +119,8 @@ class _TuningFitter:
     def _policy(self, pid: int, policy: NumaPolicy) -> NumaPolicy | None:
         if not policy.nodes:
             return policy
-        if nodes := _mapped(policy.nodes, self._nodes):
+        nodes = _mapped(policy.nodes, self._nodes)
+        if nodes:
             everywhere = policy.nodes == self._old.nodes and len(policy.nodes) > 1
             return replace(policy, nodes=self._new.nodes if everywhere else nodes)
         if policy.nodes == self._old.nodes:

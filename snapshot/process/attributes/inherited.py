@@ -134,7 +134,8 @@ def of_process(pid: int) -> InheritedSettings:
     cpus = sum(1 << cpu for cpu in os.sched_getaffinity(pid))
     numa: tuple[int, ...] = ()
     with suppress(OSError):  # the kernel has no NUMA
-        if policy := numa_policies.of_first_mapping(pid):
+        policy = numa_policies.of_first_mapping(pid)
+        if policy:
             numa = (policy.mode, *numa_policies.mask(policy))
     return InheritedSettings(
         oom_score_adj=number("oom_score_adj", 10, DEFAULT_SETTINGS.oom_score_adj),

@@ -31,7 +31,8 @@ _Mask = ctypes.c_ulong * (MAX_NUMA_NODES // 64)
 
 def parse(line: str) -> tuple[int, NumaPolicy] | None:
     """Parse the address and policy from a line of numa_maps. Returns None for a mode that we don't know."""
-    if not (found := _LINE.match(line)):
+    found = _LINE.match(line)
+    if not found:
         return None
     address, mode, flags, nodes = found.groups("")
     bits = sum({_FLAGS.get(flag, 0) for flag in flags.split("|")})

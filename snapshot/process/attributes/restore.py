@@ -73,7 +73,8 @@ class RestoredTuning:
         The kernel places a page by the NUMA policy of the thread that writes it (mm/mempolicy.c,
         get_vma_policy), so our thread adopts the process's policy meanwhile.
         """
-        if (process := self._processes.get(pid)) is None:
+        process = self._processes.get(pid)
+        if process is None:
             write(pid, pieces)
             return
         if pid not in self._usual:
@@ -93,7 +94,8 @@ class RestoredTuning:
         """Divide a process's memory, as a destination for its own addresses, into one destination for each
         NUMA policy that :meth:`write` would adopt there.
         """
-        if (process := self._processes.get(pid)) is None:
+        process = self._processes.get(pid)
+        if process is None:
             return [memory]
         left = Ranges.of(memory.spans[:, :2].tolist())
         bound = defaultdict[NumaPolicy, list[tuple[int, int]]](list)
@@ -133,7 +135,8 @@ class RestoredTuning:
                 for tid in (init, *(tid for m in tree.living for tid in procfs.thread_ids(m.pid))):
                     os.sched_setaffinity(tid, self._cpus)
         for member in tree.living:
-            if process := self._processes.get(member.ns_pid):
+            process = self._processes.get(member.ns_pid)
+            if process:
                 tids = {procfs.ns_pid(tid): tid for tid in procfs.thread_ids(member.pid)}
                 for what, change in _changes(process, member.pid, tids):
                     try:

@@ -62,14 +62,14 @@ def read(pid: int) -> dict[TcpOptions, int]:
     found = {}
     for fd in fds:
         with suppress(OSError), _borrowed(pid, fd) as copy:
-            if name := _congestion(copy):
+            name = _congestion(copy)
+            if name:
                 timeout, unsent = (
                     int.from_bytes(_get(copy, option), "little") or None
                     for option in (socket.TCP_USER_TIMEOUT, _TCP_NOTSENT_LOWAT)
                 )
-                if (one := TcpOptions(fd, timeout, unsent, None if name == usual else name)) != TcpOptions(
-                    fd
-                ):
+                one = TcpOptions(fd, timeout, unsent, None if name == usual else name)
+                if one != TcpOptions(fd):
                     found[one] = os.fstat(copy).st_ino
     return found
 
@@ -106,7 +106,8 @@ def apply(pid: int, options: TcpOptions) -> None:
         for name, number in numbers.items():
             if number is not None:
                 _set(copy, name, number.to_bytes(4, "little"))
-        if (algorithm := options.congestion) and algorithm != _congestion(copy):
+        algorithm = options.congestion
+        if algorithm and algorithm != _congestion(copy):
             # For root the kernel would allow every algorithm, and load its module.
             with network_of(pid):
                 allowed = (procfs.PROC / "sys/net/ipv4/tcp_allowed_congestion_control").read_text()

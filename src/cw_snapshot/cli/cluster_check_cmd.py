@@ -28,7 +28,8 @@ def check_command(context: CommandContext, file: Path | None) -> None:
         from cw_snapshot.coordinator.config.cluster_file import EtcdConfig
         from cw_snapshot.coordinator.diagnostics.cluster_file_check import check_cluster_file
 
-    if (path := file or context.settings.cluster) is None:
+    path = file or context.settings.cluster
+    if path is None:
         raise NoClusterError()
     found = check_cluster_file(path)
     store = found.store and ("etcd" if isinstance(found.store, EtcdConfig) else "kubernetes")

@@ -75,7 +75,8 @@ def nodes_command(context: CommandContext) -> None:
     rows = [_row(listed, asked.get(listed.node), any_spare=listing.any_spare) for listed in listing.nodes]
     document = asdict(listing)
     for node in document["nodes"]:
-        if overview := asked.get(node["node"]):
+        overview = asked.get(node["node"])
+        if overview:
             node.update(overview.to_json())
     heads = ("NODE", "ADDRESS", "SPARE", "STATE", "JOBS", "WHY")
     context.answer("cluster-nodes", document, lambda: print_table(heads, rows))

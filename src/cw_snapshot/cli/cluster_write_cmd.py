@@ -116,7 +116,8 @@ def _next_steps(
     issued = setup.nodes()
     path = setup.cluster_file
     steps: list[Step] = []
-    if (other := [node for node, at in file.nodes.items() if issued.get(node) != at]) and setup.has_authority:
+    other = [node for node, at in file.nodes.items() if issued.get(node) != at]
+    if other and setup.has_authority:
         what = f"issue the files of {compress(other)}, which have no certificates for these addresses"
         steps.append((f"{what}, with `{command_line('issue', folder)}`", []))
     if context.settings.cluster != path:

@@ -39,7 +39,8 @@ def _agent_for_users() -> Finding | None:
     """Return a finding that names the agent which runs ordinary users' commands, if one listens."""
     from cw_snapshot.cli.base.user_client import find_socket
 
-    if path := find_socket():
+    path = find_socket()
+    if path:
         with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as agent:
             agent.setblocking(False)
             agent.connect(

@@ -84,7 +84,8 @@ def drill_command(
     if least_age:
         commit = repository.read_commit(repository.find(snapshot))
         snapshot = commit.snapshot  # `latest:` may mean a newer one after the wait
-        if (left := (commit.created + least_age - datetime.now(UTC)).total_seconds()) > 0:
+        left = (commit.created + least_age - datetime.now(UTC)).total_seconds()
+        if left > 0:
             note(f"waiting for {left:.0f} s, until {snapshot} is {gap} old")
             time.sleep(left)
     with TerminalProgress() as display:
@@ -100,12 +101,14 @@ def drill_command(
         for rank in done.ranks:
             name = "all" if rank.rank is None else f"rank {rank.rank}"
             click.echo(f"  {name}: {rank.cpu_seconds:.2f} s of CPU time in {done.watched_seconds:.0f} s")
-        if replay := done.same_step:
+        replay = done.same_step
+        if replay:
             click.echo(
                 f"  after a simulated node death the job skipped {replay['skipped_steps']} steps, "
                 f"computed {replay['computed_steps']} again, and went on as before"
             )
-            if compared := replay["compared_tensors"]:
+            compared = replay["compared_tensors"]
+            if compared:
                 click.echo(f"  {compared} tensors equal those of an undisturbed copy")
             else:
                 click.echo("  the job was not compared with an undisturbed copy")

@@ -116,7 +116,8 @@ def _with_measured(context: CommandContext, inputs: GoodputInputs, jobs: str) ->
     recorded = inputs_from_recoveries([one.same_step for one in history if one.same_step])
     known = inputs.with_measured(recorded)
     step = None if known.values["step"].origin == "assumption" else known.fleet().step
-    if not (measured := inputs_from_mirrors(mirrors, step) | recorded):
+    measured = inputs_from_mirrors(mirrors, step) | recorded
+    if not measured:
         raise NothingMeasuredError(jobs=jobs)
     return inputs.with_measured(measured)
 
@@ -129,18 +130,21 @@ def _notes(inputs: GoodputInputs) -> list[str]:
         notes.append(
             "checkpoints are assumed to be synchronous; for asynchronous ones, try checkpoint_pause: 5s"
         )
-    if (fleet := inputs.fleet()).snapshot_interval != "off" and fleet.same_step_rollbacks < 1:
+    fleet = inputs.fleet()
+    if fleet.snapshot_interval != "off" and fleet.same_step_rollbacks < 1:
         notes.append(
             "same-step needs replicas or --mirror; if `ps` does not say ready, set same_step_rollbacks: 100%"
         )
     if any(one.origin == "measured" for one in inputs.values.values()):
         notes.append("measured inputs are not scaled: they hold only for jobs of the measured size")
-    if fitted := [name for name, given in inputs.values.items() if given.origin == "fitted"]:
+    fitted = [name for name, given in inputs.values.items() if given.origin == "fitted"]
+    if fitted:
         notes.append(
             "these inputs were fitted to the published results, so agreement is no proof: "
             f"{', '.join(fitted)}"
         )
-    if plain := inputs.without_unit():
+    plain = inputs.without_unit()
+    if plain:
         notes.append(f"these inputs have no unit, and were read as seconds: {', '.join(plain)}")
     if any(given.origin == "assumption" for given in inputs.values.values()):
         notes.append("the result rests on assumptions: --print-inputs prints a file for your own numbers")
@@ -154,7 +158,8 @@ def _print(inputs: GoodputInputs, results: list[StrategyResult], cheapest: list[
     heads = ("STRATEGY", "INTERVAL", "LINEAR LOSS", "SIMULATED LOSS", "RUN TIME", "COST A MONTH")
     print_table(heads, [_row(result) for result in results])
     click.echo()
-    if split := [(r.strategy, r.simulated.parts) for r in results if r.simulated]:
+    split = [(r.strategy, r.simulated.parts) for r in results if r.simulated]
+    if split:
         rows = [(name, *map(_percent, parts.values())) for name, parts in split]
         print_table(("SIMULATED LOSS OF", *map(str.upper, split[0][1])), rows)
         best, *close = cheapest
@@ -173,7 +178,8 @@ def _print(inputs: GoodputInputs, results: list[StrategyResult], cheapest: list[
 def _row(r: StrategyResult) -> tuple[str, ...]:
     interval = _time(r.interval_seconds) if r.interval_seconds else "-"
     start = (r.strategy, interval, _percent(r.linear.loss) if r.linear else "over 90%")
-    if (e := r.simulated) is None:
+    e = r.simulated
+    if e is None:
         return (*start, "over 90%", "-", "-")
     return (*start, f"{e.loss:.2%} ± {e.margin:.2%}", _time(e.wall_seconds), f"{e.cost_per_month:,.0f}")
 

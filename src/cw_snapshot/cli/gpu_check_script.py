@@ -83,7 +83,8 @@ def parse() -> GpuCheckOptions:
         help=f"how often the group keep takes one job; default: {CYCLES}",
     )
     options = parser.parse_args()
-    if known := os.environ.get("CW_SNAPSHOT_CLUSTER"):
+    known = os.environ.get("CW_SNAPSHOT_CLUSTER")
+    if known:
         options.cluster = options.cluster or Path(known).absolute()
     if options.nodes and not (options.cluster and options.work):
         parser.error("--nodes needs --cluster, and --work with a folder that all nodes share")

@@ -188,7 +188,8 @@ def reconnect_command(context: CommandContext, name: str, node: str, nic: str) -
         fabric.set_cut(lab.plan, lab.folder, fabric.find_link(lab.plan, node, nic), cut=False)
     else:
         network.repair(lab.plan, lab.node(node), nic)
-        if leaf := lab.node(node).leaf:
+        leaf = lab.node(node).leaf
+        if leaf:
             fabric.set_cut(lab.plan, lab.folder, fabric.find_link(lab.plan, f"{node}:{nic}", leaf), cut=False)
     document = {"lab": name, "node": node, "nic": nic, "link": network.LinkState.UP.value}
     context.emit("lab-link", document, lambda: click.echo(f"{node} {nic}: {network.LinkState.UP}"))

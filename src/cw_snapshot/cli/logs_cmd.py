@@ -123,7 +123,8 @@ def _emit(job: str, reads: Mapping[str, ReadLog], tail: int | None) -> None:
                 write('"')
     except CwError as error:
         write(f', "cut_short": {json.dumps(error.message)}')
-        if (output := click.get_current_context().find_object(CommandOutput)) is not None:
+        output = click.get_current_context().find_object(CommandOutput)
+        if output is not None:
             output.as_json = False  # no second document
         raise
     finally:

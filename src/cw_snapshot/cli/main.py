@@ -147,7 +147,8 @@ def run(receive: Callable[[object], None] | None = None) -> int:
     status = _status(given, output)
     if receive:
         receive(output.result)
-    if (loss := output.end()) is None:
+    loss = output.end()
+    if loss is None:
         return status
     if status == ExitCode.OK and not output.reports:
         return report_error(OutputLostError(why=loss.strerror), as_json=False)

@@ -68,7 +68,8 @@ def audit_command(
     from cw_snapshot.coordinator.diagnostics.fabric.audit import NetworkAuditor
 
     everybody = list(context.cluster().nodes)
-    if len(chosen := nodes or everybody) < 2:
+    chosen = nodes or everybody
+    if len(chosen) < 2:
         raise UsageError(what="an audit needs at least two nodes; `cw-snapshot doctor` checks a single node")
     page = page_file(output, "cw-snapshot-audit.html", force=force)
     with interruptible():

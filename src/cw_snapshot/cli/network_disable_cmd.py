@@ -141,6 +141,7 @@ def _emit(
     first, *more = found["names"]
     nic = first + (f" ({', '.join(more)})" if more else "") + (f" of {node}" if node else "")
     lines[0] = f"{nic} is {lines[0]}"
-    if others := [name for name in found["disabled"] if name not in found["names"]]:
+    others = [name for name in found["disabled"] if name not in found["names"]]
+    if others:
         lines.append(f"other disabled NICs on that node: {', '.join(others)}")
     context.emit(schema, {"node": node, **found}, lambda: click.echo("\n".join(map(printable, lines))))

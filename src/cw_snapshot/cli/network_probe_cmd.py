@@ -118,7 +118,8 @@ def probe_command(
             lambda: click.echo("probing is off" + " on the other nodes" * bool(errors)),
         )
         return int(ExitCode.ABORTED if errors else ExitCode.OK)
-    if len(chosen := list(dict.fromkeys(nodes or everybody))) < 2:
+    chosen = list(dict.fromkeys(nodes or everybody))
+    if len(chosen) < 2:
         raise UsageError(what="probes need at least two nodes: give --nodes A,B")
     if always:
         started, left_out = run.turn_on(context.settings, chosen, nics, choose_dscp(dscp))

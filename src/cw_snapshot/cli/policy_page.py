@@ -177,7 +177,8 @@ class _PageCache:
     def get(self) -> bytes | None:
         """Return the gzipped page, or None if it can't be rendered."""
         with self._lock:
-            if (begun := time.monotonic()) >= self._until:
+            begun = time.monotonic()
+            if begun >= self._until:
                 self._page = self._make()
                 now = time.monotonic()
                 self._until = now + max(_FRESH, _REST * (now - begun))

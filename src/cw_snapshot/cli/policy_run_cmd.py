@@ -169,7 +169,8 @@ def _expiries(settings: Settings) -> Callable[[], dict[tuple[str, str], float]]:
         return dict
     from cw_snapshot.coordinator.diagnostics.certificate_expiry import CertificateExpiry
 
-    (expiry := CertificateExpiry(settings.cluster)).start()
+    expiry = CertificateExpiry(settings.cluster)
+    expiry.start()
     return expiry.earliest
 
 

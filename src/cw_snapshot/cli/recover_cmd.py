@@ -180,7 +180,8 @@ def _pattern(text: str) -> re.Pattern[str]:
 
 
 def _print_lost_work(report: RecoverReport) -> None:
-    if (replay := report.same_step) and replay.steps_lost is None:
+    replay = report.same_step
+    if replay and replay.steps_lost is None:
         click.echo(printable(f"  a rollback, not the same step: {replay.reason}"))
     elif replay:
         lost = f"{replay.steps_lost} steps lost, {replay.computed_steps} computed again"

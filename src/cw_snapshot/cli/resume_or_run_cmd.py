@@ -185,7 +185,8 @@ def _supervise(job: SupervisedJob, notice: PreemptionNotice | None) -> int | Non
             deliver_deferred()  # those that came while a failed take cleaned up
             return job.wait()
     except CwError as error:
-        if (cause := causing_signal(error)) is None:
+        cause = causing_signal(error)
+        if cause is None:
             raise
     if cause != "SIGTERM":
         return None

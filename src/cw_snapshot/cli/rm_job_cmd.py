@@ -82,7 +82,8 @@ def _remove_from_nodes(context: CommandContext, job: str) -> None:
     jobs = context.store().cluster
     cluster = context.cluster()
     with jobs.restart_lock(job), jobs.lock(job):
-        if (known := jobs.find(job)) is None:
+        known = jobs.find(job)
+        if known is None:
             raise BusyError(job=job)
         try:
             awake = refuse_if_running(job, nodes_that_may_run(jobs, known), cluster, patient=False)
@@ -94,7 +95,8 @@ def _remove_from_nodes(context: CommandContext, job: str) -> None:
             )
         answers_of({node: answer for node, answer in answers.items() if node in known.nodes})
         jobs.forget(job)
-    if left := [node for node in cluster.nodes if not isinstance(answers.get(node), dict)]:
+    left = [node for node in cluster.nodes if not isinstance(answers.get(node), dict)]
+    if left:
         note(
             f"warning: logs of {job} may be left on {nodes_text(left)}; run `rm-job {job}` on those "
             "nodes to remove the logs"

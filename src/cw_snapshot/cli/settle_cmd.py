@@ -66,7 +66,8 @@ def nodes_of(context: CommandContext, job: str) -> list[str]:
     may_be_container = not store.knows(job) or store.find(job).record.standby
     if may_be_container and context.settings.cluster and not store.on_nodes(job):
         return []
-    if (nodes := find_job(job, context.job_environment()).current_nodes()) is None:
+    nodes = find_job(job, context.job_environment()).current_nodes()
+    if nodes is None:
         raise UsageError(what=f"job {job} was started without --nodes; only jobs on a cluster can migrate")
     return nodes
 

@@ -57,7 +57,8 @@ def _print_tree(node: str, tree: Mapping[str, Any], *, environment: bool) -> Non
         click.echo("environment of the root")
         for variable in tree["processes"][0]["environment"]:
             click.echo(f"  {printable(variable)}")
-    if changes := tree.get("changes"):
+    changes = tree.get("changes")
+    if changes:
         click.echo(f"the container's own files: {changes['entries']} names, {size_text(changes['bytes'])}")
     held = changes["held"] if changes else ()
     written = [f for f in tree["files"] if f["flags"] & 3]

@@ -66,7 +66,8 @@ def _state(operation: OperationRow) -> str:
 
 
 def _result(operation: OperationRow) -> str:
-    if (kept := operation.get("recoverable")) and not operation["snapshot"]:
+    kept = operation.get("recoverable")
+    if kept and not operation["snapshot"]:
         why = str(operation["message"] or "").split()
         return " ".join([f"{kept['snapshot']} became recoverable.", *why])
     if operation["message"]:

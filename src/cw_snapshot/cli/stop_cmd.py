@@ -56,7 +56,8 @@ def stop_command(context: CommandContext, grace: str | None, assume_dead: tuple[
         raise UsageError(what=f"--kill-after: {error}") from error
     environment = context.job_environment()
     with audit.action(context.settings, "stop", job=job):
-        if (operation := running_restore(context.settings.state_dir, job)) is not None:
+        operation = running_restore(context.settings.state_dir, job)
+        if operation is not None:
             raise JobBeingRestoredError(job=job, operation=operation)
         report = find_job_to_stop(job, environment).stop(limit, assume_dead)
         context.emit("stop", report.document, lambda: click.echo(report.text))

@@ -42,7 +42,8 @@ def _warn(report: TakeReport) -> None:
                 "warning: a process could not be forked for copy-on-write, so its memory was read "
                 f"during the pause [{line}]"
             )
-        if remark := pause_warning(report.local.predicted, report.pause_seconds):
+        remark = pause_warning(report.local.predicted, report.pause_seconds)
+        if remark:
             note(f"note: {remark}")
 
 

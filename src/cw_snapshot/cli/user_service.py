@@ -92,9 +92,8 @@ def _admit(peer: local_socket.SocketPeer, request: UserRequest, settings: Settin
     values = check(command_line.main, request.words, id_prefixes(peer.uid), nodes=settings.user_nodes)
     connections.claim_slot(user_limits.kind_of(request.words[0], values))
     for name in ("CW_SNAPSHOT_REPOSITORY", "CW_SNAPSHOT_STATE_DIR", "CW_SNAPSHOT_CLUSTER"):
-        if (value := request.environment.get(name)) and value.rstrip("/") != os.environ.get(name, "").rstrip(
-            "/"
-        ):
+        value = request.environment.get(name)
+        if value and value.rstrip("/") != os.environ.get(name, "").rstrip("/"):
             own = name == "CW_SNAPSHOT_REPOSITORY" and request.words[0] in ON_OWN_REPOSITORY
             hints = ["to work on that repository with your own rights, name it with --repo"] if own else []
             raise OnlyForRootError(what=f"another {name} than the agent's", evidence=hints)
@@ -240,7 +239,8 @@ class OutputRelay:
         self._backlog += len(packet)
 
     def _read(self, fd: int) -> None:
-        if data := os.read(fd, packets.PACKET):
+        data = os.read(fd, packets.PACKET)
+        if data:
             self._queue(self._pipes[fd] + data)
         else:
             del self._pipes[fd]
@@ -274,7 +274,8 @@ def main() -> int:
     parent = os.getpid()
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.pthread_sigmask(signal.SIG_SETMASK, {signal.SIGINT})  # until the command starts
-    if not (child := os.fork()):
+    child = os.fork()
+    if not child:
         local_socket.die_with(parent, signal.SIGINT)
         connection.close()
         for reader, _ in pipes.values():

@@ -136,7 +136,8 @@ def _follow(replica: Replica, copy: FolderCopy, then: str | None, every: float) 
         pause = every
         try:
             held = copy.version  # another process may have changed it
-            if staged := replica.stage_other_than(done if held and held.id == done else None):
+            staged = replica.stage_other_than(done if held and held.id == done else None)
+            if staged:
                 version = staged.version
                 del staged  # a file that is mapped can't be used again for a later version
                 _run(then, copy.path, version)

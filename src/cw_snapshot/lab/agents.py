@@ -64,7 +64,8 @@ def killed_mark(folder: Path, node: LabNode) -> Path:
 def remove_slots(node: Path) -> None:
     """Delete what the mirror keeps in memory for the node with this folder (docs/internals/mirror.md)."""
     with suppress(OSError):
-        if (memory := (node / "mirror").readlink()).lstat().st_uid == 0:
+        memory = (node / "mirror").readlink()
+        if memory.lstat().st_uid == 0:
             shutil.rmtree(memory, ignore_errors=True)
 
 
@@ -72,7 +73,8 @@ def remove_rescued_files(node: Path) -> None:
     """Delete what same-step recoveries keep in memory for the node with this folder, which links to it."""
     for link in node.glob("same-step/*/*/*"):
         with suppress(OSError):
-            if (memory := link.readlink().parent).name.startswith("rescue."):
+            memory = link.readlink().parent
+            if memory.name.startswith("rescue."):
                 shutil.rmtree(memory, ignore_errors=True)
 
 

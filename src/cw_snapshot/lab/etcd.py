@@ -102,7 +102,8 @@ class LabEtcd:
 
     def state(self, member: str) -> str:
         """Return `up`, `isolated` (stopped) or `killed`."""
-        if (pid := self.pid(member)) is not None:
+        pid = self.pid(member)
+        if pid is not None:
             with suppress(OSError):
                 stopped = Path(f"/proc/{pid}/stat").read_text().rpartition(") ")[2].startswith("T")
                 return "isolated" if stopped else "up"

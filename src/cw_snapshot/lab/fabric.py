@@ -195,7 +195,8 @@ def degrade(
     inside = namespaces.command_prefix(space)
     pid = 0
     with suppress(FileNotFoundError, ProcessLookupError):
-        if (before := json.loads(mark.read_text())["pid"]) in namespaces.processes([space]):
+        before = json.loads(mark.read_text())["pid"]
+        if before in namespaces.processes([space]):
             os.kill(before, signal.SIGKILL)
     with suppress(namespaces.IpFailedError):  # it has none
         namespaces.run([*inside, "tc", "qdisc", "delete", "dev", device, "root"])

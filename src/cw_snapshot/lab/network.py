@@ -73,11 +73,13 @@ class NicState:
 def networks_in_use() -> Iterator[IPv4Network]:
     """Yield the networks of the host's addresses and of its routes in every routing table."""
     for route in json.loads(namespaces.ip("-json", "route", "show", "table", "all") or "[]"):
-        if (net := parse_network(route.get("dst", ""))) is not None:
+        net = parse_network(route.get("dst", ""))
+        if net is not None:
             yield net
     for interface in json.loads(namespaces.ip("-json", "-4", "address", "show") or "[]"):
         for address in interface.get("addr_info", []):
-            if (net := parse_network(f"{address['local']}/{address['prefixlen']}")) is not None:
+            net = parse_network(f"{address['local']}/{address['prefixlen']}")
+            if net is not None:
                 yield net
 
 

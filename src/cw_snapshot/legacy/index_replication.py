@@ -63,7 +63,8 @@ class IndexReplication:
             if (name, size) not in inventory.having:
                 from_store[first][name] = size
         for node, objects in held.items():
-            if (needed := sum(objects.values())) > inventory.limits[node]:
+            needed = sum(objects.values())
+            if needed > inventory.limits[node]:
                 return f"the cache of {node} is too small for its share of {needed >> 20} MiB (`cache_size`)"
         self.entry.fill({node: inventory.locations(objects) for node, objects in from_store.items()})
         inventory.having |= {one: [node] for node, objects in from_store.items() for one in objects.items()}

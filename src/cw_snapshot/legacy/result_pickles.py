@@ -61,7 +61,8 @@ def loads(data: bytes, status: int) -> object:
         result.exit_code = ExitCode(status)
         result.code = vars(result).get("_code", result.code)
     _fill_defaults(result)
-    if isinstance(local := getattr(result, "local", None), SimpleNamespace):
+    local = getattr(result, "local", None)
+    if isinstance(local, SimpleNamespace):
         _fill_defaults(local.findings)
     return result
 
@@ -79,7 +80,8 @@ class _PortablePickler(pickles.ReleasedPickler):
         if type(obj).__name__ in _NEWER_FIELDS:
             state = {field.name: getattr(obj, field.name) for field in fields(obj)}
             del state[_NEWER_FIELDS[type(obj).__name__]]
-            if local := state.get("local"):
+            local = state.get("local")
+            if local:
                 state["local"] = SimpleNamespace(
                     findings=local.findings, to_json=partial(deepcopy, local.to_json())
                 )

@@ -156,7 +156,8 @@ class RankControl:
 
     def on_take(self, files: list[IO[bytes]]) -> dict[str, Any]:
         """Detach the mirror, and drop the records from before the last take. This one may still fail."""
-        if (hook := self.hook) and hook.gate:
+        hook = self.hook
+        if hook and hook.gate:
             if hook.mirror:
                 hook.mirror.detach()
             if self.phase == "waiting" and hook.update.acquire(timeout=1):

@@ -155,7 +155,8 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
 
     def _computed(self, name: str, call: _OperatorCall, inputs: list[Any], written: list[Any]) -> Any:
         """Follow an operator whose results depend on its inputs alone."""
-        if not (state := [one for one in written if self._is_state(one, inputs, name)]):
+        state = [one for one in written if self._is_state(one, inputs, name)]
+        if not state:
             return self._journaled(name, call, inputs, written)
         self._state.await_copy()
         devices.wait_for_streams(state)
@@ -286,7 +287,8 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         keys = {id(marks.storage_of(one)): one for one in written if marks.role_of(one) == "state"}
         if (len(written) > 1 and returns) or any(state.writes[key] > state.ahead.get(key, 0) for key in keys):
             log.refuse(f"{name} writes tensors that were rescued at different points of the step")
-        if others := [at for at, one in enumerate(written) if marks.role_of(one) != "state"]:
+        others = [at for at, one in enumerate(written) if marks.role_of(one) != "state"]
+        if others:
             self._write_only(others, name, call, written)
         result = written[0] if returns else None
         ahead = [one for key, one in keys.items() if state.writes[key] < state.ahead[key]]
@@ -334,7 +336,8 @@ class JournalingMode(TorchDispatchMode):  # type: ignore[misc]
         is_random = _traits(call.operator)[1] == "random"
         if is_random or not (of_weights and self._state.ahead) or any(map(marks.role_of, written)):
             log.refuse(f"{name} reads a tensor that was not computed, because its step was skipped")
-        if not (made := marks.tensors_in([result := call(), written])):
+        made = marks.tensors_in([result := call(), written])
+        if not made:
             log.refuse(f"{name} reads a tensor that was not computed, because its step was skipped")
         for tensor in made:
             marks.mark(tensor, marks.TAINTED)

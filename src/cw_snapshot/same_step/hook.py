@@ -127,7 +127,8 @@ class RankHook:
                 frameworks.adapt(module, self.regions.repeated)
             if self.gate:
                 state.taint()
-            if known := self.regions.watch.found:
+            known = self.regions.watch.found
+            if known:
                 found = find_state([(type(model).__name__, model)], state.positions, known)
                 self.regions.watch = StateWatch(state.modules, {**known, **found})
 
@@ -268,7 +269,8 @@ class RankHook:
             log.cannot_skip(changed_schedule)
         stops = [(log.step, log.stop)] if log.stop else []
         steps = (one.cw_step for one in list(results.large_results) if not hasattr(one, "cw_role"))
-        if kept := max((step for step in steps if step < log.step - 1), default=0):
+        kept = max((step for step in steps if step < log.step - 1), default=0)
+        if kept:
             stops.append((kept, "the script keeps a large result of that step"))
         # A stop, so that a replay computes this step and makes the same choice.
         if self.late.turns_to_whole_results(any(step >= log.step - 2 for step, _ in stops)):
@@ -297,7 +299,8 @@ class RankHook:
                 devices.wait_for_streams(state.parameters or optimizer.param_groups[0]["params"])
                 if self.kept.search_due or (log.step >= self._next_search and not self._found):
                     self.kept.search(state.own_tensors(), self.schedules.scratch_tensors())
-                if (unexplained := self.kept.unexplained()) and not log.stop:
+                unexplained = self.kept.unexplained()
+                if unexplained and not log.stop:
                     stops.insert(0, (log.step, unexplained))
                 spread = self.gate is not None and not self.gate.has_older_hooks
                 prints = state.fingerprints(log.step, of_all=log.step <= UNWATCHED_STEPS, spread=spread)

@@ -122,10 +122,8 @@ class _Patches:
         def patched(*args: Any, **kwargs: Any) -> Any:
             if _is_traced() or self.running or not self.in_glue or self.hook.ban:
                 return plain(*args, **kwargs)
-            if (
-                id(model := args[0]) in self.hook.state.positions
-                or next(model.parameters(), None) is not None
-            ):
+            model = args[0]
+            if id(model) in self.hook.state.positions or next(model.parameters(), None) is not None:
                 return self._run(FORWARD, plain, args, kwargs, [model])
             if "_orig_mod" in model._modules:  # under a dispatch mode it would not be compiled
                 return self._run(FORWARD, plain, args, kwargs, [model])

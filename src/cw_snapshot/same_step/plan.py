@@ -91,7 +91,8 @@ def make_plan(reports: Sequence[RescueReport], versions: Collection[VersionStamp
     journals = {report["mirrored"]["rank"]: report["mirrored"] for report in reports}
     journals.update((rank, report["own"]) for rank, report in survivors.items())
     world = reports[0]["world"]
-    if (missing := next((rank for rank in range(world) if rank not in journals), None)) is not None:
+    missing = next((rank for rank in range(world) if rank not in journals), None)
+    if missing is not None:
         raise RollbackNeededError(
             f"the journal of rank {missing} was lost, and so was its copy on another node"
         )
@@ -156,7 +157,8 @@ def _plan_with_donors(
             raise RollbackNeededError(f"no replay can go on from step {target}: {report['no_target']}")
     # If one survivor has passed the gate, all records are mirrored, and those still at it may pass too.
     newest = [rank for rank, one in sorted(survivors.items()) if one["step"] + one["at_gate"] >= target]
-    if not (donors := [rank for rank in newest if not survivors[rank]["unusable"]]):
+    donors = [rank for rank in newest if not survivors[rank]["unusable"]]
+    if not donors:
         raise RollbackNeededError(f"rank {newest[0]}: {survivors[newest[0]]['unusable']}")
     by_prints: dict[tuple[int, ...], int] = {}
     groups = [by_prints.setdefault(_fingerprints(journals[rank], target), rank) for rank in range(world)]
@@ -167,7 +169,8 @@ def _plan_with_donors(
 
 
 def _fingerprints(journal: JournalSummary, step: int) -> tuple[int, ...]:
-    if (found := dict(journal["fingerprints"]).get(step)) is None:
+    found = dict(journal["fingerprints"]).get(step)
+    if found is None:
         raise RollbackNeededError(f"the journal of rank {journal['rank']} lacks step {step}")
     return tuple(found)
 
@@ -178,7 +181,8 @@ def _sources(prints: Mapping[int, tuple[int, ...]], with_donor: set[int]) -> dic
     }
     sources = {}
     for group in sorted(prints.keys() - with_donor):
-        if lacking := [at for at, value in enumerate(prints[group]) if (at, value) not in supply]:
+        lacking = [at for at, value in enumerate(prints[group]) if (at, value) not in supply]
+        if lacking:
             raise RollbackNeededError(f"no survivor has a replica of parameter {lacking[0]} of rank {group}")
         sources[str(group)] = [supply[entry] for entry in enumerate(prints[group])]
     return sources

@@ -102,7 +102,8 @@ class RegionRunner:
         """Return a region's assignments to modules. Any change that can't be journaled makes a stop."""
         assigned = {}
         change = self._kept.end_region()
-        if path := self.watch.changed_since(before):
+        path = self.watch.changed_since(before)
+        if path:
             self._stop_for_change(kind, path, path)
         for (at, name), value in self.watch.assigned_since(before).items():
             module = self._state.modules[at]
@@ -208,7 +209,8 @@ class RegionRunner:
         note = self._log.expect(key, kind)
         if not isinstance(note, _Interrupted):
             return note
-        if why := first_difference(note.census, take_census(self._state.modules, self._state.positions)):
+        why = first_difference(note.census, take_census(self._state.modules, self._state.positions))
+        if why:
             self._log.refuse(why)
         return None
 
@@ -269,7 +271,8 @@ class RegionRunner:
             log.cannot_skip(f"{kind} returns the first DTensor of a device mesh")
         if kind in (*_WITH_BACKWARD, COMPILED):
             for at, parameter in enumerate(self._state.parameters):
-                if (gradient := parameter.grad) is not None:
+                gradient = parameter.grad
+                if gradient is not None:
                     gradients.append((at, _own_layout(gradient, parameter)))
                     storage = marks.storage_of(gradient)
                     storage.cw_level = marks.TAINTED

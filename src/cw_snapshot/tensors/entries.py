@@ -67,7 +67,8 @@ class Entry:
                         f"a piece of {stored.name[:200]!r} has {size} bytes, not {stored.nbytes}"
                     )
             for piece in by_name.get(stored.name, ()):
-                if (common := stored.overlap(piece)) is None:
+                common = stored.overlap(piece)
+                if common is None:
                     continue
                 rows = stored.rows(common)
                 if rows == common == piece.rows(common):

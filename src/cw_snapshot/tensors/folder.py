@@ -66,7 +66,8 @@ def is_small_file(name: str) -> bool:
 def read_version(file: Path) -> WeightsVersion | None:
     """Return what the header says; None if there is no such file, or it is not ours."""
     with suppress(FileNotFoundError, ValueError), file.open("rb") as stream:
-        if found := _METADATA.match(stream.read(_LENGTH.size + _METADATA_ROOM), _LENGTH.size):
+        found = _METADATA.match(stream.read(_LENGTH.size + _METADATA_ROOM), _LENGTH.size)
+        if found:
             fields = JsonFields(parse_object(found[1]))
             name, id_, number, state = (
                 fields.text(f"cw_snapshot_{key}") for key in ("name", "id", "version", "state")
@@ -276,7 +277,8 @@ class FolderCopy:
     def _new_header(
         self, layout: SafetensorsLayout, tensors: Sequence[Piece], files: Mapping[str, bytes]
     ) -> bytes:
-        if odd := next((tensor for tensor in tensors if not DTYPES[tensor.dtype].safetensors), None):
+        odd = next((tensor for tensor in tensors if not DTYPES[tensor.dtype].safetensors), None)
+        if odd:
             what = f"safetensors has no {odd.dtype}, the dtype of {odd.name!r}"
             raise WeightsFolderError(
                 folder=self.path,
@@ -288,7 +290,8 @@ class FolderCopy:
             raise UnmergedAdapterError(name=unmerged[:200])
         with parsing(self._name):
             names = adapter_names(tensors) if is_adapter(files) else EngineNames.among(files)
-        if unconverted := sorted(in_memory.intersection(names.unconverted)):
+        unconverted = sorted(in_memory.intersection(names.unconverted))
+        if unconverted:
             _log.warning(
                 "%d tensors in %s, such as %r, are not as save_pretrained writes them. "
                 "transformers can read these tensors; if you use another inference engine, check "

@@ -114,7 +114,8 @@ class VersionReader:
 
         :raises TensorsDamagedError: not even the keyframe and its patches give the publisher's digests.
         """
-        if (arrays := copy.holding(self.version.state, self.tensors)) is not None:
+        arrays = copy.holding(self.version.state, self.tensors)
+        if arrays is not None:
             with suppress(TensorsDamagedError):
                 return self._check(arrays)
         elif route := self._route(copy.states()):
@@ -130,7 +131,8 @@ class VersionReader:
 
     def _route(self, states: Sequence[str]) -> tuple[str, Sequence[Link]] | None:
         for state in states:
-            if (patches := self._chain.after(state)) is not None:
+            patches = self._chain.after(state)
+            if patches is not None:
                 return state, patches
             if self._parent and (patches := self._parent.after(state)) is not None:
                 return state, patches + self._chain.links[1:]
@@ -178,7 +180,8 @@ class VersionReader:
             rank.read([(0, data)], threads=1)
             return {piece: data[at : at + size] for piece, (at, size) in rank.places.items()}
 
-        if (nbytes := sum(link.nbytes for link in links)) > PATCH_MEMORY:
+        nbytes = sum(link.nbytes for link in links)
+        if nbytes > PATCH_MEMORY:
             require_memory(nbytes, "a patch of the weights")
         patches: dict[Piece, list[ByteArray]] = {}
         with ThreadPoolExecutor(REQUEST_THREADS) as pool:

@@ -280,7 +280,8 @@ class VersionWriter:
         for _ in range(_KEYFRAME_TRIES):
             watch = Stopwatch()
             ranks = self._on_all(partial(self._write_keyframe, base))
-            if published := self._on_first(partial(self._commit_keyframe, ranks, watch)):
+            published = self._on_first(partial(self._commit_keyframe, ranks, watch))
+            if published:
                 self._begin_chain(ranks, watch)
                 return published
         raise PrunedMeanwhileError(

@@ -60,7 +60,8 @@ class SeriesRetention:
             for id_ in ids:
                 if pins.is_pinned(self._repository, SnapshotRef(self._name, id_)):
                     continue
-                if commit := self._read_own(id_):
+                commit = self._read_own(id_)
+                if commit:
                     with suppress(SnapshotNotFoundError):
                         if pins.delete_unless_pinned(self._repository, commit.ref):
                             deleted.append(commit)

@@ -79,7 +79,8 @@ def given_keys(key_file: str | os.PathLike[str] | None, passphrase: str | None) 
     if key_file is None and passphrase is None:
         key_file = os.getenv("CW_SNAPSHOT_KEY_FILE")
         passphrase = os.getenv("CW_SNAPSHOT_PASSPHRASE")
-        if path := os.getenv("CW_SNAPSHOT_PASSPHRASE_FILE"):
+        path = os.getenv("CW_SNAPSHOT_PASSPHRASE_FILE")
+        if path:
             keys.append(Passphrase(read(path), path))
     if key_file:
         keys.append(KeyFile(read(key_file), os.fspath(key_file)))

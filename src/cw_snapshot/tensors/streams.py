@@ -242,7 +242,8 @@ class RankReader:
         self._index = index.result()
         with parsing(entry):
             fields = JsonFields(self._manifest.metadata)
-            if (schema := fields.text("schema")) != SCHEMA:
+            schema = fields.text("schema")
+            if schema != SCHEMA:
                 raise UnsupportedFormatError(name=entry, found=schema[:80], supported=SCHEMA)
             self.metadata = fields.mapping("values")
             rows = [JsonFields(row, "a piece") for row in fields.sequence("pieces")]

@@ -151,7 +151,8 @@ class Writer(StorageWriter, AsyncStager):  # type: ignore[misc]
 
     def synchronize_staging(self) -> None:
         """Note that DCP has started the save's thread. This is its last call in the caller's thread."""
-        if turns := getattr(self._staged, "turns", None):
+        turns = getattr(self._staged, "turns", None)
+        if turns:
             turn = turns.pop()
             turn.hand_over()
             if turn.interrupts:  # the interrupted save must not begin beside this one
@@ -246,7 +247,8 @@ def _resolve(
         # With gradients, a DTensor gives a view of its shard, and a subclass's view may lose its context.
         with torch.no_grad():
             given = planner.resolve_data(item)
-        if flat := _subclasses.flatten(name, given):
+        flat = _subclasses.flatten(name, given)
+        if flat:
             description, pieces = _subclasses.stored_form(flat, item)
             tensors.update(pieces)
             subclasses[name] = [piece.name for piece in pieces]
@@ -267,7 +269,8 @@ def _check_subclasses(parts: list[_RankPart], planned: Mapping[str, Any]) -> Non
             raise UnsupportedShardsError(key=name, what="quantized on some ranks only")
     for part in parts:
         for name, inner in part.subclasses.items():
-            if taken := [one for one in inner if one in planned]:
+            taken = [one for one in inner if one in planned]
+            if taken:
                 raise UnsupportedValueError(key=name, what=f"an inner tensor named like the key {taken[0]}")
 
 
@@ -369,7 +372,8 @@ class Reader(StorageReader):  # type: ignore[misc]
         return replace(plan, storage_data=self._entry.name)
 
     def prepare_global_plan(self, plans: list[Any]) -> list[Any]:
-        if len(found := {plan.storage_data for plan in plans}) > 1:
+        found = {plan.storage_data for plan in plans}
+        if len(found) > 1:
             raise LatestChangedError(evidence=sorted(map(str, found)))
         return plans
 

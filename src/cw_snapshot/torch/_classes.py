@@ -35,7 +35,8 @@ def imported_class(module: str, qualname: str) -> Any:
     """
     if type(module) is not str or type(qualname) is not str:
         raise ValueError("a class's name is not text")
-    if (found := _look_up(module, qualname)) is None:
+    found = _look_up(module, qualname)
+    if found is None:
         raise _unfit(module, qualname, "this process has not imported that class")
     return found
 
@@ -104,7 +105,8 @@ def dataclass_parts(value: Any) -> list[Any]:
     kind = type(value)
     names = _field_names(kind)
     _refuse_losses(value, names)
-    if unset := [name for name in names if not hasattr(value, name)]:
+    unset = [name for name in names if not hasattr(value, name)]
+    if unset:
         raise UnstorableError(f"a {class_name(kind)} whose field {unset[0]} is not set")
     return [*_address(kind), [[name, getattr(value, name)] for name in names]]
 
@@ -133,7 +135,8 @@ def _look_up(module: str, qualname: str) -> type | None:
 def _address(kind: type) -> list[str]:
     if _look_up(kind.__module__, kind.__qualname__) is not kind:
         raise UnstorableError(f"a {class_name(kind)}, whose class a load could not find under that name")
-    if what := _needs_own_code(kind):
+    what = _needs_own_code(kind)
+    if what:
         raise UnstorableError(f"a {class_name(kind)}, whose class {what}")
     return [kind.__module__, kind.__qualname__]
 
@@ -142,7 +145,8 @@ def _class_with_tag(module: str, qualname: str, tag: str) -> Any:
     kind = imported_class(module, qualname)
     if tag_of(kind) != tag:
         raise _unfit(module, qualname, f"that class is no {tag} here")
-    if what := _needs_own_code(kind):
+    what = _needs_own_code(kind)
+    if what:
         raise _unfit(module, qualname, f"that class {what}")
     return kind
 
@@ -174,7 +178,8 @@ def _refuse_losses(value: Any, fields: Iterable[str]) -> None:
         for name, attribute in vars(base).items()
         if type(attribute) is MemberDescriptorType and hasattr(value, name)
     )
-    if others := sorted({*getattr(value, "__dict__", ()), *slots} - {*fields}):
+    others = sorted({*getattr(value, "__dict__", ()), *slots} - {*fields})
+    if others:
         raise UnstorableError(f"a {class_name(kind)} with the attribute {others[0]}, which is no field")
 
 

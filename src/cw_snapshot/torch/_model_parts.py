@@ -212,7 +212,8 @@ def unfrozen_parameters(model: Any, state: Mapping[str, Any]) -> dict[str, Any]:
 
 def pretrained_files(model: Any) -> tuple[tuple[str, bytes], ...]:
     """Return the configuration as `save_pretrained` writes it."""
-    if names := adapter_names(model):
+    names = adapter_names(model)
+    if names:
         config = copy.copy(model.peft_config[names[0]])
         config.inference_mode = True
         with tempfile.TemporaryDirectory() as folder:

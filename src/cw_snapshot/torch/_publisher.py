@@ -171,7 +171,8 @@ class Publisher:
         except Exception as error:
             if self._group is None:
                 raise
-            (copied := Future()).set_exception(error)  # the other ranks wait for this one
+            copied = Future()
+            copied.set_exception(error)  # the other ranks wait for this one
         self._visible = Future()
         self._visible.set_running_or_notify_cancel()
         self._thread.submit(self._store, self._writer, pieces, copied, version, self._visible)
@@ -211,12 +212,14 @@ class Publisher:
     def _make_writer(self, state: Mapping[str, torch.Tensor]) -> VersionWriter:
         if self._group is None and any(isinstance(tensor, DTensor) for tensor in state.values()):
             waiting = "publish waits for the other ranks: with DTensors, every rank must call it"
-            (warning := threading.Timer(_PATIENCE_SECONDS, _log.warning, [waiting])).start()
+            warning = threading.Timer(_PATIENCE_SECONDS, _log.warning, [waiting])
+            warning.start()
             try:
                 self._group = dist.new_group(backend="gloo")
             finally:
                 warning.cancel()
-        if (group := self._group) is None:
+        group = self._group
+        if group is None:
             if dist.is_available() and dist.is_initialized() and dist.get_rank() != 0:
                 raise UsageError(
                     what="The state has no DTensors, so each rank would publish a model of its own. Publish "

@@ -257,7 +257,8 @@ def _capture(key: str, value: Any, tensors: dict[str, torch.Tensor]) -> _Build:
         }
         return lambda copies: _StagedShards.of(value, {at: build(copies) for at, build in shards.items()})
     if isinstance(value, torch.Tensor):
-        if flat := flatten(key, value):
+        flat = flatten(key, value)
+        if flat:
             return _capture_subclass(key, value, flat, tensors)
         local = _capture_tensor(key, value, tensors)
         if isinstance(value, DTensor):

@@ -171,7 +171,8 @@ class Staging:
         self._release()
 
     def _before_step(self) -> None:
-        if copying := self._copying:
+        copying = self._copying
+        if copying:
             copying.allow_changes()
         self._stepped = True
 

@@ -53,7 +53,8 @@ def checked_local_tensor(key: str, tensor: torch.Tensor) -> torch.Tensor:
     :raises UnsupportedValueError: the shard's bytes are not all that there is to it.
     """
     local = local_tensor(tensor)
-    if what := unsupported_sharding(tensor) or _unsupported(local):
+    what = unsupported_sharding(tensor) or _unsupported(local)
+    if what:
         raise UnsupportedValueError(key=key, what=what)
     return local
 
@@ -217,7 +218,8 @@ def _array(parts: list[Any]) -> Any:
 
 
 def _tensor_parts(tensor: torch.Tensor) -> list[Any]:
-    if what := _unsupported(tensor):
+    what = _unsupported(tensor)
+    if what:
         raise UnstorableError(what)
     return [dtype_name(tensor.dtype), list(tensor.shape), _text(bytes_of(tensor.cpu()))]
 

@@ -149,7 +149,8 @@ class RepositoryCheckpointer:
                 "has_run_hooks": True,
             }
             state[_OUTLINE] = (outline, places, module_versions(nested), progress)
-            if files := pretrained_files(prepared):
+            files = pretrained_files(prepared)
+            if files:
                 state["pretrained_files"] = files
         else:
             state = {name: one for name, one in state.items() if isinstance(one, DTensor)}

@@ -120,7 +120,8 @@ class RepositoryCheckpointIO(CheckpointIO):  # type: ignore[misc]
         pending = self._pending
         self._pending = []
         self._saving = None
-        if files := self.__dict__.pop("_files", None):  # a fork would not have its thread
+        files = self.__dict__.pop("_files", None)
+        if files:  # a fork would not have its thread
             files.shutdown()
         for one in pending:
             one.result()

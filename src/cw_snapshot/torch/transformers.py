@@ -96,7 +96,8 @@ class TrainerCheckpoints:
         """
 
         def find() -> str | None:
-            if found := self._reader(self._series.name).find():
+            found = self._reader(self._series.name).find()
+            if found:
                 return found
             stock = folders.newest_stock(self._output_dir)
             return str(stock) if stock else None
@@ -305,7 +306,8 @@ class TrainerCheckpoints:
         if not stored.has_optimizer:
             _log.warning("%s has only the model, so the optimizer and scheduler start afresh.", stored.label)
         state = json.loads(stored.files[folders.STATE_FILE])
-        if best := state["best_model_checkpoint"]:
+        best = state["best_model_checkpoint"]
+        if best:
             state["best_model_checkpoint"] = self._bring_back(best, ref.job)
         folder = temporary / f"checkpoint-{int(state['global_step'])}"
         folders.write_files(folder, {**stored.files, folders.STATE_FILE: json.dumps(state).encode()})
@@ -350,7 +352,8 @@ class TrainerCheckpoints:
         def find() -> SnapshotRef | None:
             if folders.is_stock(folder):
                 return None
-            if found := self._reader(name).find(folder.name):
+            found = self._reader(name).find(folder.name)
+            if found:
                 return SnapshotRef(name, found)
             # The resumed run may itself have begun with a checkpoint of another name.
             ref = folders.read_pointer(Path(best))

@@ -137,7 +137,8 @@ class PreparedState:
         """Finish or undo this tree's migration if we can learn whether it was committed, or clean up if the
         job was stopped. Return whether nothing is left to do.
         """
-        if outcome := self.learn_outcome():
+        outcome = self.learn_outcome()
+        if outcome:
             self.apply(outcome)
         elif not (self._store.knows(self.record.job) and self._store.find(self.record.job).runs):
             self._discard()  # somebody has stopped the job
@@ -210,7 +211,8 @@ class PreparedState:
             self.tree.discard(spare_init=bool(self._standby))
         elif self._role is MigrationRole.DESTINATION:
             self.tree.commit_files()
-        if job := self.record.container.get("job"):
+        job = self.record.container.get("job")
+        if job:
             self._keep_record(ClusterJob(**job))
         self._path.unlink(missing_ok=True)
         if self._role is MigrationRole.DESTINATION:

@@ -78,7 +78,8 @@ class DestinationParticipant(MigrationParticipant):
         assert new is not None
         addresses = AddressMap(new.own, new.peers, new.endpoints)
         self._check(addresses)
-        if bad := refusals(self._findings):
+        bad = refusals(self._findings)
+        if bad:
             raise MigrationRefusedError(bad)
         if request.plan_only:
             self._stream = PageStreamReceiver(request.link_host, lambda _: None, lambda _: None)
@@ -157,7 +158,8 @@ class DestinationParticipant(MigrationParticipant):
             self._target.rebuild(lambda made: write_json(self._footprint, made.to_json(), durable=False))
         except (CwError, OSError) as error:
             if self._into:
-                if cause := self._into.limits.failure_cause():
+                cause = self._into.limits.failure_cause()
+                if cause:
                     raise cause from error
                 self._into.require_alive()
             raise
@@ -193,7 +195,8 @@ class DestinationParticipant(MigrationParticipant):
         self._store.save(self._saved)
         self._routes = TreeRoutes(request.job, request.tree, launched.init)
         self._routes.prepare()
-        if lease := self._source.get("lease"):
+        lease = self._source.get("lease")
+        if lease:
             node = self._source.get("node", "an unnamed node")  # older commands don't say
             LeaseGuardProcess(
                 lease, node, self._context.store, request.tree, launched.init, Path(old["log"])

@@ -30,7 +30,8 @@ class GpuRecord(TypedDict):
 def living_tree(paused: PausedTree) -> Tree | None:
     """Return the tree as it is now; None if its root process has ended."""
     with dropping(trees.TreeGoneError):
-        if not (root := paused.processes[0]).is_dying():
+        root = paused.processes[0]
+        if not root.is_dying():
             return trees.find(root.pid)
     return None
 
@@ -46,7 +47,8 @@ def resume_gpus(paused: PausedTree, release: Callable[[], None] | None = None) -
         with dropping(CwError):
             release()
             return None
-    if tree := living_tree(paused):
+    tree = living_tree(paused)
+    if tree:
         try:
             restore_gpu_state(tree)
         except GpuLostError as error:
@@ -77,8 +79,10 @@ def kill_if_lost(paused: PausedTree, limit: timedelta) -> list[str]:
     ranks = NcclRanks(member.pid for member in (tree.living if tree else ()))
     for _ in polls(limit):
         statuses = ranks.try_send("status")
-        if lost := [status for status in statuses if status["state"] == "lost"]:
-            if tree := living_tree(paused):
+        lost = [status for status in statuses if status["state"] == "lost"]
+        if lost:
+            tree = living_tree(paused)
+            if tree:
                 trees.kill(tree.members)
             return describe_statuses(lost)
         if all(status["state"] != "going-up" for status in statuses):

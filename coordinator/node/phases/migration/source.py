@@ -120,7 +120,8 @@ class SourceParticipant(MigrationParticipant):
         self._stream.accept(deadlines.PLAN)  # the destination connects once it has found nothing in the way
         rate = self._stream.probe()
         private = self._job.private_bytes
-        if (gpus := self._tree.gpus) or self._record.standby:
+        gpus = self._tree.gpus
+        if gpus or self._record.standby:
             changing = private = self._tree.whole_bytes(self._job)
             if not self._request.plan_only:
                 self._part = self._tree

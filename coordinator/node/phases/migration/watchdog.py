@@ -216,7 +216,8 @@ class MigrationWatchdog:
 
         resolved = False
         with dropping(BusyError), job_lock(path.with_name("lock"), job):
-            if not (record := read_record(path, PreparedRecord)):
+            record = read_record(path, PreparedRecord)
+            if not record:
                 return
             state = PreparedState(record, self._state_dir)
             resolved = state.try_to_resolve()

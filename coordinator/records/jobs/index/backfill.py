@@ -86,7 +86,8 @@ def indexed_change(index: JobIndex, folder: Path) -> Iterator[None]:
     A modification time that the index does not know means that an older release, which keeps no index, may
     have written a record. That causes a scan of the records, which this avoids.
     """
-    was_current = (stamp := index.stamp) is not None and stamp == modification_time(folder)
+    stamp = index.stamp
+    was_current = stamp is not None and stamp == modification_time(folder)
     yield
     if was_current and (now := modification_time(folder)) and now != stamp:
         with dropping(OSError):  # that costs one search
@@ -119,7 +120,8 @@ def _inits(_period: int) -> dict[str, set[str]]:
         with dropping(OSError), open(f"{procfs.PROC}/{pid}/comm", "rb", buffering=0) as name:  # noqa: PTH123
             if name.read(16) == b"cw-init\n":
                 words = os.fsdecode((procfs.PROC / pid / "cmdline").read_bytes()).split("\0")
-                if status := next((word for word in words if word.startswith("--status=")), None):
+                status = next((word for word in words if word.startswith("--status=")), None)
+                if status:
                     # cw-init cuts the file's name off in place, so the folder may be all that is left.
                     job = Path(status.removeprefix("--status=").removesuffix("status.json")).parent
                     found.setdefault(str(job.parent), set()).add(job.name)

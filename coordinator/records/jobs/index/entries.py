@@ -92,7 +92,8 @@ class JobIndex:
         ended.mkdir(mode=0o700, exist_ok=True)
         for job in jobs:
             (ended / job).touch(0o600)
-        if len(names := _names(ended)) > 2 * RECENT:
+        names = _names(ended)
+        if len(names) > 2 * RECENT:
             for name in sorted(names, key=lambda name: (ended / name).stat().st_mtime_ns)[:-RECENT]:
                 (ended / name).unlink(missing_ok=True)
 
@@ -102,7 +103,8 @@ class JobIndex:
         """
         names = {*self.entries(), *_names(self._folder / ".ended")}
         with dropping(FileNotFoundError), os.scandir(self._records) as records:
-            if len(few := list(islice(records, RECENT + 1))) <= RECENT:
+            few = list(islice(records, RECENT + 1))
+            if len(few) <= RECENT:
                 names.update(entry.name.removesuffix(".json") for entry in few)
         return names
 

@@ -43,7 +43,8 @@ class NodeJobIndex(JobIndex):
             )
         entries = self.entries()
         seen = backfill.jobs_with_processes(self._jobs) - entries.keys()
-        if missing := {job for job in seen if not self._is_over(job)}:
+        missing = {job for job in seen if not self._is_over(job)}
+        if missing:
             self.add_missing(missing)
         return {job: entries.get(job, []) for job in sorted({*entries, *found, *missing})}
 

@@ -44,7 +44,8 @@ class DirectoryJobDocuments(JobDocuments):
         while True:
             found = self._store.get(key := _key(job, kind))
             old = found.document if found else None
-            if (new := change(old)) is old:
+            new = change(old)
+            if new is old:
                 return
             with dropping(StoreConflictError), ExitStack() as around:
                 if kind == "record" and new and not new.get("stopped"):

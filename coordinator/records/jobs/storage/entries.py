@@ -44,7 +44,8 @@ class JobEntries:
     @contextmanager
     def reaching(self) -> Iterator[ClusterStore]:
         """Wrap calls to the store; fail at once if one has just failed."""
-        if error := self._recent_failure():
+        error = self._recent_failure()
+        if error:
             raise copy.copy(error)
         try:
             yield self.store
@@ -85,7 +86,8 @@ class JobEntries:
         with self.reaching() as store:
             while True:
                 old, version = self._read(job)
-                if (entry := change(old.entry)) is old.entry or (entry is None and version is None):
+                entry = change(old.entry)
+                if entry is old.entry or (entry is None and version is None):
                     return
                 new = pack(entry, old) if entry else _NOTHING
                 tidy = entry is None or new.parts.keys() != old.parts.keys()
@@ -119,7 +121,8 @@ class JobEntries:
         return _NOTHING, None
 
     def _read_part(self, job: str, name: str) -> str:
-        if (found := self.store.get(_part_key(job, name))) is None:
+        found = self.store.get(_part_key(job, name))
+        if found is None:
             raise ValueError(f"its part {name} is missing")
         return str(found.document["zstd"])
 

@@ -114,7 +114,8 @@ def _join(parts: Mapping[str, str]) -> Any:
     import zstandard
 
     pieces = {name: b64decode(text) for name, text in parts.items()}
-    if bad := [name for name, piece in pieces.items() if name.partition("-")[0] != _digest(piece)]:
+    bad = [name for name, piece in pieces.items() if name.partition("-")[0] != _digest(piece)]
+    if bad:
         raise ValueError(f"its part {bad[0]} is damaged")
     try:
         return json.loads(zstandard.decompress(b"".join(pieces.values())))

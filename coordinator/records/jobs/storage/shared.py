@@ -65,7 +65,8 @@ class SharedJobDocuments(JobDocuments):
         try:
             entry = self._entries.read(job)
         except ClusterStoreUnreachableError as error:
-            if (copy := self._entries.last_read(job)) is None:
+            copy = self._entries.last_read(job)
+            if copy is None:
                 raise
             self._outages[job] = error
             return copy
@@ -75,7 +76,8 @@ class SharedJobDocuments(JobDocuments):
     def _write(self, job: str, change: Callable[[JobEntry], JobEntry | None]) -> None:
         def fenced(entry: JobEntry) -> JobEntry | None:
             for kind in _HOLDS:
-                if (token := self._tokens.get((job, kind))) and entry.holders.get(kind) != token:
+                token = self._tokens.get((job, kind))
+                if token and entry.holders.get(kind) != token:
                     raise HoldLostError(key=_hold_key(job, kind))
             return change(entry)
 
@@ -97,7 +99,8 @@ class SharedJobDocuments(JobDocuments):
         to_list = set[str]()
 
         def changed(entry: JobEntry) -> JobEntry:
-            if (new := change(old := entry.documents.get(kind))) is old:
+            new = change(old := entry.documents.get(kind))
+            if new is old:
                 return entry
             if kind == "record" and new and not new.get("stopped"):
                 self._list(job)
@@ -193,7 +196,8 @@ class SharedJobDocuments(JobDocuments):
             is_needed = any(name in others and self.is_held(job, name) for name in _HOLDS)
             return replace(entry, holders=others) if is_needed else None
 
-        if (known := self._entries.last_read(job)) and "record" not in known.documents:
+        known = self._entries.last_read(job)
+        if known and "record" not in known.documents:
             with dropping(CwError):
                 self._entries.update(job, released)
         if not any(name == job for name, _ in list(self._tokens)):
@@ -249,7 +253,8 @@ class SharedJobDocuments(JobDocuments):
         return self.listed()
 
     def listed(self) -> set[str]:
-        if (listed := self._listing(_INDEX)) is None:
+        listed = self._listing(_INDEX)
+        if listed is None:
             return self._entries.copies.jobs()
         self._entries.keep_only({*listed, *self._epochs})
         return set(listed)

@@ -130,7 +130,8 @@ class EtcdClient:
                 )
                 for task in done:
                     endpoint = attempts.pop(task)
-                    if not isinstance(result := task.result(), str):
+                    result = task.result()
+                    if not isinstance(result, str):
                         self._preferred = endpoints.index(endpoint)
                         self._away = False
                         return EtcdAnswer(result, repeated=sent > 1)
@@ -165,7 +166,8 @@ class EtcdClient:
             found: _M = await call(request, timeout=seconds, metadata=_NEEDS_LEADER)
         except grpc.aio.AioRpcError as error:
             details = error.details() or error.code().name
-            if (refusal := self._refusal(error.code(), details)) is not None:
+            refusal = self._refusal(error.code(), details)
+            if refusal is not None:
                 raise refusal from error
             if not details.startswith("etcdserver:"):
                 self._disconnect(endpoint)
@@ -249,7 +251,8 @@ class EtcdClient:
 
     def _disconnect(self, endpoint: str) -> None:
         """Let the next attempt connect anew. Calls that are under way keep the old channel."""
-        if old := self._channels.pop(endpoint, None):
+        old = self._channels.pop(endpoint, None)
+        if old:
             asyncio.get_running_loop().call_later(DEADLINE_SECONDS, lambda: self.start(old[0].close()))
 
 

@@ -112,19 +112,22 @@ async def _examine_member(
         unchecked.remove(_RIGHTS)
         facts = replace(facts, long_history=await probe.long_history(key, header.revision))
         unchecked.remove(_HISTORY)
-        if members := await probe.optional("Cluster/MemberList", api.Members):
+        members = await probe.optional("Cluster/MemberList", api.Members)
+        if members:
             facts = replace(facts, voters=sum(not member.learner for member in members.members))
             unchecked.remove(_MEMBERS)
         metrics = await asyncio.to_thread(_metrics, client, endpoint)
         facts = replace(facts, quota=int(metrics.get("etcd_server_quota_backend_bytes", 0)) or DEFAULT_QUOTA)
-        if status := await probe.optional("Maintenance/Status", api.Status):
+        status = await probe.optional("Maintenance/Status", api.Status)
+        if status:
             leader = next((one for one in up if up[one].member == status.leader), "")
             facts = replace(facts, leader=leader, database_bytes=status.database_bytes)
         elif (size := metrics.get("etcd_mvcc_db_total_size_in_bytes")) is not None:
             facts = replace(facts, database_bytes=int(size))
         if metrics and facts.database_bytes is not None:
             unchecked.remove(_SPACE)
-        if (alarms := await probe.alarms(status, metrics)) is not None:
+        alarms = await probe.alarms(status, metrics)
+        if alarms is not None:
             facts = replace(facts, alarms=alarms)
             unchecked.remove(_ALARMS)
     except ClusterStoreUnreachableError as error:  # what was learnt until then is worth showing
@@ -160,7 +163,8 @@ class _Probe:
         """
         if status is not None:
             return frozenset(re.findall(r"alarm:(\w+)", " ".join(status.errors)))
-        if listed := await self.optional("Maintenance/Alarm", api.Alarms):
+        listed = await self.optional("Maintenance/Alarm", api.Alarms)
+        if listed:
             return frozenset(_ALARM_NAMES.get(one.kind, str(one.kind)) for one in listed.alarms if one.kind)
         raised = " ".join(name for name, value in metrics.items() if value and "_server_alarms{" in name)
         return frozenset(re.findall(r'alarm_type="(\w+)"', raised)) or None

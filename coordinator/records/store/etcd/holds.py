@@ -128,7 +128,8 @@ class EtcdHolds:
     async def release(self, hold: EtcdHold) -> None:
         """End a hold. If etcd is away, that is repeated in the background."""
         async with hold.changing:
-            if (lease := hold.lease) is None:
+            lease = hold.lease
+            if lease is None:
                 return
             lease.holds.discard(hold)
             try:

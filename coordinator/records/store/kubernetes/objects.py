@@ -158,7 +158,8 @@ class NamespacedObjects:
             return self._parsed(answer)
         if not call.unanswered:
             raise StoreConflictError(key=key)
-        if (found := self.get(name, call)) and found.write == write:
+        found = self.get(name, call)
+        if found and found.write == write:
             return found
         raise self._in_doubt(key)
 

@@ -64,7 +64,8 @@ class KubernetesStore(ClusterStore):
 
         :raises NoKubernetesServerError: it names no server, and we run in no pod.
         """
-        if server := config.server:
+        server = config.server
+        if server:
             api = KubernetesApi(server.host, server.port, server.authority, server.token_file)
             return cls(api, config.namespace)
         try:

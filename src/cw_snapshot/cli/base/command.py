@@ -90,7 +90,8 @@ class CommandContext:
         require_root()
         secure_state_dir(make_private_dir(self.settings.state_dir))
         _set_up_logging(self.settings, to_files=True)
-        if (uid := caller_context.ordinary_uid()) is not None:
+        uid = caller_context.ordinary_uid()
+        if uid is not None:
             return UserJobRecords(self.settings.state_dir, uid, self.settings)
         return JobRecords.of(self.settings)
 
@@ -108,7 +109,8 @@ class CommandContext:
             if not can_ask():
                 raise
             repository = open_repository(self.settings, [ask_passphrase(str(self.settings.repository))])
-        if (uid := caller_context.ordinary_uid()) is not None:
+        uid = caller_context.ordinary_uid()
+        if uid is not None:
             repository = UserRepository(repository, uid)
         repository.warn = lambda problem: note(f"warning: {problem}")
         return audit.audit_deletions(self.settings, repository)
@@ -138,14 +140,16 @@ class CommandContext:
 
     def set_api_result(self, result: object) -> None:
         """Set the object that a caller of the Python API gets instead of the command's JSON document."""
-        if (output := click.get_current_context().find_object(CommandOutput)) is not None:
+        output = click.get_current_context().find_object(CommandOutput)
+        if output is not None:
             output.result = result
 
     def mark_output_optional(self) -> None:
         """Declare that this command shall not fail if its stdout can't be written, because its exit status
         already tells the result.
         """
-        if (output := click.get_current_context().find_object(CommandOutput)) is not None:
+        output = click.get_current_context().find_object(CommandOutput)
+        if output is not None:
             output.reports = True
 
     def answer(self, name: str, document: Mapping[str, Any], text: Callable[[], None]) -> None:
@@ -199,7 +203,8 @@ class CliCommand(click.Command):
         options = [option for option in self.get_params(ctx) if isinstance(option, click.Option)]
         options.sort(key=lambda o: (isinstance(o, SettingOption), "--help" in o.opts, "--json" in o.opts))
         for option in options:
-            if record := option.get_help_record(ctx):
+            record = option.get_help_record(ctx)
+            if record:
                 title = "Settings" if isinstance(option, SettingOption) else "Options"
                 sections.setdefault(title, []).append(record)
         return sections
@@ -353,11 +358,13 @@ def settings_options(*names: str) -> Decorator:
             overrides = {n: values.pop(n) for n in (*names, "state_dir")}
             config = values.pop("config")
             as_json = values.pop("json")
-            if (output := click.get_current_context().find_object(CommandOutput)) is not None:
+            output = click.get_current_context().find_object(CommandOutput)
+            if output is not None:
                 output.as_json = as_json
                 if os.geteuid() != 0 and (status := _ask_agent(output, overrides, config)) is not None:
                     return status
-            if own := _own_settings(overrides, config):
+            own = _own_settings(overrides, config)
+            if own:
                 _set_up_logging(own, to_files=False)
                 return function(CommandContext(own, as_json, config, own_repository=True), **values)
             context = CommandContext(_callers_settings(overrides, config), as_json, config)

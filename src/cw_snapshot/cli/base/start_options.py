@@ -151,7 +151,8 @@ def start_options(function: Callable[..., Any]) -> Callable[..., Any]:
         except ValueError as error:
             raise UsageError(what=f"--pass-env: {error}") from error
         folder = Path()
-        if around := caller_context.current:
+        around = caller_context.current
+        if around:
             user = str(caller_context.ordinary_uid())
             folder = Path(f"/proc/self/fd/{around.folder}").readlink()
         job = check_name("job id", job_id)
@@ -223,13 +224,15 @@ def print_start_notes(request: StartRequest, *, on_nodes: bool) -> None:
     """Tell the user on stderr how a new job's environment differs from that of their shell: variables that
     are withheld or ignored, variables that are set for a GPU job, and a stdin that the job does not get.
     """
-    if dropped := withheld(caller_environment(), request.pass_env):
+    dropped = withheld(caller_environment(), request.pass_env)
+    if dropped:
         note(
             f"note: job {request.job} does not get {', '.join(dropped)}, which may hold the "
             "repository's credentials. If the job needs these variables, give --pass-env NAME or "
             f"--pass-env '{dropped[0].partition('_')[0]}_*'"
         )
-    if odd := slurm_allocation.malformed_variables(caller_environment()):
+    odd = slurm_allocation.malformed_variables(caller_environment())
+    if odd:
         note(
             f"warning: {', '.join(odd)} of job {request.job} is ignored: Slurm sets no such value. "
             "Policies will not know the job's label or time limit"
@@ -237,7 +240,8 @@ def print_start_notes(request: StartRequest, *, on_nodes: bool) -> None:
     if request.gpu:
         note(_gpu_note(request.job, on_nodes=on_nodes, keep=wants_keeping(request.labels)))
     lost = f"{request.stdin.file}, which the nodes may not have" if request.stdin.file else ""
-    if lost := request.stdin.lost or (lost if on_nodes else ""):
+    lost = request.stdin.lost or (lost if on_nodes else "")
+    if lost:
         note(
             f"warning: job {request.job} does not get the input of this command ({lost}); its stdin is "
             "empty. On one node, you can pass a file with `< FILE`"

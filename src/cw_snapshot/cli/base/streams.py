@@ -37,7 +37,8 @@ class _NeverFailingFile(io.FileIO):
     def write(self, data: Any) -> int:
         while self.failure is None:
             try:
-                if (written := super().write(data)) is not None:
+                written = super().write(data)
+                if written is not None:
                     return written
                 # Another process made the shared pipe or terminal non-blocking, and it is full.
                 waiting = select.poll()

@@ -86,7 +86,8 @@ def ask(path: Path, words: list[str], output: CommandOutput) -> int:
             agent.connect(f"/proc/self/fd/{name}")
         except OSError as error:
             raise NoAgentError(path=path, why=error.strerror) from error
-        if uid := os.fstat(name).st_uid or credentials(agent)[1]:
+        uid = os.fstat(name).st_uid or credentials(agent)[1]
+        if uid:
             raise UntrustedPathError(path=path, why=f"the socket's listener has uid {uid}, and is not root")
         with suppress(ConnectionError):  # it has refused us, and may have said why
             for at in range(0, len(data), PACKET):

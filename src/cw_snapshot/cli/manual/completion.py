@@ -54,7 +54,8 @@ class _PartialCommandLine:
             if self.awaits and equals:
                 self.read(value)
         elif isinstance(self.ctx.command, click.Group):
-            if (command := self.ctx.command.get_command(self.ctx, word)) is None:
+            command = self.ctx.command.get_command(self.ctx, word)
+            if command is None:
                 return False
             self.ctx = click.Context(command, self.ctx, word, **command.context_settings)
         else:
@@ -88,7 +89,8 @@ def complete(root: click.Group, words: Sequence[str]) -> list[str]:
     if line.is_option(partial) or isinstance(line.ctx.command, click.Group):
         items = line.ctx.command.shell_complete(line.ctx, partial)
         return ["words", *(f"{item.value}\t{' '.join((item.help or '').split())}" for item in items)]
-    if (parameter := line.parameter()) is None:
+    parameter = line.parameter()
+    if parameter is None:
         return ["words"]
     if _takes_paths(parameter):
         return ["files"]

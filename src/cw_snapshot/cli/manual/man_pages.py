@@ -39,9 +39,11 @@ def _name(ctx: click.Context) -> str:
 
 def subcommands(ctx: click.Context) -> Iterator[tuple[click.Context, str]]:
     """Yield a context and the summary for each visible command directly below the context's command."""
-    if isinstance(group := ctx.command, CommandGroup):
+    group = ctx.command
+    if isinstance(group, CommandGroup):
         for name, summary in group.summaries().items():
-            if child := group.get_command(ctx, name):
+            child = group.get_command(ctx, name)
+            if child:
                 yield click.Context(child, ctx, name), summary
 
 

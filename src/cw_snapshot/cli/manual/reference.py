@@ -90,13 +90,16 @@ def _command(ctx: click.Context, settings: dict[str, str]) -> Iterator[str]:
             yield _markdown(paragraph)
     if isinstance(command, CliCommand):
         sections = command.option_sections(ctx)
-        if own := [(f"`{name}`", text) for name, text in sections["Options"] if "--help" not in name]:
+        own = [(f"`{name}`", text) for name, text in sections["Options"] if "--help" not in name]
+        if own:
             yield _table(("option", "meaning"), own)
-        if shared := dict(sections.get("Settings", ())):
+        shared = dict(sections.get("Settings", ()))
+        if shared:
             settings |= shared
             yield f"Settings: {', '.join(f'`{name.split()[0]}`' for name in shared)}."
         usual = {(str(code), EXIT_MEANING[code]) for code in EXIT_MEANING if code in (0, 1, 2, 9)}
-        if statuses := [status for status in command.exit_statuses() if status not in usual]:
+        statuses = [status for status in command.exit_statuses() if status not in usual]
+        if statuses:
             yield _table(("exit status", "meaning"), statuses)
     for child, _ in subcommands(ctx):
         yield from _command(child, settings)
@@ -114,7 +117,8 @@ def _error_classes() -> set[type[CwError]]:
 
 def _error_rows() -> Iterator[tuple[str, str, str, str]]:
     for kind in _error_classes():
-        if (code := kind.code) == CwError.code:  # it relays another error, with that error's code
+        code = kind.code
+        if code == CwError.code:  # it relays another error, with that error's code
             continue
         message, *rest = inspect.cleandoc(kind.__doc__ or "").split("\n\n")
         fix = next((paragraph[4:] for paragraph in rest if paragraph.lower().startswith("fix:")), "")

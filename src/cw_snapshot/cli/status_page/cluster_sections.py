@@ -87,7 +87,8 @@ def cluster(found: StatusOverview) -> Iterator[Html]:
         *(tag("p.watch", truncate(text, LONGEST)) for text in warnings),
         *first_few([_node(node) for node in troubled]),
     ]
-    if others := [_node(node) for node in found.nodes if node.answers and not node.drained]:
+    others = [_node(node) for node in found.nodes if node.answers and not node.drained]
+    if others:
         title = count_text(len(others), "other node" if troubled else "node")
         rows.append(tag("details", tag("summary", title), *others))
     figures = tag("div.facts", _nodes_figure(found.nodes), _spares_figure(found.nodes), _store_figure(found))
@@ -139,13 +140,15 @@ def _nodes_figure(nodes: Sequence[NodeOverview]) -> Html:
 def _spares_figure(nodes: Sequence[NodeOverview]) -> Html:
     if not nodes:
         return figure("Spares", "unknown", "", "watch")
-    if free := [node.name for node in nodes if node.is_free_spare]:
+    free = [node.name for node in nodes if node.is_free_spare]
+    if free:
         return figure("Spares", f"{len(free):,} free", _listed(free))
     return figure("Spares", "none free", "a recovery would have to wait for a spare", "watch")
 
 
 def _store_figure(found: StatusOverview) -> Html:
-    if (store := found.store) is None:
+    store = found.store
+    if store is None:
         return figure("Cluster store", "this machine", "its state directory")
     summary = truncate(store.summary, LONGEST)
     if not store.usable:

@@ -20,14 +20,17 @@ _HEADLINE_LINK = 80
 def headline_of(found: StatusOverview) -> tuple[RiskLevel, str]:
     """Return the most urgent fact, with its level."""
     levels = [rated.level for rated in found.jobs]
-    if down := found.outages:
+    down = found.outages
+    if down:
         return RiskLevel.RISK, f"{count_text(len(down), 'job')} {'is' if len(down) == 1 else 'are'} down"
     if found.store and not found.store.usable:
         return RiskLevel.RISK, "The cluster store is unreachable"
-    if (silent := sum(not node.answers for node in found.nodes)) and RiskLevel.RISK not in levels:
+    silent = sum(not node.answers for node in found.nodes)
+    if silent and RiskLevel.RISK not in levels:
         return RiskLevel.WATCH, f"{count_text(silent, 'node')} {'does' if silent == 1 else 'do'} not answer"
     if found.network and (faults := found.network.faults) and RiskLevel.RISK not in levels:
-        if len(links := {fault.link for fault in faults}) > 1:
+        links = {fault.link for fault in faults}
+        if len(links) > 1:
             return RiskLevel.WATCH, f"{len(links)} links are faulty"
         return RiskLevel.WATCH, f"The link {truncate(str(faults[0].link), _HEADLINE_LINK)} is faulty"
     if found.unread and RiskLevel.RISK not in levels:

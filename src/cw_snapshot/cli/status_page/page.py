@@ -75,7 +75,8 @@ def _cost(node_seconds: float) -> str:
 
 
 def _problems(found: StatusOverview) -> Iterator[Html]:
-    if lines := [tag("p", truncate(line, LONGEST)) for line in found.unread]:
+    lines = [tag("p", truncate(line, LONGEST)) for line in found.unread]
+    if lines:
         shown = cluster_sections.first_few(lines, _PROBLEMS)
         yield tag("section.notice.watch", tag("h2", "Could not read"), *shown, id="unread")
     unhealed = [
@@ -174,7 +175,8 @@ def _jobs(found: StatusOverview) -> Iterator[Html]:
     axis = tag("small.axis", tag("span", f"{span_text(window)} ago"), tag("span", "now"))
     heads = tag("div.heads", *(tag("small", t) for t in ("Job", "Would lose", "Newest good snapshot")), axis)
     for level, title in TITLES.items():
-        if rows := [_job(rated, found.at, window) for rated in found.jobs if rated.level is level]:
+        rows = [_job(rated, found.at, window) for rated in found.jobs if rated.level is level]
+        if rows:
             heading = tag("h2", f"{title} ", tag("span.dim", str(len(rows))))
             yield tag(f"section.group.{level.name.lower()}", heading, tag("div.card", heads, *rows))
         if level is RiskLevel.RISK:

@@ -60,7 +60,8 @@ def print_overview(found: StatusOverview) -> None:
         answering = sum(node.answers for node in found.nodes)
         spares = compress(_free_spares(found)) or "none"
         _print_lines([f"{answering:,} of {len(found.nodes):,} nodes answer; free spares: {spares}"])
-    if jobs := _current_jobs(found):
+    jobs = _current_jobs(found)
+    if jobs:
         click.echo()
         print_table(("JOB", "STATE", "NODES", "WORK AT RISK", "NOTES"), [_job_row(risk) for risk in jobs])
     remarks = [f"warning: {text}" for text in _warnings(found)]
@@ -85,7 +86,8 @@ def _current_jobs(found: StatusOverview) -> list[Risk]:
 
 def _warnings(found: StatusOverview) -> list[str]:
     warnings = list(found.warnings)
-    if store := found.store:
+    store = found.store
+    if store:
         away = [] if store.usable else [f"the cluster store can't be used: {store.summary}"]
         warnings += [*away, *store.failures, *store.warnings]
     for risk in found.jobs:

@@ -65,7 +65,8 @@ def _zero(cuda: Any, device: int, requests: list[tuple[int, int]]) -> None:
         cuda.synchronize(device)  # another thread may have queued work on a block's former contents
         for address, (size, _) in zip(owned, requests):
             # On the default stream: the job may have destroyed the block's own.
-            if result := fill(address, 0, size, None):
+            result = fill(address, 0, size, None)
+            if result:
                 raise RuntimeError(f"cuMemsetD8Async returned {result}")
         cuda.synchronize(device)
     finally:

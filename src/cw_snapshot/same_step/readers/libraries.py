@@ -65,7 +65,8 @@ class LibraryPatches:
                 if type(holder) is dict and "__spec__" in holder:
                     holder.update({name: patched for name, one in list(holder.items()) if one is plain})
         module = None if self._generates else sys.modules.get("transformers.generation.utils")
-        if mixin := getattr(module, "GenerationMixin", None):
+        mixin = getattr(module, "GenerationMixin", None)
+        if mixin:
             self._generates = True
             mixin.generate = self._as_generate(mixin.generate)
         module = None if self._schedules else sys.modules.get("torch.distributed.pipelining.schedules")

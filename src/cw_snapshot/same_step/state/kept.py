@@ -297,7 +297,8 @@ class KeptTensors:
 
     def note_new_data(self, tensor: Any) -> None:
         """Note an assignment to a tensor's `.data`."""
-        if kept := self._known.get(id(tensor)):
+        kept = self._known.get(id(tensor))
+        if kept:
             kept.sample = None
         if self._reading is not None and (kept or marks.role_of(tensor) == "state"):
             self._note_written(tensor)

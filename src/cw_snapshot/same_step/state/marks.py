@@ -88,7 +88,8 @@ def bytes_of(tensor: Any) -> memoryview:
         dense = dense.detach().resolve_conj().resolve_neg().contiguous().cpu()
     if not dense.nbytes:
         return memoryview(b"")
-    if not (address := _UNPATCHED.data_ptr(dense)):
+    address = _UNPATCHED.data_ptr(dense)
+    if not address:
         raise TypeError("a tensor's memory has been freed")
     array: Any = _MEMORY.from_address(address)
     array.owner = dense

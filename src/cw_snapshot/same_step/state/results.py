@@ -136,7 +136,8 @@ def random_states() -> dict[str, Any]:
         "cuda": devices.random_states(),
         "python": (_memory_of(python, random.Random.__mro__[1]), python.gauss_next),
     }
-    if numpy := sys.modules.get("numpy.random.mtrand"):
+    numpy = sys.modules.get("numpy.random.mtrand")
+    if numpy:
         states["numpy"] = [_memory_of(one, type(one)) for one in (numpy._rand, numpy._rand._bit_generator)]
     return states
 

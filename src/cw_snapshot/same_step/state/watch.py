@@ -319,7 +319,8 @@ class StateWatch:
 
 def _differing(old: list[dict[str, Any]], new: list[dict[str, Any]]) -> list[int]:
     """Return the positions of the dicts whose values are not the same objects. Mostly that is one pass."""
-    if (lengths := list(map(len, old))) != list(map(len, new)):
+    lengths = list(map(len, old))
+    if lengths != list(map(len, new)):
         return [at for at, (a, b) in enumerate(zip(old, new)) if not _identical(a.values(), b.values())]
     values = (itertools.chain.from_iterable(map(dict.values, one)) for one in (old, new))
     ends = list(itertools.accumulate(lengths))

@@ -71,7 +71,8 @@ def check_cover(whole: Piece, pieces: Sequence[Piece]) -> None:
     limits = (zip(piece.offsets, piece.sizes, whole.shape, strict=True) for piece in pieces)
     if any(offset + size > limit for axes in limits for offset, size, limit in axes):
         raise ValueError(f"a shard of {name!r} reaches beyond its tensor")
-    if (found := sum(piece.nbytes for piece in pieces)) != whole.nbytes:
+    found = sum(piece.nbytes for piece in pieces)
+    if found != whole.nbytes:
         raise ValueError(f"the shards of {name!r} have {found} bytes, not {whole.nbytes}")
     if len(pieces) < 2:
         return

@@ -207,7 +207,8 @@ def _read_item(data: Extent) -> Any:
 def _read_tensor(name: str, about: dict[str, Any], places: dict[tuple[str, Shape | None], Extent]) -> Any:
     properties = about["properties"]
     named = properties.state[0] if type(properties.state) is tuple else _fields(properties)["dtype"]
-    if (dtype := named.name.removeprefix("torch.")) not in DTYPES:
+    dtype = named.name.removeprefix("torch.")
+    if dtype not in DTYPES:
         return UnsupportedObject(f"a tensor of {named.name}")
     whole = replace(unnamed_tensor(dtype, _size(about["size"])), name=name)
     shards: list[_LazyShard] = []

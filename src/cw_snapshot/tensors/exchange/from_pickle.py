@@ -136,7 +136,8 @@ class PickleConverter:
             raise ValueError(f"its storage {key[:80]!r} has the wrong size")
         if call.name.endswith("v3"):
             named = rest.pop(0).name
-            if (dtype := _DTYPE_NAMES.get(named)) is None:
+            dtype = _DTYPE_NAMES.get(named)
+            if dtype is None:
                 raise NotConvertibleError(f"a tensor of {named}")
         if rest and rest[0] is not None and rest[0].items:
             raise NotConvertibleError("a tensor that is a conjugated or negated view")
@@ -211,7 +212,8 @@ def _numpy_parts(
 
 
 def _array(converter: PickleConverter, call: PickledCall) -> Any:
-    if (kind := call.arguments[0].name) != "numpy.ndarray":
+    kind = call.arguments[0].name
+    if kind != "numpy.ndarray":
         raise NotConvertibleError(kind)
     _, shape, dtype, by_columns, data = call.state
     return {"numpy.ndarray": _numpy_parts(converter, dtype, shape, data, "F" if by_columns else "C")}

@@ -224,7 +224,8 @@ def _inline(value: Any, *, keep_versions: bool) -> Any:
         return {"torch.Tensor": [value.whole.dtype, list(value.whole.shape), text]}
     if type(value) is list:
         return [_inline(one, keep_versions=keep_versions) for one in value]
-    if (tag := tag_of(value)) is None:
+    tag = tag_of(value)
+    if tag is None:
         return value
     if tag == MODULE_STATE and not keep_versions:
         return {"OrderedDict": _inline(value[tag][0], keep_versions=False)}

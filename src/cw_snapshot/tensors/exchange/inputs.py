@@ -265,7 +265,8 @@ class FileTensor:
         for box in boxes_between(self.whole, first, first + len(data)):
             for number in self._index.touching(box) if len(self.shards) > 1 else [0]:
                 shard = self.shards[number]
-                if common := shard.box.overlap(box):
+                common = shard.box.overlap(box)
+                if common:
                     shard.gather(common, box.view(data[filled : filled + box.nbytes], common))
             filled += box.nbytes
         return data[start - first : end - first]

@@ -98,7 +98,8 @@ def leaves(value: Any) -> Iterator[Any]:
 
 def pairs_of(value: Any) -> list[list[Any]] | None:
     """Return a mapping's own list of keys and values, or None for any other value."""
-    if (tag := tag_of(value)) not in _PAIRS_AT:
+    tag = tag_of(value)
+    if tag not in _PAIRS_AT:
         return None
     pairs: list[list[Any]] = value[tag] if _PAIRS_AT[tag] is None else value[tag][_PAIRS_AT[tag]]
     return pairs
@@ -111,7 +112,8 @@ def fields_of(value: Any) -> dict[str, Any]:
 
 def _children(value: Any) -> Sequence[tuple[str | int, Any]] | None:
     """Return the keys and values of a container that is taken apart, or None for a leaf."""
-    if (pairs := pairs_of(value)) is not None:
+    pairs = pairs_of(value)
+    if pairs is not None:
         if all(_is_plain(key) for key, _ in pairs):
             return [(str(key), one) for key, one in pairs]
     elif type(value) is list:
@@ -134,7 +136,8 @@ def rebuilt(value: Any, change: Callable[[KeyPath, Any], Any], path: KeyPath = (
     if children is None:
         return change(path, value)
     changed = [rebuilt(one, change, (*path, key)) for key, one in children]
-    if (old := pairs_of(value)) is None:
+    old = pairs_of(value)
+    if old is None:
         members = [None if one is _LEFT_OUT else one for one in changed]
         return members if type(value) is list else {"tuple": members}
     pairs = [[key, one] for (key, _), one in zip(old, changed, strict=True) if one is not _LEFT_OUT]
@@ -176,7 +179,8 @@ def is_taken_apart(value: Any) -> bool:
 def flattened(state: Any) -> FlatState:
     """Return the entries that DCP would make of a mapping, so that a Reader loads them into that mapping."""
     flat = FlatState()
-    if adapter := _adapter_of(fields_of(state)):
+    adapter = _adapter_of(fields_of(state))
+    if adapter:
         _flatten_for_adapter(adapter, state, flat)
     else:
         flat.outline = rebuilt(state, lambda path, leaf: {_ENTRY: flat.add(path, leaf)})
@@ -250,7 +254,8 @@ def nested(flat: FlatState) -> Any:
 def _filled(outline: Any, entries: Mapping[str, Any]) -> Any:
     if type(outline) is list:
         return [_filled(one, entries) for one in outline]
-    if (tag := tag_of(outline)) is None:
+    tag = tag_of(outline)
+    if tag is None:
         return outline
     return entries[outline[tag]] if tag == _ENTRY else {tag: _filled(outline[tag], entries)}
 
@@ -305,7 +310,8 @@ def _value_of(branch: Any) -> Any:
     if type(branch) is not _Branch:
         return branch
     values = {key: _value_of(one) for key, one in branch.items()}
-    if indexes := [key for key in values if isinstance(key, int)]:
+    indexes = [key for key in values if isinstance(key, int)]
+    if indexes:
         if len(indexes) < len(values) or max(indexes) > len(values) + _LONGEST_GAP:
             raise ValueError("its paths don't describe a list")
         # Only a mapping without leaves gives no entry.
@@ -319,7 +325,8 @@ def _restore_integer_keys(fields: dict[Any, Any]) -> None:
 
     With such keys an optimizer would begin with new moments, and MultiStepLR would never lower the rate.
     """
-    if type(groups := fields.get("param_groups")) is list:
+    groups = fields.get("param_groups")
+    if type(groups) is list:
         state = fields.setdefault("state", {"dict": []})
         # `get_state_dict` names the parameters, and those names may be digits too.
         if all(type(one) is int for group in groups for one in leaves(fields_of(group).get("params", []))):

@@ -138,10 +138,12 @@ def _read_shards(folder: InputFolder, index: InputFile) -> Any:
             raise ValueError("it is too large for an index")
         homes = JsonFields(_parse_json(index.whole)).mapping("weight_map")
         shards = {name: _read_weights(folder.file(name)) for name in sorted(set(homes.values()))}
-        if refused := [one for one in shards.values() if isinstance(one, UnsupportedObject)]:
+        refused = [one for one in shards.values() if isinstance(one, UnsupportedObject)]
+        if refused:
             return refused[0]
         found = {name: fields_of(shard) for name, shard in shards.items()}
-        if missing := [name for name, home in homes.items() if name not in found[home]]:
+        missing = [name for name, home in homes.items() if name not in found[home]]
+        if missing:
             raise ValueError(f"the file that it names for {missing[0][:200]!r} lacks that tensor")
     # transformers also loads tensors that the index does not list.
     return {"dict": [[name, one] for fields in found.values() for name, one in fields.items()]}
@@ -168,7 +170,8 @@ def read_safetensors(file: InputFile) -> Any:
             if start != covered:
                 raise ValueError("its tensors overlap or leave a gap")
             covered = end
-            if (dtype := _DTYPES.get(str(about["dtype"]))) is None:
+            dtype = _DTYPES.get(str(about["dtype"]))
+            if dtype is None:
                 pairs.append([name, UnsupportedObject(f"a tensor of {str(about['dtype'])[:20]!a}")])
                 continue
             whole = unnamed_tensor(dtype, about["shape"])
@@ -273,7 +276,8 @@ def as_loaded(tensors: Mapping[str, Piece], files: dict[str, bytes]) -> dict[str
             fix="give --files a folder with the model's config and tokenizer",
         )
     wrong = unmerged_adapter_name(tensors, files)
-    if wrong := wrong or next(filter(_UNSAVED_PEFT_NAME.search, tensors), None):
+    wrong = wrong or next(filter(_UNSAVED_PEFT_NAME.search, tensors), None)
+    if wrong:
         raise ExportRefusedError(
             what=f"it has a model with a peft adapter within. No loader reads names like {wrong[:200]!a}",
             fix="load the checkpoint with a Reader, and call the model's `save_pretrained`",
@@ -313,7 +317,8 @@ def check_names(
     :param trusted: the config was saved with these tensors. That suffices if transformers can't be asked.
     """
     answer = _ask_transformers(tensors, config, python)
-    if missing := answer.get("missing"):
+    missing = answer.get("missing")
+    if missing:
         raise ExportRefusedError(
             what=f"transformers would fill {len(missing)} of the model's tensors with random numbers",
             fix="name the model's key with --prefix, and its config with --files. If the model is meant to "

@@ -168,7 +168,8 @@ def _data(text: str) -> bytes:
 def _inline_tensor(builder: PickleBuilder, parts: list[Any]) -> bytes:
     dtype, shape, text = parts
     piece = unnamed_tensor(dtype, shape)
-    if len(data := _data(text)) != piece.nbytes:
+    data = _data(text)
+    if len(data) != piece.nbytes:
         raise ValueError("a tensor's bytes don't fit its shape")
     return builder.tensor(piece, data)
 
@@ -190,7 +191,8 @@ def _array(builder: PickleBuilder, parts: list[Any]) -> bytes:
 def _datetime(builder: PickleBuilder, text: str) -> bytes:
     moment = datetime.fromisoformat(text)
     packed = moment.__reduce__()[1][0]
-    if (offset := moment.utcoffset()) is None:
+    offset = moment.utcoffset()
+    if offset is None:
         return builder.call("datetime.datetime", packed)
     delta = builder.call("datetime.timedelta", offset.days, offset.seconds, offset.microseconds)
     return builder.call("datetime.datetime", packed, builder.call("datetime.timezone", delta))

@@ -56,7 +56,8 @@ def read_torch_file(data: Extent) -> Any:
         converter = PickleConverter(size, storages.__getitem__)
         value = converter.value(found)
     # No ordinary pickle has a name that its value does not use, so nothing in such a file is trusted.
-    if (foreign := parser.names - KNOWN_NAMES) and not converter.refused:
+    foreign = parser.names - KNOWN_NAMES
+    if foreign and not converter.refused:
         return UnsupportedObject(min(foreign))
     return value
 

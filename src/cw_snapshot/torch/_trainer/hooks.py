@@ -107,7 +107,8 @@ class _AfterSubclasses(Trainer):  # type: ignore[misc]
 
     def _load_best_model(self) -> None:
         self._cw_best_loaded = True
-        if best := self._cw_checkpoints._open(self.state.best_model_checkpoint):
+        best = self._cw_checkpoints._open(self.state.best_model_checkpoint)
+        if best:
             best.load_model(self)
         else:
             super()._load_best_model()
@@ -156,7 +157,8 @@ def _from_repository(name: str) -> Callable[..., None]:
     def load(self: Any, *args: Any, **kwargs: Any) -> None:
         self._cw_loaded = name
         folder = args[0] if args else kwargs.get("checkpoint", kwargs.get("resume_from_checkpoint"))
-        if stored := self._cw_checkpoints._resumed_at(folder):
+        stored = self._cw_checkpoints._resumed_at(folder)
+        if stored:
             _LOADS[name](stored, self)
         else:
             getattr(super(_AfterSubclasses, self), name)(*args, **kwargs)

@@ -199,7 +199,8 @@ class StoredCheckpoint:
         faults = _LoadableShapes.of(model, by_name="named" in self._outline).faults(shapes)
         if faults:
             raise self._mismatch(faults)
-        if names := adapter_names(model):
+        names = adapter_names(model)
+        if names:
             self._load_adapters(model, names)
             return
         own = take_apart({"model": model.state_dict()})[2]
@@ -251,7 +252,8 @@ class StoredCheckpoint:
         unfrozen = unfrozen_parameters(model, model.state_dict(keep_vars=True))
         loaded = self._part(["model", "adapters", "unfrozen"], take_apart({"unfrozen": unfrozen})[2])
         for name, file in {first: loaded["model"], **loaded["adapters"]}.items():
-            if unused := load_adapter_state(model, name, file):
+            unused = load_adapter_state(model, name, file)
+            if unused:
                 raise UsageError(
                     what=f"The adapter of {self.label} has tensors that the model lacks, such as "
                     f"{unused[0]}. Give the model the peft configuration of the saved run."

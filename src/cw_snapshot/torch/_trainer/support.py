@@ -61,7 +61,8 @@ def refuse_unsupported(trainer: Any, *, defer: bool) -> None:
             what=f"transformers {transformers.__version__} has no Trainer._maybe_log_save_evaluate",
             fix="install an older transformers.",
         )
-    if what := _other_parallelism(trainer):
+    what = _other_parallelism(trainer)
+    if what:
         raise UnsupportedTrainerError(
             what=f"it uses {what}", fix="use one device, DDP, or the Trainer's FSDP2."
         )
