@@ -6,6 +6,7 @@ import argparse
 import gzip
 import os
 import shutil
+import subprocess
 import tempfile
 from collections.abc import Iterator
 from functools import cache
@@ -15,7 +16,7 @@ import bundle
 import formats
 import inputs
 import wheels
-from workshop import CACHE, DEBIAN_ARCH, HOST, SOURCE, VERSION, progress, run, sha256, write
+from workshop import CACHE, DEBIAN_ARCH, HOST, SOURCE, VERSION, fail, progress, run, sha256, write
 
 FORMATS = {"bundle": formats.bundle, "deb": formats.deb, "rpm": formats.rpm, "image": formats.image}
 KINDS = ["wheel", "torch-wheel", *FORMATS]
@@ -62,6 +63,21 @@ def build(arches: list[str], kinds: list[str], work: Path, fast: bool) -> Iterat
         yield archive
 
 
+def check_tests(*, required: bool) -> None:
+    """Say whether each part of the tests has passed on these files.
+
+    Only a release for others requires that. Users and the tests themselves build from any commit.
+    """
+    check = subprocess.run([SOURCE / "scripts/passed-parts"], stdout=subprocess.PIPE, check=False)
+    if check.returncode == 0:
+        return
+    if required:
+        fail(
+            f"run `scripts/test --all PART` for each of these parts first:\n{check.stdout.decode().rstrip()}"
+        )
+    progress("not all tests have passed on these files; scripts/passed-parts names the parts")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="scripts/release", description=__doc__)
     parser.add_argument("--arch", action="append", choices=DEBIAN_ARCH, help=f"repeatable; default: {HOST}")
@@ -74,11 +90,13 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=SOURCE / "dist", metavar="DIR", help="default: dist")
     parser.add_argument("--fast", action="store_true", help="compress lightly, for tests")
     parser.add_argument("--relock", action="store_true", help="pin the newest versions; build nothing")
+    parser.add_argument("--tested", action="store_true", help="refuse unless all tests have passed")
     options = parser.parse_args()
     os.umask(0o022)
     if options.relock:
         inputs.relock()
         return
+    check_tests(required=options.tested)
     if "SOURCE_DATE_EPOCH" not in os.environ:
         os.environ["SOURCE_DATE_EPOCH"] = run("git", "-C", SOURCE, "log", "-1", "--format=%ct").strip()
     options.out.mkdir(parents=True, exist_ok=True)

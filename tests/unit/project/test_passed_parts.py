@@ -1,0 +1,49 @@
+"""tests/passed.txt vouches only for a whole part that has passed on the checkout's files."""
+
+import os
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+PROJECT = Path(__file__).parents[3]
+COMMIT = "git add -A && git -c user.name=a -c user.email=a@b commit -qm change"
+
+
+@pytest.fixture
+def shell(tmp_path):
+    def run(line):
+        environment = {"PATH": os.environ["PATH"]}
+        return subprocess.run(
+            ["bash", "-c", line], cwd=tmp_path, env=environment, capture_output=True, text=True, check=False
+        )
+
+    run("git init -q && mkdir scripts tests && touch source tests/passed.txt")
+    shutil.copy(PROJECT / "scripts/passed-parts", tmp_path / "scripts")
+    run(f"echo 'echo main soak' >scripts/test && chmod +x scripts/test && {COMMIT}").check_returncode()
+    return run
+
+
+def test_a_pass_counts_until_a_file_changes(shell):
+    shell("scripts/passed-parts main true")
+    assert shell("scripts/passed-parts").stdout == "soak: no pass is recorded\n"
+    assert shell(f"scripts/passed-parts soak true && {COMMIT} && scripts/passed-parts").returncode == 0
+    check = shell(f"echo new >source && {COMMIT} && scripts/passed-parts soak true && scripts/passed-parts")
+    assert check.returncode == 1
+    assert check.stdout.startswith("main: last passed on") and "soak" not in check.stdout
+
+
+@pytest.mark.parametrize(
+    ("line", "status"),
+    [
+        ("scripts/passed-parts main sh -c 'exit 5'", 5),
+        ("PYTEST_ADDOPTS='-v -k few' scripts/passed-parts main true", 0),
+        ("echo mended >source; scripts/passed-parts main git checkout source", 0),
+        ("scripts/passed-parts main touch added", 0),
+        ("rm -rf .git; scripts/passed-parts main true", 0),
+    ],
+)
+def test_other_runs_keep_their_status_and_are_not_recorded(shell, tmp_path, line, status):
+    assert shell(line).returncode == status
+    assert (tmp_path / "tests/passed.txt").read_text() == ""
