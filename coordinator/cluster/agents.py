@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 _log = logging.getLogger(__name__)
 CALL_TIMEOUT = timedelta(seconds=10)
 """Timeout for calls that an agent answers immediately."""
-_SETTLE = timedelta(seconds=3)
+_SETTLE_TIMEOUT = timedelta(seconds=3)
 """The timeout for asking an agent whether a migration was committed. It is short, because a paused job may be
 waiting for the other nodes' answers.
 """
@@ -48,7 +48,7 @@ DIRECT_NODES = 128
 """The most nodes that are called without relays."""
 _T = TypeVar("_T")
 _P = ParamSpec("_P")
-_WITNESSES = 5
+_DEFAULT_WITNESS_COUNT = 5
 _TLS_FAILURES = {
     "Hostname Verification|is not in peer certificate": "its certificate is another node's",
     "certificate has expired": "its certificate has expired, or its authority's certificate has",
@@ -141,7 +141,7 @@ class Cluster:
         :raises ClusterFileError: it is not a valid cluster file.
         """
         file = ClusterFile.load(path)
-        witnesses = list(file.nodes)[:_WITNESSES] if file.witnesses is None else file.witnesses
+        witnesses = list(file.nodes)[:_DEFAULT_WITNESS_COUNT] if file.witnesses is None else file.witnesses
         identity = TlsIdentity(file.authority, file.certificate, file.key)
         return cls(file.nodes, identity, {node: file.nodes[node] for node in witnesses}, file.zones)
 
@@ -176,8 +176,10 @@ class Cluster:
         credentials = self.identity.client()
         who = _requester()
         return {
-            node: AgentClient(node, at, credentials, options, self.identity, self.unreachable.get(node), who)
-            for node, at in addresses.items()
+            node: AgentClient(
+                node, address, credentials, options, self.identity, self.unreachable.get(node), who
+            )
+            for node, address in addresses.items()
         }
 
     @contextmanager
@@ -229,11 +231,11 @@ class AgentCall(Generic[_T]):
         return self.parse(await self.client.call_async(self.method, self.request, self.limit))
 
 
-def _made_now(prepare: Callable[_P, AgentCall[_T]]) -> Callable[_P, _T]:
+def _as_blocking_method(prepare: Callable[_P, AgentCall[_T]]) -> Callable[_P, _T]:
     """Return a method that makes the call which `prepare` returns."""
 
-    def call(*arguments: _P.args, **named: _P.kwargs) -> _T:
-        return prepare(*arguments, **named)()
+    def call(*arguments: _P.args, **keywords: _P.kwargs) -> _T:
+        return prepare(*arguments, **keywords)()
 
     return call
 
@@ -364,7 +366,7 @@ class AgentClient:
         :param verdict: an outcome for the node to record, unless it has recorded one already.
         """
         request = wire.SettleRequest(operation=operation, verdict=verdict)
-        return AgentCall(self, "Settle", request, _SETTLE)
+        return AgentCall(self, "Settle", request, _SETTLE_TIMEOUT)
 
     def answer_call(self, standby: str, word: Mapping[str, Any]) -> AgentCall[wire.Nothing]:
         return AgentCall(
@@ -374,18 +376,18 @@ class AgentClient:
     def notice(self, job: str) -> None:
         AgentCall(self, "Notice", wire.JobQuery(job=job, tree=0), CALL_TIMEOUT)()
 
-    describe = _made_now(describe_call)
-    start = _made_now(start_call)
-    job = _made_now(job_call)
-    links = _made_now(links_call)
-    end = _made_now(end_call)
-    settle = _made_now(settle_call)
+    describe = _as_blocking_method(describe_call)
+    start = _as_blocking_method(start_call)
+    job = _as_blocking_method(job_call)
+    links = _as_blocking_method(links_call)
+    end = _as_blocking_method(end_call)
+    settle = _as_blocking_method(settle_call)
 
     def ask_call(
         self, topic: Topic[QuestionT, AnswerT], question: QuestionT, limit: timedelta = CALL_TIMEOUT
     ) -> AgentCall[AnswerT]:
         request = wire.Question(topic=topic, json=json.dumps(question))
-        return AgentCall(self, "Ask", request, limit, partial(self._answer_in, topic=topic))
+        return AgentCall(self, "Ask", request, limit, partial(self._parse_answer, topic=topic))
 
     def ask(
         self, topic: Topic[QuestionT, AnswerT], question: QuestionT, limit: timedelta = CALL_TIMEOUT
@@ -401,7 +403,7 @@ class AgentClient:
         """As :meth:`ask`, for :func:`ask_at_once`."""
         return await self.ask_call(topic, question, limit).directly()
 
-    def _answer_in(self, reply: wire.Reply, topic: Topic[QuestionT, AnswerT]) -> AnswerT:
+    def _parse_answer(self, reply: wire.Reply, topic: Topic[QuestionT, AnswerT]) -> AnswerT:
         answer: AnswerT = parse_json(reply.json)
         _, answer_type = type_arguments(topic)
         check(answer, answer_type, f"The answer of {self.node} about {str(topic)!r}")
@@ -416,8 +418,8 @@ class AgentClient:
         if self.known_error:
             raise self.known_error.with_traceback(None)
         # Never the request itself: it may hold a key or a job's environment.
-        call = f"{name} {request.topic}" if isinstance(request, wire.Question) else name
-        _log.debug("call %s to %s", call, self.node)
+        call_name = f"{name} {request.topic}" if isinstance(request, wire.Question) else name
+        _log.debug("call %s to %s", call_name, self.node)
         metadata = (*self.metadata, (service.OPERATION, current_operation()))
         try:
             return await service.call(self.channel, name)(
@@ -426,7 +428,7 @@ class AgentClient:
         except grpc.RpcError as error:
             failure = self.error_of(error)
             self._was_unreachable |= isinstance(failure, NodeUnreachableError)
-            _log.debug("call %s to %s has failed: %s", call, self.node, failure.message)
+            _log.debug("call %s to %s has failed: %s", call_name, self.node, failure.message)
             raise failure from error
 
     def error_of(self, error: grpc.RpcError) -> CwError:
@@ -506,12 +508,12 @@ def close_all(clients: Iterable[AgentClient]) -> None:
 
 def relays_for(clients: Iterable[AgentClient]) -> RelayRoutes | None:
     """Return the relays' side of a round of calls to these agents, or None if they are too few for relays."""
-    called = [client for client in clients if not client.known_error]
-    nodes = {client.node: client.address for client in called}
-    if len(nodes) <= DIRECT_NODES or called[0].identity is None:
+    callable_clients = [client for client in clients if not client.known_error]
+    nodes = {client.node: client.address for client in callable_clients}
+    if len(nodes) <= DIRECT_NODES or callable_clients[0].identity is None:
         return None
     from cw_snapshot.coordinator.protocol.relay.groups import RelayRoutes
 
     with dropping(CwError):  # the direct calls' own failure says more
-        return RelayRoutes(nodes, called[0].identity, called[0].who)
+        return RelayRoutes(nodes, callable_clients[0].identity, callable_clients[0].who)
     return None

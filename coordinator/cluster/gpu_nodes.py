@@ -66,5 +66,5 @@ def outside_domains(cluster: Cluster, spares: Sequence[str], hosts: Sequence[str
     domains = domains_of(cluster, spares) if len(spares) > 1 else {}
     if len(set(domains.values())) < 2:
         return set()
-    wanted = set(domains_of(cluster, hosts, deadlines.SILENCE).values())  # one may be dead
-    return {spare for spare in spares if domains[spare] not in wanted}
+    host_domains = set(domains_of(cluster, hosts, deadlines.SILENCE).values())  # one may be dead
+    return {spare for spare in spares if domains[spare] not in host_domains}

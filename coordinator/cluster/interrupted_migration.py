@@ -105,19 +105,19 @@ def _send_outcome(
     """Tell the nodes the outcome, again and again until each has applied it or `patience` is over."""
     silent: list[str] = []
     dead = set(assume_dead)
-    prepared = list(clients)
+    paused_nodes = list(clients)
     deadline = runtime.monotonic() + patience.total_seconds()
-    while prepared and runtime.monotonic() < deadline:
+    while paused_nodes and runtime.monotonic() < deadline:
         answers = ask_all(
-            {node: clients[node].settle_call(migration.operation, outcome) for node in prepared}
+            {node: clients[node].settle_call(migration.operation, outcome) for node in paused_nodes}
         )
-        told = {node: answer for node, answer in answers.items() if not isinstance(answer, CwError)}
-        silent += [node for node in answers if node not in told and node not in assume_dead]
-        dead -= told.keys()
-        prepared = [node for node, answer in told.items() if answer.parked]
-        if prepared:
+        replies = {node: answer for node, answer in answers.items() if not isinstance(answer, CwError)}
+        silent += [node for node in answers if node not in replies and node not in assume_dead]
+        dead -= replies.keys()
+        paused_nodes = [node for node, answer in replies.items() if answer.parked]
+        if paused_nodes:
             runtime.sleep(deadlines.OUTCOME_RETRY.total_seconds() / 4)
-    return SettledMigration(outcome, silent + prepared, sorted(dead))
+    return SettledMigration(outcome, silent + paused_nodes, sorted(dead))
 
 
 def _learn_outcome(
@@ -139,11 +139,11 @@ def _learn_outcome(
             for node, client in clients.items()
         }
     )
-    known = {node: answer.verdict for node, answer in answers.items() if not isinstance(answer, CwError)}
-    outcome = next(filter(None, known.values()), None)
+    verdicts = {node: answer.verdict for node, answer in answers.items() if not isinstance(answer, CwError)}
+    outcome = next(filter(None, verdicts.values()), None)
     if outcome:
         return outcome
-    silent = [node for node in migration.nodes if node not in known and node not in assume_dead]
+    silent = [node for node in migration.nodes if node not in verdicts and node not in assume_dead]
     if silent:
         evidence = [answer.message for answer in answers.values() if isinstance(answer, CwError)]
         raise MigrationUndecidedError(
@@ -167,10 +167,10 @@ def current_record(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster) -> 
     if migration is not None and not migration.verdict:
         try:
             # Before the lock. Readers that held it while they wait for a dead node would keep `recover` out.
-            known = None if jobs.is_locked(job.id) else _ask_outcome(migration, cluster)
+            outcome = None if jobs.is_locked(job.id) else _ask_outcome(migration, cluster)
             with jobs.lock(job.id):
                 if jobs.open_migration(job.id) == migration:
-                    settle(jobs, migration, cluster, known=known)
+                    settle(jobs, migration, cluster, known=outcome)
         except (BusyError, ClusterStoreUnreachableError) as error:  # the record may lag behind the nodes
             log_dropped(error)
             with dropping(CwError), cluster.connect([migration.decider]) as clients:

@@ -195,15 +195,15 @@ def describe_nodes_patiently(
     :return: the answer or error of each node, and the nodes that were too slow even the second time.
     """
 
-    def slow(answers: Mapping[str, wire.NodeFacts | CwError]) -> list[str]:
+    def slow_among(answers: Mapping[str, wire.NodeFacts | CwError]) -> list[str]:
         return slow_nodes(cluster, {node: answers[node] for node in answers if node not in assume_dead})
 
     answers = describe_nodes(job, cluster, needed, epoch)
-    again = slow({node: answer for node, answer in answers.items() if node not in needed})
-    if not again:
+    nodes_to_retry = slow_among({node: answer for node, answer in answers.items() if node not in needed})
+    if not nodes_to_retry:
         return answers, []
-    later = describe_nodes(job, cluster.only(again), again)
-    return answers | later, slow(later)
+    second_answers = describe_nodes(job, cluster.only(nodes_to_retry), nodes_to_retry)
+    return answers | second_answers, slow_among(second_answers)
 
 
 def _running_trees(answer: wire.NodeFacts | CwError) -> Sequence[int]:
@@ -215,12 +215,19 @@ def tree_states(job: ClusterJob, cluster: Cluster) -> dict[int, wire.JobFacts | 
     error of the tree's node. If the job was stopped, a tree on an unreachable node is reported as lost
     instead.
     """
-    with cluster.connect([n for n in job.nodes if n in cluster.nodes or not job.stopped]) as clients:
-        calls = {t: clients[n].job_call(job.id, t) for t, n in enumerate(job.nodes) if n in clients}
+    with cluster.connect([node for node in job.nodes if node in cluster.nodes or not job.stopped]) as clients:
+        calls = {
+            tree: clients[node].job_call(job.id, tree)
+            for tree, node in enumerate(job.nodes)
+            if node in clients
+        }
         answers = ask_all(calls, only_reads=True)
     if job.stopped:
-        told = {tree: answer for tree, answer in answers.items() if not isinstance(answer, CwError)}
-        return {t: told.get(t, wire.JobFacts(state=wire.JobFacts.LOST)) for t in range(len(job.nodes))}
+        facts_by_tree = {tree: answer for tree, answer in answers.items() if not isinstance(answer, CwError)}
+        return {
+            tree: facts_by_tree.get(tree, wire.JobFacts(state=wire.JobFacts.LOST))
+            for tree in range(len(job.nodes))
+        }
     return answers
 
 
@@ -231,11 +238,11 @@ def current_tree_states(
     while we ask.
     """
     try:
-        now = current_record(jobs, job, cluster)
+        latest = current_record(jobs, job, cluster)
         while True:
-            job = now if now.incarnation == job.incarnation else job
-            trees, before, now = tree_states(job, cluster), now, current_record(jobs, job, cluster)
-            if now.nodes == before.nodes or now.incarnation != job.incarnation:
+            job = latest if latest.incarnation == job.incarnation else job
+            trees, previous, latest = tree_states(job, cluster), latest, current_record(jobs, job, cluster)
+            if latest.nodes == previous.nodes or latest.incarnation != job.incarnation:
                 return job, trees_of_copy(jobs, job, trees, cluster)
     except MigrationUndecidedError as error:
         return job, dict.fromkeys(range(len(job.nodes)), error)
@@ -259,7 +266,9 @@ def note_if_ended(
     """Remove a job from the state directory's list of running jobs if the tree states that its nodes have
     reported show that none of its trees runs. If all have ended by themselves, record that too.
     """
-    down = not any(isinstance(t, CwError) or t.state == wire.JobFacts.RUNNING for t in trees.values())
+    down = not any(
+        isinstance(tree, CwError) or tree.state == wire.JobFacts.RUNNING for tree in trees.values()
+    )
     if down and is_stable(jobs, job, trees, cluster):
         jobs.mark_inactive(record_end(jobs, job, trees))
 
@@ -330,7 +339,10 @@ class RunningCheck:
         """Ask the nodes whether the job runs. A job that is being recovered, or may be, counts as running."""
         with dropping(CwError):
             job, trees = current_tree_states(self.jobs, self.jobs.find(self.job.id) or self.job, self.cluster)
-            if any(not isinstance(t, CwError) and t.state != wire.JobFacts.RUNNING for t in trees.values()):
+            if any(
+                not isinstance(tree, CwError) and tree.state != wire.JobFacts.RUNNING
+                for tree in trees.values()
+            ):
                 return not is_stable(self.jobs, job, trees, self.cluster)
         return True
 
@@ -364,11 +376,11 @@ def end(
     reached = cluster.only(node for node, answer in answers.items() if not isinstance(answer, CwError))
     ends = _end_trees(job, list(trees), cluster, reached, grace, epoch)
     silent = {node: end.message for (_, node), end in ends.items() if isinstance(end, NodeUnreachableError)}
-    settled = {*reached.nodes, *assume_dead, *(node for _, node in ends)}
+    accounted_for = {*reached.nodes, *assume_dead, *(node for _, node in ends)}
     for node in must_answer():
-        if node not in settled:
-            why = answers.get(node)
-            silent[node] = why.message if isinstance(why, CwError) else f"{node} has left the cluster"
+        if node not in accounted_for:
+            failure = answers.get(node)
+            silent[node] = failure.message if isinstance(failure, CwError) else f"{node} has left the cluster"
     if silent:
         ended = dict.fromkeys(node for _, node in ends if node not in silent)
         raise JobMayRunError(
@@ -405,15 +417,22 @@ def _migrated_away(
     job: str, ends: Mapping[tuple[int, str], wire.JobFacts | CwError], cluster: Cluster
 ) -> list[tuple[int, str]]:
     """Return the trees that were migrated while they were being stopped, with their new nodes."""
-    ended = {(t, facts.incarnation) for (t, _), facts in ends.items() if not isinstance(facts, CwError)}
+    ended_trees = {
+        (tree, facts.incarnation) for (tree, _), facts in ends.items() if not isinstance(facts, CwError)
+    }
     answers = describe_nodes(job, cluster, ())
-    others = [(t, n) for n, answer in answers.items() for t in _running_trees(answer) if (t, n) not in ends]
-    with cluster.connect([node for _, node in others]) as clients:
-        found = ask_all({(t, n): clients[n].job_call(job, t) for t, n in others})
+    other_trees = [
+        (tree, node)
+        for node, answer in answers.items()
+        for tree in _running_trees(answer)
+        if (tree, node) not in ends
+    ]
+    with cluster.connect([node for _, node in other_trees]) as clients:
+        states = ask_all({(tree, node): clients[node].job_call(job, tree) for tree, node in other_trees})
     return [
-        (t, n)
-        for (t, n), facts in found.items()
-        if not isinstance(facts, CwError) and (t, facts.incarnation) in ended
+        (tree, node)
+        for (tree, node), facts in states.items()
+        if not isinstance(facts, CwError) and (tree, facts.incarnation) in ended_trees
     ]
 
 
@@ -422,12 +441,12 @@ def job_addresses(node: str, facts: wire.NodeFacts, interface: str | None) -> tu
 
     :param interface: its name; None for the first whose name does not begin with `mgmt`.
     """
-    found = {i.name: list(i.addresses) for i in facts.interfaces}
+    addresses_by_interface = {nic.name: list(nic.addresses) for nic in facts.interfaces}
     if interface is None:
-        interface = next((name for name in found if not name.startswith("mgmt")), None)
-    if interface is None or not found.get(interface):
-        raise NoJobInterfaceError(node=node, interfaces=", ".join(found) or "none")
-    return interface, sorted(found[interface], key=lambda address: ":" in address)
+        interface = next((name for name in addresses_by_interface if not name.startswith("mgmt")), None)
+    if interface is None or not addresses_by_interface.get(interface):
+        raise NoJobInterfaceError(node=node, interfaces=", ".join(addresses_by_interface) or "none")
+    return interface, sorted(addresses_by_interface[interface], key=lambda address: ":" in address)
 
 
 def start(
@@ -465,18 +484,20 @@ def start(
     if request.lease:
         leases.check_term(cluster, request.lease)
     with jobs.lock(request.job):
-        known = jobs.find(request.job)
-        before = nodes_that_may_run(jobs, known)
+        old_record = jobs.find(request.job)
+        former_nodes = nodes_that_may_run(jobs, old_record)
         epoch = jobs.epoch(request.job)
         awake = refuse_if_running(
-            request.job, before, cluster, assume_dead, patient=not jobs.shared, epoch=epoch
+            request.job, former_nodes, cluster, assume_dead, patient=not jobs.shared, epoch=epoch
         )
         with cluster.connect(nodes) as clients:
-            facts = answers_of(ask_all({n: c.describe_call(request.job) for n, c in clients.items()}))
-            chosen = {node: job_addresses(node, facts[node], interface) for node in nodes}
+            facts = answers_of(
+                ask_all({node: client.describe_call(request.job) for node, client in clients.items()})
+            )
+            networks = {node: job_addresses(node, facts[node], interface) for node in nodes}
             record = ClusterJob(
                 id=request.job,
-                incarnation=known.incarnation + 1 if known else 0,
+                incarnation=old_record.incarnation + 1 if old_record else 0,
                 nodes=list(nodes),
                 command=list(request.command),
                 started=now_text(),
@@ -500,22 +521,27 @@ def start(
             if request.user:
                 with callers_limits():
                     request = replace(request, inherited=inherited.of_process(os.getpid()))
-            master = chosen[nodes[0]][1][0]
-            wanted = {
-                node: _start_request(request, record, tree, master, chosen[node][0], environment)
+            master = networks[nodes[0]][1][0]
+            start_requests = {
+                node: _start_request(request, record, tree, master, networks[node][0], environment)
                 for tree, node in enumerate(nodes)
             }
-            for node, one in wanted.items():
-                one.environment.update(zone_variables(record.labels, cluster.zones.get(node, "")))
-            record = replace(record, start_findings=start_checks.findings(request, clients, wanted))
+            for node, start_request in start_requests.items():
+                start_request.environment.update(zone_variables(record.labels, cluster.zones.get(node, "")))
+            record = replace(record, start_findings=start_checks.findings(request, clients, start_requests))
             living = [*awake.nodes, *nodes]
             if request.lease:
                 record = replace(record, witnesses=for_new_lease(record, cluster, settings, lambda: living))
-            epoch = jobs.confirm(request.job, max(one.fence for one in facts.values()))
-            for one in wanted.values():
-                one.epoch = epoch
+            epoch = jobs.confirm(request.job, max(node_facts.fence for node_facts in facts.values()))
+            for start_request in start_requests.values():
+                start_request.epoch = epoch
             _start_trees(
-                record, wanted, clients, jobs, with_witnesses_of(record, cluster).only(living), request.lease
+                record,
+                start_requests,
+                clients,
+                jobs,
+                with_witnesses_of(record, cluster).only(living),
+                request.lease,
             )
             return _with_lease(jobs, record, request.lease) if request.lease else record
 
@@ -587,20 +613,20 @@ def _start_request(
 ) -> wire.StartRequest:
     from cw_snapshot.coordinator.node.jobs.start import job_environment
 
-    job = job_environment(
+    variables = job_environment(
         environment, nnodes=len(record.nodes), node_rank=rank, address=master, port=_DEFAULT_PORT
     )
     for variable in _INTERFACE_VARIABLES:
-        job.setdefault(variable, interface)
+        variables.setdefault(variable, interface)
     if request.gpu:
-        job |= choice.job_variables(request.job, rank, job, request.labels)
-        job[WANTS_LIBRARIES] = "1"
+        variables |= choice.job_variables(request.job, rank, variables, request.labels)
+        variables[WANTS_LIBRARIES] = "1"
     if request.hide_gap:
-        job[wall_clock.VARIABLE] = request.hide_gap
+        variables[wall_clock.VARIABLE] = request.hide_gap
     return wire.StartRequest(
         job=request.job,
         command=request.command,
-        environment=job,
+        environment=variables,
         folder=str(request.folder.absolute()),
         user=request.user or "",
         labels=request.labels,

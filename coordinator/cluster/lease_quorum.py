@@ -91,8 +91,8 @@ class Quorum:
         self._calls = {}
         for node, address in witnesses.items():
             if (node, address) not in self._clients:
-                one = replace(self.cluster, nodes={node: self.cluster.nodes.get(node, address)})
-                self._clients[node, address] = self._held.enter_context(one.connect([node]))[node]
+                witness_cluster = replace(self.cluster, nodes={node: self.cluster.nodes.get(node, address)})
+                self._clients[node, address] = self._held.enter_context(witness_cluster.connect([node]))[node]
             self._calls[self._pool.submit(ask_witness, self._clients[node, address], self.job, question)] = (
                 node
             )
@@ -117,7 +117,7 @@ class Quorum:
                 replies[self._calls[call]] = call.result()
             except CwError as error:
                 errors.append(error.message)
-            if sum(agrees(one.book) for one in replies.values()) >= needed:
+            if sum(agrees(reply.book) for reply in replies.values()) >= needed:
                 break
         if len(replies) < needed:
             raise NoMajorityError(
@@ -140,7 +140,7 @@ class Quorum:
 def quorum_of(job: str, cluster: Cluster) -> Iterator[Quorum]:
     pool = runtime.thread_pool(_THREADS, "witness")
     try:
-        with ExitStack() as held:  # closing a channel cancels its calls
-            yield Quorum(job, cluster, pool, held)
+        with ExitStack() as connections:  # closing a channel cancels its calls
+            yield Quorum(job, cluster, pool, connections)
     finally:
         pool.shutdown(wait=False, cancel_futures=True)

@@ -123,8 +123,8 @@ class LeaseStatus:
         """
         covers_all_trees = bool(self.left)
         # A guard that gives an unknown name may be on any node.
-        live = [name for name, left in self.left_on.items() if left]
-        return covers_all_trees and all(name != node and name in cluster.nodes for name in live)
+        leased_nodes = [name for name, seconds_left in self.left_on.items() if seconds_left]
+        return covers_all_trees and all(name != node and name in cluster.nodes for name in leased_nodes)
 
 
 def lease_status(job_id: str, cluster: Cluster, incarnation: int | None = None) -> LeaseStatus | None:
@@ -179,20 +179,20 @@ def add_lease(
         send_missed_lease(job, cluster)
         return
     check_term(cluster, term)
-    chosen = job.witnesses
+    witnesses = job.witnesses
     # Guards that an earlier attempt has started need the same witnesses. Without a majority they die anyway.
-    if not chosen or len(_answering(cluster.only(chosen))) < majority(chosen):
-        chosen = for_new_lease(job, cluster, settings, partial(_answering, cluster))
+    if not witnesses or len(_answering(cluster.only(witnesses))) < majority(witnesses):
+        witnesses = for_new_lease(job, cluster, settings, partial(_answering, cluster))
     with jobs.lock(job.id):
-        now = jobs.find(job.id)
-        if now is None or replace(now, lease=0) != job or jobs.open_migration(job.id):
+        current = jobs.find(job.id)
+        if current is None or replace(current, lease=0) != job or jobs.open_migration(job.id):
             raise BusyError(job=job.id)
-        if chosen != job.witnesses:
-            job = jobs.update(job, witnesses=chosen)
+        if witnesses != job.witnesses:
+            job = jobs.update(job, witnesses=witnesses)
         with quorum_of(job.id, with_witnesses_of(job, cluster)) as quorum:
             lease = _lease_of_job(job, _read_quorum(quorum)) or acquire(quorum, job, term)
             start_guards(quorum, lease, job, new=False)
-        findings = [one for one in job.start_findings if one.get("code") != NO_LEASE]
+        findings = [finding for finding in job.start_findings if finding.get("code") != NO_LEASE]
         jobs.update(job, lease=lease.term, start_findings=findings)
 
 
@@ -216,10 +216,10 @@ def send_missed_lease(job: ClusterJob, cluster: Cluster) -> list[str]:
         }
         if not lagging or _is_void(lease, replies):
             return []
-        gone = {guard for node in lagging for guard in replies[node].book.guards_before(lease)}
-        if gone and not _fence_earlier(quorum, lease, replies):
-            gone = set()
-        quorum.send(lagging, {"admit": lease_json(lease), "gone": sorted(gone)})
+        ended_guards = {guard for node in lagging for guard in replies[node].book.guards_before(lease)}
+        if ended_guards and not _fence_earlier(quorum, lease, replies):
+            ended_guards = set()
+        quorum.send(lagging, {"admit": lease_json(lease), "gone": sorted(ended_guards)})
         answers = quorum.wait_for_rest(_CATCH_UP_TIMEOUT)
     admitted = [node for node, reply in answers.items() if reply.book.renews(lease)]
     _log.info("job %s: %s lacked its lease, and %s admitted it", job.id, list(lagging), admitted)
@@ -232,13 +232,15 @@ def _fence_earlier(quorum: Quorum, lease: Lease, replies: _Replies) -> bool:
     # A lease that only a minority has admitted may have lost against one that runs, which must go on.
     if sum(reply.book.renews(lease) for reply in replies.values()) < needed:
         return False
-    fenced = quorum.ask(lease.witnesses, {"fence": lease.serial - 1}, lambda book: book.renews_only(lease))
+    fenced = quorum.ask(lease.witnesses, {"fence": lease.serial - 1}, lambda state: state.renews_only(lease))
     return sum(reply.book.renews_only(lease) for reply in fenced.values()) >= needed
 
 
 def _answering(cluster: Cluster) -> list[str]:
     with cluster.connect(list(cluster.nodes)) as clients:
-        answers = ask_all({node: one.describe_call("", _PROBE_TIMEOUT) for node, one in clients.items()})
+        answers = ask_all(
+            {node: client.describe_call("", _PROBE_TIMEOUT) for node, client in clients.items()}
+        )
     return [node for node, answer in answers.items() if not isinstance(answer, CwError)]
 
 
@@ -284,17 +286,17 @@ def acquire(
     check_term(quorum.cluster, term)
     witnesses = dict(quorum.cluster.witnesses)
     replies = quorum.ask(witnesses, {})
-    gone = _ended_guards(quorum, replies, job.incarnation, restore, dead)
-    seen = max(serial for one in replies.values() for serial in (one.book.fenced, *one.ages))
+    ended_guards = _ended_guards(quorum, replies, job.incarnation, restore, dead)
+    highest_serial = max(serial for reply in replies.values() for serial in (reply.book.fenced, *reply.ages))
     # The date only helps to order leases whose witnesses differ; the random part, those of two commands.
-    serial = max(seen + 1, runtime.time_ns()) + runtime.random().randrange(1 << 24)
+    serial = max(highest_serial + 1, runtime.time_ns()) + runtime.random().randrange(1 << 24)
     seconds = term.total_seconds()
     key = runtime.token_hex(32)
     lease = Lease(
         job.id, serial, job.incarnation, job.started, len(job.nodes), seconds, witnesses, key, bool(restore)
     )
     try:
-        _admit(quorum, lease, gone)
+        _admit(quorum, lease, ended_guards)
     except CwError:
         withdraw(quorum, lease)
         raise
@@ -322,8 +324,8 @@ def void_leases(job_id: str, awake: Cluster, confirm: Callable[[], object] | Non
     """
     if len(awake.witnesses) < _FEWEST_WITNESSES:
         return
-    witnesses = {node: at for node, at in awake.witnesses.items() if node in awake.nodes}
-    newest = ANY_LEASE
+    witnesses = {node: address for node, address in awake.witnesses.items() if node in awake.nodes}
+    newest_serial = ANY_LEASE
     with quorum_of(job_id, awake) as quorum:
         if confirm:
             quorum.send(witnesses, {})
@@ -331,14 +333,14 @@ def void_leases(job_id: str, awake: Cluster, confirm: Callable[[], object] | Non
             if lease is None:
                 return
             confirm()
-            newest = lease.serial
-        quorum.send(witnesses, {"void": newest})
+            newest_serial = lease.serial
+        quorum.send(witnesses, {"void": newest_serial})
         quorum.wait_for_rest(_VOID_TIMEOUT)
 
 
 def _admit(quorum: Quorum, lease: Lease, gone: Collection[str] = ()) -> None:
     question = LeaseChange(admit=lease_json(lease), gone=list(gone))
-    replies = quorum.ask(lease.witnesses, question, lambda book: book.renews(lease))
+    replies = quorum.ask(lease.witnesses, question, lambda state: state.renews(lease))
     if sum(reply.book.renews(lease) for reply in replies.values()) < majority(lease.witnesses):
         raise LeaseHeldError(job=lease.job)
 
@@ -362,8 +364,8 @@ def start_guards(
 
 def _vacant_nodes(quorum: Quorum, nodes: Collection[str], own_restore: str) -> set[str]:
     """Return those of these nodes that say that they have no tree of the job, and no other restore of it."""
-    asked = quorum.cluster.only(nodes)
-    with asked.connect(list(asked.nodes)) as clients:
+    cluster = quorum.cluster.only(nodes)
+    with cluster.connect(list(cluster.nodes)) as clients:
         answers = ask_all({node: client.describe_call(quorum.job) for node, client in clients.items()})
     vacant = set()
     for node, facts in answers.items():
@@ -385,31 +387,38 @@ def _ended_guards(
 
     :raises LeaseHeldError: the tree of another guard may still run.
     """
-    holders = {guard: holder for one in replies.values() for guard, holder in one.book.holders.items()}
-    live = {
+    holders = {guard: holder for reply in replies.values() for guard, holder in reply.book.holders.items()}
+    time_left = {
         guard: left
         for one in replies.values()
         for guard, left in one.book.seconds_left(one.silence).items()
         if left
     }
-    fenced = max(one.book.fenced for one in replies.values())
+    fenced_serial = max(reply.book.fenced for reply in replies.values())
     # What the caller knows of a node says nothing about a rival's restore there.
-    rivals = {
+    rival_serials = {
         lease.serial
-        for one in replies.values()
-        for lease in one.book.leases
-        if lease.incarnation >= incarnation and lease.serial > fenced
+        for reply in replies.values()
+        for lease in reply.book.leases
+        if lease.incarnation >= incarnation and lease.serial > fenced_serial
     }
-    gone = {guard for guard, held in holders.items() if held.node in dead and held.serial not in rivals}
-    vacant = _vacant_nodes(quorum, [holders[guard].node for guard in live.keys() - gone], restore)
-    gone |= {guard for guard, held in holders.items() if held.node in vacant}
-    others = live.keys() - gone
+    ended_guards = {
+        guard
+        for guard, holder in holders.items()
+        if holder.node in dead and holder.serial not in rival_serials
+    }
+    vacant = _vacant_nodes(
+        quorum, [holders[guard].node for guard in time_left.keys() - ended_guards], restore
+    )
+    ended_guards |= {guard for guard, holder in holders.items() if holder.node in vacant}
+    others = time_left.keys() - ended_guards
     if others:
         evidence = [
-            f"tree {holders[g].tree} on {holders[g].node}: {live[g]:.0f} s left of its lease" for g in others
+            f"tree {holders[g].tree} on {holders[g].node}: {time_left[g]:.0f} s left of its lease"
+            for g in others
         ]
         raise LeaseHeldError(job=quorum.job, evidence=sorted(evidence))
-    return gone
+    return ended_guards
 
 
 def _read_quorum(quorum: Quorum) -> _Replies:
@@ -435,13 +444,13 @@ def _newest(replies: _Replies, incarnation: int | None = None) -> Lease | None:
 
 def _lease_of_job(job: ClusterJob, replies: _Replies) -> Lease | None:
     lease = _newest(replies, job.incarnation)
-    if lease is None or any(one.book.fenced >= lease.serial for one in replies.values()):
+    if lease is None or any(reply.book.fenced >= lease.serial for reply in replies.values()):
         return None
     return lease if lease.started == job.started else None
 
 
 def _is_void(lease: Lease, replies: _Replies) -> bool:
-    return any(one.book.void and lease.serial in one.ages for one in replies.values())
+    return any(reply.book.void and lease.serial in reply.ages for reply in replies.values())
 
 
 def _status(lease: Lease, replies: _Replies) -> LeaseStatus:
@@ -452,15 +461,15 @@ def _status(lease: Lease, replies: _Replies) -> LeaseStatus:
         if holder.serial <= lease.serial
     ]
     # A tree that no witness has heard from yet gets a term from the lease's beginning.
-    age = max(one.ages.get(lease.serial, 0) for one in replies.values())
+    age = max(reply.ages.get(lease.serial, 0) for reply in replies.values())
     trees = range(lease.trees if lease.complete else 0)
-    left = dict.fromkeys(trees, remaining(lease.term, age))
+    left_by_tree = dict.fromkeys(trees, remaining(lease.term, age))
     nodes: dict[int, str] = {}
     left_on: dict[str, float] = {}
     for silence, holder in sorted(grants, key=lambda grant: -grant[0]):
         left_on[holder.node] = max(left_on.get(holder.node, 0.0), remaining(holder.term, silence))
         if holder.tree in trees:
-            left[holder.tree] = max(left[holder.tree], remaining(holder.term, silence))
+            left_by_tree[holder.tree] = max(left_by_tree[holder.tree], remaining(holder.term, silence))
             if holder.serial == lease.serial:
                 nodes[holder.tree] = holder.node
     silent_for: dict[int, float] = {}
@@ -468,6 +477,8 @@ def _status(lease: Lease, replies: _Replies) -> LeaseStatus:
         for tree, silence in reply.book.by_tree(lease, reply.renewed).items():
             if tree in trees:
                 silent_for[tree] = min(silence, silent_for.get(tree, silence))
-    unheard = [node for node in lease.witnesses if node not in replies]
+    silent_witnesses = [node for node in lease.witnesses if node not in replies]
     term = timedelta(seconds=lease.term)
-    return LeaseStatus(lease.incarnation, term, left, silent_for, unheard, lease.started, nodes, left_on)
+    return LeaseStatus(
+        lease.incarnation, term, left_by_tree, silent_for, silent_witnesses, lease.started, nodes, left_on
+    )

@@ -46,25 +46,29 @@ def set_up(job: ClusterJob, cluster: Cluster, *, check_budget: bool = False) -> 
     for tree, node in enumerate(job.nodes):
         trees[node].append(tree)
 
-    def opening(holder: str, source: str) -> asked.OpenMirrorQuestion:
-        facts = repr((job.started, job.incarnation, trees[holder], trees[source]))
-        return {"job": job.id, "budget": budget, "placement": hashlib.sha256(facts.encode()).hexdigest()}
+    def open_question(holder: str, source: str) -> asked.OpenMirrorQuestion:
+        placement = repr((job.started, job.incarnation, trees[holder], trees[source]))
+        return {"job": job.id, "budget": budget, "placement": hashlib.sha256(placement.encode()).hexdigest()}
 
     with cluster.connect(list(holders)) as clients:
-        opened = ask_each(
-            asked.OPEN_MIRROR, {to: (clients[to], opening(to, node)) for node, to in holders.items()}
+        open_answers = ask_each(
+            asked.OPEN_MIRROR,
+            {
+                holder_node: (clients[holder_node], open_question(holder_node, node))
+                for node, holder_node in holders.items()
+            },
         )
         if check_budget and budget != asked.AUTO_BUDGET:
-            _refuse_beyond_capacity(budget, opened)
+            _refuse_beyond_capacity(budget, open_answers)
         questions = {}
-        for node, to in holders.items():
-            answer = opened[to]
-            if not isinstance(answer, CwError) and not isinstance(opened[node], CwError):
-                host = cluster.host(to)
-                holder = asked.HolderJson(node=to, host=host, port=answer["port"], key=answer["key"])
+        for node, holder_node in holders.items():
+            answer = open_answers[holder_node]
+            if not isinstance(answer, CwError) and not isinstance(open_answers[node], CwError):
+                host = cluster.host(holder_node)
+                holder = asked.HolderJson(node=holder_node, host=host, port=answer["port"], key=answer["key"])
                 questions[node] = (clients[node], asked.HolderQuestion(job=job.id, holder=holder))
-        told = ask_each(asked.SET_HOLDER, questions)
-    for node, error in (*opened.items(), *told.items()):
+        holder_answers = ask_each(asked.SET_HOLDER, questions)
+    for node, error in (*open_answers.items(), *holder_answers.items()):
         if isinstance(error, CwError):
             raise AgentTooOldError(node=node, evidence=["it has no mirror"]) if is_too_old(error) else error
 
@@ -93,5 +97,7 @@ def close(job: ClusterJob, nodes: Collection[str], cluster: Cluster, *, for_good
         question = asked.CloseMirrorQuestion(job=job.id, for_good=for_good)
         with cluster.connect(list(cluster.only(nodes).nodes)) as clients:
             ask_each(
-                asked.CLOSE_MIRROR, {node: (one, question) for node, one in clients.items()}, _CLOSE_TIMEOUT
+                asked.CLOSE_MIRROR,
+                {node: (client, question) for node, client in clients.items()},
+                _CLOSE_TIMEOUT,
             )

@@ -57,8 +57,8 @@ def survey_steps(cluster: Cluster, steps: Mapping[str, tuple[int, Sequence[str]]
         for node in nodes:
             questions.setdefault(node, {"steps": {}})["steps"][name] = uid
     with cluster.connect([node for node in questions if node in cluster.nodes]) as clients:
-        asked = {node: (client, questions[node]) for node, client in clients.items()}
-        answers = ask_each(SLURM_TASKS, asked, ANSWER_TIME, only_reads=True)
+        addressed_questions = {node: (client, questions[node]) for node, client in clients.items()}
+        answers = ask_each(SLURM_TASKS, addressed_questions, ANSWER_TIME, only_reads=True)
     surveys = {name: StepSurvey() for name in steps}
     for node, question in questions.items():
         answer = answers.get(node)
@@ -67,12 +67,14 @@ def survey_steps(cluster: Cluster, steps: Mapping[str, tuple[int, Sequence[str]]
             if answer is None or isinstance(answer, CwError):
                 survey.silent.append(node)
             elif name in answer["steps"]:
-                here = answer["steps"][name]
-                survey.placed += [(node, task) for task in here["tasks"]]
-                if here["reason"] == "no-agent":
+                step_on_node = answer["steps"][name]
+                survey.placed += [(node, task) for task in step_on_node["tasks"]]
+                if step_on_node["reason"] == "no-agent":
                     survey.silent.append(node)
-                elif here["reason"]:
-                    survey.reason = survey.reason or UnprotectedReason(here["reason"], here["evidence"])
+                elif step_on_node["reason"]:
+                    survey.reason = survey.reason or UnprotectedReason(
+                        step_on_node["reason"], step_on_node["evidence"]
+                    )
     for survey in surveys.values():
         survey.placed.sort(key=lambda pair: pair[1]["rank"])
     return surveys

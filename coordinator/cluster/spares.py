@@ -53,7 +53,7 @@ class NoSpareError(CwError):
 
 
 def spare_candidates(
-    job: ClusterJob, jobs: ClusterJobStore, found: NodeSurvey, nodes: Collection[str]
+    job: ClusterJob, jobs: ClusterJobStore, survey: NodeSurvey, nodes: Collection[str]
 ) -> dict[str, str]:
     """Return for each of `nodes`, except the job's own, why it is not free, or "" if it is. The best come
     first. Drains and the list of spares are left to the scheduler.
@@ -61,19 +61,26 @@ def spare_candidates(
     Of the free nodes, those that this job has left come late, since they may be unhealthy. Those of another
     job that waits for its recovery come last.
     """
-    own = set(job.nodes)
-    awake = set(found.awake)
-    left = {one.node for one in found.seen}
-    idle = set(found.idle).intersection(nodes) - own
-    reasons = {node: "" if node in idle else found.why_not_idle(node) for node in nodes if node not in own}
-    others = _jobs_on(idle, jobs, job)
-    reasons |= _reserved(idle, jobs, others)
-    named = {node for other in others for node in other.nodes}
+    own_nodes = set(job.nodes)
+    awake = set(survey.awake)
+    former_nodes = {tree.node for tree in survey.seen}
+    idle = set(survey.idle).intersection(nodes) - own_nodes
+    reasons = {
+        node: "" if node in idle else survey.why_not_idle(node) for node in nodes if node not in own_nodes
+    }
+    other_jobs = _jobs_on(idle, jobs, job)
+    reasons |= _reserved(idle, jobs, other_jobs)
+    nodes_of_others = {node for other in other_jobs for node in other.nodes}
     waiting = [
-        o for o in others if o.should_run is not False and (o.leaving or not awake.issuperset(o.nodes))
+        o for o in other_jobs if o.should_run is not False and (o.leaving or not awake.issuperset(o.nodes))
     ]
-    awaited = {node for other in waiting for node in other.nodes}
-    return {n: reasons[n] for n in sorted(reasons, key=lambda n: (n in awaited, n in left, n in named))}
+    nodes_of_waiting = {node for other in waiting for node in other.nodes}
+    return {
+        n: reasons[n]
+        for n in sorted(
+            reasons, key=lambda n: (n in nodes_of_waiting, n in former_nodes, n in nodes_of_others)
+        )
+    }
 
 
 def for_gpus_of(
@@ -152,7 +159,7 @@ class NodeReplacement:
         """The nodes that the scheduler has granted, also those that then turned out to be taken."""
 
     def to_replace(
-        self, broken: Sequence[str], named: Sequence[str], found: NodeSurvey
+        self, broken: Sequence[str], named: Sequence[str], survey: NodeSurvey
     ) -> tuple[list[str], list[str]]:
         """Return two lists: the job's nodes that are unreachable or declared broken, and the usable ones of
         the spares that the user has `named`, best first.
@@ -161,25 +168,25 @@ class NodeReplacement:
         it is declared broken.
         """
         job = self._job
-        awake = found.awake
+        awake = survey.awake
         dead = [node for node in dict.fromkeys(job.nodes) if node not in awake or node in broken]
         usable = [node for node in named if node in awake and node not in job.nodes]
         if named and len(usable) < len(dead):
             unfit = {
-                n: "is a node of the job" if n in awake else found.why_not_idle(n)
-                for n in named
-                if n not in usable
+                node: "is a node of the job" if node in awake else survey.why_not_idle(node)
+                for node in named
+                if node not in usable
             }
             raise self._too_few_named(dead, unfit)
         drained = []
         if len(usable) > len(dead):
             with dropping(CwError):  # it only orders them
                 drained = [node for node, state in self._scheduler.states(usable).items() if state.draining]
-        return dead, sorted(usable, key=lambda node: (node in drained, node not in found.idle))
+        return dead, sorted(usable, key=lambda node: (node in drained, node not in survey.idle))
 
     @contextmanager
     def acquire(
-        self, old: Sequence[str], named: Sequence[str], found: NodeSurvey, drain: str | None
+        self, old: Sequence[str], named: Sequence[str], survey: NodeSurvey, drain: str | None
     ) -> Iterator[dict[str, str]]:
         """Get a spare for each node in `old`, and yield the mapping from old node to spare. On exit, give
         back to the scheduler those of the old and spare nodes that the job does not run on.
@@ -191,11 +198,11 @@ class NodeReplacement:
         with ExitStack() as held:
             failed = True
             try:
-                new = self._choose(old, named, found, held) if old else []
-                if named and new and not self._plan_only:
-                    self._scheduler.claim(new)
-                    self._granted |= dict.fromkeys(new)
-                yield dict(zip(old, new, strict=True))
+                spares = self._choose(old, named, survey, held) if old else []
+                if named and spares and not self._plan_only:
+                    self._scheduler.claim(spares)
+                    self._granted |= dict.fromkeys(spares)
+                yield dict(zip(old, spares, strict=True))
                 failed = False
             finally:
                 if not self._plan_only:
@@ -220,43 +227,45 @@ class NodeReplacement:
             hold.check()
 
     def _choose(
-        self, old: Sequence[str], named: Sequence[str], found: NodeSurvey, held: ExitStack
+        self, old: Sequence[str], named: Sequence[str], survey: NodeSurvey, held: ExitStack
     ) -> list[str]:
         """Choose spares until all of one choice can be held, and leave their holds in `held`."""
         if named:
             checked = choice.checked_abilities(self._job.labels)
             unfit = gpu_nodes.lacking_verdict(checked, self._cluster, named, self._settings)
         else:
-            candidates = spare_candidates(self._job, self._jobs, found, self._cluster.nodes)
+            candidates = spare_candidates(self._job, self._jobs, survey, self._cluster.nodes)
             unfit = for_gpus_of(self._job, candidates, self._cluster, self._settings)
         while True:
-            new = self._pick_named(old, named, unfit) if named else self._pick_idle(len(old), unfit)
+            spares = self._pick_named(old, named, unfit) if named else self._pick_idle(len(old), unfit)
             # A named node that was busy before is shared on purpose.
-            must_be_idle = [node for node in new if self._if_idle or node in found.idle]
+            must_be_idle = [node for node in spares if self._if_idle or node in survey.idle]
             with ExitStack() as holds:
-                taken = self._hold(new, must_be_idle, holds)
+                taken = self._hold(spares, must_be_idle, holds)
                 if not taken:
                     held.enter_context(holds.pop_all())
-                    return new
+                    return spares
             unfit |= taken
 
     def _pick_named(self, old: Sequence[str], named: Sequence[str], unfit: Mapping[str, str]) -> list[str]:
-        left = [node for node in named if node not in unfit]
-        if len(left) < len(old):
+        usable = [node for node in named if node not in unfit]
+        if len(usable) < len(old):
             raise self._too_few_named(old, unfit)
-        return left[: len(old)]
+        return usable[: len(old)]
 
     def _pick_idle(self, count: int, unfit: Mapping[str, str]) -> list[str]:
         idle = [node for node, why in unfit.items() if not why]
         try:
-            new = self._scheduler.spares(count, idle=idle, plan_only=self._plan_only)
+            spares = self._scheduler.spares(count, idle=idle, plan_only=self._plan_only)
         except NoSparesError as error:
             pool = self._members.pool()
-            error.evidence[:0] = reasons_by_node({n: unfit[n] for n in unfit if pool is None or n in pool})
+            error.evidence[:0] = reasons_by_node(
+                {node: unfit[node] for node in unfit if pool is None or node in pool}
+            )
             error.evidence = error.evidence or ["the cluster has no other spare"]
             raise
-        self._granted |= dict.fromkeys(new)
-        return new
+        self._granted |= dict.fromkeys(spares)
+        return spares
 
     def _too_few_named(self, old: Sequence[str], unfit: Mapping[str, str]) -> NoSpareError:
         needed = f"one spare is needed for each of {nodes_text(old)}"
@@ -270,26 +279,30 @@ class NodeReplacement:
         :raises BusyError: the rival works on the same job.
         """
         store = self._members.store
-        own = f"job {self._job.id}, "
+        own_prefix = f"job {self._job.id}, "
         self._holds = []
         for node in sorted(nodes):
             try:
                 if not self._plan_only:
-                    self._holds.append(holds.enter_context(store.hold(spare_key(node), own + this_process())))
-                elif (who := store.holder(spare_key(node))) and not who.startswith(own):
-                    return {node: f"is about to get {who}"}
+                    self._holds.append(
+                        holds.enter_context(store.hold(spare_key(node), own_prefix + this_process()))
+                    )
+                elif (holder := store.holder(spare_key(node))) and not holder.startswith(own_prefix):
+                    return {node: f"is about to get {holder}"}
             except BusyError as error:
-                who = error.holder
-                if who.startswith(own):
-                    raise BusyError(job=self._job.id, holder=who.removeprefix(own)) from error
-                return {node: f"is about to get {who if who.startswith('job ') else 'another job'}"}
+                holder = error.holder
+                if holder.startswith(own_prefix):
+                    raise BusyError(job=self._job.id, holder=holder.removeprefix(own_prefix)) from error
+                return {node: f"is about to get {holder if holder.startswith('job ') else 'another job'}"}
         if not must_be_idle:
             return {}
         # The records first: a job whose command ends after this read is already running when we ask its node.
-        wanted = set(must_be_idle)
-        reserved = _reserved(wanted, self._jobs, _jobs_on(wanted, self._jobs, self._job))
-        now = survey_nodes(self._job.id, self._cluster, must_be_idle)
-        return reserved | {node: now.why_not_idle(node) for node in must_be_idle if node not in now.idle}
+        nodes_to_check = set(must_be_idle)
+        reserved = _reserved(nodes_to_check, self._jobs, _jobs_on(nodes_to_check, self._jobs, self._job))
+        new_survey = survey_nodes(self._job.id, self._cluster, must_be_idle)
+        return reserved | {
+            node: new_survey.why_not_idle(node) for node in must_be_idle if node not in new_survey.idle
+        }
 
     def _release(self, old: Sequence[str], drain: str | None, *, failed: bool) -> None:
         with self._errors_as_notes():
@@ -302,11 +315,13 @@ class NodeReplacement:
                 with self._errors_as_notes():
                     # A recovery on another machine may use our spare, and leaves no trace in our records.
                     self._scheduler.release(vacant_nodes(self._job.id, self._cluster.only(unused)))
-            left = [node for node in old if self._granted and node not in used]
-            if left and failed:  # if another command has moved the job, its old nodes are not ours to drain
+            vacated = [node for node in old if self._granted and node not in used]
+            if (
+                vacated and failed
+            ):  # if another command has moved the job, its old nodes are not ours to drain
                 self.check_holds()
                 self._jobs.confirm(self._job.id)
-            for node in left:
+            for node in vacated:
                 with self._errors_as_notes():  # the next must still be drained
                     self._scheduler.leave(node, drain)
 

@@ -36,10 +36,10 @@ def findings(
         }
         return clients[node].ask_call(topics.START, question, deadlines.PLAN)  # it may wait for the driver
 
-    found = list(request.findings)
+    all_findings = list(request.findings)
     for node, answer in ask_all({node: call(node) for node in trees}, only_reads=True).items():
         if not isinstance(answer, CwError):
-            found += start_findings.from_record(answer["findings"], node)
+            all_findings += start_findings.from_record(answer["findings"], node)
         elif not is_too_old(answer):
             raise answer
         elif request.strict or request.gpu:  # only then is there something that the user relies on
@@ -47,5 +47,5 @@ def findings(
                 "an agent is too old to check the job at its start, so nothing warns if the job falls back "
                 "to TCP or can never be snapshotted"
             )
-            found.append(Finding("agent-too-old", Severity.WARNING, what, node, "upgrade that agent"))
-    return start_findings.to_record(request.job, found, strict=request.strict)
+            all_findings.append(Finding("agent-too-old", Severity.WARNING, what, node, "upgrade that agent"))
+    return start_findings.to_record(request.job, all_findings, strict=request.strict)

@@ -35,20 +35,20 @@ class EndedJob:
         """The highest exit status of any tree; 1 if a tree was killed together with its cw-init and so has
         none.
         """
-        if any(one.state != wire.JobFacts.ENDED for one in self.facts.values()):
+        if any(tree_facts.state != wire.JobFacts.ENDED for tree_facts in self.facts.values()):
             return int(ExitCode.INTERNAL)
-        return max((one.exit_code for one in self.facts.values()), default=0)
+        return max((tree_facts.exit_code for tree_facts in self.facts.values()), default=0)
 
     def to_json(self) -> dict[str, Any]:
         trees = [
             {
                 "tree": tree,
                 "node": self.job.nodes[tree],
-                "state": _NAMES[one.state],
-                "exit_code": one.exit_code,
-                "signal": one.signal,
+                "state": _NAMES[tree_facts.state],
+                "exit_code": tree_facts.exit_code,
+                "signal": tree_facts.signal,
             }
-            for tree, one in sorted(self.facts.items())
+            for tree, tree_facts in sorted(self.facts.items())
         ]
         return {
             "id": self.job.id,
@@ -82,7 +82,9 @@ def wait(
             elif job.nodes[tree] not in silent:
                 silent.add(job.nodes[tree])
                 tell(f"{answer.message}; waiting for it")
-        ended = sum(one.state != wire.JobFacts.RUNNING for one in facts.values()) == len(job.nodes)
-        if ended and is_stable(jobs, job, trees, cluster):
+        all_have_ended = sum(
+            tree_facts.state != wire.JobFacts.RUNNING for tree_facts in facts.values()
+        ) == len(job.nodes)
+        if all_have_ended and is_stable(jobs, job, trees, cluster):
             return EndedJob(record_end(jobs, job, trees), facts)
         runtime.sleep(poll.total_seconds())

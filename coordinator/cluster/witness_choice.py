@@ -33,7 +33,9 @@ def with_witnesses_of(job: ClusterJob | None, cluster: Cluster) -> Cluster:
     """Return the cluster with the witnesses that a job's record names, or else as it is."""
     if job is None or not job.witnesses:
         return cluster
-    return replace(cluster, witnesses={n: cluster.nodes[n] for n in job.witnesses if n in cluster.nodes})
+    return replace(
+        cluster, witnesses={node: cluster.nodes[node] for node in job.witnesses if node in cluster.nodes}
+    )
 
 
 def for_new_lease(
@@ -58,8 +60,8 @@ def for_new_lease(
                 return slurm_client.switches()
         return file.zones
 
-    changed = partial(_with_living, cluster.nodes, set(awake()), zones)
-    stored: list[str] = (store.update(KEY, changed) or {})["nodes"]
+    replace_dead = partial(_with_living, cluster.nodes, set(awake()), zones)
+    stored: list[str] = (store.update(KEY, replace_dead) or {})["nodes"]
     return stored
 
 
@@ -87,23 +89,23 @@ def choose(
     :param zones: returns the zone, rack or switch of the nodes for which it is known.
     """
     living = {node for node in awake if node in nodes}
-    wanted = min(len(nodes), _MANY if len(nodes) >= _MANY and len(living) >= _MANY - 1 else _FEW)
-    chosen = [node for node in dict.fromkeys(present) if node in living][:wanted]
-    if len(chosen) == wanted:
+    count = min(len(nodes), _MANY if len(nodes) >= _MANY and len(living) >= _MANY - 1 else _FEW)
+    chosen = [node for node in dict.fromkeys(present) if node in living][:count]
+    if len(chosen) == count:
         return chosen
-    place = {node: at for at, node in enumerate(sorted(nodes, key=_natural))}
-    zone = zones()
-    network = {node: _network(address) for node, address in nodes.items()}
+    position = {node: index for index, node in enumerate(sorted(nodes, key=_natural))}
+    zone_of = zones()
+    network_of = {node: _network(address) for node, address in nodes.items()}
 
     def rank(in_zone: Counter[str | None], in_network: Counter[str], node: str) -> tuple[int, ...]:
-        gaps = (abs(place[node] - place[other]) for other in chosen)
-        distance = min((min(gap, len(place) - gap) for gap in gaps), default=0)
+        gaps = (abs(position[node] - position[other]) for other in chosen)
+        distance = min((min(gap, len(position) - gap) for gap in gaps), default=0)
         silent = 0 if node in living else 1 if node in present else 2
-        return silent, in_zone[zone.get(node)], in_network[network[node]], -distance, place[node]
+        return silent, in_zone[zone_of.get(node)], in_network[network_of[node]], -distance, position[node]
 
-    while len(chosen) < wanted:
-        key = partial(rank, Counter(map(zone.get, chosen)), Counter(network[node] for node in chosen))
-        chosen.append(min(place.keys() - chosen, key=key))
+    while len(chosen) < count:
+        key = partial(rank, Counter(map(zone_of.get, chosen)), Counter(network_of[node] for node in chosen))
+        chosen.append(min(position.keys() - chosen, key=key))
     return chosen
 
 

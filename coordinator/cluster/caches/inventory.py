@@ -38,9 +38,9 @@ def ask_caches(
     parallel. Return the answer or error by node.
     """
     with cluster.connect(list(questions)) as clients:
-        asked = {node: (client, questions[node]) for node, client in clients.items()}
+        addressed_questions = {node: (client, questions[node]) for node, client in clients.items()}
         # Each step may be repeated, and an interrupted take must not wait for a copy that takes minutes.
-        return ask_each(topics.CACHE, asked, limit, only_reads=True)
+        return ask_each(topics.CACHE, addressed_questions, limit, only_reads=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,9 +67,9 @@ class EntryOnNodes:
         self._ask(
             {
                 node: CacheFill(
-                    step="fill", job=self.job, shelf=self.name, store=self.store, where=where.to_json()
+                    step="fill", job=self.job, shelf=self.name, store=self.store, where=locations.to_json()
                 )
-                for node, where in wanted.items()
+                for node, locations in wanted.items()
             }
         )
 
@@ -77,7 +77,7 @@ class EntryOnNodes:
         self, pins: Mapping[str, CachePin], pending: Commit, names: Mapping[str, Collection[str]]
     ) -> None:
         """Have each node store its pin, if it has the pin's shares and its objects in `names`."""
-        with_trees = {tree.node for tree in pending.nodes}
+        nodes_with_trees = {tree.node for tree in pending.nodes}
         self._ask(
             {
                 node: CachePinning(
@@ -86,7 +86,7 @@ class EntryOnNodes:
                     shelf=self.name,
                     pin=pin.to_json(),
                     names=list(names.get(node, ())),
-                    partner=node not in with_trees,
+                    partner=node not in nodes_with_trees,
                 )
                 for node, pin in pins.items()
             }
@@ -96,8 +96,10 @@ class EntryOnNodes:
         if self.left_out is None:
             answers_of(ask_caches(self.cluster, questions, deadlines.PAGES))
             return
-        asked = {node: question for node, question in questions.items() if node not in self.left_out}
-        for node, answer in ask_caches(self.cluster, asked, deadlines.PAGES).items():
+        remaining_questions = {
+            node: question for node, question in questions.items() if node not in self.left_out
+        }
+        for node, answer in ask_caches(self.cluster, remaining_questions, deadlines.PAGES).items():
             if isinstance(answer, CwError):
                 self.left_out[node] = " ".join([answer.message, *answer.evidence])
 
@@ -184,19 +186,19 @@ class CacheInventory:
         self.damaged -= self.pinned.keys()
 
     def _add(self, node: str, entry: CacheEntryJson) -> None:
-        for one in entry["objects"].items():
-            if node not in self.having.setdefault(one, []):
-                self.having[one].append(node)
+        for name_and_size in entry["objects"].items():
+            if node not in self.having.setdefault(name_and_size, []):
+                self.having[name_and_size].append(node)
         pin = CachePin.from_json(entry["pin"])
         if pin:
-            known = self.pinned.setdefault(entry["name"], PinnedSnapshot(pin, entry["name"]))
-            known.nodes.append(node)
-            known.flags.update(entry["flags"])
-            known.busy |= entry["busy"]
+            snapshot = self.pinned.setdefault(entry["name"], PinnedSnapshot(pin, entry["name"]))
+            snapshot.nodes.append(node)
+            snapshot.flags.update(entry["flags"])
+            snapshot.busy |= entry["busy"]
             if pin.has_commit:
-                known.pin = pin
+                snapshot.pin = pin
             for tree, objects in pin.shares.items() if "complete" in entry else ():
-                share = known.shares.setdefault(int(tree), HeldShare(objects))
+                share = snapshot.shares.setdefault(int(tree), HeldShare(objects))
                 share.nodes.append(node)
                 share.complete |= tree in entry["complete"]
         else:
@@ -204,9 +206,9 @@ class CacheInventory:
             if entry["pin"] is not None:
                 self.damaged.add(entry["name"])
 
-    def is_complete(self, one: PinnedSnapshot) -> bool:
+    def is_complete(self, snapshot: PinnedSnapshot) -> bool:
         """Return whether the answering nodes' caches have all of a snapshot."""
-        return one.pin.has_commit and not one.lost_trees and not self.missing(one.pin)
+        return snapshot.pin.has_commit and not snapshot.lost_trees and not self.missing(snapshot.pin)
 
     def missing(self, pin: CachePin) -> list[str]:
         """Return those objects that a pin names which are in none of the answering nodes' caches."""
@@ -218,6 +220,6 @@ class CacheInventory:
 
         :param objects: the size in bytes of each object, by its name.
         """
-        found = {name: (size, self.having.get((name, size), [])) for name, size in objects.items()}
-        peers = {node: self.peers[node] for _, nodes in found.values() for node in nodes}
-        return CacheLocations(self._job, peers, found)
+        size_and_nodes = {name: (size, self.having.get((name, size), [])) for name, size in objects.items()}
+        peers = {node: self.peers[node] for _, nodes in size_and_nodes.values() for node in nodes}
+        return CacheLocations(self._job, peers, size_and_nodes)

@@ -112,20 +112,20 @@ class _StoreListing:
 
 
 def _list_store(url: str, job: str) -> _StoreListing:
-    def ids(prefix: str) -> set[str]:
+    def snapshot_ids(prefix: str) -> set[str]:
         return set(filter(is_snapshot_id, (o.name.rpartition("/")[2] for o in store.list(f"{prefix}{job}/"))))
 
     store = open_backend(url)
     small = runtime.in_background(partial(config_and_keys, store))
     snapshots, bad = (
-        runtime.in_background(partial(ids, prefix)) for prefix in (layout.SNAPSHOTS, layout.BAD)
+        runtime.in_background(partial(snapshot_ids, prefix)) for prefix in (layout.SNAPSHOTS, layout.BAD)
     )
     if store.head(layout.CONFIG) is None:
         raise RepositoryNotFoundError(store=store.location)
     return _StoreListing(store, small.result(), snapshots.result(), bad.result())
 
 
-def _is_kept_current(one: PinnedSnapshot, members: Collection[str]) -> bool:
+def _is_kept_current(snapshot: PinnedSnapshot, members: Collection[str]) -> bool:
     """Return whether a cached snapshot is on a node whose cache every later take of the job would have
     updated. If so, the cache shows whether there is a newer snapshot: its take would have removed this one,
     or flagged it as outdated.
@@ -133,7 +133,9 @@ def _is_kept_current(one: PinnedSnapshot, members: Collection[str]) -> bool:
     Takes update the caches of the job's own nodes (`members`). For a job on a single node, which is now dead,
     they also updated the node that kept the second copy.
     """
-    return any(node in members for node in one.nodes) or (PARTNER in one.flags and len(one.nodes) == 1)
+    return any(node in members for node in snapshot.nodes) or (
+        PARTNER in snapshot.flags and len(snapshot.nodes) == 1
+    )
 
 
 class _SnapshotSearch:
@@ -158,7 +160,7 @@ class _SnapshotSearch:
         for module in backend_modules(self._url):
             with dropping(ImportError):  # the listing reports it
                 import_module(module)  # slow, but not the store's fault
-        self._begun, listing = (
+        self._store_asked_at, listing = (
             runtime.monotonic(),
             runtime.in_background(partial(_list_store, self._url, job)),
         )
@@ -170,19 +172,27 @@ class _SnapshotSearch:
         self.whole: dict[str, CacheLocations] = {}
         self.outdated = False
         self.notes = [f"the cached snapshot of {take} is damaged" for take in sorted(inventory.damaged)]
-        unasked = {node: error for node, error in inventory.errors.items() if not is_too_old(error)}
-        self.notes += [f"the cache of {node} could not be asked: {e.message}" for node, e in unasked.items()]
-        self.complete = not unasked
-        self.unusable: set[str] = set()
-        pinned = [one for _, one in sorted(inventory.pinned.items())]
-        here = [
-            p for p in pinned if p.pin.repository == repository_name(settings) and inventory.is_complete(p)
+        cache_errors = {node: error for node, error in inventory.errors.items() if not is_too_old(error)}
+        self.notes += [
+            f"the cache of {node} could not be asked: {error.message}" for node, error in cache_errors.items()
         ]
-        if not any(_is_kept_current(p, members) for p in here):
+        self.complete = not cache_errors
+        self.unusable: set[str] = set()
+        pinned = [snapshot for _, snapshot in sorted(inventory.pinned.items())]
+        restorable = [
+            snapshot
+            for snapshot in pinned
+            if snapshot.pin.repository == repository_name(settings) and inventory.is_complete(snapshot)
+        ]
+        if not any(_is_kept_current(snapshot, members) for snapshot in restorable):
             self._patience = max(patience, _NEWER_SNAPSHOT_TIMEOUT)
-        self._listing = self._from_store(listing, here, newer=all(SUPERSEDED in p.flags for p in here))
-        self._small = self._listing.small if self._listing else here[-1].pin.small
-        self._pinned = [p for p in pinned if is_same_repository(p.pin.small, self._small)]
+        self._listing = self._from_store(
+            listing, restorable, newer=all(SUPERSEDED in snapshot.flags for snapshot in restorable)
+        )
+        self._small = self._listing.small if self._listing else restorable[-1].pin.small
+        self._pinned = [
+            snapshot for snapshot in pinned if is_same_repository(snapshot.pin.small, self._small)
+        ]
         offline = NearestFirstBackend(self._url, CacheLocations(job, {}, {}, self._small, whole=True))
         self.opened = Repository.open(offline, configured_keys(settings))
 
@@ -194,35 +204,37 @@ class _SnapshotSearch:
             return answer.result()
         limit = max(self._patience, _NEWER_SNAPSHOT_TIMEOUT if newer else timedelta()).total_seconds()
         try:
-            return answer.result(max(0, self._begun + limit - runtime.monotonic()))
+            return answer.result(max(0, self._store_asked_at + limit - runtime.monotonic()))
         except _STORE_FAILED as error:
             why = getattr(error, "message", f"no answer within {limit:g} s").rstrip(".")
-            more = ", although the repository has a newer snapshot" if newer else ""
+            caveat = ", although the repository has a newer snapshot" if newer else ""
             self.outdated |= newer
             self.complete = False
-            self.notes.append(f"the repository could not be asked ({why}): only cached snapshots count{more}")
+            self.notes.append(
+                f"the repository could not be asked ({why}): only cached snapshots count{caveat}"
+            )
             return None
 
     def candidates(self) -> list[RecoverySnapshot]:
         listing = self._listing
-        flagged = {one.pin.snapshot for one in self._pinned if DURABLE in one.flags}
-        durable = listing.snapshots if listing else flagged
+        flagged_durable = {pinned.pin.snapshot for pinned in self._pinned if DURABLE in pinned.flags}
+        durable = listing.snapshots if listing else flagged_durable
         faults = dict.fromkeys(listing.bad if listing else (), "it is marked as bad")
-        commits = self._cached_commits(durable, flagged - durable, faults)
+        commits = self._cached_commits(durable, flagged_durable - durable, faults)
         if listing:
             self._read_commits(listing, commits, faults)
         visible = list(filter(is_visible, commits.values()))
         in_store = [commit for commit in visible if commit.snapshot in durable]
         only_cached = [commit for commit in visible if commit.snapshot not in durable]
-        found: list[RecoverySnapshot] = []
+        usable: list[RecoverySnapshot] = []
         for commit in reversed(in_order_with_cached(in_store, only_cached)):
             if commit.snapshot not in faults:
-                found.append(
+                usable.append(
                     RecoverySnapshot(commit, "durable" if commit.snapshot in durable else "recoverable")
                 )
-            elif not found:  # only what is newer than the best is a loss
+            elif not usable:  # only what is newer than the best is a loss
                 self._pass_over(commit.snapshot, faults[commit.snapshot])
-        return found
+        return usable
 
     def _pass_over(self, snapshot: str, why: str) -> None:
         self.unusable.add(snapshot)
@@ -253,20 +265,20 @@ class _SnapshotSearch:
                 faults[snapshot] = fault
         return commits
 
-    def _locate(self, one: PinnedSnapshot, commit: Commit, *, in_store: bool) -> str:
+    def _locate(self, pinned: PinnedSnapshot, commit: Commit, *, in_store: bool) -> str:
         """Record where the objects of a cached snapshot can be read. Return why it can't be restored, or ""
         if it can.
         """
-        pin = one.pin
-        lost = [commit.nodes[tree] for tree in one.lost_trees]
+        pin = pinned.pin
+        lost_trees = [commit.nodes[tree] for tree in pinned.lost_trees]
         missing = {name: pin.objects[name] for name in self._inventory.missing(pin)}
         # A manifest is uploaded after the rest of its share.
-        missing |= {layout.manifest_name(tree.digest): tree.size for tree in lost}
+        missing |= {layout.manifest_name(tree.digest): tree.size for tree in lost_trees}
         if missing and in_store:  # by the store's index, because a prune may have moved its chunks
             return ""
         if missing and not self._store_has(missing):
-            whole = f"{pin.trees} trees" if lost else f"{len(pin.objects)} objects"
-            return f"no living node has {len(missing)} of its {whole}"
+            total = f"{pin.trees} trees" if lost_trees else f"{len(pin.objects)} objects"
+            return f"no living node has {len(missing)} of its {total}"
         config = {layout.CONFIG: self._small[layout.CONFIG]}
         self.whole[pin.snapshot] = replace(self._inventory.locations(pin.objects), small=config, whole=True)
         return ""
@@ -294,7 +306,7 @@ class _SnapshotSearch:
         older = {snapshot for commit in cached for snapshot in commit.before}
         newer = any(ref.snapshot not in older for ref in refs)
         stored = Repository(listing.store, self.opened.config)
-        self._begun = runtime.monotonic()
+        self._store_asked_at = runtime.monotonic()
         read = (
             self._from_store(runtime.in_background(partial(_read_all, stored, refs)), cached, newer=newer)
             or {}
@@ -308,10 +320,10 @@ class _SnapshotSearch:
     @contextmanager
     def repository(self) -> Iterator[CachedRepository]:
         """Open the repository through the caches. Call it after `candidates`."""
-        objects = {name: size for one in self._pinned for name, size in one.pin.objects.items()}
-        pins = [one.pin for one in self._pinned if one.pin.snapshot in self.whole]
+        objects = {name: size for pinned in self._pinned for name, size in pinned.pin.objects.items()}
+        pins = [pinned.pin for pinned in self._pinned if pinned.pin.snapshot in self.whole]
         small = {pin.ref.name: pin.small[pin.ref.name] for pin in pins}
-        shares = [share for one in self._pinned for share in one.shares.values()]
+        shares = [share for pinned in self._pinned for share in pinned.shares.values()]
         others = self._inventory.locations(objects)
         everything = replace(others, small=small).with_shares(shares, self._inventory.peers)
         with closing(NearestFirstBackend(self._url, everything)) as backend:
@@ -324,18 +336,18 @@ def _read_all(
     """Read commits in daemon threads. `Repository.read_commits` would make the interpreter wait for a hanging
     store at exit.
     """
-    found: dict[SnapshotRef, Commit | IntegrityError] = {}
+    commits: dict[SnapshotRef, Commit | IntegrityError] = {}
 
-    def read(some: Sequence[SnapshotRef]) -> None:
-        for ref in some:
+    def read(batch: Sequence[SnapshotRef]) -> None:
+        for ref in batch:
             try:
                 with dropping(SnapshotNotFoundError):
-                    found[ref] = repository.read_commit(ref)
+                    commits[ref] = repository.read_commit(ref)
             except IntegrityError as error:
-                found[ref] = error
+                commits[ref] = error
 
     for reader in [
         runtime.in_background(partial(read, refs[at::REQUEST_THREADS])) for at in range(REQUEST_THREADS)
     ]:
         reader.result()
-    return found
+    return commits

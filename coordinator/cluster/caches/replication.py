@@ -79,34 +79,36 @@ class Replication:
         """The nodes that have pinned their part."""
         self._small = config_and_keys(repository.backend)
         mark_caches_in_use(settings)
-        others = self._neighbours() if len(self._nodes) == 1 else []
-        asked = list(cluster.nodes) if everywhere else [*self._nodes, *others]
-        inventory = CacheInventory(cluster, asked, op.job, SHORT_TIMEOUT if others else CALL_TIMEOUT)
-        self._caching = list(inventory.limits)
+        partner_candidates = self._neighbours() if len(self._nodes) == 1 else []
+        nodes_to_ask = list(cluster.nodes) if everywhere else [*self._nodes, *partner_candidates]
+        inventory = CacheInventory(
+            cluster, nodes_to_ask, op.job, SHORT_TIMEOUT if partner_candidates else CALL_TIMEOUT
+        )
+        self._nodes_with_cache = list(inventory.limits)
         older = [
-            one
-            for one in inventory.pinned.values()
-            if one.pin.repository == repository_name(settings)
-            or is_same_repository(one.pin.small, self._small)
+            pinned
+            for pinned in inventory.pinned.values()
+            if pinned.pin.repository == repository_name(settings)
+            or is_same_repository(pinned.pin.small, self._small)
         ]
-        self._older = [*inventory.unpinned, *(one.entry for one in older)]
-        cached_commits = [one.pin.snapshot for one in older]
+        self._older_entries = [*inventory.unpinned, *(pinned.entry for pinned in older)]
+        cached_commits = [pinned.pin.snapshot for pinned in older]
         self.before = tuple(dict.fromkeys([*repository.predecessors(op.job), *cached_commits]))
         """The ids of the job's earlier snapshots, durable or cached. The new commit lists them, which orders
         the snapshots without a clock.
         """
-        self._nodes += [node for node in others if node in inventory.limits][:1]
-        self._partner = holders_of(self._nodes, cluster.zones)
-        self._know_shares = inventory.older_agents.isdisjoint(self._nodes)
+        self._nodes += [node for node in partner_candidates if node in inventory.limits][:1]
+        self._partner_of = holders_of(self._nodes, cluster.zones)
+        self._agents_know_shares = inventory.older_agents.isdisjoint(self._nodes)
         self.why_not = _summary(self._obstacles(inventory))
         """Why the snapshot won't be cached; empty if it will."""
         if not self.why_not and len(self._nodes) == 1:
-            self.why_not = f"no other node offers a cache (asked: {', '.join(others) or 'none'})"
+            self.why_not = f"no other node offers a cache (asked: {', '.join(partner_candidates) or 'none'})"
 
     def _neighbours(self) -> list[str]:
         ring = list(self._cluster.nodes)
-        at = ring.index(self._nodes[0])
-        following = [*ring[at + 1 :], *ring[:at]]
+        position = ring.index(self._nodes[0])
+        following = [*ring[position + 1 :], *ring[:position]]
         zone = self._cluster.zones.get(self._nodes[0])
         elsewhere = [node for node in following if self._cluster.zones.get(node, zone) != zone]
         return list(dict.fromkeys([*elsewhere[:_PARTNERS_ASKED], *following[:_PARTNERS_ASKED]]))
@@ -149,7 +151,7 @@ class Replication:
         small = {**self._small, pending.ref.name: sealed}
         pin = CachePin(self._job, pending.snapshot, repository_name(self._settings) or "", {}, small)
         entry = EntryOnNodes(self._cluster, self._job, self.entry, repository_url(self._settings))
-        by_shares = self._know_shares and all("share" in result for result in results)
+        by_shares = self._agents_know_shares and all("share" in result for result in results)
         inventory = CacheInventory(self._cluster, self._nodes, self._job, CALL_TIMEOUT, names=not by_shares)
         self._left_out |= self._obstacles(inventory)
         if by_shares:
@@ -157,9 +159,9 @@ class Replication:
             held = self._copy_shares(entry, pending, [result["share"] for result in results], inventory)
             self._pin_shares(entry, pending, pin, held)
         elif not self._left_out:  # older agents cache a snapshot whole, or not at all
-            known = index if index.packs else self._repository.load_index()
+            full_index = index if index.packs else self._repository.load_index()
             obstacle = IndexReplication(entry, self._nodes, self._repository, inventory).run(
-                pending, known, pin
+                pending, full_index, pin
             )
             if obstacle:
                 self._left_out[self._nodes[0]] = obstacle
@@ -176,35 +178,46 @@ class Replication:
         their partners.
         """
 
-        def fill(wanted: Mapping[str, Sequence[HeldShare]]) -> None:
-            nothing = CacheLocations(self._job, {}, {})
-            entry.fill({node: nothing.with_shares(some, inventory.peers) for node, some in wanted.items()})
+        def fill(shares_by_node: Mapping[str, Sequence[HeldShare]]) -> None:
+            no_locations = CacheLocations(self._job, {}, {})
+            entry.fill(
+                {
+                    node: no_locations.with_shares(node_shares, inventory.peers)
+                    for node, node_shares in shares_by_node.items()
+                }
+            )
 
         node_of = {tree.locations: tree.node for tree in pending.nodes}
-        own: dict[str, list[HeldShare]] = defaultdict(list)
+        first_copies: dict[str, list[HeldShare]] = defaultdict(list)
         for tree, share in zip(pending.nodes, shares, strict=True):
             if tree.node not in self._left_out:
                 group = [tree.node, *(node_of[peer] for peer in tree.peers)]
-                near = dict.fromkeys([*group, *(self._partner[node] for node in group)])
-                own[tree.node].append(HeldShare(share, [node for node in near if node in inventory.peers]))
-        fill(own)
-        second: dict[str, list[HeldShare]] = defaultdict(list)
-        held: dict[str, dict[str, Share]] = {node: {} for node in self._nodes}
+                sources = dict.fromkeys([*group, *(self._partner_of[node] for node in group)])
+                first_copies[tree.node].append(
+                    HeldShare(share, [node for node in sources if node in inventory.peers])
+                )
+        fill(first_copies)
+        second_copies: dict[str, list[HeldShare]] = defaultdict(list)
+        shares_held: dict[str, dict[str, Share]] = {node: {} for node in self._nodes}
         for number, (tree, share) in enumerate(zip(pending.nodes, shares, strict=True)):
             if tree.node not in self._left_out:
-                partner = self._partner[tree.node]
-                second[partner].append(HeldShare(share, [tree.node]))
-                held[tree.node][str(number)] = share
-                held[partner][str(number)] = share
-        fill(second)
-        return {node: some for node, some in held.items() if some and node not in self._left_out}
+                partner = self._partner_of[tree.node]
+                second_copies[partner].append(HeldShare(share, [tree.node]))
+                shares_held[tree.node][str(number)] = share
+                shares_held[partner][str(number)] = share
+        fill(second_copies)
+        return {
+            node: node_shares
+            for node, node_shares in shares_held.items()
+            if node_shares and node not in self._left_out
+        }
 
     def _pin_shares(
         self, entry: EntryOnNodes, pending: Commit, pin: CachePin, held: Mapping[str, dict[str, Share]]
     ) -> None:
         keepers = commit_keepers(held)
         if self._cluster.zones:  # all of them may be in one zone
-            keepers += [self._partner[node] for node in keepers]
+            keepers += [self._partner_of[node] for node in keepers]
         pins = {
             node: replace(
                 pin, small=pin.small if node in keepers else self._small, shares=own, trees=len(pending.nodes)
@@ -218,19 +231,21 @@ class Replication:
         """Remove the job's older snapshots from the caches, once this one is recoverable or the job has
         ended.
         """
-        self._update_entries({node: {"remove": self._older} for node in self._caching})
+        self._update_entries({node: {"remove": self._older_entries} for node in self._nodes_with_cache})
 
     def committed(self) -> None:
         """Tell the nodes' caches that the new snapshot is durable. Unless it is cached on all nodes, the
         job's older cached snapshots stay until their room is needed.
         """
-        uncached: CacheChanges = {"remove": [self.entry], "superseded": self._older}
-        cached: CacheChanges = {"durable": [self.entry], "superseded": self._older}
-        self._update_entries(dict.fromkeys(self._caching, uncached) | dict.fromkeys(self._holders, cached))
+        uncached: CacheChanges = {"remove": [self.entry], "superseded": self._older_entries}
+        cached: CacheChanges = {"durable": [self.entry], "superseded": self._older_entries}
+        self._update_entries(
+            dict.fromkeys(self._nodes_with_cache, uncached) | dict.fromkeys(self._holders, cached)
+        )
 
     def _update_entries(self, changes: Mapping[str, CacheChanges]) -> None:
         questions: dict[str, CacheSettle] = {
-            node: {"step": "settle", "job": self._job, **what} for node, what in changes.items()
+            node: {"step": "settle", "job": self._job, **change} for node, change in changes.items()
         }
         ask_caches(self._cluster, questions, SHORT_TIMEOUT)
 

@@ -52,7 +52,7 @@ def in_order_with_cached(durable: Sequence[Commit], cached_commits: Sequence[Com
     from cw_snapshot.storage.catalog.order import in_order
     from cw_snapshot.storage.catalog.repository import MAX_PREDECESSORS
 
-    def placed(commit: Commit) -> Commit:
+    def with_cached_predecessors(commit: Commit) -> Commit:
         earlier = (
             pending.snapshot
             for pending in cached_commits
@@ -62,8 +62,11 @@ def in_order_with_cached(durable: Sequence[Commit], cached_commits: Sequence[Com
         )
         return replace(commit, before=(*commit.before, *earlier))
 
-    given = {commit.ref: commit for commit in (*durable, *cached_commits)}
-    return [given[commit.ref] for commit in in_order([*map(placed, durable), *cached_commits], runtime.now())]
+    originals = {commit.ref: commit for commit in (*durable, *cached_commits)}
+    return [
+        originals[commit.ref]
+        for commit in in_order([*map(with_cached_predecessors, durable), *cached_commits], runtime.now())
+    ]
 
 
 class CachedSnapshots:
@@ -96,14 +99,16 @@ class CachedSnapshots:
         """Return the repository's snapshots that are complete in the caches and were never committed."""
         from cw_snapshot.storage.catalog.bad_marks import bad_snapshots
 
-        found = []
-        for one in self._pinned:
+        commits = []
+        for pinned in self._pinned:
             assert self._inventory is not None
-            if not (DURABLE in one.flags or one.pin.ref in durable) and self._inventory.is_complete(one):
+            if not (DURABLE in pinned.flags or pinned.pin.ref in durable) and self._inventory.is_complete(
+                pinned
+            ):
                 with dropping(IntegrityError):  # of another repository
-                    found.append(one.pin.pending_commit(repository.cipher))
-        bad = bad_snapshots(repository) if found else ()
-        return [pending for pending in found if is_visible(pending) and pending.ref not in bad]
+                    commits.append(pinned.pin.pending_commit(repository.cipher))
+        bad = bad_snapshots(repository) if commits else ()
+        return [pending for pending in commits if is_visible(pending) and pending.ref not in bad]
 
     def find(self, repository: Repository, token: str) -> SnapshotRef:
         """Resolve a snapshot's name or id among the durable snapshots, and failing that among the recoverable
@@ -115,7 +120,7 @@ class CachedSnapshots:
             return repository.find(token, by_job=False)
         except SnapshotNotFoundError:
             cached_commits = self.recoverable(repository, ())
-            found = [
+            matches = [
                 d.ref
                 for d in cached_commits
                 if token
@@ -124,26 +129,28 @@ class CachedSnapshots:
                     or d.snapshot.startswith(token)
                 )
             ]
-            if not found:
+            if not matches:
                 raise
-        if len(found) > 1:
-            raise SnapshotAmbiguousError(token=token, count=len(found), evidence=[r.snapshot for r in found])
-        if any(one.busy and one.pin.ref == found[0] for one in self._pinned):
-            raise BusyError(job=found[0].job, evidence=[f"{found[0].snapshot} is being uploaded"])
-        return found[0]
+        if len(matches) > 1:
+            raise SnapshotAmbiguousError(
+                token=token, count=len(matches), evidence=[ref.snapshot for ref in matches]
+            )
+        if any(pinned.busy and pinned.pin.ref == matches[0] for pinned in self._pinned):
+            raise BusyError(job=matches[0].job, evidence=[f"{matches[0].snapshot} is being uploaded"])
+        return matches[0]
 
     def delete(self, repository: Repository, ref: SnapshotRef) -> None:
         """Delete a snapshot from the repository and the caches, whether it is durable or only recoverable."""
         from cw_snapshot.storage.catalog.bad_marks import mark_bad
 
-        pending = any(one.pin.ref == ref and DURABLE not in one.flags for one in self._pinned)
-        if pending and repository.backend.head(ref.name) is None:
+        is_only_cached = any(pinned.pin.ref == ref and DURABLE not in pinned.flags for pinned in self._pinned)
+        if is_only_cached and repository.backend.head(ref.name) is None:
             with repository.deleting(ref):
                 self.forget(repository, [ref])
         else:
             repository.delete_snapshot(ref)
             self.forget(repository, [ref])
-        if pending and self.notes:  # a silent node may come back with it
+        if is_only_cached and self.notes:  # a silent node may come back with it
             mark_bad(repository, ref)
 
     def forget(self, repository: Repository, refs: Collection[SnapshotRef]) -> None:
@@ -151,23 +158,23 @@ class CachedSnapshots:
         repository is kept even if it has the same id, as a copied snapshot does.
         """
 
-        def meant(one: PinnedSnapshot) -> bool:
-            if not one.pin.has_commit:  # nothing says whose it is, and a later take removes it
+        def should_remove(pinned: PinnedSnapshot) -> bool:
+            if not pinned.pin.has_commit:  # nothing says whose it is, and a later take removes it
                 return False
             with dropping(IntegrityError):
-                return one.pin.ref in refs and is_visible(one.pin.pending_commit(repository.cipher))
+                return pinned.pin.ref in refs and is_visible(pinned.pin.pending_commit(repository.cipher))
             return False
 
-        self._remove(meant)
+        self._remove(should_remove)
 
     def job_stopped(self) -> None:
         """Remove all of the job's snapshots from the caches."""
         self._remove(lambda _: True)
 
-    def _remove(self, meant: Callable[[PinnedSnapshot], bool]) -> None:
-        for one in filter(meant, self._pinned):
+    def _remove(self, should_remove: Callable[[PinnedSnapshot], bool]) -> None:
+        for pinned in filter(should_remove, self._pinned):
             from cw_snapshot.coordinator.cluster.caches.inventory import SHORT_TIMEOUT, ask_caches
 
-            question: CacheSettle = {"step": "settle", "job": one.pin.job, "remove": [one.entry]}
-            answers = ask_caches(self._cluster, dict.fromkeys(one.nodes, question), SHORT_TIMEOUT)
+            question: CacheSettle = {"step": "settle", "job": pinned.pin.job, "remove": [pinned.entry]}
+            answers = ask_caches(self._cluster, dict.fromkeys(pinned.nodes, question), SHORT_TIMEOUT)
             self.notes += [answer.message for answer in answers.values() if isinstance(answer, CwError)]

@@ -69,10 +69,10 @@ def ask_at_once(calls: Mapping[_K, Awaitable[_T]]) -> dict[_K, _T | CwError]:
     many nodes are silent.
     """
 
-    async def every() -> list[_T | CwError]:
+    async def gather_answers() -> list[_T | CwError]:
         return await asyncio.gather(*map(answer_or_error, calls.values()))
 
-    return dict(zip(calls, runtime.wait_for(every()), strict=True))
+    return dict(zip(calls, runtime.wait_for(gather_answers()), strict=True))
 
 
 def ask_each(
@@ -98,15 +98,15 @@ def slow_nodes(cluster: Cluster, answers: Mapping[str, object]) -> list[str]:
         for node, answer in answers.items()
         if isinstance(answer, NodeUnreachableError) and answer.timed_out
     ]
-    signs = ask_all({node: partial(probe, cluster.address(node)) for node in late})
-    return [node for node in late if signs[node] is ProbeResult.LISTENS]
+    probe_results = ask_all({node: partial(probe, cluster.address(node)) for node in late})
+    return [node for node in late if probe_results[node] is ProbeResult.LISTENS]
 
 
 def answers_of(answers: Mapping[_K, _T | CwError]) -> dict[_K, _T]:
     """Return the answers of :func:`ask_all`, or raise the first error among them."""
-    given = {}
+    successes = {}
     for key, answer in answers.items():
         if isinstance(answer, CwError):
             raise answer
-        given[key] = answer
-    return given
+        successes[key] = answer
+    return successes

@@ -47,24 +47,24 @@ class CallRound:
         if routes is None:
             await self._call_directly(range(len(self._calls)))
         else:
-            groups = routes.divide({at: call.client.node for at, call in enumerate(self._calls)})
+            groups = routes.divide({position: call.client.node for position, call in enumerate(self._calls)})
             await asyncio.gather(
                 *(self._call_group(routes, group, positions) for group, positions in groups.items())
             )
         return self._answers
 
     async def _call_directly(self, positions: Iterable[int]) -> None:
-        async def make(at: int) -> None:
-            call = self._calls[at]
+        async def make_call(position: int) -> None:
+            call = self._calls[position]
             async with self._turns if call.limit < _LONG_CALL else nullcontext():
-                self._answers[at] = await answer_or_error(call.directly())
+                self._answers[position] = await answer_or_error(call.directly())
 
-        await asyncio.gather(*map(make, positions))
+        await asyncio.gather(*map(make_call, positions))
 
     async def _call_group(
         self, routes: RelayRoutes, group: RelayGroup | None, positions: Sequence[int]
     ) -> None:
-        calls = [self._calls[at] for at in positions]
+        calls = [self._calls[position] for position in positions]
         link = await routes.link_of(group, [call.client.node for call in calls])
         if group is None or link is None:
             await self._call_directly(positions)
@@ -75,16 +75,16 @@ class CallRound:
                 for call in calls
             ]
         )
-        again = []
-        for at, call, end in zip(positions, calls, ends, strict=True):
-            self._answers[at] = _relayed_answer(call, end, link)
-            if isinstance(self._answers[at], NodeUnreachableError):
+        to_repeat = []
+        for position, call, end in zip(positions, calls, ends, strict=True):
+            self._answers[position] = _relayed_answer(call, end, link)
+            if isinstance(self._answers[position], NodeUnreachableError):
                 _log.info("relay %s has not reached %s: %s", link.node, call.client.node, end.details)
                 group.avoid_for(call.client.node)
                 is_repeatable = self._only_reads or call.method in _IDEMPOTENT
                 if is_repeatable or end.not_begun:
-                    again.append(at)
-        await self._call_directly(again)
+                    to_repeat.append(position)
+        await self._call_directly(to_repeat)
 
 
 def _relayed_answer(call: AgentCall[_T], end: RelayedEnd, link: RelayLink) -> _T | CwError:

@@ -21,32 +21,34 @@ class KeptConnections:
     def __init__(self) -> None:
         self._lock = runtime.new_lock()
         self._by_node: dict[str, AgentClient] = {}
-        self._users: Counter[AgentClient] = Counter()
+        self._borrow_counts: Counter[AgentClient] = Counter()
         self._is_closed = False
 
     def serving(self, cluster: Cluster) -> Cluster:
         """Return the cluster whose `connect` hands out these connections."""
-        same = {part.name: getattr(cluster, part.name) for part in fields(Cluster)}
-        return _KeepingCluster(**same, kept=self)
+        cluster_fields = {part.name: getattr(cluster, part.name) for part in fields(Cluster)}
+        return _KeepingCluster(**cluster_fields, kept=self)
 
     @contextmanager
     def borrow(self, cluster: Cluster, nodes: Sequence[str]) -> Iterator[dict[str, AgentClient]]:
         """Yield a client for each node: the kept one if it is sound, or else a new one."""
         with self._lock:
-            lacking = [node for node in nodes if not self._has_sound_client(cluster, node)]
-            new = cluster.new_clients(lacking) if lacking else {}
-            clients = {node: new.get(node) or self._by_node[node] for node in nodes}
-            replaced = [self._by_node[node] for node in new if node in self._by_node]
+            nodes_to_dial = [node for node in nodes if not self._has_sound_client(cluster, node)]
+            new_clients = cluster.new_clients(nodes_to_dial) if nodes_to_dial else {}
+            clients = {node: new_clients.get(node) or self._by_node[node] for node in nodes}
+            replaced = [self._by_node[node] for node in new_clients if node in self._by_node]
             if not self._is_closed:  # a thread may outlive its command
                 # A client with a known error suits only this caller.
-                self._by_node.update({node: client for node, client in new.items() if not client.known_error})
-            self._users.update(clients.values())
+                self._by_node.update(
+                    {node: client for node, client in new_clients.items() if not client.known_error}
+                )
+            self._borrow_counts.update(clients.values())
             self._close_unused(replaced)
         try:
             yield clients
         finally:
             with self._lock:
-                self._users.subtract(clients.values())
+                self._borrow_counts.subtract(clients.values())
                 self._close_unused(clients.values())
 
     def close(self) -> None:
@@ -67,10 +69,10 @@ class KeptConnections:
         unused = [
             client
             for client in clients
-            if not self._users[client] and self._by_node.get(client.node) is not client
+            if not self._borrow_counts[client] and self._by_node.get(client.node) is not client
         ]
         for client in unused:
-            del self._users[client]
+            del self._borrow_counts[client]
         if unused:
             close_all(unused)
 

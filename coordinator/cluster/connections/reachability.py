@@ -34,10 +34,10 @@ def skipping_unreachable(cluster: Cluster, nodes: Iterable[str], off: Iterable[s
     :param off: the nodes that are marked as off. They are not asked.
     """
     cluster = without_asking(cluster, dict.fromkeys(off, "it is marked as off, and was not asked"))
-    asked = cluster.only(node for node in nodes if node not in cluster.unreachable)
-    if not asked.nodes:
+    cluster_to_ask = cluster.only(node for node in nodes if node not in cluster.unreachable)
+    if not cluster_to_ask.nodes:
         return cluster
-    answers, _ = describe_nodes_patiently("", asked)
+    answers, _ = describe_nodes_patiently("", cluster_to_ask)
     errors = {node: answer for node, answer in answers.items() if isinstance(answer, NodeUnreachableError)}
     return replace(cluster, unreachable={**cluster.unreachable, **errors})
 

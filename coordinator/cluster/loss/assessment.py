@@ -132,23 +132,23 @@ class JobAssessment:
 def assess(survey: JobSurvey) -> JobAssessment:
     """Return what a job has lost, and which of the nodes that may run it are proven dead."""
     if survey.kind in _RESTARTED:
-        found = _before_restart(survey)
+        assessment = _assess_before_restart(survey)
     elif survey.record:
-        found = _by_record(survey, survey.record)
+        assessment = _assess_by_record(survey, survey.record)
     else:
-        found = _by_containers(survey)
-    declared = (found.order or {}).get("dead", ())
-    suspects = {name: survey.silent[name] for name in found.suspects}
+        assessment = _assess_by_containers(survey)
+    declared_dead = (assessment.order or {}).get("dead", ())
+    suspects = {name: survey.silent[name] for name in assessment.suspects}
     suspects |= {
-        name: replace(node, declared_dead=True) for name, node in suspects.items() if name in declared
+        name: replace(node, declared_dead=True) for name, node in suspects.items() if name in declared_dead
     }
-    found = replace(found, proofs=proofs_of(survey.kind, suspects))
-    if _may_fence(survey, found):
-        return replace(found, proofs=dict.fromkeys(found.suspects, Proof.LEASE) | found.proofs)
-    return found
+    assessment = replace(assessment, proofs=proofs_of(survey.kind, suspects))
+    if _may_fence(survey, assessment):
+        return replace(assessment, proofs=dict.fromkeys(assessment.suspects, Proof.LEASE) | assessment.proofs)
+    return assessment
 
 
-def _before_restart(survey: JobSurvey) -> JobAssessment:
+def _assess_before_restart(survey: JobSurvey) -> JobAssessment:
     """New containers replace all trees. So one that still runs forbids it, and any silent node matters."""
     running = {tree.tree: tree for tree in survey.trees if tree.runs}
     if running:
@@ -156,7 +156,7 @@ def _before_restart(survey: JobSurvey) -> JobAssessment:
     return JobAssessment(lost=list(range(survey.size)), suspects=list(survey.silent))
 
 
-def _by_record(survey: JobSurvey, job: ClusterJob) -> JobAssessment:
+def _assess_by_record(survey: JobSurvey, job: ClusterJob) -> JobAssessment:
     """Compare a job's record with what its nodes have.
 
     A lost tree outweighs the failure of others: ranks crash when their peer's node dies.
@@ -164,20 +164,20 @@ def _by_record(survey: JobSurvey, job: ClusterJob) -> JobAssessment:
     current = {tree.tree: tree for tree in current_trees(job, survey.trees)}
     survivors = {number: tree for number, tree in current.items() if tree.runs}
     ended = [tree for tree in current.values() if tree.state == "ended"]
-    found = JobAssessment(job.incarnation, survivors, ended)
-    if job.stopped or job.stop_asked or (job.stopping and _stop_has_happened(found)):
-        return replace(found, is_over=True, is_stopped=True)
+    assessment = JobAssessment(job.incarnation, survivors, ended)
+    if job.stopped or job.stop_asked or (job.stopping and _stop_has_happened(assessment)):
+        return replace(assessment, is_over=True, is_stopped=True)
     if _has_finished(job, current):
-        return replace(found, is_over=True)
+        return replace(assessment, is_over=True)
     lost = _gone_or_broken(job, current, survey.broken)
-    if not lost and found.exit_codes:
+    if not lost and assessment.exit_codes:
         # Trees that a restart or a recovery has killed did not fail: that command has, or was cut off.
         lost = [number for number, node in enumerate(job.nodes) if node in job.leaving]
     lost = lost or list(survey.refusing)
     # Without the silent node, nobody learns the migration's outcome, and the job stays paused.
     if lost or (survey.migration_undecided and survey.silent):
-        return replace(found, lost=lost, suspects=list(survey.silent))
-    return replace(found, is_over=bool(found.exit_codes) or not survivors)
+        return replace(assessment, lost=lost, suspects=list(survey.silent))
+    return replace(assessment, is_over=bool(assessment.exit_codes) or not survivors)
 
 
 def _stop_has_happened(state: JobAssessment) -> bool:
@@ -206,7 +206,7 @@ def _gone_or_broken(job: ClusterJob, current: Mapping[int, TreeRecord], broken: 
     ]
 
 
-def _by_containers(survey: JobSurvey) -> JobAssessment:
+def _assess_by_containers(survey: JobSurvey) -> JobAssessment:
     """Assess a job by the containers that it has left, of which there must be one.
 
     A tree that crashes with its peer keeps its standby. So one whose container has left too has ended by
@@ -238,10 +238,10 @@ def _by_containers(survey: JobSurvey) -> JobAssessment:
 
 def _newest_containers(trees: Sequence[TreeRecord]) -> tuple[int, dict[int, TreeRecord]]:
     """Return the newest incarnation of which a container is left, and its trees by number."""
-    held = [tree for tree in trees if tree.has_container]
-    incarnation = max(tree.incarnation for tree in held)
+    with_container = [tree for tree in trees if tree.has_container]
+    incarnation = max(tree.incarnation for tree in with_container)
     # At a first start, each node may have had to skip numbers that it had used.
-    numbers_may_differ = not any(tree.restored_from for tree in held)
+    numbers_may_differ = not any(tree.restored_from for tree in with_container)
     current = [
         tree
         for tree in trees
@@ -259,38 +259,38 @@ def _has_ended_by_itself(tree: TreeRecord) -> bool:
 
 def _merged(orders: Sequence[RollbackOrder | None]) -> RollbackOrder | None:
     """Return all that was declared dead or broken, with the last choice of spares and files."""
-    given = [order for order in orders if order is not None]
-    if not given:
+    real_orders = [order for order in orders if order is not None]
+    if not real_orders:
         return None
     return {
-        "dead": sorted({node for order in given for node in order.get("dead", ())}),
-        "broken": sorted({node for order in given for node in order.get("broken", ())}),
-        "spares": next((order["spares"] for order in reversed(given) if "spares" in order), []),
-        "files": next((order["files"] for order in reversed(given) if "files" in order), ""),
-        "sets_aside": any(order.get("sets_aside") for order in given),
-        "no_replay": max(order.get("no_replay", "") for order in given),
+        "dead": sorted({node for order in real_orders for node in order.get("dead", ())}),
+        "broken": sorted({node for order in real_orders for node in order.get("broken", ())}),
+        "spares": next((order["spares"] for order in reversed(real_orders) if "spares" in order), []),
+        "files": next((order["files"] for order in reversed(real_orders) if "files" in order), ""),
+        "sets_aside": any(order.get("sets_aside") for order in real_orders),
+        "no_replay": max(order.get("no_replay", "") for order in real_orders),
     }
 
 
-def _may_fence(survey: JobSurvey, found: JobAssessment) -> bool:
+def _may_fence(survey: JobSurvey, assessment: JobAssessment) -> bool:
     """Return whether the job's lease may be ended to prove its suspects dead.
 
     That kills every tree of the job, the healthy ones too. So it is allowed only if all trees have a lease,
     and the job can't go on anyway.
     """
-    left = survey.lease_left
-    if not (survey.record and left and Proof.LEASE in ACCEPTED_PROOFS[survey.kind]):
+    lease_left = survey.lease_left
+    if not (survey.record and lease_left and Proof.LEASE in ACCEPTED_PROOFS[survey.kind]):
         return False
-    if len(left) < survey.size:
+    if len(lease_left) < survey.size:
         return False
     nodes = survey.record.nodes
-    unproven = set(found.unproven)
+    unproven = set(assessment.unproven)
     # An agent that is only late would cost a spare, and the job would wait for a whole term.
     if any(survey.silent[node].renews for node in unproven):
         return False
     # Containers restore as soon as their survivors have ended, so nobody could wait for a lease after that.
-    still_leased = any(left[tree] for tree, node in enumerate(nodes) if node in unproven)
+    still_leased = any(lease_left[tree] for tree, node in enumerate(nodes) if node in unproven)
     if survey.kind is JobKind.CONTAINERS and still_leased:
         return False
-    certainly_lost = any(left[tree] == 0 or nodes[tree] not in unproven for tree in found.lost)
+    certainly_lost = any(lease_left[tree] == 0 or nodes[tree] not in unproven for tree in assessment.lost)
     return certainly_lost or survey.paused_past_lease

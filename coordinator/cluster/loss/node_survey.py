@@ -54,17 +54,17 @@ def survey_nodes(job: str, cluster: Cluster, nodes: Iterable[str]) -> NodeSurvey
     """Ask nodes for their records of a job's trees. A node that does not answer within `deadlines.SILENCE`
     counts as unreachable.
     """
-    at = runtime.time()
+    asked_at = runtime.time()
     with cluster.connect([node for node in nodes if node in cluster.nodes]) as clients:
         answers = ask_each(
             topics.TREES,
-            {n: (c, JobQuestion(job=job)) for n, c in clients.items()},
+            {node: (client, JobQuestion(job=job)) for node, client in clients.items()},
             deadlines.SILENCE,
             only_reads=True,
         )
     answered = {node: answer for node, answer in answers.items() if not isinstance(answer, CwError)}
     return NodeSurvey(
-        at,
+        asked_at,
         [TreeRecord(node, **tree) for node, answer in answered.items() for tree in answer["trees"]],
         list(answered),
         [node for node in answered if answered[node]["idle"]],
@@ -121,10 +121,10 @@ def survey_of_answers(job: ClusterJob, answers: Mapping[int, JobFacts | CwError]
 
 def listed_state(survey: JobSurvey) -> str:
     """Return the word for a recorded job in `ps` and on the status page."""
-    found = assess(survey)
+    assessment = assess(survey)
     was_seen_to_end = survey.record is not None and survey.record.exit_code is not None
     if survey.silent:
         return "ended" if was_seen_to_end else "unknown"
-    if found.survivors:
-        return "running" if len(found.survivors) == survey.size else "partial"
-    return "ended" if found.is_over else "lost"
+    if assessment.survivors:
+        return "running" if len(assessment.survivors) == survey.size else "partial"
+    return "ended" if assessment.is_over else "lost"

@@ -110,7 +110,7 @@ def proofs_of(kind: JobKind, silent: Mapping[str, SilentNode]) -> dict[str, Proo
     """Return the proof of each of these nodes that counts as dead for this kind of job."""
     proofs = {}
     for name, node in silent.items():
-        holding = [proof for proof in ACCEPTED_PROOFS[kind] if node.shows(proof)]
-        if holding:
-            proofs[name] = holding[0]
+        valid_proofs = [proof for proof in ACCEPTED_PROOFS[kind] if node.shows(proof)]
+        if valid_proofs:
+            proofs[name] = valid_proofs[0]
     return proofs

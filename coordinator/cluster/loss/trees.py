@@ -93,8 +93,8 @@ def reconstruct_job(newest: Commit, seen: Sequence[TreeRecord]) -> ClusterJob:
     recorded = ClusterJob.of_commit(newest)
     assert recorded is not None
     job = recorded
-    taken = newest.created.isoformat(timespec="seconds")
-    later = [s for s in seen if _restored_since(s, job) or (not s.restored_from and s.started > taken)]
+    taken_at = newest.created.isoformat(timespec="seconds")
+    later = [s for s in seen if _restored_since(s, job) or (not s.restored_from and s.started > taken_at)]
     last = max(later, key=lambda one: (one.started, one.incarnation), default=None)
     if last:
         job = replace(
@@ -103,6 +103,8 @@ def reconstruct_job(newest: Commit, seen: Sequence[TreeRecord]) -> ClusterJob:
     # A migration leaves a record on its source, so the most recently active one counts.
     ranked = sorted(seen, key=lambda one: (one.runs, -(one.quiet_for or 0)))
     # An earlier run under this id has left records too, with any number if another machine started it.
-    own = [one for one in ranked if one.runs or one.started >= recorded.started]
-    found = {one.tree: one.node for one in own if one.incarnation >= job.incarnation}
-    return replace(job, nodes=[found.get(tree, node) for tree, node in enumerate(job.nodes)], leaving=[])
+    of_this_run = [one for one in ranked if one.runs or one.started >= recorded.started]
+    node_by_tree = {one.tree: one.node for one in of_this_run if one.incarnation >= job.incarnation}
+    return replace(
+        job, nodes=[node_by_tree.get(tree, node) for tree, node in enumerate(job.nodes)], leaving=[]
+    )
