@@ -1,4 +1,9 @@
-"""The nodes of a cluster, and calling their agents."""
+"""The nodes of a cluster, and the gRPC client for their agents.
+
+Each `*_call` method of `AgentClient` only prepares a call, so that many can be made together (`calls/`). The
+method without that suffix makes the call and waits for it. In a large cluster, calls go through relays:
+agents that forward them to a group of other nodes (docs/internals/relays.md).
+"""
 
 from __future__ import annotations
 
@@ -163,8 +168,8 @@ class Cluster:
         return self.address(node).rpartition(":")[0].strip("[]")
 
     def with_own_connections(self) -> Cluster:
-        """Return the cluster whose `connect` shares nothing (see `connections/kept.py`), so that leaving it
-        ends the caller's streams.
+        """Return a cluster whose `connect` opens new connections, so that leaving its block ends the caller's
+        streams. This class always does that; the subclass in `connections/kept.py` shares connections.
         """
         return self
 
@@ -195,7 +200,8 @@ class Cluster:
         try:
             yield clients
         except GeneratorExit:
-            # The collector may run on the event loop, which can't wait for itself. It frees the channels too.
+            # The garbage collector is closing this generator, and will free the channels too. It may run on
+            # the event loop's thread, where `close_all` would wait for that same loop.
             is_garbage = True
             raise
         finally:
@@ -268,7 +274,7 @@ class AgentClient:
         self.credentials = credentials
         self._options = options
         self._channels: dict[grpc.ChannelCredentials, grpc.aio.Channel] = {}
-        """Those with older credentials stay open, since other threads may be calling on them."""
+        """Channels with older credentials stay open, since other threads may be calling on them."""
         self._was_unreachable = False
         self._is_closed = False
 
@@ -293,7 +299,7 @@ class AgentClient:
         return self._was_unreachable or self.state is grpc.ChannelConnectivity.TRANSIENT_FAILURE
 
     def _cancel_if_closed(self) -> None:
-        """End a new call as closing has ended those that were under way."""
+        """Cancel a call that begins after `close`, just as `close` cancelled the calls that were running."""
         if self._is_closed:
             raise asyncio.CancelledError
 
@@ -453,7 +459,7 @@ class AgentClient:
         )
 
     def relayed_error(self, end: RelayedEnd, link: RelayLink) -> CwError:
-        """As :meth:`error_of`, for a call through a relay. If the relay is lost, the error names that."""
+        """As :meth:`error_of`, for a call through a relay. If the relay is lost, the error blames it."""
         if link.failure and end.details == link.failure:
             why = f"{_failure_reason(link.failure)}; it relayed the calls to other nodes"
             return NodeUnreachableError(node=link.node, address=link.address, why=why)
@@ -507,7 +513,7 @@ def close_all(clients: Iterable[AgentClient]) -> None:
 
 
 def relays_for(clients: Iterable[AgentClient]) -> RelayRoutes | None:
-    """Return the relays' side of a round of calls to these agents, or None if they are too few for relays."""
+    """Return the routes through relays to these agents, or None if the agents are to be called directly."""
     callable_clients = [client for client in clients if not client.known_error]
     nodes = {client.node: client.address for client in callable_clients}
     if len(nodes) <= DIRECT_NODES or callable_clients[0].identity is None:

@@ -1,4 +1,6 @@
-"""Using the nodes' epochs to keep out a command that has lost its hold, and to check a record's local copy.
+"""Keeps out a command that has lost its hold on a job, and checks a local copy of a job's record.
+
+Both use epochs. An epoch is a number that rises with each command that holds the job in the cluster store.
 
 A node keeps for each job a fence: the highest epoch with which a command has started, restored, migrated or
 ended the job, or has asked about it before doing so. It refuses lower ones. Takes don't raise it.
@@ -58,24 +60,26 @@ def fence_nodes(
 def doubt_about_copy(
     jobs: ClusterJobStore, job: ClusterJob, trees: Mapping[int, wire.JobFacts | CwError], cluster: Cluster
 ) -> RecordUnconfirmedError | None:
-    """If a record is a local copy, since the store is away, return the error of nodes that contradict it.
+    """Check a job's record against its nodes, if the store is unreachable and the record is a local copy.
+    Return an error if a node contradicts the record, and otherwise None.
 
-    :param trees: what its nodes say of its trees.
+    :param trees: what the job's nodes report about its trees.
     """
     outage = jobs.outage(job.id)
     if outage is None:
         return None
-    told = {tree: facts for tree, facts in trees.items() if not isinstance(facts, CwError)}
-    others = {job.nodes[t] for t, facts in told.items() if facts.incarnation != job.incarnation}
-    epoch = jobs.recorded_epoch(job.id)
-    answering = [job.nodes[tree] for tree in told]
-    others |= {
-        n for n, f in _describe(job.id, cluster, answering, 0, CALL_TIMEOUT).items() if f.fence > epoch
+    facts_by_tree = {tree: facts for tree, facts in trees.items() if not isinstance(facts, CwError)}
+    contradicting_nodes = {
+        job.nodes[tree] for tree, facts in facts_by_tree.items() if facts.incarnation != job.incarnation
     }
-    if not others:
+    epoch = jobs.recorded_epoch(job.id)
+    answering = [job.nodes[tree] for tree in facts_by_tree]
+    node_facts = _describe(job.id, cluster, answering, epoch=0, limit=CALL_TIMEOUT)
+    contradicting_nodes |= {node for node, facts in node_facts.items() if facts.fence > epoch}
+    if not contradicting_nodes:
         return None
     why = (
-        f"{nodes_text(sorted(others))}: another command has changed the job "
+        f"{nodes_text(sorted(contradicting_nodes))}: another command has changed the job "
         "since this machine read its record"
     )
     return RecordUnconfirmedError(job=job.id, evidence=[outage.message, why])
@@ -95,13 +99,19 @@ def trees_of_copy(
     if doubt:
         return dict.fromkeys(trees, doubt)
 
-    def is_plain(facts: wire.JobFacts | CwError) -> bool:
+    def needs_no_store(facts: wire.JobFacts | CwError) -> bool:
         if isinstance(facts, CwError) or facts.state == wire.JobFacts.RUNNING:
             return True
-        return job.stop_asked or (facts.state == wire.JobFacts.ENDED and not facts.exit_code + facts.signal)
+        if job.stop_asked:
+            return True
+        has_clean_status = facts.exit_code + facts.signal == 0
+        return facts.state == wire.JobFacts.ENDED and has_clean_status
 
-    gone = [tree for tree, facts in trees.items() if not is_plain(facts)]
-    if not gone:
+    unexplained_trees = [tree for tree, facts in trees.items() if not needs_no_store(facts)]
+    if not unexplained_trees:
         return trees
-    why = f"the job no longer runs on {nodes_text(dict.fromkeys(job.nodes[tree] for tree in gone))}"
-    return trees | dict.fromkeys(gone, RecordUnconfirmedError(job=job.id, evidence=[outage.message, why]))
+    nodes = dict.fromkeys(job.nodes[tree] for tree in unexplained_trees)
+    why = f"the job no longer runs on {nodes_text(nodes)}"
+    return trees | dict.fromkeys(
+        unexplained_trees, RecordUnconfirmedError(job=job.id, evidence=[outage.message, why])
+    )

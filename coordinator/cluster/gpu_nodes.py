@@ -1,4 +1,7 @@
-"""Ask nodes for their stored verdicts and their NVLink domains, and judge them as hosts of a GPU job."""
+"""Judge whether nodes can host a GPU job, from their NVLink domains and their verdicts.
+
+A verdict is the result that `cw-snapshot gpu-check` has stored on a node.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,9 @@
-"""Asks a job's nodes what its same-step hooks say: for `recover`, `ps` and the status page."""
+"""Asks a job's nodes what its same-step hooks say: for `recover`, `ps` and the status page.
+
+The hook runs inside each rank and keeps a journal of its steps. After a node's death, restored ranks replay
+the journal, skip the computing where they can, and get the newest state from a replica on another node or
+from the mirror. Fingerprints of the tensors show which ranks are replicas (docs/internals/same-step.md).
+"""
 
 from __future__ import annotations
 
@@ -49,11 +54,13 @@ def hook_states(
 ) -> dict[int, HookAnswer | CwError]:
     """Return each tree's answer, or why its node gives none."""
     with cluster.connect(list(dict.fromkeys(job.nodes))) as clients:
-        asked = {t: (clients[node], HookQuestion(job=job.id, tree=t)) for t, node in enumerate(job.nodes)}
+        questions = {
+            tree: (clients[node], HookQuestion(job=job.id, tree=tree)) for tree, node in enumerate(job.nodes)
+        }
         if fingerprints:
-            for _, question in asked.values():
+            for _, question in questions.values():
                 question["fingerprints"] = fingerprints
-        return ask_each(STATUS, asked, only_reads=True)
+        return ask_each(STATUS, questions, only_reads=True)
 
 
 def note_refusal(jobs: ClusterJobStore, job: ClusterJob, why: str) -> None:
@@ -81,8 +88,8 @@ def _readiness(job: ClusterJob, cluster: Cluster, mirror: MirrorState | None) ->
     try:
         states = _unobstructed_states(job, cluster)
         # Hooks of older releases have neither fingerprints nor the length of their journals to give.
-        is_known = all("journal_from" in state for state in states)
-        if is_known:
+        hooks_give_details = all("journal_from" in state for state in states)
+        if hooks_give_details:
             _check_each_tree(job, states)
             _check_state_survives(job, cluster, states, mirror)
     except _NotReadyError as error:
@@ -90,20 +97,23 @@ def _readiness(job: ClusterJob, cluster: Cluster, mirror: MirrorState | None) ->
     for finding in job.start_findings:
         if finding.get("code") == _REFUSED:
             return Readiness(f"in doubt: {finding['what']}: {finding['evidence']}")
-    if not is_known:
+    if not hooks_give_details:
         return Readiness(READY)
+
     step = min(state["step"] for state in states)
     taken_at = max(state["taken_at"] for state in states)
-    computed = max(max(state["last_stop"], state["journal_from"] - 1) for state in states)
-    skippable = max(0, step - max(computed, taken_at, UNWATCHED_STEPS))
-    of_trees = [state.get("tolerant") for state in states]
-    tolerant = None if None in of_trees else any(of_trees)
-    return Readiness(READY, skippable, max(0, step - taken_at) if taken_at else None, tolerant=tolerant)
+    last_unskippable_step = max(max(state["last_stop"], state["journal_from"] - 1) for state in states)
+    skippable = max(0, step - max(last_unskippable_step, taken_at, UNWATCHED_STEPS))
+    tolerant_by_tree = [state.get("tolerant") for state in states]
+    tolerant = None if None in tolerant_by_tree else any(tolerant_by_tree)
+    steps_since_take = max(0, step - taken_at) if taken_at else None
+    return Readiness(READY, skippable, steps_since_take, tolerant=tolerant)
 
 
 def _unobstructed_states(
     job: ClusterJob, cluster: Cluster, fingerprints: FingerprintsWanted | None = None
 ) -> list[HookAnswer]:
+    """Return each tree's answer. Raise `_NotReadyError` if a tree is silent or reports a problem."""
     states = []
     for tree, state in sorted(hook_states(job, cluster, fingerprints).items()):
         if isinstance(state, CwError):
@@ -131,28 +141,36 @@ def _check_state_survives(
     job: ClusterJob, cluster: Cluster, states: Sequence[HookAnswer], mirror: MirrorState | None
 ) -> None:
     """Check that each rank's journal and state are on another node: in the mirror, or else as a replica."""
+    mirror_works = mirror and not mirror.problem
     for node, state in zip(job.nodes, states, strict=True):
         # A replay must end with a skipped step. Under a mirror, each rank checks that for its version.
-        if state["last_stop"] >= state["step"] and not (mirror and not mirror.problem):
+        if state["last_stop"] >= state["step"] and not mirror_works:
             raise _NotReadyError(node, f"its last step can't be skipped: {state['why_last_stop']}")
+
     step = min(state["step"] for state in states)
     ranks = _live_ranks(job, _unobstructed_states(job, cluster, {"step": step, "whole": False}))
-    alone = unmirrored_rank(ranks)
-    if alone:
+    exposed_rank = unmirrored_rank(ranks)
+    if exposed_rank:
         why = (
-            f"the only copy of the journal of rank {alone.rank} is on that rank's own node, which has most "
-            "of the ranks"
+            f"the only copy of the journal of rank {exposed_rank.rank} is on that rank's own node, which has "
+            "most of the ranks"
         )
-        raise _NotReadyError(alone.node, why)
-    if (mirror and not mirror.problem) or all_groups_span_nodes(ranks):
+        raise _NotReadyError(exposed_rank.node, why)
+    if mirror_works or all_groups_span_nodes(ranks):
         return
+
+    # Some group of identical ranks is on one node only. Each of its tensors may still have a replica.
     states = _unobstructed_states(job, cluster, {"step": step, "whole": True})
-    groups = {group: found for state in states for group, found in state.get("fingerprints", {}).items()}
-    lacking = tensor_without_replica(
-        _live_ranks(job, states), {group: one["prints"] for group, one in groups.items()}
+    groups = {
+        group: fingerprints
+        for state in states
+        for group, fingerprints in state.get("fingerprints", {}).items()
+    }
+    unreplicated = tensor_without_replica(
+        _live_ranks(job, states), {group: fingerprints["prints"] for group, fingerprints in groups.items()}
     )
-    if lacking:
-        rank, position = lacking
+    if unreplicated:
+        rank, position = unreplicated
         names = groups[rank.group]["names"]
         name = names[position] if position < len(names) else f"tensor {position}"
         why = f"no other node has a replica of the state of {name} on rank {rank.rank}"
@@ -163,9 +181,9 @@ def _live_ranks(job: ClusterJob, states: Sequence[HookAnswer]) -> list[LiveRank]
     # The containers of a job on one node can still die one at a time.
     places = job.nodes if len(set(job.nodes)) > 1 else [f"tree {tree}" for tree in range(len(job.nodes))]
     return [
-        LiveRank(one["rank"], place, one["mirrors"], one["group"])
+        LiveRank(rank_state["rank"], place, rank_state["mirrors"], rank_state["group"])
         for place, state in zip(places, states, strict=True)
-        for one in state.get("groups", ())
+        for rank_state in state.get("groups", ())
     ]
 
 
@@ -178,7 +196,8 @@ def policy_view(job: ClusterJob, cluster: Cluster) -> tuple[bool, str]:
     state = hook_states(replace(job, nodes=job.nodes[:1]), cluster)[0]
     if isinstance(state, CwError) or not state["ranks"]:
         return False, ""
-    return not state["obstacle"] and 0 < state["taken_at"] < state["last_stop"], state["obstacle"]
+    has_unskippable_step_since_take = not state["obstacle"] and 0 < state["taken_at"] < state["last_stop"]
+    return has_unskippable_step_since_take, state["obstacle"]
 
 
 def refusing_trees(job: ClusterJob, cluster: Cluster) -> list[int]:

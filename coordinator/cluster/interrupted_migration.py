@@ -1,5 +1,7 @@
 """Find out whether an interrupted migration was committed or aborted, and finish it on the nodes and in the
 job's record.
+
+`MigrationOutcome.WENT` means committed, and `MigrationOutcome.ENDED` means aborted.
 """
 
 from __future__ import annotations
@@ -130,15 +132,12 @@ def _learn_outcome(
     source trees may resume. That is safe because a node records an outcome before it acts on it: no living
     tree can have talked to the migrated copies.
     """
-    answers = ask_all(
-        {
-            node: client.settle_call(
-                migration.operation,
-                MigrationOutcome.ENDED if node == migration.decider else None,
-            )
-            for node, client in clients.items()
-        }
-    )
+    calls = {}
+    for node, client in clients.items():
+        proposal = MigrationOutcome.ENDED if node == migration.decider else None
+        calls[node] = client.settle_call(migration.operation, proposal)
+    answers = ask_all(calls)
+
     verdicts = {node: answer.verdict for node, answer in answers.items() if not isinstance(answer, CwError)}
     outcome = next(filter(None, verdicts.values()), None)
     if outcome:
@@ -166,7 +165,8 @@ def current_record(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster) -> 
     migration = jobs.open_migration(job.id)
     if migration is not None and not migration.verdict:
         try:
-            # Before the lock. Readers that held it while they wait for a dead node would keep `recover` out.
+            # Ask before taking the lock. A reader that held it while waiting for a dead node would keep
+            # `recover` out.
             outcome = None if jobs.is_locked(job.id) else _ask_outcome(migration, cluster)
             with jobs.lock(job.id):
                 if jobs.open_migration(job.id) == migration:
@@ -174,9 +174,7 @@ def current_record(jobs: ClusterJobStore, job: ClusterJob, cluster: Cluster) -> 
         except (BusyError, ClusterStoreUnreachableError) as error:  # the record may lag behind the nodes
             log_dropped(error)
             with dropping(CwError), cluster.connect([migration.decider]) as clients:
-                if (
-                    clients[migration.decider].settle(migration.operation, None).verdict
-                    == MigrationOutcome.WENT
-                ):
+                answer = clients[migration.decider].settle(migration.operation, None)
+                if answer.verdict == MigrationOutcome.WENT:
                     return job.after_migration(migration.job_after)
     return jobs.find(job.id) or job

@@ -102,7 +102,9 @@ def nodes_that_may_run(jobs: ClusterJobStore, job: ClusterJob | None) -> list[st
     if job is None:
         return []
     migration = jobs.open_migration(job.id)
-    return [*job.may_run_on, *(migration.nodes if migration and not migration.verdict else ())]
+    if migration and not migration.verdict:
+        return [*job.may_run_on, *migration.nodes]
+    return list(job.may_run_on)
 
 
 def refuse_if_running(
@@ -136,6 +138,7 @@ def refuse_if_running(
     if running:
         raise ClusterJobRunsError(job=job, nodes=nodes_text(running))
     _refuse_if_restored(job, answers, operation)
+
     silent = [f"{node}: is not in the cluster any more" for node in needed if node not in answers]
     silent += [
         f"{node}: {answer.message}"
@@ -150,19 +153,24 @@ def refuse_if_running(
 
 def vacant_nodes(job: str, cluster: Cluster) -> list[str]:
     """Return the nodes that say that they neither run a tree of the job nor restore one."""
-    return [
-        node
-        for node, answer in describe_nodes(job, cluster, ()).items()
-        if not (isinstance(answer, CwError) or answer.running_trees or answer.restores)
-    ]
+    vacant = []
+    for node, answer in describe_nodes(job, cluster, ()).items():
+        if isinstance(answer, CwError):
+            continue
+        if not answer.running_trees and not answer.restores:
+            vacant.append(node)
+    return vacant
 
 
 def _refuse_if_restored(
     job: str, answers: Mapping[str, wire.NodeFacts | CwError], operation: str = ""
 ) -> None:
     for answer in answers.values():
-        if not isinstance(answer, CwError) and (others := set(answer.restores) - {operation}):
-            raise JobBeingRestoredError(job=job, operation=min(others))
+        if isinstance(answer, CwError):
+            continue
+        other_restores = set(answer.restores) - {operation}
+        if other_restores:
+            raise JobBeingRestoredError(job=job, operation=min(other_restores))
 
 
 def describe_nodes(
@@ -172,14 +180,13 @@ def describe_nodes(
     that are not in `needed` get a shorter timeout, and are not told the `epoch`.
     """
     with cluster.connect(list(cluster.nodes)) as clients:
-        return ask_all(
-            {
-                node: client.describe_call(job, CALL_TIMEOUT, epoch)
-                if node in needed
-                else client.describe_call(job, OPTIONAL_NODE_TIMEOUT)
-                for node, client in clients.items()
-            }
-        )
+        calls = {}
+        for node, client in clients.items():
+            if node in needed:
+                calls[node] = client.describe_call(job, CALL_TIMEOUT, epoch)
+            else:
+                calls[node] = client.describe_call(job, OPTIONAL_NODE_TIMEOUT)
+        return ask_all(calls)
 
 
 def describe_nodes_patiently(
@@ -240,8 +247,12 @@ def current_tree_states(
     try:
         latest = current_record(jobs, job, cluster)
         while True:
-            job = latest if latest.incarnation == job.incarnation else job
-            trees, previous, latest = tree_states(job, cluster), latest, current_record(jobs, job, cluster)
+            if latest.incarnation == job.incarnation:
+                job = latest
+            trees = tree_states(job, cluster)
+            # Read the record again. If a migration has moved the job meanwhile, we asked the wrong nodes.
+            previous = latest
+            latest = current_record(jobs, job, cluster)
             if latest.nodes == previous.nodes or latest.incarnation != job.incarnation:
                 return job, trees_of_copy(jobs, job, trees, cluster)
     except MigrationUndecidedError as error:
@@ -266,10 +277,10 @@ def note_if_ended(
     """Remove a job from the state directory's list of running jobs if the tree states that its nodes have
     reported show that none of its trees runs. If all have ended by themselves, record that too.
     """
-    down = not any(
-        isinstance(tree, CwError) or tree.state == wire.JobFacts.RUNNING for tree in trees.values()
+    some_may_run = any(
+        isinstance(facts, CwError) or facts.state == wire.JobFacts.RUNNING for facts in trees.values()
     )
-    if down and is_stable(jobs, job, trees, cluster):
+    if not some_may_run and is_stable(jobs, job, trees, cluster):
         jobs.mark_inactive(record_end(jobs, job, trees))
 
 
@@ -296,17 +307,17 @@ def may_run(
     job: ClusterJob,
     cluster: Cluster,
     tell: Callable[[str], None],
-    found: Callable[[list[Finding]], None] = lambda _: None,
+    on_findings: Callable[[list[Finding]], None] = lambda _: None,
 ) -> bool:
     """Return whether a job may still be running on all its nodes: False only if a node says that its tree of
     the job does not run.
 
     :param tell: receives the error of each node that does not answer.
-    :param found: receives the findings that came with the answers.
+    :param on_findings: receives the findings that came with the answers.
     """
     try:
         job, trees = current_tree_states(jobs, job, cluster)
-        found(findings_of(job, trees))
+        on_findings(findings_of(job, trees))
         note_if_ended(jobs, job, trees, cluster)
     except CwError as error:
         tell(f"job {job.id}: {error.message}")
@@ -326,23 +337,21 @@ class RunningCheck:
     jobs: ClusterJobStore
     job: ClusterJob
     cluster: Cluster
-    _asked: float = 0.0
-    _ran: bool = True
+    _asked_at: float = 0.0
+    _was_running: bool = True
 
     def __call__(self) -> bool:
-        if runtime.monotonic() - self._asked > _POLL_INTERVAL.total_seconds():
-            self._ran = self._ask()
-            self._asked = runtime.monotonic()
-        return self._ran
+        if runtime.monotonic() - self._asked_at > _POLL_INTERVAL.total_seconds():
+            self._was_running = self._ask()
+            self._asked_at = runtime.monotonic()
+        return self._was_running
 
     def _ask(self) -> bool:
         """Ask the nodes whether the job runs. A job that is being recovered, or may be, counts as running."""
         with dropping(CwError):
             job, trees = current_tree_states(self.jobs, self.jobs.find(self.job.id) or self.job, self.cluster)
-            if any(
-                not isinstance(tree, CwError) and tree.state != wire.JobFacts.RUNNING
-                for tree in trees.values()
-            ):
+            states = (facts.state for facts in trees.values() if not isinstance(facts, CwError))
+            if any(state != wire.JobFacts.RUNNING for state in states):
                 return not is_stable(self.jobs, job, trees, self.cluster)
         return True
 
@@ -375,6 +384,7 @@ def end(
         trees |= dict.fromkeys((tree, node) for tree in _running_trees(answer))
     reached = cluster.only(node for node, answer in answers.items() if not isinstance(answer, CwError))
     ends = _end_trees(job, list(trees), cluster, reached, grace, epoch)
+
     silent = {node: end.message for (_, node), end in ends.items() if isinstance(end, NodeUnreachableError)}
     accounted_for = {*reached.nodes, *assume_dead, *(node for _, node in ends)}
     for node in must_answer():
@@ -421,14 +431,12 @@ def _migrated_away(
         (tree, facts.incarnation) for (tree, _), facts in ends.items() if not isinstance(facts, CwError)
     }
     answers = describe_nodes(job, cluster, ())
-    other_trees = [
-        (tree, node)
-        for node, answer in answers.items()
-        for tree in _running_trees(answer)
-        if (tree, node) not in ends
-    ]
+    other_trees = []
+    for node, answer in answers.items():
+        other_trees += [(tree, node) for tree in _running_trees(answer) if (tree, node) not in ends]
     with cluster.connect([node for _, node in other_trees]) as clients:
         states = ask_all({(tree, node): clients[node].job_call(job, tree) for tree, node in other_trees})
+    # A migration keeps the incarnation. A tree of another incarnation is not the one that was stopped.
     return [
         (tree, node)
         for (tree, node), facts in states.items()
@@ -466,7 +474,7 @@ def start(
         does not begin with `mgmt`.
     :param settings: they name the cluster's store, which has the witnesses of new leases.
     """
-    # Late, so that a restore's command starts sooner.
+    # Imported here, so that the restore command, which also loads this module, starts sooner.
     from cw_snapshot.coordinator.cluster import start_checks
     from cw_snapshot.coordinator.node.jobs.start import is_torchrun
     from cw_snapshot.coordinator.node.same_step.injection import zone_variables
@@ -483,6 +491,7 @@ def start(
         )
     if request.lease:
         leases.check_term(cluster, request.lease)
+
     with jobs.lock(request.job):
         old_record = jobs.find(request.job)
         former_nodes = nodes_that_may_run(jobs, old_record)
@@ -509,6 +518,7 @@ def start(
                 kind="processes",
                 should_run=True,
             )
+
             try:
                 mirrors.set_up(record, cluster, check_budget=request.needs_mirror)
             except CwError as error:
@@ -521,14 +531,19 @@ def start(
             if request.user:
                 with callers_limits():
                     request = replace(request, inherited=inherited.of_process(os.getpid()))
-            master = networks[nodes[0]][1][0]
-            start_requests = {
-                node: _start_request(request, record, tree, master, networks[node][0], environment)
-                for tree, node in enumerate(nodes)
-            }
+
+            _, first_node_addresses = networks[nodes[0]]
+            master = first_node_addresses[0]
+            start_requests = {}
+            for tree, node in enumerate(nodes):
+                node_interface, _ = networks[node]
+                start_requests[node] = _start_request(
+                    request, record, tree, master, node_interface, environment
+                )
             for node, start_request in start_requests.items():
                 start_request.environment.update(zone_variables(record.labels, cluster.zones.get(node, "")))
             record = replace(record, start_findings=start_checks.findings(request, clients, start_requests))
+
             living = [*awake.nodes, *nodes]
             if request.lease:
                 record = replace(record, witnesses=for_new_lease(record, cluster, settings, lambda: living))
@@ -579,9 +594,10 @@ def _start_trees(
         with leases.leased_start(record, living, lease, still_held):
             jobs.save(record)
             answers = ask_all(starts)
-            answers_of(answers)
+            answers_of(answers)  # raises the first error
     except CwError:
-        # A tree may run although its answer was lost, as those of a whole group are with their relay.
+        # An unreachable node may have started its tree, with only the answer lost. A relay that dies loses
+        # the answers of its whole group.
         started = {
             tree: record.nodes[tree]
             for tree, answer in answers.items()

@@ -46,7 +46,9 @@ class WitnessReply:
     """
 
     book: LeaseState
+    """The witness's record of the job's leases and their guards."""
     silence: dict[str, float]
+    """Seconds since each guard last asked for a renewal, by the guard's id."""
     ages: dict[int, float]
     """Seconds since the witness learned of each of the job's leases, by the lease's serial number."""
 
@@ -76,11 +78,11 @@ class Quorum:
     slower witnesses continue in the background until this object is closed.
     """
 
-    def __init__(self, job: str, cluster: Cluster, pool: Executor, held: ExitStack) -> None:
+    def __init__(self, job: str, cluster: Cluster, pool: Executor, connections: ExitStack) -> None:
         self.job = job
         self.cluster = cluster
         self._pool = pool
-        self._held = held
+        self._connections = connections
         self._clients: dict[tuple[str, str], AgentClient] = {}
         self._calls: dict[Future[WitnessReply], str] = {}
 
@@ -92,10 +94,10 @@ class Quorum:
         for node, address in witnesses.items():
             if (node, address) not in self._clients:
                 witness_cluster = replace(self.cluster, nodes={node: self.cluster.nodes.get(node, address)})
-                self._clients[node, address] = self._held.enter_context(witness_cluster.connect([node]))[node]
-            self._calls[self._pool.submit(ask_witness, self._clients[node, address], self.job, question)] = (
-                node
-            )
+                clients = self._connections.enter_context(witness_cluster.connect([node]))
+                self._clients[node, address] = clients[node]
+            call = self._pool.submit(ask_witness, self._clients[node, address], self.job, question)
+            self._calls[call] = node
 
     def ask(
         self,

@@ -1,5 +1,9 @@
 """Give a job a lease, and use it to prove that trees on silent nodes are dead (docs/internals/leases.md).
 
+A lease lets a tree run only while a majority of witnesses (agents) renews it. A guard beside each tree asks
+for the renewals, and kills the tree when a term has passed without one. To fence a lease is to make the
+witnesses stop renewing it for good. An empty question (`{}`) only reads a witness's state.
+
 A job that already runs gets a lease in three steps: the witnesses admit the lease, each tree gets a guard,
 and the lease is marked complete. Until then the lease proves nothing, and each step can be repeated.
 """
@@ -44,6 +48,8 @@ lease guard.
 NO_LEASE = "lease-lost"
 """The code of the finding in the record of a job that a recovery could not give a lease again."""
 _FEWEST_WITNESSES = 3
+_SERIAL_JITTER = 1 << 24
+_KEY_BYTES = 32
 _PROBE_TIMEOUT = timedelta(seconds=5)
 _VOID_TIMEOUT = timedelta(seconds=2)
 _STRAGGLER_TIMEOUT = timedelta(seconds=0.2)
@@ -156,7 +162,9 @@ def fence(job_id: str, incarnation: int, cluster: Cluster, started: str = "") ->
     with quorum_of(job_id, cluster) as quorum:
         replies = _read_quorum(quorum)
         lease = _newest(replies, incarnation)
-        if lease is None or _is_void(lease, replies) or started not in ("", lease.started):
+        if lease is None or _is_void(lease, replies):
+            raise NoLeaseError(job=job_id, incarnation=incarnation)
+        if started not in ("", lease.started):  # the lease is another run's, which fencing would kill
             raise NoLeaseError(job=job_id, incarnation=incarnation)
         return _status(lease, quorum.ask(lease.witnesses, {"fence": lease.serial}))
 
@@ -185,7 +193,8 @@ def add_lease(
         witnesses = for_new_lease(job, cluster, settings, partial(_answering, cluster))
     with jobs.lock(job.id):
         current = jobs.find(job.id)
-        if current is None or replace(current, lease=0) != job or jobs.open_migration(job.id):
+        has_changed = current is None or replace(current, lease=0) != job
+        if has_changed or jobs.open_migration(job.id):
             raise BusyError(job=job.id)
         if witnesses != job.witnesses:
             job = jobs.update(job, witnesses=witnesses)
@@ -199,8 +208,8 @@ def add_lease(
 def send_missed_lease(job: ClusterJob, cluster: Cluster) -> list[str]:
     """Send a job's lease to the witnesses that were away when it began. Return those that have admitted it.
 
-    Such a witness would wait for a term for the guards of the lease before, if it has restarted. It is told
-    that they are gone; `lease_rules.py` says why that is safe.
+    If such a witness has restarted, it would first wait one term for the guards of the previous lease to end.
+    So it is told that they have ended; `lease_rules.py` says why that is safe.
 
     :raises NoMajorityError: nothing was sent.
     """
@@ -287,11 +296,13 @@ def acquire(
     witnesses = dict(quorum.cluster.witnesses)
     replies = quorum.ask(witnesses, {})
     ended_guards = _ended_guards(quorum, replies, job.incarnation, restore, dead)
+
     highest_serial = max(serial for reply in replies.values() for serial in (reply.book.fenced, *reply.ages))
-    # The date only helps to order leases whose witnesses differ; the random part, those of two commands.
-    serial = max(highest_serial + 1, runtime.time_ns()) + runtime.random().randrange(1 << 24)
+    # The clock only helps to order leases whose witnesses differ. The random part keeps apart the serials
+    # of two commands that run at once.
+    serial = max(highest_serial + 1, runtime.time_ns()) + runtime.random().randrange(_SERIAL_JITTER)
     seconds = term.total_seconds()
-    key = runtime.token_hex(32)
+    key = runtime.token_hex(_KEY_BYTES)
     lease = Lease(
         job.id, serial, job.incarnation, job.started, len(job.nodes), seconds, witnesses, key, bool(restore)
     )
@@ -372,7 +383,8 @@ def _vacant_nodes(quorum: Quorum, nodes: Collection[str], own_restore: str) -> s
         if isinstance(facts, CwError):
             continue
         runs = facts.running_trees or quorum.job in facts.running_jobs
-        if not (runs or set(facts.restores) - {own_restore}):
+        other_restores = set(facts.restores) - {own_restore}
+        if not runs and not other_restores:
             vacant.add(node)
     return vacant
 
@@ -388,18 +400,16 @@ def _ended_guards(
     :raises LeaseHeldError: the tree of another guard may still run.
     """
     holders = {guard: holder for reply in replies.values() for guard, holder in reply.book.holders.items()}
-    time_left = {
-        guard: left
-        for one in replies.values()
-        for guard, left in one.book.seconds_left(one.silence).items()
-        if left
-    }
+    time_left: dict[str, float] = {}
+    for reply in replies.values():
+        seconds_by_guard = reply.book.seconds_left(reply.silence)
+        time_left |= {guard: seconds for guard, seconds in seconds_by_guard.items() if seconds}
+
     fenced_serial = max(reply.book.fenced for reply in replies.values())
-    # What the caller knows of a node says nothing about a rival's restore there.
+    # `dead` is about earlier incarnations. It says nothing about a rival command's restore on those nodes.
     rival_serials = {
         lease.serial
-        for reply in replies.values()
-        for lease in reply.book.leases
+        for lease in _leases_in(replies)
         if lease.incarnation >= incarnation and lease.serial > fenced_serial
     }
     ended_guards = {
@@ -411,11 +421,12 @@ def _ended_guards(
         quorum, [holders[guard].node for guard in time_left.keys() - ended_guards], restore
     )
     ended_guards |= {guard for guard, holder in holders.items() if holder.node in vacant}
-    others = time_left.keys() - ended_guards
-    if others:
+
+    live_guards = time_left.keys() - ended_guards
+    if live_guards:
         evidence = [
-            f"tree {holders[g].tree} on {holders[g].node}: {time_left[g]:.0f} s left of its lease"
-            for g in others
+            f"tree {holders[guard].tree} on {holders[guard].node}: {time_left[guard]:.0f} s left of its lease"
+            for guard in live_guards
         ]
         raise LeaseHeldError(job=quorum.job, evidence=sorted(evidence))
     return ended_guards
@@ -432,17 +443,18 @@ def _read_quorum(quorum: Quorum) -> _Replies:
     return replies
 
 
+def _leases_in(replies: _Replies) -> Iterator[Lease]:
+    for reply in replies.values():
+        yield from reply.book.leases
+
+
 def _newest(replies: _Replies, incarnation: int | None = None) -> Lease | None:
-    known = [
-        each
-        for one in replies.values()
-        for each in one.book.leases
-        if incarnation in (None, each.incarnation)
-    ]
-    return max(known, key=lambda lease: (lease.serial, lease.complete), default=None)
+    leases = [lease for lease in _leases_in(replies) if incarnation in (None, lease.incarnation)]
+    return max(leases, key=lambda lease: (lease.serial, lease.complete), default=None)
 
 
 def _lease_of_job(job: ClusterJob, replies: _Replies) -> Lease | None:
+    """Return the lease of this run of the job, unless it has none or a witness has fenced it."""
     lease = _newest(replies, job.incarnation)
     if lease is None or any(reply.book.fenced >= lease.serial for reply in replies.values()):
         return None
@@ -450,33 +462,37 @@ def _lease_of_job(job: ClusterJob, replies: _Replies) -> Lease | None:
 
 
 def _is_void(lease: Lease, replies: _Replies) -> bool:
+    """Return whether a witness that has this lease was told that the job has since started without one."""
     return any(reply.book.void and lease.serial in reply.ages for reply in replies.values())
 
 
 def _status(lease: Lease, replies: _Replies) -> LeaseStatus:
-    grants = [
-        (one.silence[guard], holder)
-        for one in replies.values()
-        for guard, holder in one.book.holders.items()
-        if holder.serial <= lease.serial
-    ]
+    grants = []
+    for reply in replies.values():
+        for guard, holder in reply.book.holders.items():
+            if holder.serial <= lease.serial:
+                grants.append((reply.silence[guard], holder))
+
     # A tree that no witness has heard from yet gets a term from the lease's beginning.
     age = max(reply.ages.get(lease.serial, 0) for reply in replies.values())
     trees = range(lease.trees if lease.complete else 0)
     left_by_tree = dict.fromkeys(trees, remaining(lease.term, age))
     nodes: dict[int, str] = {}
     left_on: dict[str, float] = {}
+    # Longest silence first, so that `nodes` ends up with the node of each tree's latest renewal.
     for silence, holder in sorted(grants, key=lambda grant: -grant[0]):
         left_on[holder.node] = max(left_on.get(holder.node, 0.0), remaining(holder.term, silence))
         if holder.tree in trees:
             left_by_tree[holder.tree] = max(left_by_tree[holder.tree], remaining(holder.term, silence))
             if holder.serial == lease.serial:
                 nodes[holder.tree] = holder.node
+
     silent_for: dict[int, float] = {}
     for reply in replies.values():
         for tree, silence in reply.book.by_tree(lease, reply.renewed).items():
             if tree in trees:
                 silent_for[tree] = min(silence, silent_for.get(tree, silence))
+
     silent_witnesses = [node for node in lease.witnesses if node not in replies]
     term = timedelta(seconds=lease.term)
     return LeaseStatus(

@@ -1,4 +1,7 @@
-"""Asks a job's nodes whether its mirror would save it, and what the mirror costs."""
+"""Asks a job's nodes whether its mirror would save it, and what the mirror costs.
+
+The mirror keeps a recent copy (version) of each rank's state in the memory of another node, its holder.
+"""
 
 from __future__ import annotations
 
@@ -37,13 +40,13 @@ class MirrorState:
     def summary(self) -> str:
         if self.problem:
             return f"off: {self.problem}"
-        every = "every step" if self.every_steps <= 1 else f"every {self.every_steps} steps"
+        interval = "every step" if self.every_steps <= 1 else f"every {self.every_steps} steps"
         again = count_text(self.most_steps_again, "step")
         memory = mib_text(self.used_bytes)
         if self.budget_bytes != AUTO_BUDGET:
             memory += f" of {mib_text(self.budget_bytes)}"
         return (
-            f"{every}, at most {again} computed again; each copy stalls its step for "
+            f"{interval}, at most {again} computed again; each copy stalls its step for "
             f"{self.stall_seconds * 1e3:.1f} ms; {memory} on the fullest node"
         )
 
@@ -54,8 +57,11 @@ def mirror_state(job: ClusterJob, cluster: Cluster) -> MirrorState | None:
     if not budget:
         return None
     with cluster.connect(job.nodes) as clients:
-        asked = {t: (clients[n], MirrorStateQuestion(job=job.id, tree=t)) for t, n in enumerate(job.nodes)}
-        answers = ask_each(MIRROR_STATE, asked, only_reads=True)
+        questions = {
+            tree: (clients[node], MirrorStateQuestion(job=job.id, tree=tree))
+            for tree, node in enumerate(job.nodes)
+        }
+        answers = ask_each(MIRROR_STATE, questions, only_reads=True)
     trees = []
     for tree, node in enumerate(job.nodes):
         answer = answers[tree]
@@ -68,28 +74,32 @@ def mirror_state(job: ClusterJob, cluster: Cluster) -> MirrorState | None:
 
 def judge_mirror(nodes: Sequence[str], trees: Sequence[TreeMirrorJson], budget: int) -> MirrorState:
     """Return the state of a mirror, given each tree's node and answer."""
-    own: Counter[str] = Counter()
-    held: Counter[str] = Counter()
+    own_bytes: Counter[str] = Counter()
+    held_bytes: Counter[str] = Counter()
     problems = []
     for node, tree in zip(nodes, trees, strict=True):
-        own[node] += tree["slot_bytes"]
-        held[tree["holder"]] += tree["slot_bytes"]
+        own_bytes[node] += tree["slot_bytes"]
+        held_bytes[tree["holder"]] += tree["slot_bytes"]
         if tree["problem"]:
             problems.append(f"on {node}: {tree['problem']}")
         elif tree["holder"] == node:
             problems.append(f"all its trees are on {node}; migrate some to another node")
         elif tree["holder"] not in nodes:
             problems.append(f"it has left {tree['holder']}; `cw-snapshot take` gives {node} another holder")
-    needed = 2 * max(own[node] + held[node] for node in own)
-    if needed > budget:
-        problems[:0] = [
-            f"it needs {mib_text(needed)} on a node, and its budget is {mib_text(budget)}; start the job "
-            f"with --mirror {mib_text(needed).replace(' MiB', 'M')} or more"
-        ]
+
+    # Each rank has two slots on its own node, and two on its holder.
+    needed_bytes = 2 * max(own_bytes[node] + held_bytes[node] for node in own_bytes)
+    if needed_bytes > budget:
+        option_value = mib_text(needed_bytes).replace(" MiB", "M")
+        over_budget = (
+            f"it needs {mib_text(needed_bytes)} on a node, and its budget is {mib_text(budget)}; start the "
+            f"job with --mirror {option_value} or more"
+        )
+        problems.insert(0, over_budget)
     return MirrorState(
         problem=problems[0] if problems else "",
         budget_bytes=budget,
-        needed_bytes=needed,
+        needed_bytes=needed_bytes,
         used_bytes=max(tree["used_bytes"] for tree in trees),
         every_steps=max(tree["every"] for tree in trees),
         most_steps_again=max(tree["most_again"] for tree in trees),

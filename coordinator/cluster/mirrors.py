@@ -1,4 +1,8 @@
-"""Tells a job's nodes who holds whose versions (docs/internals/mirror.md)."""
+"""Sets up and closes a job's mirror on its nodes (docs/internals/mirror.md).
+
+The mirror keeps recent copies (versions) of each rank's state in buffers in shared memory (slots): on the
+rank's own node, and on one other node, its holder.
+"""
 
 from __future__ import annotations
 
@@ -20,8 +24,9 @@ _CLOSE_TIMEOUT = timedelta(seconds=2)
 def holders_of(nodes: Sequence[str], zones: Mapping[str, str]) -> dict[str, str]:
     """Return the node that holds each node's versions and its cache's second copies, given each tree's node.
 
-    The gate places the journals' copies by the same rule. So with equally many ranks on each node, a rank's
-    journal and its versions have their copies on the same node, and a second death takes both or neither.
+    The same-step hook places the journals' copies by the same rule. So with equally many ranks on each node,
+    a rank's journal and its versions have their copies on the same node, and a second death takes both or
+    neither.
     """
     distinct = list(dict.fromkeys(nodes))
     domains = failure_domains(distinct, [zones.get(node, "") for node in distinct])
@@ -60,6 +65,8 @@ def set_up(job: ClusterJob, cluster: Cluster, *, check_budget: bool = False) -> 
         )
         if check_budget and budget != asked.AUTO_BUDGET:
             _refuse_beyond_capacity(budget, open_answers)
+
+        # Tell each node where its holder listens.
         questions = {}
         for node, holder_node in holders.items():
             answer = open_answers[holder_node]
@@ -68,6 +75,7 @@ def set_up(job: ClusterJob, cluster: Cluster, *, check_budget: bool = False) -> 
                 holder = asked.HolderJson(node=holder_node, host=host, port=answer["port"], key=answer["key"])
                 questions[node] = (clients[node], asked.HolderQuestion(job=job.id, holder=holder))
         holder_answers = ask_each(asked.SET_HOLDER, questions)
+
     for node, error in (*open_answers.items(), *holder_answers.items()):
         if isinstance(error, CwError):
             raise AgentTooOldError(node=node, evidence=["it has no mirror"]) if is_too_old(error) else error

@@ -1,8 +1,8 @@
 """Spreading the folders of a large repository's prune over the agents.
 
 Each agent prunes one folder at a time. An agent that fails gets no more, and its folder goes to another
-agent. Agents never prune with `alone`, so two prunes of one folder are safe, and a silent agent need not be
-proved dead. What no agent has pruned, this process prunes.
+agent. Agents never prune with the option `alone`, so two prunes of one folder are safe, and a silent agent
+need not be proved dead. At the end, this process prunes the folders that no agent has pruned.
 """
 
 from __future__ import annotations
@@ -46,15 +46,18 @@ class FolderPruneDispatcher:
 
     def __call__(self, options: PruneOptions) -> PruneResult:
         waiting = deque(options.folders or ())
-        left = set(waiting)
+        unpruned = set(waiting)
         failures = Counter[str]()
         total = PruneResult()
         self.folders_by_node.clear()
 
         def serve(client: AgentClient) -> None:
-            while folder := self._next(waiting):
+            while True:
+                folder = self._next(waiting)
+                if not folder:
+                    return
                 try:
-                    result = self._ask(client, folder, options)
+                    folder_result = self._ask(client, folder, options)
                 except CwError as error:
                     self._log(f"warning: {client.node} prunes no more folders: {error.message}")
                     failures[folder] += 1
@@ -62,16 +65,17 @@ class FolderPruneDispatcher:
                         waiting.append(folder)
                     return
                 with self._lock:
-                    total.add(result)
-                    left.remove(folder)
+                    total.add(folder_result)
+                    unpruned.remove(folder)
                     self.folders_by_node[client.node] += 1
 
         # Other nodes each time, so that no job always shares its nodes with the prune.
-        nodes = runtime.random().sample(list(self._cluster.nodes), min(len(left), len(self._cluster.nodes)))
+        nodes = runtime.random().sample(
+            list(self._cluster.nodes), min(len(unpruned), len(self._cluster.nodes))
+        )
         if nodes:
-            self._log(
-                f"{'checking' if options.dry_run else 'pruning'} {len(left)} folders on {len(nodes)} nodes"
-            )
+            activity = "checking" if options.dry_run else "pruning"
+            self._log(f"{activity} {len(unpruned)} folders on {len(nodes)} nodes")
             pool = runtime.thread_pool(len(nodes), "prune")
             try:
                 with self._cluster.connect(nodes) as clients:
@@ -79,9 +83,13 @@ class FolderPruneDispatcher:
             finally:
                 waiting.clear()
                 pool.shutdown(wait=False)
+
+        # The agents have worked in parallel, but their times were added up.
         total.seconds_for_an_hour /= max(1, len(self.folders_by_node))
         total.add(
-            prune_folders(self._repository, replace(options, folders=tuple(sorted(left))), None, self._log)
+            prune_folders(
+                self._repository, replace(options, folders=tuple(sorted(unpruned))), None, self._log
+            )
         )
         return total
 

@@ -44,11 +44,14 @@ class StepSurvey:
     def layout(self) -> str:
         """Return a digest of which tasks share a node."""
         first_ranks: dict[str, int] = {}
-        return digest(str([first_ranks.setdefault(node, rank) for rank, node in enumerate(self.nodes)]))
+        # Each node is represented by its lowest rank, so that the digest does not depend on the nodes' names.
+        for rank, node in enumerate(self.nodes):
+            first_ranks.setdefault(node, rank)
+        return digest(str([first_ranks[node] for node in self.nodes]))
 
 
 def survey_steps(cluster: Cluster, steps: Mapping[str, tuple[int, Sequence[str]]]) -> dict[str, StepSurvey]:
-    """Ask each node once.
+    """Return the tasks of each step. Each node is asked once, about all its steps.
 
     :param steps: the uid and the nodes of each step, by JOB.STEP.
     """
@@ -59,6 +62,7 @@ def survey_steps(cluster: Cluster, steps: Mapping[str, tuple[int, Sequence[str]]
     with cluster.connect([node for node in questions if node in cluster.nodes]) as clients:
         addressed_questions = {node: (client, questions[node]) for node, client in clients.items()}
         answers = ask_each(SLURM_TASKS, addressed_questions, ANSWER_TIME, only_reads=True)
+
     surveys = {name: StepSurvey() for name in steps}
     for node, question in questions.items():
         answer = answers.get(node)

@@ -5,10 +5,13 @@ its end, and asks again whether the node is idle once it has the hold. And a nod
 no spare while a command changes that job. The second also covers `run` and `restore`, which write the record
 before any tree exists, and the nodes of a recovery's own survivors.
 
-A command that was stopped for 10 s has lost its holds. So a restore checks them before PLAN, FETCH and GO,
-and a migration before OPEN, its last moment outside the pause. A command that fails after such a loss drains
-no node. Two jobs can still meet on a node if a command is stopped between its last check and the node's
-record of the tree, is cut off from the cluster store alone, or is a stopped `run` or `restore`.
+A command that was suspended for 10 s has lost its holds. So a restore checks them before its phases PLAN,
+FETCH and GO, and a migration before OPEN, its last phase outside the pause. A command that fails after such a
+loss drains no node. Two jobs can still meet on a node in three cases:
+
+- a command is suspended between its last check and the node's record of the tree;
+- a command is cut off from the cluster store, but not from the nodes;
+- a `run` or `restore` is suspended.
 
 The nodes of a killed recovery are only chosen last: no record tells a job that waits for a second try from a
 job that has been given up.
@@ -70,17 +73,18 @@ def spare_candidates(
     }
     other_jobs = _jobs_on(idle, jobs, job)
     reasons |= _reserved(idle, jobs, other_jobs)
+
     nodes_of_others = {node for other in other_jobs for node in other.nodes}
-    waiting = [
-        o for o in other_jobs if o.should_run is not False and (o.leaving or not awake.issuperset(o.nodes))
-    ]
-    nodes_of_waiting = {node for other in waiting for node in other.nodes}
-    return {
-        n: reasons[n]
-        for n in sorted(
-            reasons, key=lambda n: (n in nodes_of_waiting, n in former_nodes, n in nodes_of_others)
-        )
-    }
+    nodes_of_waiting: set[str] = set()
+    for other in other_jobs:
+        is_down = other.leaving or not awake.issuperset(other.nodes)
+        if is_down and other.should_run is not False:  # it is None in a record of an older release
+            nodes_of_waiting.update(other.nodes)
+
+    def drawbacks(node: str) -> tuple[bool, bool, bool]:
+        return node in nodes_of_waiting, node in former_nodes, node in nodes_of_others
+
+    return {node: reasons[node] for node in sorted(reasons, key=drawbacks)}
 
 
 def for_gpus_of(
@@ -117,12 +121,12 @@ def _jobs_on(nodes: set[str], jobs: ClusterJobStore, besides: ClusterJob) -> lis
 
 def _reserved(nodes: set[str], jobs: ClusterJobStore, others: Sequence[ClusterJob]) -> dict[str, str]:
     """Return those of the nodes that a running command is about to use for one of `others`, and why."""
-    return {
-        node: f"is reserved for job {job.id}, which is being started or recovered"
-        for job in others
-        if jobs.is_changing(job.id)
-        for node in nodes.intersection(job.nodes)
-    }
+    reasons = {}
+    for job in others:
+        if jobs.is_changing(job.id):
+            for node in nodes.intersection(job.nodes):
+                reasons[node] = f"is reserved for job {job.id}, which is being started or recovered"
+    return reasons
 
 
 class NodeReplacement:
@@ -180,7 +184,7 @@ class NodeReplacement:
             raise self._too_few_named(dead, unfit)
         drained = []
         if len(usable) > len(dead):
-            with dropping(CwError):  # it only orders them
+            with dropping(CwError):  # the drains only affect the order of the spares
                 drained = [node for node, state in self._scheduler.states(usable).items() if state.draining]
         return dead, sorted(usable, key=lambda node: (node in drained, node not in survey.idle))
 
@@ -199,7 +203,8 @@ class NodeReplacement:
             failed = True
             try:
                 spares = self._choose(old, named, survey, held) if old else []
-                if named and spares and not self._plan_only:
+                uses_named_spares = named and spares
+                if uses_named_spares and not self._plan_only:
                     self._scheduler.claim(spares)
                     self._granted |= dict.fromkeys(spares)
                 yield dict(zip(old, spares, strict=True))
@@ -287,13 +292,16 @@ class NodeReplacement:
                     self._holds.append(
                         holds.enter_context(store.hold(spare_key(node), own_prefix + this_process()))
                     )
-                elif (holder := store.holder(spare_key(node))) and not holder.startswith(own_prefix):
-                    return {node: f"is about to get {holder}"}
+                else:
+                    holder = store.holder(spare_key(node))
+                    if holder and not holder.startswith(own_prefix):
+                        return {node: f"is about to get {holder}"}
             except BusyError as error:
                 holder = error.holder
                 if holder.startswith(own_prefix):
                     raise BusyError(job=self._job.id, holder=holder.removeprefix(own_prefix)) from error
                 return {node: f"is about to get {holder if holder.startswith('job ') else 'another job'}"}
+
         if not must_be_idle:
             return {}
         # The records first: a job whose command ends after this read is already running when we ask its node.
@@ -305,20 +313,19 @@ class NodeReplacement:
         }
 
     def _release(self, old: Sequence[str], drain: str | None, *, failed: bool) -> None:
+        """Give back the spares that the job does not use, and the old nodes that it has left."""
         with self._errors_as_notes():
-            used = [
-                *(self._jobs.find(self._job.id) or self._job).nodes,
-                *undecided_migration_nodes(self._jobs, self._job.id),
-            ]
+            job = self._jobs.find(self._job.id) or self._job
+            used = [*job.nodes, *undecided_migration_nodes(self._jobs, self._job.id)]
             unused = [node for node in self._granted if node not in used]
             if unused:
                 with self._errors_as_notes():
                     # A recovery on another machine may use our spare, and leaves no trace in our records.
                     self._scheduler.release(vacant_nodes(self._job.id, self._cluster.only(unused)))
+
             vacated = [node for node in old if self._granted and node not in used]
-            if (
-                vacated and failed
-            ):  # if another command has moved the job, its old nodes are not ours to drain
+            if vacated and failed:
+                # If another command has moved the job, its old nodes are not ours to drain.
                 self.check_holds()
                 self._jobs.confirm(self._job.id)
             for node in vacated:

@@ -25,16 +25,22 @@ class OtherSlurmJobError(CwError):
 
 def standbys_in(answers: Mapping[str, wire.NodeFacts | CwError]) -> list[Standby]:
     """Return the waiting standbys that nodes have named in their answers to `Describe`."""
-    facts = (answer for answer in answers.values() if not isinstance(answer, CwError))
-    return [Standby.from_json(parse_json(one)) for answer in facts for one in answer.standbys]
+    standbys = []
+    for answer in answers.values():
+        if not isinstance(answer, CwError):
+            standbys += [Standby.from_json(parse_json(text)) for text in answer.standbys]
+    return standbys
 
 
 def waiting_standbys(job: str, cluster: Cluster, nodes: Iterable[str] | None = None) -> list[Standby]:
     """Return a job's waiting standbys on `nodes`, or on all. A node that does not answer has none."""
-    return standbys_in(describe_nodes_patiently(job, cluster if nodes is None else cluster.only(nodes))[0])
+    answers, _ = describe_nodes_patiently(job, cluster if nodes is None else cluster.only(nodes))
+    return standbys_in(answers)
 
 
 def destinations_for(standbys: Iterable[Standby], tree: int, owner: str) -> list[Standby]:
     """Return the standbys that may receive a tree of `owner`'s job: first those of its rank, then spares."""
-    fitting = (one for one in standbys if one.target.owner == owner and (one.spare or one.tree == tree))
-    return sorted(fitting, key=lambda one: (one.tree, one.node))
+    of_owner = (standby for standby in standbys if standby.target.owner == owner)
+    destinations = (standby for standby in of_owner if standby.spare or standby.tree == tree)
+    # A spare's number is higher than that of any tree, so spares sort last.
+    return sorted(destinations, key=lambda standby: (standby.tree, standby.node))

@@ -47,6 +47,7 @@ class TreeWatch:
         self._job = job
         self._on_change = on_change
         self._unconfirmed = set(range(len(job.nodes)))
+        """The trees whose agents have not yet sent the expected state."""
         self.all_running = all(states[tree].state == wire.JobFacts.RUNNING for tree in self._unconfirmed)
         self.changed = False
         """Whether a tree's state has changed, or its agent has stopped answering."""
@@ -84,6 +85,7 @@ class TreeWatch:
         await asyncio.gather(*(client.close() for client in self._clients.values()))
 
     async def _follow(self, client: AgentClient, tree: int, state: wire.JobFacts) -> None:
+        """Watch one tree until its state changes or its agent stops answering, and then report the change."""
         query = wire.JobQuery(job=self._job.id, tree=tree)
         patience = (service.WATCH_REPEAT + deadlines.SILENCE).total_seconds()
         while True:
@@ -92,13 +94,14 @@ class TreeWatch:
             try:
                 while await asyncio.wait_for(call.read(), patience) == state:
                     self._unconfirmed.discard(tree)
-                break
+                break  # the state has changed
             except (grpc.RpcError, TimeoutError) as error:
                 if tree not in self._unconfirmed:
-                    break
-                if isinstance(error, grpc.RpcError) and not isinstance(
+                    break  # the agent has answered before, and is now silent
+                is_refused = isinstance(error, grpc.RpcError) and not isinstance(
                     client.error_of(error), NodeUnreachableError
-                ):
+                )
+                if is_refused:  # for example by an agent that is too old for `Watch`
                     await self._give_up()
                     return
             await asyncio.sleep(deadlines.NETWORK.total_seconds())  # the caller polls meanwhile

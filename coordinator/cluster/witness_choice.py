@@ -25,7 +25,8 @@ from cw_snapshot.errors import CwError
 
 KEY = "witnesses.json"
 SCHEMA = "cw-snapshot/witnesses/1"
-_MANY, _FEW = 5, 3
+_MANY = 5
+_FEW = 3
 """How many witnesses a lease gets. Four would survive no more deaths than three."""
 
 
@@ -42,12 +43,15 @@ def for_new_lease(
     job: ClusterJob, cluster: Cluster, settings: Settings | None, awake: Callable[[], Collection[str]]
 ) -> list[str]:
     """Return what a job's record must name as the witnesses of its new lease, and replace the dead ones in
-    the store's list. Without a store that is nothing: they are the cluster file's.
+    the store's list. Without a shared store, return no names: the cluster file's witnesses then apply.
 
     :param awake: returns the nodes that answer; called only if they matter.
     :raises ClusterStoreUnreachableError: nothing was changed.
     """
-    if settings is None or settings.cluster is None or not (store := open_store(settings)).shared:
+    if settings is None or settings.cluster is None:
+        return []
+    store = open_store(settings)
+    if not store.shared:
         return []
     file = ClusterFile.load(settings.cluster)
     if file.witnesses is not None:
@@ -55,8 +59,10 @@ def for_new_lease(
 
     @cache
     def zones() -> Mapping[str, str]:
-        if not file.zones and settings.ask_slurm and slurm_allocation.JOB_LABEL in job.labels:
-            with dropping(CwError):  # names and networks will do
+        if file.zones:
+            return file.zones
+        if settings.ask_slurm and slurm_allocation.JOB_LABEL in job.labels:
+            with dropping(CwError):  # the nodes' names and networks then spread the witnesses
                 return slurm_client.switches()
         return file.zones
 
@@ -81,15 +87,16 @@ def choose(
 ) -> list[str]:
     """Return the `present` witnesses that answer, and as many others as are needed. No I/O.
 
-    Each new one is in the zone that has the fewest, then in such a network, then as far from the others as
-    possible in the order of the names, since neighbours by name tend to share a rack. A silent node is chosen
-    only if too few answer.
+    Each new witness comes from the zone with the fewest witnesses. Ties go to the network with the fewest,
+    and then to the node whose name sorts farthest from theirs, since neighbours by name tend to share a rack.
+    A silent node is chosen only if too few answer.
 
     :param nodes: HOST:PORT of each node's agent.
     :param zones: returns the zone, rack or switch of the nodes for which it is known.
     """
     living = {node for node in awake if node in nodes}
-    count = min(len(nodes), _MANY if len(nodes) >= _MANY and len(living) >= _MANY - 1 else _FEW)
+    can_have_many = len(nodes) >= _MANY and len(living) >= _MANY - 1
+    count = min(len(nodes), _MANY if can_have_many else _FEW)
     chosen = [node for node in dict.fromkeys(present) if node in living][:count]
     if len(chosen) == count:
         return chosen
@@ -100,12 +107,24 @@ def choose(
     def rank(in_zone: Counter[str | None], in_network: Counter[str], node: str) -> tuple[int, ...]:
         gaps = (abs(position[node] - position[other]) for other in chosen)
         distance = min((min(gap, len(position) - gap) for gap in gaps), default=0)
-        silent = 0 if node in living else 1 if node in present else 2
-        return silent, in_zone[zone_of.get(node)], in_network[network_of[node]], -distance, position[node]
+        if node in living:
+            silence_penalty = 0
+        elif node in present:
+            silence_penalty = 1
+        else:
+            silence_penalty = 2
+        return (
+            silence_penalty,
+            in_zone[zone_of.get(node)],
+            in_network[network_of[node]],
+            -distance,
+            position[node],
+        )
 
     while len(chosen) < count:
-        key = partial(rank, Counter(map(zone_of.get, chosen)), Counter(network_of[node] for node in chosen))
-        chosen.append(min(position.keys() - chosen, key=key))
+        in_zone = Counter(zone_of.get(node) for node in chosen)
+        in_network = Counter(network_of[node] for node in chosen)
+        chosen.append(min(position.keys() - chosen, key=partial(rank, in_zone, in_network)))
     return chosen
 
 

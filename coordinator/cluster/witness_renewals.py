@@ -25,8 +25,8 @@ Renewals = dict[str, RenewalsJson]
 def ask_renewals(
     jobs: Sequence[str], witnesses: Collection[str], cluster: Cluster
 ) -> dict[str, Renewals | None]:
-    """Return what each witness that answers renews of these jobs. That is None for an older agent that does
-    not tell an ordinary user.
+    """Return, for each witness that answers, the leases that it renews for these jobs. The value is None for
+    an older agent that refuses the question to an ordinary user.
     """
     if not witnesses:
         return {}
@@ -49,7 +49,7 @@ def _ask(client: AgentClient, jobs: Sequence[str]) -> Renewals | None:
 
 
 def _ask_job_by_job(client: AgentClient, jobs: Sequence[str]) -> Renewals:
-    """Get the same from an older agent."""
+    """Get the renewals from an older agent, which can only be asked about one job at a time."""
     renewals = {}
     for job in jobs:
         try:

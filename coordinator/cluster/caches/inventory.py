@@ -1,4 +1,8 @@
-"""Ask the agents which snapshots their caches hold, and have them add to one."""
+"""Ask the agents which snapshots their caches hold, and have them add objects to a cached snapshot.
+
+An entry is one take's folder in a node's cache; requests call it a `shelf`. Its pin is the file that marks it
+complete and protects it from eviction. A share is the set of repository objects that one tree needs.
+"""
 
 from __future__ import annotations
 
@@ -109,7 +113,7 @@ class PinnedSnapshot:
     """A snapshot that is pinned, and so protected from eviction, in the cache of at least one node."""
 
     pin: CachePin
-    """The pin of one of the nodes; one with the commit, if any has that."""
+    """The pin of one of the nodes. A pin that contains the commit object is preferred."""
     entry: str
     """The name of the folder that holds this snapshot in the nodes' caches."""
     nodes: list[str] = field(default_factory=list)
@@ -177,7 +181,8 @@ class CacheInventory:
                 self.errors[node] = answer
             elif answer:
                 host = cluster.host(node)
-                self.limits[node], self.peers[node] = answer["limit"], (host, answer["port"], answer["key"])
+                self.limits[node] = answer["limit"]
+                self.peers[node] = (host, answer["port"], answer["key"])
                 if not answer.get("knows_shares"):
                     self.older_agents.add(node)
                 for entry in answer["shelves"]:
@@ -197,10 +202,11 @@ class CacheInventory:
             snapshot.busy |= entry["busy"]
             if pin.has_commit:
                 snapshot.pin = pin
-            for tree, objects in pin.shares.items() if "complete" in entry else ():
-                share = snapshot.shares.setdefault(int(tree), HeldShare(objects))
-                share.nodes.append(node)
-                share.complete |= tree in entry["complete"]
+            if "complete" in entry:  # agents that know no shares don't send this
+                for tree, objects in pin.shares.items():
+                    share = snapshot.shares.setdefault(int(tree), HeldShare(objects))
+                    share.nodes.append(node)
+                    share.complete |= tree in entry["complete"]
         else:
             self.unpinned.add(entry["name"])
             if entry["pin"] is not None:

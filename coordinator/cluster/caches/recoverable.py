@@ -107,19 +107,20 @@ def recovery_sources(
 class _StoreListing:
     store: Backend
     small: dict[str, str]
+    """The repository's config and key objects, by name."""
     snapshots: set[str]
     bad: set[str]
 
 
 def _list_store(url: str, job: str) -> _StoreListing:
     def snapshot_ids(prefix: str) -> set[str]:
-        return set(filter(is_snapshot_id, (o.name.rpartition("/")[2] for o in store.list(f"{prefix}{job}/"))))
+        names = (stored.name.rpartition("/")[2] for stored in store.list(f"{prefix}{job}/"))
+        return set(filter(is_snapshot_id, names))
 
     store = open_backend(url)
     small = runtime.in_background(partial(config_and_keys, store))
-    snapshots, bad = (
-        runtime.in_background(partial(snapshot_ids, prefix)) for prefix in (layout.SNAPSHOTS, layout.BAD)
-    )
+    snapshots = runtime.in_background(partial(snapshot_ids, layout.SNAPSHOTS))
+    bad = runtime.in_background(partial(snapshot_ids, layout.BAD))
     if store.head(layout.CONFIG) is None:
         raise RepositoryNotFoundError(store=store.location)
     return _StoreListing(store, small.result(), snapshots.result(), bad.result())
@@ -133,9 +134,9 @@ def _is_kept_current(snapshot: PinnedSnapshot, members: Collection[str]) -> bool
     Takes update the caches of the job's own nodes (`members`). For a job on a single node, which is now dead,
     they also updated the node that kept the second copy.
     """
-    return any(node in members for node in snapshot.nodes) or (
-        PARTNER in snapshot.flags and len(snapshot.nodes) == 1
-    )
+    if any(node in members for node in snapshot.nodes):
+        return True
+    return PARTNER in snapshot.flags and len(snapshot.nodes) == 1
 
 
 class _SnapshotSearch:
@@ -159,17 +160,20 @@ class _SnapshotSearch:
         self._patience = patience
         for module in backend_modules(self._url):
             with dropping(ImportError):  # the listing reports it
-                import_module(module)  # slow, but not the store's fault
-        self._store_asked_at, listing = (
-            runtime.monotonic(),
-            runtime.in_background(partial(_list_store, self._url, job)),
-        )
+                import_module(module)  # slow, so do it before the store's time limit starts
+        self._store_asked_at = runtime.monotonic()
+        listing = runtime.in_background(partial(_list_store, self._url, job))
+
         inventory = CacheInventory(cluster, alive, job, SHORT_TIMEOUT)
-        lacking = inventory.errors and not any(map(inventory.is_complete, inventory.pinned.values()))
-        if lacking and listing.exception():  # only a slow agent's cache can help now
+        needs_silent_caches = inventory.errors and not any(
+            map(inventory.is_complete, inventory.pinned.values())
+        )
+        if needs_silent_caches and listing.exception():
+            # The store has failed too, so only a slow agent's cache can help. Ask again, and wait longer.
             inventory = CacheInventory(cluster, alive, job, CALL_TIMEOUT)
         self._inventory = inventory
         self.whole: dict[str, CacheLocations] = {}
+        """Where the objects of each snapshot that can be restored from the caches are, by snapshot id."""
         self.outdated = False
         self.notes = [f"the cached snapshot of {take} is damaged" for take in sorted(inventory.damaged)]
         cache_errors = {node: error for node, error in inventory.errors.items() if not is_too_old(error)}
@@ -178,6 +182,7 @@ class _SnapshotSearch:
         ]
         self.complete = not cache_errors
         self.unusable: set[str] = set()
+
         pinned = [snapshot for _, snapshot in sorted(inventory.pinned.items())]
         restorable = [
             snapshot
@@ -185,15 +190,18 @@ class _SnapshotSearch:
             if snapshot.pin.repository == repository_name(settings) and inventory.is_complete(snapshot)
         ]
         if not any(_is_kept_current(snapshot, members) for snapshot in restorable):
+            # These caches may be stale, so only the store can tell whether there is a newer snapshot.
             self._patience = max(patience, _NEWER_SNAPSHOT_TIMEOUT)
         self._listing = self._from_store(
             listing, restorable, newer=all(SUPERSEDED in snapshot.flags for snapshot in restorable)
         )
-        self._small = self._listing.small if self._listing else restorable[-1].pin.small
+        self._config_and_keys = self._listing.small if self._listing else restorable[-1].pin.small
         self._pinned = [
-            snapshot for snapshot in pinned if is_same_repository(snapshot.pin.small, self._small)
+            snapshot for snapshot in pinned if is_same_repository(snapshot.pin.small, self._config_and_keys)
         ]
-        offline = NearestFirstBackend(self._url, CacheLocations(job, {}, {}, self._small, whole=True))
+        offline = NearestFirstBackend(
+            self._url, CacheLocations(job, {}, {}, self._config_and_keys, whole=True)
+        )
         self.opened = Repository.open(offline, configured_keys(settings))
 
     def _from_store(self, answer: Future[_T], cached: Sequence[object], *, newer: bool) -> _T | None:
@@ -243,7 +251,7 @@ class _SnapshotSearch:
     def _cached_commits(
         self, durable: Collection[str], deleted: Collection[str], faults: dict[str, str]
     ) -> dict[str, Commit]:
-        """Return the commits in the caches by snapshot, and add to `faults` why one can't be restored."""
+        """Return the cached commits by snapshot id. Add to `faults` why a snapshot can't be restored."""
         commits = {}
         for pinned in self._pinned:
             snapshot = pinned.pin.snapshot
@@ -274,12 +282,13 @@ class _SnapshotSearch:
         missing = {name: pin.objects[name] for name in self._inventory.missing(pin)}
         # A manifest is uploaded after the rest of its share.
         missing |= {layout.manifest_name(tree.digest): tree.size for tree in lost_trees}
-        if missing and in_store:  # by the store's index, because a prune may have moved its chunks
+        if missing and in_store:
+            # It is restored through the store's index, because a prune may have moved its chunks.
             return ""
         if missing and not self._store_has(missing):
             total = f"{pin.trees} trees" if lost_trees else f"{len(pin.objects)} objects"
             return f"no living node has {len(missing)} of its {total}"
-        config = {layout.CONFIG: self._small[layout.CONFIG]}
+        config = {layout.CONFIG: self._config_and_keys[layout.CONFIG]}
         self.whole[pin.snapshot] = replace(self._inventory.locations(pin.objects), small=config, whole=True)
         return ""
 
@@ -307,15 +316,15 @@ class _SnapshotSearch:
         newer = any(ref.snapshot not in older for ref in refs)
         stored = Repository(listing.store, self.opened.config)
         self._store_asked_at = runtime.monotonic()
-        read = (
-            self._from_store(runtime.in_background(partial(_read_all, stored, refs)), cached, newer=newer)
-            or {}
-        )
-        commits |= {ref.snapshot: found for ref, found in read.items() if isinstance(found, Commit)}
-        known = list(commits.values())
-        for ref, found in read.items():
-            if isinstance(found, IntegrityError):
-                commits[ref.snapshot], faults[ref.snapshot] = placeholder_commit(ref, known), found.message
+        reading = runtime.in_background(partial(_read_all, stored, refs))
+        outcomes = self._from_store(reading, cached, newer=newer) or {}
+
+        commits |= {ref.snapshot: outcome for ref, outcome in outcomes.items() if isinstance(outcome, Commit)}
+        intact_commits = list(commits.values())
+        for ref, outcome in outcomes.items():
+            if isinstance(outcome, IntegrityError):
+                commits[ref.snapshot] = placeholder_commit(ref, intact_commits)
+                faults[ref.snapshot] = outcome.message
 
     @contextmanager
     def repository(self) -> Iterator[CachedRepository]:
@@ -346,8 +355,8 @@ def _read_all(
             except IntegrityError as error:
                 commits[ref] = error
 
-    for reader in [
-        runtime.in_background(partial(read, refs[at::REQUEST_THREADS])) for at in range(REQUEST_THREADS)
-    ]:
+    batches = [refs[first::REQUEST_THREADS] for first in range(REQUEST_THREADS)]
+    readers = [runtime.in_background(partial(read, batch)) for batch in batches]
+    for reader in readers:
         reader.result()
     return commits

@@ -77,8 +77,9 @@ class Replication:
         """
         self._holders: list[str] = []
         """The nodes that have pinned their part."""
-        self._small = config_and_keys(repository.backend)
+        self._config_and_keys = config_and_keys(repository.backend)
         mark_caches_in_use(settings)
+
         partner_candidates = self._neighbours() if len(self._nodes) == 1 else []
         nodes_to_ask = list(cluster.nodes) if everywhere else [*self._nodes, *partner_candidates]
         inventory = CacheInventory(
@@ -89,7 +90,7 @@ class Replication:
             pinned
             for pinned in inventory.pinned.values()
             if pinned.pin.repository == repository_name(settings)
-            or is_same_repository(pinned.pin.small, self._small)
+            or is_same_repository(pinned.pin.small, self._config_and_keys)
         ]
         self._older_entries = [*inventory.unpinned, *(pinned.entry for pinned in older)]
         cached_commits = [pinned.pin.snapshot for pinned in older]
@@ -97,6 +98,7 @@ class Replication:
         """The ids of the job's earlier snapshots, durable or cached. The new commit lists them, which orders
         the snapshots without a clock.
         """
+
         self._nodes += [node for node in partner_candidates if node in inventory.limits][:1]
         self._partner_of = holders_of(self._nodes, cluster.zones)
         self._agents_know_shares = inventory.older_agents.isdisjoint(self._nodes)
@@ -106,6 +108,7 @@ class Replication:
             self.why_not = f"no other node offers a cache (asked: {', '.join(partner_candidates) or 'none'})"
 
     def _neighbours(self) -> list[str]:
+        """Return the nodes that could keep a one-node job's second copy, those of other zones first."""
         ring = list(self._cluster.nodes)
         position = ring.index(self._nodes[0])
         following = [*ring[position + 1 :], *ring[:position]]
@@ -115,13 +118,15 @@ class Replication:
 
     def _obstacles(self, inventory: CacheInventory) -> dict[str, str]:
         """Return the nodes whose caches can't be used, each with a reason that names it."""
-        return {
-            node: inventory.errors[node].message
-            if node in inventory.errors
-            else f"{node} has no cache (`cache_size`)"
-            for node in self._nodes
-            if node not in inventory.limits
-        }
+        reasons = {}
+        for node in self._nodes:
+            if node in inventory.limits:
+                continue
+            if node in inventory.errors:
+                reasons[node] = inventory.errors[node].message
+            else:
+                reasons[node] = f"{node} has no cache (`cache_size`)"
+        return reasons
 
     def replicate(self, pending: Commit, index: ChunkIndex, trees: Mapping[str, PagesResult]) -> bool:
         """Copy each object of the snapshot to a second node's cache, and mark the snapshot complete there.
@@ -148,7 +153,7 @@ class Replication:
 
     def _replicate(self, pending: Commit, index: ChunkIndex, results: Sequence[PagesResult]) -> None:
         sealed = b64encode(encode_commit(pending, self._repository.cipher)).decode()
-        small = {**self._small, pending.ref.name: sealed}
+        small = {**self._config_and_keys, pending.ref.name: sealed}
         pin = CachePin(self._job, pending.snapshot, repository_name(self._settings) or "", {}, small)
         entry = EntryOnNodes(self._cluster, self._job, self.entry, repository_url(self._settings))
         by_shares = self._agents_know_shares and all("share" in result for result in results)
@@ -197,6 +202,7 @@ class Replication:
                     HeldShare(share, [node for node in sources if node in inventory.peers])
                 )
         fill(first_copies)
+
         second_copies: dict[str, list[HeldShare]] = defaultdict(list)
         shares_held: dict[str, dict[str, Share]] = {node: {} for node in self._nodes}
         for number, (tree, share) in enumerate(zip(pending.nodes, shares, strict=True)):
@@ -215,15 +221,14 @@ class Replication:
     def _pin_shares(
         self, entry: EntryOnNodes, pending: Commit, pin: CachePin, held: Mapping[str, dict[str, Share]]
     ) -> None:
+        """Have each node pin the shares that it holds. Only a few nodes, the keepers, also get the commit."""
         keepers = commit_keepers(held)
         if self._cluster.zones:  # all of them may be in one zone
             keepers += [self._partner_of[node] for node in keepers]
-        pins = {
-            node: replace(
-                pin, small=pin.small if node in keepers else self._small, shares=own, trees=len(pending.nodes)
-            )
-            for node, own in held.items()
-        }
+        pins = {}
+        for node, shares in held.items():
+            small_objects = pin.small if node in keepers else self._config_and_keys
+            pins[node] = replace(pin, small=small_objects, shares=shares, trees=len(pending.nodes))
         entry.pin(pins, pending, {})
         self._holders = [node for node in held if node not in self._left_out]
 

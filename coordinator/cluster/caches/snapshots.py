@@ -52,14 +52,15 @@ def in_order_with_cached(durable: Sequence[Commit], cached_commits: Sequence[Com
     from cw_snapshot.storage.catalog.order import in_order
     from cw_snapshot.storage.catalog.repository import MAX_PREDECESSORS
 
+    def precedes(pending: Commit, commit: Commit) -> bool:
+        if commit.snapshot in pending.before:
+            return False
+        if len(pending.before) >= MAX_PREDECESSORS:  # the list may have been cut, so it proves nothing
+            return False
+        return pending.incarnation <= commit.incarnation
+
     def with_cached_predecessors(commit: Commit) -> Commit:
-        earlier = (
-            pending.snapshot
-            for pending in cached_commits
-            if commit.snapshot not in pending.before
-            and len(pending.before) < MAX_PREDECESSORS
-            and pending.incarnation <= commit.incarnation
-        )
+        earlier = (pending.snapshot for pending in cached_commits if precedes(pending, commit))
         return replace(commit, before=(*commit.before, *earlier))
 
     originals = {commit.ref: commit for commit in (*durable, *cached_commits)}
@@ -67,6 +68,18 @@ def in_order_with_cached(durable: Sequence[Commit], cached_commits: Sequence[Com
         originals[commit.ref]
         for commit in in_order([*map(with_cached_predecessors, durable), *cached_commits], runtime.now())
     ]
+
+
+def _are_caches_in_use(settings: Settings) -> bool:
+    return bool(settings.cache_size) or (settings.state_dir / _IN_USE).exists()
+
+
+def _is_named_by(commit: Commit, token: str) -> bool:
+    """Return whether `token` is a snapshot's name, its job and id, or the start of its id."""
+    if not token:
+        return False
+    full_names = (commit.name, f"{commit.job}/{commit.snapshot}", f"{commit.job}:{commit.snapshot}")
+    return token in full_names or commit.snapshot.startswith(token)
 
 
 class CachedSnapshots:
@@ -79,7 +92,7 @@ class CachedSnapshots:
         self._pinned: list[PinnedSnapshot] = []
         self.notes: list[str] = []
         """Messages for the user about caches that could not be asked."""
-        if settings.cluster and (settings.cache_size or (settings.state_dir / _IN_USE).exists()):
+        if settings.cluster and _are_caches_in_use(settings):
             from cw_snapshot.coordinator.cluster.agents import Cluster
             from cw_snapshot.coordinator.cluster.caches import inventory as cache_inventory
 
@@ -102,10 +115,9 @@ class CachedSnapshots:
         commits = []
         for pinned in self._pinned:
             assert self._inventory is not None
-            if not (DURABLE in pinned.flags or pinned.pin.ref in durable) and self._inventory.is_complete(
-                pinned
-            ):
-                with dropping(IntegrityError):  # of another repository
+            is_durable = DURABLE in pinned.flags or pinned.pin.ref in durable
+            if not is_durable and self._inventory.is_complete(pinned):
+                with dropping(IntegrityError):  # the snapshot belongs to another repository
                     commits.append(pinned.pin.pending_commit(repository.cipher))
         bad = bad_snapshots(repository) if commits else ()
         return [pending for pending in commits if is_visible(pending) and pending.ref not in bad]
@@ -120,15 +132,7 @@ class CachedSnapshots:
             return repository.find(token, by_job=False)
         except SnapshotNotFoundError:
             cached_commits = self.recoverable(repository, ())
-            matches = [
-                d.ref
-                for d in cached_commits
-                if token
-                and (
-                    token in (d.name, f"{d.job}/{d.snapshot}", f"{d.job}:{d.snapshot}")
-                    or d.snapshot.startswith(token)
-                )
-            ]
+            matches = [commit.ref for commit in cached_commits if _is_named_by(commit, token)]
             if not matches:
                 raise
         if len(matches) > 1:

@@ -31,7 +31,7 @@ _T = TypeVar("_T")
 def ask_all(questions: Mapping[_K, Callable[[], _T]], *, only_reads: bool = False) -> dict[_K, _T | CwError]:
     """Run calls to agents in parallel, and return an answer or an error for each.
 
-    :param questions: best are `AgentCall`s. Other functions need threads, and go to their agents directly.
+    :param questions: preferably `AgentCall`s. Other functions need threads, and can't use relays.
     :param only_reads: the calls may be repeated or abandoned. If a signal interrupts us, we need not wait for
         them to end, which takes long with a dead node.
     """

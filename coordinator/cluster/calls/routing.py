@@ -1,4 +1,8 @@
-"""Sends each call of a round through its node's relay, or else directly (docs/internals/relays.md)."""
+"""Makes a round of calls: many calls to agents at once.
+
+Each call goes through its node's relay, an agent that forwards calls to a group of nodes, or else directly
+(docs/internals/relays.md).
+"""
 
 from __future__ import annotations
 
@@ -33,14 +37,15 @@ _T = TypeVar("_T")
 class CallRound:
     """Makes many calls, through relays if there are any.
 
-    Invariant: only a direct call finds a node silent, unless the call can't be repeated.
+    If a relay does not reach a node, the fault may be the relay's. So the call is made again directly before
+    the node counts as unreachable, unless repeating the call is unsafe.
     """
 
     def __init__(self, calls: Sequence[AgentCall[Any]], *, only_reads: bool) -> None:
         self._calls = calls
         self._only_reads = only_reads
         self._answers: list[Any] = [None] * len(calls)
-        self._turns = asyncio.Semaphore(_DIALLED_AT_ONCE)
+        self._dial_slots = asyncio.Semaphore(_DIALLED_AT_ONCE)
 
     async def run(self, routes: RelayRoutes | None) -> list[Any]:
         """Return each call's answer or error."""
@@ -56,7 +61,8 @@ class CallRound:
     async def _call_directly(self, positions: Iterable[int]) -> None:
         async def make_call(position: int) -> None:
             call = self._calls[position]
-            async with self._turns if call.limit < _LONG_CALL else nullcontext():
+            slot = self._dial_slots if call.limit < _LONG_CALL else nullcontext()
+            async with slot:
                 self._answers[position] = await answer_or_error(call.directly())
 
         await asyncio.gather(*map(make_call, positions))
@@ -75,6 +81,7 @@ class CallRound:
                 for call in calls
             ]
         )
+
         to_repeat = []
         for position, call, end in zip(positions, calls, ends, strict=True):
             self._answers[position] = _relayed_answer(call, end, link)

@@ -66,6 +66,7 @@ class KeptConnections:
         return client.address == cluster.address(node) and not client.has_failed
 
     def _close_unused(self, clients: Iterable[AgentClient]) -> None:
+        """Close those of the clients that nobody has borrowed and that are not kept for later calls."""
         unused = [
             client
             for client in clients
@@ -85,7 +86,9 @@ class _KeepingCluster(Cluster):
     def connect(
         self, nodes: Sequence[str], options: Sequence[tuple[str, int]] = ()
     ) -> Iterator[dict[str, AgentClient]]:
-        with super().connect(nodes, options) if options else self.kept.borrow(self, nodes) as clients:
+        # The kept connections have the usual gRPC options, so other options need new connections.
+        connections = super().connect(nodes, options) if options else self.kept.borrow(self, nodes)
+        with connections as clients:
             yield clients
 
     def with_own_connections(self) -> Cluster:

@@ -114,7 +114,8 @@ class JobAssessment:
             return JobVerdict.ENDED
         if self.unproven:
             return JobVerdict.NEEDS_PROOF
-        if self.lost or self.suspects or self.order is not None:
+        has_lost_something = self.lost or self.suspects
+        if has_lost_something or self.order is not None:
             return JobVerdict.LOST
         return JobVerdict.WHOLE
 
@@ -137,6 +138,7 @@ def assess(survey: JobSurvey) -> JobAssessment:
         assessment = _assess_by_record(survey, survey.record)
     else:
         assessment = _assess_by_containers(survey)
+
     declared_dead = (assessment.order or {}).get("dead", ())
     suspects = {name: survey.silent[name] for name in assessment.suspects}
     suspects |= {
@@ -149,7 +151,11 @@ def assess(survey: JobSurvey) -> JobAssessment:
 
 
 def _assess_before_restart(survey: JobSurvey) -> JobAssessment:
-    """New containers replace all trees. So one that still runs forbids it, and any silent node matters."""
+    """Assess a job whose scheduler has started all its containers again.
+
+    The new containers replace all trees. So a tree that still runs forbids the restart, and every silent node
+    is a suspect.
+    """
     running = {tree.tree: tree for tree in survey.trees if tree.runs}
     if running:
         return JobAssessment(survivors=running)
@@ -165,17 +171,21 @@ def _assess_by_record(survey: JobSurvey, job: ClusterJob) -> JobAssessment:
     survivors = {number: tree for number, tree in current.items() if tree.runs}
     ended = [tree for tree in current.values() if tree.state == "ended"]
     assessment = JobAssessment(job.incarnation, survivors, ended)
-    if job.stopped or job.stop_asked or (job.stopping and _stop_has_happened(assessment)):
+    is_recorded_as_stopped = job.stopped or job.stop_asked
+    is_stopped_by_take = job.stopping and _stop_has_happened(assessment)
+    if is_recorded_as_stopped or is_stopped_by_take:
         return replace(assessment, is_over=True, is_stopped=True)
     if _has_finished(job, current):
         return replace(assessment, is_over=True)
+
     lost = _gone_or_broken(job, current, survey.broken)
     if not lost and assessment.exit_codes:
-        # Trees that a restart or a recovery has killed did not fail: that command has, or was cut off.
+        # Trees that a restart or a recovery has killed did not fail. That command failed, or was interrupted.
         lost = [number for number, node in enumerate(job.nodes) if node in job.leaving]
     lost = lost or list(survey.refusing)
     # Without the silent node, nobody learns the migration's outcome, and the job stays paused.
-    if lost or (survey.migration_undecided and survey.silent):
+    is_stuck_in_migration = survey.migration_undecided and survey.silent
+    if lost or is_stuck_in_migration:
         return replace(assessment, lost=lost, suspects=list(survey.silent))
     return replace(assessment, is_over=bool(assessment.exit_codes) or not survivors)
 
@@ -199,18 +209,19 @@ def _has_finished(job: ClusterJob, current: Mapping[int, TreeRecord]) -> bool:
 
 
 def _gone_or_broken(job: ClusterJob, current: Mapping[int, TreeRecord], broken: Collection[str]) -> list[int]:
-    return [
-        number
-        for number, node in enumerate(job.nodes)
-        if number not in current or current[number].state == "lost" or node in broken
-    ]
+    numbers = []
+    for number, node in enumerate(job.nodes):
+        is_gone = number not in current or current[number].state == "lost"
+        if is_gone or node in broken:
+            numbers.append(number)
+    return numbers
 
 
 def _assess_by_containers(survey: JobSurvey) -> JobAssessment:
-    """Assess a job by the containers that it has left, of which there must be one.
+    """Assess a job without a record by its remaining containers. At least one container must remain.
 
-    A tree that crashes with its peer keeps its standby. So one whose container has left too has ended by
-    itself, and that ends the job whatever else is lost.
+    A tree that crashes because its peer died keeps its standby. So a tree whose container has exited too has
+    ended by itself, and that ends the job whatever else is lost.
     """
     incarnation, current = _newest_containers(survey.trees)
     order = _merged([*(tree.order for tree in current.values()), survey.order])
@@ -227,6 +238,7 @@ def _assess_by_containers(survey: JobSurvey) -> JobAssessment:
             survivors[number] = tree
         else:
             lost.append(number)
+
     missing = [number for number in range(survey.size) if number not in current]
     may_be_starting = not (survey.silent or survey.hosts_known or order is not None)
     if not may_be_starting:
@@ -242,11 +254,11 @@ def _newest_containers(trees: Sequence[TreeRecord]) -> tuple[int, dict[int, Tree
     incarnation = max(tree.incarnation for tree in with_container)
     # At a first start, each node may have had to skip numbers that it had used.
     numbers_may_differ = not any(tree.restored_from for tree in with_container)
-    current = [
-        tree
-        for tree in trees
-        if tree.incarnation >= incarnation or (numbers_may_differ and tree.has_container)
-    ]
+    current = []
+    for tree in trees:
+        is_of_first_start = numbers_may_differ and tree.has_container
+        if tree.incarnation >= incarnation or is_of_first_start:
+            current.append(tree)
     # Of two records of a tree the last wins, and that must be the one with the container.
     current.sort(key=lambda tree: (tree.has_container, tree.incarnation))
     return incarnation, {tree.tree: tree for tree in current}
@@ -279,7 +291,9 @@ def _may_fence(survey: JobSurvey, assessment: JobAssessment) -> bool:
     and the job can't go on anyway.
     """
     lease_left = survey.lease_left
-    if not (survey.record and lease_left and Proof.LEASE in ACCEPTED_PROOFS[survey.kind]):
+    if not survey.record or not lease_left:
+        return False
+    if Proof.LEASE not in ACCEPTED_PROOFS[survey.kind]:
         return False
     if len(lease_left) < survey.size:
         return False

@@ -46,9 +46,12 @@ def ask_kubernetes(
     :param awake: nodes that answer. The first shows whether agents are named after their Nodes.
     """
     unproven = assess(survey).unproven
-    if not (unproven and awake and Proof.KUBERNETES in ACCEPTED_PROOFS[survey.kind]):
+    if not unproven or not awake:
         return survey, {}
-    # Only pods need its client.
+    if Proof.KUBERNETES not in ACCEPTED_PROOFS[survey.kind]:
+        return survey, {}
+
+    # Imported here, because only jobs in pods need the Kubernetes client.
     from cw_snapshot.coordinator.records.store.kubernetes.store import KubernetesStore
     from cw_snapshot.coordinator.schedulers.kubernetes.dead_nodes import why_not_dead
 

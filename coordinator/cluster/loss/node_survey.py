@@ -93,10 +93,11 @@ def loss_causes(survey: JobSurvey, loss: JobAssessment) -> dict[str, str]:
             return "silent"
         if node in survey.broken:
             return "broken"
-        gone = current[node].state == "lost" if node in current else not never_ran
-        return "vanished" if gone else "unfinished"
+        has_vanished = current[node].state == "lost" if node in current else not never_ran
+        return "vanished" if has_vanished else "unfinished"
 
-    return {node: cause(node) for node in [job.nodes[tree] for tree in loss.lost] or loss.suspects}
+    nodes_of_lost_trees = [job.nodes[tree] for tree in loss.lost]
+    return {node: cause(node) for node in nodes_of_lost_trees or loss.suspects}
 
 
 def survey_of_answers(job: ClusterJob, answers: Mapping[int, JobFacts | CwError]) -> JobSurvey:
@@ -109,7 +110,7 @@ def survey_of_answers(job: ClusterJob, answers: Mapping[int, JobFacts | CwError]
     for number, facts in answers.items():
         if not isinstance(facts, CwError):
             state = _TREE_STATES.get(facts.state, "lost")
-            # A node that has undone a restore shows the end of the tree before, which is not this one's.
+            # A node that has undone a restore reports the end of the previous incarnation's tree.
             if state == "ended" and facts.incarnation < job.incarnation:
                 state = "lost"
             exit_code = (facts.exit_code or facts.signal) if state == "ended" else None

@@ -28,9 +28,11 @@ class SilentNodes:
             is waited for only long enough for its agent to restart: it must not hold up all jobs of the
             cluster.
         """
-        self._since = {
-            node: self._since.get(node, now)
-            for node, sign in signs.items()
-            if sign is ProbeResult.NONE or (sign is ProbeResult.REFUSES and node not in hosts)
-        }
-        return {node for node, since in self._since.items() if now - since >= self.patience}
+        silent_since = {}
+        for node, sign in signs.items():
+            is_refusing_bystander = sign is ProbeResult.REFUSES and node not in hosts
+            if sign is ProbeResult.NONE or is_refusing_bystander:
+                silent_since[node] = self._since.get(node, now)
+        # A node that has shown life drops out, so its silence will be counted anew.
+        self._since = silent_since
+        return {node for node, since in silent_since.items() if now - since >= self.patience}

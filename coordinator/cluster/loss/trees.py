@@ -21,7 +21,7 @@ class TreeRecord:
     tree: int
     incarnation: int
     state: str
-    """The tree's state: `running`, `ended` (with an exit status), or `lost` (gone without one, as after a
+    """The tree's state: `running`, `ended` (with an exit status), or `lost` (gone without record, as after a
     reboot).
     """
     exit_code: int | None = None
@@ -51,6 +51,7 @@ class TreeRecord:
 
 
 def _in_place(record: TreeRecord, job: ClusterJob) -> bool:
+    """Return whether the job's record has this tree on this node. The job may have no tree of that number."""
     return job.nodes[record.tree : record.tree + 1] == [record.node]
 
 
@@ -58,7 +59,7 @@ def current_trees(job: ClusterJob, seen: Sequence[TreeRecord]) -> list[TreeRecor
     """Return those of the nodes' tree records that belong to the job as it is now: they are on the node that
     the job's record names for that tree, and not of an earlier incarnation.
     """
-    return [one for one in seen if _in_place(one, job) and one.incarnation >= job.incarnation]
+    return [record for record in seen if _in_place(record, job) and record.incarnation >= job.incarnation]
 
 
 def _restored_since(record: TreeRecord, job: ClusterJob) -> bool:
@@ -71,18 +72,22 @@ def is_outdated(job: ClusterJob, seen: Sequence[TreeRecord]) -> bool:
     """Return whether this machine's record of a job is out of date: the trees that the nodes report (`seen`)
     show that a command on another machine has since migrated, restored or restarted it.
     """
-    return any(
-        (one.runs and not _in_place(one, job) and one not in stale_trees(job, [one]))
-        or _restored_since(one, job)
-        for one in seen
-    )
+    for record in seen:
+        runs_elsewhere = record.runs and not _in_place(record, job)
+        if runs_elsewhere and not _is_stale(record, job):
+            return True
+        if _restored_since(record, job):
+            return True
+    return False
+
+
+def _is_stale(record: TreeRecord, job: ClusterJob) -> bool:
+    return record.runs and record.incarnation < job.incarnation and record.started < job.started
 
 
 def stale_trees(job: ClusterJob, seen: Sequence[TreeRecord]) -> list[TreeRecord]:
     """Return the trees of earlier incarnations that still run, on nodes that were wrongly assumed dead."""
-    return [
-        one for one in seen if one.runs and one.incarnation < job.incarnation and one.started < job.started
-    ]
+    return [record for record in seen if _is_stale(record, job)]
 
 
 def reconstruct_job(newest: Commit, seen: Sequence[TreeRecord]) -> ClusterJob:
@@ -94,17 +99,24 @@ def reconstruct_job(newest: Commit, seen: Sequence[TreeRecord]) -> ClusterJob:
     assert recorded is not None
     job = recorded
     taken_at = newest.created.isoformat(timespec="seconds")
-    later = [s for s in seen if _restored_since(s, job) or (not s.restored_from and s.started > taken_at)]
-    last = max(later, key=lambda one: (one.started, one.incarnation), default=None)
+    later = []
+    for record in seen:
+        was_started_anew = not record.restored_from and record.started > taken_at
+        if _restored_since(record, job) or was_started_anew:
+            later.append(record)
+    last = max(later, key=lambda record: (record.started, record.incarnation), default=None)
     if last:
         job = replace(
             job, incarnation=last.incarnation, started=last.started, restored_from=last.restored_from
         )
+
     # A migration leaves a record on its source, so the most recently active one counts.
-    ranked = sorted(seen, key=lambda one: (one.runs, -(one.quiet_for or 0)))
+    ranked = sorted(seen, key=lambda record: (record.runs, -(record.quiet_for or 0)))
     # An earlier run under this id has left records too, with any number if another machine started it.
-    of_this_run = [one for one in ranked if one.runs or one.started >= recorded.started]
-    node_by_tree = {one.tree: one.node for one in of_this_run if one.incarnation >= job.incarnation}
+    of_this_run = [record for record in ranked if record.runs or record.started >= recorded.started]
+    node_by_tree = {
+        record.tree: record.node for record in of_this_run if record.incarnation >= job.incarnation
+    }
     return replace(
         job, nodes=[node_by_tree.get(tree, node) for tree, node in enumerate(job.nodes)], leaving=[]
     )
