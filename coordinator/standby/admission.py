@@ -70,12 +70,12 @@ def admit(caller: StandbyClient) -> None:
     """
     job = caller.job
     owner = caller.container.owner
-    wanted = caller.request.run or job  # a wrapped pod may see several generations of its run
-    bound = caller.standbys.bind(caller.container.init, wanted)
-    if bound != wanted:
+    job_or_run = caller.request.run or job  # a wrapped pod may see several generations of its run
+    bound = caller.standbys.bind(caller.container.init, job_or_run)
+    if bound != job_or_run:
         raise ContainerHasJobError(job=job, bound=bound)
     views = [store.find(job) for store in (caller.records, caller.store) if store.knows(job)]
-    if any(blocks_id(one, owner) for one in (*views, caller.records.cluster.find(job)) if one):
+    if any(blocks_id(record, owner) for record in (*views, caller.records.cluster.find(job)) if record):
         raise ContainerJobIdTakenError(job=job, owner=owner)
     # An owner keeps an id that root has given it, or that it has used before.
     if not (
@@ -93,9 +93,9 @@ def admit(caller: StandbyClient) -> None:
         from cw_snapshot.coordinator.standby import container_lease  # gRPC is slow to import
 
         container_lease.check(caller, caller.request.lease)
-    found = hard_refusals(caller.peer.pid)
-    if found:
-        raise ContainerUnprotectableError(evidence=list(map(str, found)))
+    refusals = hard_refusals(caller.peer.pid)
+    if refusals:
+        raise ContainerUnprotectableError(evidence=list(map(str, refusals)))
     start_findings.to_record(
         job, start_findings.from_record(caller.findings), strict=caller.settings.strict_start
     )

@@ -34,12 +34,16 @@ def own_snapshots(caller: StandbyClient, silent: Collection[str]) -> Iterator[Re
     """
     assert caller.settings.cluster is not None
     cluster = Cluster.load(caller.settings.cluster)
-    known = caller.records.cluster.find(caller.job)
+    record = caller.records.cluster.find(caller.job)
     awake = [node for node in cluster.nodes if node not in silent]
-    members = known.nodes if known else None
-    with recovery_sources(caller.settings, cluster, caller.job, awake, members=members) as offered:
-        own = [one for one in offered.snapshots if owner_of_commit(one.commit) == caller.container.owner]
-        yield replace(offered, snapshots=own)
+    members = record.nodes if record else None
+    with recovery_sources(caller.settings, cluster, caller.job, awake, members=members) as sources:
+        owned = [
+            snapshot
+            for snapshot in sources.snapshots
+            if owner_of_commit(snapshot.commit) == caller.container.owner
+        ]
+        yield replace(sources, snapshots=owned)
 
 
 def resume_from_caches(
@@ -57,12 +61,12 @@ def resume_from_caches(
         if cached.level != "durable":  # otherwise the store's copy is still to be tried
             result.failed.append({"snapshot": cached.commit.snapshot, "message": error.message})
 
-    with own_snapshots(caller, silent) as offered:
-        for line in merge_lines(offered.notes):
+    with own_snapshots(caller, silent) as sources:
+        for line in merge_lines(sources.notes):
             caller.log(f"note: {line}")
         restored = restore_newest(
-            (cached for cached in _before_the_stores(offered) if not caller.is_other_runs(cached.commit)),
-            lambda cached: restore(cached.commit.ref, offered.repository),
+            (cached for cached in _newest_cached(sources) if not caller.is_other_runs(cached.commit)),
+            lambda cached: restore(cached.commit.ref, sources.repository),
             RESUME_FROM_CACHES,
             on_passing_over=note_failure,
         )
@@ -74,12 +78,12 @@ def resume_from_caches(
     return replace(result, snapshot=chosen.commit.snapshot, why=why)
 
 
-def _before_the_stores(offered: RecoverySources) -> Iterator[RecoverySnapshot]:
+def _newest_cached(sources: RecoverySources) -> Iterator[RecoverySnapshot]:
     """Yield the cached snapshots that are at least as new as the store's newest."""
-    if offered.outdated:
+    if sources.outdated:
         return
-    for candidate in offered.snapshots:
-        if not offered.repository.is_cached(candidate.commit.snapshot):
+    for candidate in sources.snapshots:
+        if not sources.repository.is_cached(candidate.commit.snapshot):
             return
         yield candidate
         if candidate.level == "durable":

@@ -107,9 +107,9 @@ class StandbyClient:
 
     def _needs_cluster_record(self) -> bool:
         """Slurm's nodes have no policy runners, so there even a job of one container is the cluster's."""
-        is_slurms = self.node and step_of(self.peer.pid) and self.records.cluster.shared
+        is_in_slurm_cluster = self.node and step_of(self.peer.pid) and self.records.cluster.shared
         # An older agent has recorded it as this machine's own.
-        return bool(is_slurms) and self._own_record(self.records) is None
+        return bool(is_in_slurm_cluster) and self._own_record(self.records) is None
 
     def is_other_runs(self, commit: Commit) -> bool:
         """Return whether a snapshot is of another run under this id. A spare has another command anyway."""
@@ -158,10 +158,10 @@ class StandbyClient:
         labels = with_allocation_labels(request.labels, self.environment) | target.labels
         labels |= {RUN_LABEL: request.run} if request.run else {}
         target = replace(target, labels=labels, ends=allocation_end(self.environment))
-        place = (self.job, request.tree, request.trees, self.node)
+        identity = (self.job, request.tree, request.trees, self.node)
         hook = request.same_step if request.stay else None
         return Standby(
-            *place,
+            *identity,
             target,
             self.findings,
             connects_early=True,
@@ -177,9 +177,11 @@ class StandbyClient:
         """
         gpu = self.request.gpu
         environment = self.environment
-        added = for_snapshots(self.job, self.request.tree, environment) if gpu else {}
-        found = start_checks.in_container(self.peer.pid, self.settings, environment | added, gpu=gpu)
-        return to_record(self.job, found, strict=False)
+        gpu_variables = for_snapshots(self.job, self.request.tree, environment) if gpu else {}
+        findings = start_checks.in_container(
+            self.peer.pid, self.settings, environment | gpu_variables, gpu=gpu
+        )
+        return to_record(self.job, findings, strict=False)
 
     def own_tree(self) -> JobView | None:
         """Return the tree that this standby process started, or that the agent restored for it; None if it
@@ -187,11 +189,11 @@ class StandbyClient:
         """
         for tree, store, view in self._records():
             # Read again: an abort removes the record, and then the mark.
-            now = None if is_arriving(view.record) else self._own_record(store)
-            if now and now.record == view.record and not has_stayed(now.record):
+            reread = None if is_arriving(view.record) else self._own_record(store)
+            if reread and reread.record == view.record and not has_stayed(reread.record):
                 self.tree = tree
                 self.store = store
-                return now
+                return reread
         return None
 
     def tree_is_arriving(self) -> bool:

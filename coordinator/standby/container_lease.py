@@ -81,9 +81,9 @@ def wait_for_end(caller: StandbyClient, lease: LeaseStatus, silent: Collection[s
     :raises NoMajorityError, NoLeaseError: nothing is proven.
     """
     cluster = _with_jobs_witnesses(caller)
-    proven = [node for node in silent if lease.has_run_out_on(node, cluster)]
+    dead_nodes = [node for node in silent if lease.has_run_out_on(node, cluster)]
     left_on = leases.fence(caller.job, lease.incarnation, cluster, lease.started).left_on
-    runtime.sleep(max((left_on.get(node, 0.0) for node in proven), default=0.0))
+    runtime.sleep(max((left_on.get(node, 0.0) for node in dead_nodes), default=0.0))
 
 
 @contextmanager
@@ -122,7 +122,7 @@ def _start_guards(caller: StandbyClient, quorum: Quorum, lease: Lease, job: Clus
     :raises LeaseHeldError: a rival has the lease, and our tree was killed.
     """
     deadline = runtime.monotonic() + _GUARD_PATIENCE.total_seconds()
-    while (own := caller.own_tree()) and own.runs:
+    while (own_tree := caller.own_tree()) and own_tree.runs:
         try:
             leases.start_guards(quorum, lease, job, new=False, for_standby=True)
             return True
@@ -134,7 +134,7 @@ def _start_guards(caller: StandbyClient, quorum: Quorum, lease: Lease, job: Clus
                 what = "it runs without its lease, so a silent node needs another proof of death"
                 fix = "mend the cause; the job's next start or restore gets a lease"
                 finding = Finding(leases.NO_LEASE, Severity.WARNING, what, error.message, fix)
-                running_findings.add(own.record, finding)
+                running_findings.add(own_tree.record, finding)
                 return False
         runtime.sleep(deadlines.RETRY.total_seconds())
     return False

@@ -51,18 +51,18 @@ def with_its_mirror(caller: StandbyClient, standbys: Sequence[Standby], job: Clu
     """
     from cw_snapshot.coordinator.standby import peers
 
-    asked = max(standby.mirror for standby in standbys)
+    requested_budget = max(standby.mirror for standby in standbys)
     labels = standbys[0].target.labels
-    budget = asked or mirror_policy(caller.settings, job.id, labels, caller.container.namespace)
+    budget = requested_budget or mirror_policy(caller.settings, job.id, labels, caller.container.namespace)
     if not budget:
         return job
     mirrored = replace(job, labels=with_mirror(job.labels, budget))
     try:
         if len(set(job.nodes)) < 2:
             raise UsageError(what=f"--mirror needs another node, and all containers are on {job.nodes[0]}")
-        peers.set_up_mirror(caller, mirrored, check_budget=bool(asked))
+        peers.set_up_mirror(caller, mirrored, check_budget=bool(requested_budget))
     except CwError as error:
-        if asked:
+        if requested_budget:
             raise
         caller.log(f"warning: the job starts without the mirror that its policy asks for: {error.message}")
         return job
@@ -77,14 +77,16 @@ def gets_hook(caller: StandbyClient, standbys: Sequence[Standby]) -> bool:
 
     :raises UsageError: one container asks for it, and another can't have it.
     """
-    asked = any(standby.same_step for standby in standbys)
-    unable = [f"rank {standby.tree} on {standby.node}" for standby in standbys if standby.same_step is None]
-    if unable:
-        if asked:
+    is_requested = any(standby.same_step for standby in standbys)
+    unable_ranks = [
+        f"rank {standby.tree} on {standby.node}" for standby in standbys if standby.same_step is None
+    ]
+    if unable_ranks:
+        if is_requested:
             what = "--same-step needs --stay in all containers, and agents of this version"
-            raise UsageError(what=what, evidence=unable[:8])
+            raise UsageError(what=what, evidence=unable_ranks[:8])
         return False
-    if asked:
+    if is_requested:
         return True
     labels = standbys[0].target.labels
     namespace = caller.container.namespace
@@ -114,9 +116,9 @@ def start_command(
     store = caller.store
     peer = caller.peer
     target = caller.standby.target
-    trail = audit.action(caller.settings, "run", job=job, owner=target.owner)
-    with trail, job_lock(store.lock_path(job), job):
-        unused, own = store.next_incarnation(job, incarnation)
+    audit_action = audit.action(caller.settings, "run", job=job, owner=target.owner)
+    with audit_action, job_lock(store.lock_path(job), job):
+        unused_incarnation, tree_folder = store.next_incarnation(job, incarnation)
         for line in put_back_in_container(job, peer.pid, caller.container, caller.request.command):
             caller.log(f"note: {line}")
         variables = _variables(caller, gpu, early=early, hook=hook, mirror=mirror)
@@ -130,13 +132,13 @@ def start_command(
         host_pid(peer.pid, root)  # it must be its own child
         record = new_record(
             job,
-            unused if caller.alone else incarnation,
+            unused_incarnation if caller.alone else incarnation,
             LaunchedTree(peer.pid, peer.starttime, root),
             root=root,
             command=caller.request.command,
             folder="",
-            log=container_log(own),
-            status=own / "status.json",
+            log=container_log(tree_folder),
+            status=tree_folder / "status.json",
             labels=with_mirror(with_same_step(target.labels | gpu, on=hook), mirror),
             ends=target.ends,
             owner=target.owner,

@@ -136,10 +136,10 @@ def _wait_for_decision(caller: StandbyClient, arrival: ArrivalWatch, deadline: f
         "over this rank"
     )
     while (answer := caller.standbys.pop_answer(caller.key)) is None:
-        late = runtime.monotonic() > deadline and not caller.is_busy()
+        is_overdue = runtime.monotonic() > deadline and not caller.is_busy()
         if arrival.wait(deadlines.POLL.total_seconds()):
             return
-        if late:
+        if is_overdue:
             why = [
                 "rank 0's container has not decided within --wait whether to start or restore the "
                 "job; see its log"
@@ -156,7 +156,7 @@ def _wait_for_decision(caller: StandbyClient, arrival: ArrivalWatch, deadline: f
 
 def _coordinate(caller: StandbyClient, arrival: ArrivalWatch, deadline: float) -> None:
     attempts = _Attempts(caller)
-    begun = runtime.monotonic()
+    started_at = runtime.monotonic()
     pause = 0.0
     # Like a spare, one that has stayed expects a tree already, and need not notice its arrival at once.
     interval = deadlines.SPARE_POLL if caller.stayed else deadlines.POLL
@@ -165,7 +165,7 @@ def _coordinate(caller: StandbyClient, arrival: ArrivalWatch, deadline: float) -
             raise RemoteError(answer["error"], caller.node)
         if attempts.succeeds(last=lambda: runtime.monotonic() > deadline and not arrival.is_under_way()):
             return
-        pause = _pause(begun)
+        pause = _pause(started_at)
 
 
 def _wait_as_spare(caller: StandbyClient, arrival: ArrivalWatch, deadline: float) -> None:
@@ -182,15 +182,15 @@ def _wait_as_spare(caller: StandbyClient, arrival: ArrivalWatch, deadline: float
     attempts = _Attempts(caller)
     pause = 0.0
     while not arrival.wait(pause, deadlines.SPARE_POLL):
-        sight = watch.look(pause)
-        if sight is ObservedJobState.LACKS_FIRST:
+        job_state = watch.look(pause)
+        if job_state is ObservedJobState.LACKS_FIRST:
             if watch.may_lead and attempts.succeeds(last=lambda: False):
                 return
-        elif sight is ObservedJobState.ENDED and not arrival.is_under_way():
+        elif job_state is ObservedJobState.ENDED and not arrival.is_under_way():
             caller.log(f"{caller.job} has ended, and has not needed this spare")
             send(caller.connection, "refused 0")
             return
-        elif sight is ObservedJobState.RUNS:
+        elif job_state is ObservedJobState.RUNS:
             attempts = _Attempts(caller)
         pause = _pause(watch.since)
 
@@ -227,9 +227,15 @@ class _Attempts:
         try:
             with caller.standbys.announced(first := replace(caller.standby, tree=0, deciding=True)):
                 standbys, spares, silent = self._gather(first)
-                used = caller.request.stay and (self._rolls_back or bool(caller.stayed))
+                is_rollback = caller.request.stay and (self._rolls_back or bool(caller.stayed))
                 _resume_or_start(
-                    caller, standbys, spares, silent, used=used, unproven=self._unproven, least=self._unused
+                    caller,
+                    standbys,
+                    spares,
+                    silent,
+                    used=is_rollback,
+                    unproven=self._unproven,
+                    least=self._unused,
                 )
                 return True
         except CwError as error:
@@ -298,8 +304,10 @@ class _Attempts:
             why = ["rank 0 has no containers"]
             raise ContainersIncompleteError(job=self._caller.job, trees=first.trees, evidence=why)
         standbys = gather(first, waiting, lost)
-        ours = (one for one in waiting if one.spare and one.target.owner == first.target.owner)
-        return standbys, [one for one in ours if one not in standbys]
+        own_spares = (
+            standby for standby in waiting if standby.spare and standby.target.owner == first.target.owner
+        )
+        return standbys, [standby for standby in own_spares if standby not in standbys]
 
     def _end_earlier_claims(
         self,
@@ -313,7 +321,7 @@ class _Attempts:
 
         caller = self._caller
         if hosts:
-            hosts.replace([one.node for one in standbys], caller.place)
+            hosts.replace([standby.node for standby in standbys], caller.place)
         if lease:
             container_lease.wait_for_end(caller, lease, silent)
 
@@ -324,8 +332,8 @@ class _Attempts:
         caller = self._caller
         if self._down_since and runtime.monotonic() - self._down_since >= self._silence.patience:
             return range(caller.request.trees)
-        known = caller.records.cluster.find(caller.job) if dead else None
-        return {tree for tree, node in enumerate(known.nodes if known else ()) if node in dead}
+        record = caller.records.cluster.find(caller.job) if dead else None
+        return {tree for tree, node in enumerate(record.nodes if record else ()) if node in dead}
 
 
 def _log_reliance_on_silence(caller: StandbyClient, unproven: Sequence[str]) -> None:
@@ -360,7 +368,7 @@ def _single_container(caller: StandbyClient) -> ClusterJob:
 
 
 def _uses_spare(caller: StandbyClient, standbys: Sequence[Standby]) -> bool:
-    return caller.request.spare or any(one.spare for one in standbys)
+    return caller.request.spare or any(standby.spare for standby in standbys)
 
 
 def _send_decision(caller: StandbyClient, standbys: Sequence[Standby], **decision: object) -> None:
@@ -386,7 +394,7 @@ def _resume(
             return cached
     store = open_repository(caller.settings)
     admit_to_snapshots(caller, store)
-    done = resume(
+    outcome = resume(
         store,
         caller.job,
         lambda ref: bring_back(ref, store),
@@ -394,10 +402,12 @@ def _resume(
         caller.container.owner,
         is_other_runs=caller.is_other_runs,
     )
-    if cached.failed and not done.snapshot:
-        how = "{snapshot}: {message} To go on without that snapshot: `cw-snapshot rm {snapshot}`"
-        raise NotResumedError(job=caller.job, evidence=[how.format(**one) for one in cached.failed])
-    return done
+    if cached.failed and not outcome.snapshot:
+        advice = "{snapshot}: {message} To go on without that snapshot: `cw-snapshot rm {snapshot}`"
+        raise NotResumedError(
+            job=caller.job, evidence=[advice.format(**standby) for standby in cached.failed]
+        )
+    return outcome
 
 
 def _resume_run(
@@ -405,10 +415,10 @@ def _resume_run(
 ) -> ResumeResult:
     """As :func:`_resume`, for wrapped pods. Only their driver starts them from the beginning."""
     with restoring(caller):
-        done = _resume(caller, silent, bring_back)
-        if not done.snapshot:
-            raise RunNotResumedError(job=caller.job, why=done.why)
-        return done
+        outcome = _resume(caller, silent, bring_back)
+        if not outcome.snapshot:
+            raise RunNotResumedError(job=caller.job, why=outcome.why)
+        return outcome
 
 
 def _resume_or_start(
@@ -432,11 +442,11 @@ def _resume_or_start(
     )
     job = caller.job
     settings = caller.settings
-    known = caller.records.cluster.find(caller.job)
-    nodes = [one.node for one in standbys]
-    targets = [one.target for one in standbys]
-    dead = [*silent, *(known.nodes if known else ())]  # nodes may have left the cluster, too
-    found = findings_of(caller, standbys)
+    old_record = caller.records.cluster.find(caller.job)
+    nodes = [standby.node for standby in standbys]
+    targets = [standby.target for standby in standbys]
+    dead = [*silent, *(old_record.nodes if old_record else ())]  # nodes may have left the cluster, too
+    findings = findings_of(caller, standbys)
     if caller.request.stay:
         from cw_snapshot.coordinator.standby.waiting import stay
 
@@ -444,43 +454,47 @@ def _resume_or_start(
 
     def bring_back(ref: SnapshotRef, repository: Repository) -> None:
         # A restore looks for the others itself, but can't know that a standby lacks --gpu.
-        lacking = [finding for finding in found if finding.code == GPU_CODE]
-        request = RestoreRequest(ref, caller.request.files, assume_dead=dead, into=targets, findings=lacking)
-        site = executor_on(None if caller.alone else nodes, caller.records, settings)
+        gpu_findings = [finding for finding in findings if finding.code == GPU_CODE]
+        request = RestoreRequest(
+            ref, caller.request.files, assume_dead=dead, into=targets, findings=gpu_findings
+        )
+        executor = executor_on(None if caller.alone else nodes, caller.records, settings)
         replay = stay.prepare_replay(caller, repository.read_commit(ref), nodes) if used else None
         request = replace(request, least_incarnation=least)
         if caller.alone:
             with _leased_start(caller, _single_container(caller), silent), replacing():
-                report = restore(request, site, repository, NoProgress())
+                report = restore(request, executor, repository, NoProgress())
         else:
             with replacing():
-                report = restore(replace(request, lease=caller.request.lease), site, repository, NoProgress())
+                report = restore(
+                    replace(request, lease=caller.request.lease), executor, repository, NoProgress()
+                )
         if replay:
             caller.afterwards = replay.lead
         for line in merge_lines(report.notes):
             caller.log(f"note: {line}")
         caller.warn(report.start_findings)
 
-    done = (_resume_run if caller.request.run else _resume)(caller, silent, bring_back)
-    if not done.snapshot and used:
-        raise stay.NoRollbackError(job=job, why=done.why)
-    if not done.snapshot and not done.failed and _uses_spare(caller, standbys):
-        raise SpareCannotStartError(job=job, evidence=[done.why])
+    outcome = (_resume_run if caller.request.run else _resume)(caller, silent, bring_back)
+    if not outcome.snapshot and used:
+        raise stay.NoRollbackError(job=job, why=outcome.why)
+    if not outcome.snapshot and not outcome.failed and _uses_spare(caller, standbys):
+        raise SpareCannotStartError(job=job, evidence=[outcome.why])
     with dropping(CwError):  # a job may end before its spares have seen it run
         _send_decision(caller, [standbys[0], *spares], nodes=sorted(set(nodes)))
-    if done.snapshot:
-        caller.report_restore(str(done.snapshot))
+    if outcome.snapshot:
+        caller.report_restore(str(outcome.snapshot))
         signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the standby may hang up now
-        send(caller.connection, f"restored {job} goes on from {done.snapshot}: {done.why}")
-    elif done.failed:
+        send(caller.connection, f"restored {job} goes on from {outcome.snapshot}: {outcome.why}")
+    elif outcome.failed:
         raise ContainerTaintedError(job=job)
     elif caller.alone:
         with _leased_start(caller, _single_container(caller), silent), replacing():
-            start_command(caller, done.why, 0, gpu_choice(caller, nodes), early=True, hook=False)
+            start_command(caller, outcome.why, 0, gpu_choice(caller, nodes), early=True, hook=False)
     else:
-        incarnation = max(known.incarnation + 1 if known else 0, least)
-        own = targets[0]
-        kept = start_findings.to_record(job, found, strict=settings.strict_start)
+        incarnation = max(old_record.incarnation + 1 if old_record else 0, least)
+        first_target = targets[0]
+        stored_findings = start_findings.to_record(job, findings, strict=settings.strict_start)
         hook = gets_hook(caller, standbys)
         gpu = gpu_choice(caller, nodes)
         record = ClusterJob(
@@ -489,10 +503,10 @@ def _resume_or_start(
             nodes,
             caller.request.command,
             now_text(),
-            labels=with_same_step(own.labels | gpu, on=hook),
-            ends=own.ends,
-            owner=own.owner,
-            start_findings=kept,
+            labels=with_same_step(first_target.labels | gpu, on=hook),
+            ends=first_target.ends,
+            owner=first_target.owner,
+            start_findings=stored_findings,
             kind="containers",
             should_run=True,
         )
@@ -500,15 +514,15 @@ def _resume_or_start(
             record = with_its_mirror(caller, standbys, record) if hook else record
             mirror = mirror_budget(record.labels) if hook else 0
             caller.records.cluster.save(record)
-            early = all(one.connects_early for one in standbys)
+            early = all(standby.connects_early for standby in standbys)
             _send_decision(
                 caller,
                 standbys,
-                why=done.why,
+                why=outcome.why,
                 incarnation=incarnation,
                 connects_early=early,
                 same_step=hook,
                 mirror=mirror,
                 gpu=gpu,
             )
-            start_command(caller, done.why, incarnation, gpu, early=early, hook=hook, mirror=mirror)
+            start_command(caller, outcome.why, incarnation, gpu, early=early, hook=hook, mirror=mirror)

@@ -20,10 +20,10 @@ def handle_ended(caller: StandbyClient) -> None:
     saved and stopped it, or because it has migrated.
     """
     view = caller.own_tree()
-    node = caller.standbys.moved_to(caller.key)
-    if node is not None:
+    destination = caller.standbys.moved_to(caller.key)
+    if destination is not None:
         _wait_until_unused(caller)
-        caller.log(f"{caller.job} has moved to {node or 'another node'}, and goes on there")
+        caller.log(f"{caller.job} has moved to {destination or 'another node'}, and goes on there")
         send(caller.connection, "exit 0")
         return
     if view is None:  # if the standby has expected a migration, that was aborted, and it waits again
@@ -106,13 +106,13 @@ def _release_hosts(caller: StandbyClient) -> None:
     hosts = PodHosts.read(caller.settings, caller.job)
     if hosts is None or hosts.standby != caller.place:
         return
-    left = set[str]()
+    occupied = set[str]()
     deadline = runtime.monotonic() + deadlines.GONE.total_seconds()
     if not caller.alone:
         from cw_snapshot.coordinator.standby.peers import still_occupied  # gRPC is slow to import
 
-        left = still_occupied(caller, hosts.nodes)
-        while left and runtime.monotonic() < deadline:
+        occupied = still_occupied(caller, hosts.nodes)
+        while occupied and runtime.monotonic() < deadline:
             runtime.sleep(deadlines.SILENCE.total_seconds())
-            left = still_occupied(caller, sorted(left))
-    hosts.replace(left, hosts.standby)
+            occupied = still_occupied(caller, sorted(occupied))
+    hosts.replace(occupied, hosts.standby)

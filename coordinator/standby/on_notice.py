@@ -39,38 +39,40 @@ def handle_notice(caller: StandbyClient) -> None:
 
     The standby repeats its request until it receives the reply `done`.
     """
-    left = caller.request.grace - timedelta(seconds=caller.request.number)
+    grace_left = caller.request.grace - timedelta(seconds=caller.request.number)
     try:
-        left -= _wait_for_arrival(caller, left)
+        grace_left -= _wait_for_arrival(caller, grace_left)
         if caller.tree == 0 and caller.request.run:
-            _save_run(caller, left)
+            _save_run(caller, grace_left)
         elif caller.tree == 0:
-            PreemptionNotice(signal.SIGTERM, left, caller.log).retry_take(lambda: _take(caller))
+            PreemptionNotice(signal.SIGTERM, grace_left, caller.log).retry_take(lambda: _take(caller))
         elif _runs(caller):
-            _wait_for_coordinator(caller, left)
+            _wait_for_coordinator(caller, grace_left)
     except CwError as error:
         caller.log(f"the job could not be saved: {error_text(error)}")
     send(caller.connection, "done")
 
 
-def _save_run(caller: StandbyClient, left: timedelta) -> None:
+def _save_run(caller: StandbyClient, grace_left: timedelta) -> None:
     """Save the job of wrapped pods. Their owner has not asked for that, so a failing save soon gives way."""
     if not _runs(caller):
         return
     caller.log(f"saving {caller.job}, because one of its pods is being stopped")
     with saving(caller):
-        PreemptionNotice(signal.SIGTERM, left, caller.log).retry_take(lambda: _take(caller), _MOST_FAILURES)
+        PreemptionNotice(signal.SIGTERM, grace_left, caller.log).retry_take(
+            lambda: _take(caller), _MOST_FAILURES
+        )
 
 
-def _wait_for_arrival(caller: StandbyClient, left: timedelta) -> timedelta:
+def _wait_for_arrival(caller: StandbyClient, grace_left: timedelta) -> timedelta:
     """Wait for a migration or restore into this container, and return how long that took. Only a migration's
     last step brings the job's record. A spare learns its tree's number here.
     """
-    begun = runtime.monotonic()
+    started_at = runtime.monotonic()
     while True:
-        waited = timedelta(seconds=runtime.monotonic() - begun)
+        waited = timedelta(seconds=runtime.monotonic() - started_at)
         busy = caller.is_busy()  # read first: a tree that has arrived by then is found
-        if (caller.own_tree() and not caller.is_prepared()) or not busy or waited > left:
+        if (caller.own_tree() and not caller.is_prepared()) or not busy or waited > grace_left:
             return waited
         runtime.sleep(deadlines.POLL.total_seconds())
 
@@ -102,12 +104,12 @@ def _take(caller: StandbyClient) -> None:
     caller.log(f"saved as {report.snapshot}")
 
 
-def _wait_for_coordinator(caller: StandbyClient, left: timedelta) -> None:
+def _wait_for_coordinator(caller: StandbyClient, grace_left: timedelta) -> None:
     """Forward a preemption notice to the standby of the job's tree 0, and wait until the resulting take has
     stopped this tree or the grace period is over. Any of the job's containers may get a notice, but only tree
     0's standby starts a take.
     """
-    deadline = runtime.monotonic() + left.total_seconds()
+    deadline = runtime.monotonic() + grace_left.total_seconds()
     # gRPC is slow to import.
     from cw_snapshot.coordinator.standby.peers import forward_notice
     from cw_snapshot.coordinator.standby.shared_survey import SharedSurvey
@@ -115,12 +117,12 @@ def _wait_for_coordinator(caller: StandbyClient, left: timedelta) -> None:
     shared = SharedSurvey(caller, NoticeSummary)
     pause = (_PASS_AGAIN + deadlines.arbiter_round(caller.request.trees)).total_seconds()
     next_try = runtime.monotonic()
-    passed = False
+    is_forwarded = False
     has_failed = False
     while _runs(caller):
-        if not passed and runtime.monotonic() >= next_try:
+        if not is_forwarded and runtime.monotonic() >= next_try:
             try:
-                passed = forward_notice(caller, shared, pause)
+                is_forwarded = forward_notice(caller, shared, pause)
             except CwError as error:  # such as when the agent of tree 0 is down
                 if not has_failed:
                     caller.log(f"{error.message} Trying again until --grace ends")
@@ -128,7 +130,11 @@ def _wait_for_coordinator(caller: StandbyClient, left: timedelta) -> None:
             next_try = runtime.monotonic() + pause
         # A signal must not end a tree whose take is under way.
         elif runtime.monotonic() > deadline and not caller.is_busy():
-            why = "the log of rank 0's container says why" if passed else "rank 0's container was not reached"
+            why = (
+                "the log of rank 0's container says why"
+                if is_forwarded
+                else "rank 0's container was not reached"
+            )
             caller.log(f"the job was not saved within --grace; {why}")
             return
         runtime.sleep(deadlines.POLL.total_seconds())

@@ -59,7 +59,7 @@ def find_remote_standbys(
     cluster = cluster_of(caller)
     awake = _responding(describe_nodes_patiently(caller.job, cluster, [caller.node])[0])
     running = [node for node, facts in awake.items() if caller.job in facts.running_jobs]
-    seen = [] if pod_hosts or caller.request.spare else _last_seen_on(caller, awake, running)
+    last_hosts = [] if pod_hosts or caller.request.spare else _last_seen_on(caller, awake, running)
     if running:
         raise ClusterJobRunsError(job=caller.job, nodes=nodes_text(running))
     restores = [operation for facts in awake.values() for operation in facts.restores]
@@ -67,7 +67,7 @@ def find_remote_standbys(
     if lease and restores:
         raise JobBeingRestoredError(job=caller.job, operation=restores[0])
     silent = [node for node in cluster.nodes if node not in awake]
-    RestartProof(caller, cluster, lease).require(awake, silence, pod_hosts, seen)
+    RestartProof(caller, cluster, lease).require(awake, silence, pod_hosts, last_hosts)
     return standbys_in({node: facts for node, facts in awake.items() if node != caller.node}), silent
 
 
@@ -75,11 +75,11 @@ def _last_seen_on(caller: StandbyClient, awake: Collection[str], running: Sequen
     """Note and return the nodes that ran the job when they last answered this standby. A container that has
     waited beside the job, as for a migration, does not show that a scheduler has given them up.
     """
-    before = caller.standbys.hosts(caller.key)
-    seen = sorted({*running, *(node for node in before if node not in awake)})
-    if seen != before:
-        caller.standbys.remember_hosts(caller.key, seen)
-    return seen
+    previous_hosts = caller.standbys.hosts(caller.key)
+    hosts = sorted({*running, *(node for node in previous_hosts if node not in awake)})
+    if hosts != previous_hosts:
+        caller.standbys.remember_hosts(caller.key, hosts)
+    return hosts
 
 
 def restart_proof(caller: StandbyClient, lease: LeaseStatus | None = None) -> RestartProof:
@@ -139,8 +139,15 @@ def send_decision(caller: StandbyClient, others: Sequence[Standby], decision: Ma
     """Send the decision of tree 0's standby to the job's other standbys: to start the job from the beginning,
     or the error that keeps it from running.
     """
-    with cluster_of(caller).connect([one.node for one in others]) as clients:
-        answers_of(ask_all({s.tree: clients[s.node].answer_call(s.target.key, decision) for s in others}))
+    with cluster_of(caller).connect([standby.node for standby in others]) as clients:
+        answers_of(
+            ask_all(
+                {
+                    standby.tree: clients[standby.node].answer_call(standby.target.key, decision)
+                    for standby in others
+                }
+            )
+        )
 
 
 def forward_notice(caller: StandbyClient, shared: SharedSurvey[NoticeSummary], pause: float) -> bool:

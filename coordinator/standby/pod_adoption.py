@@ -54,13 +54,13 @@ def _adopt(settings: Settings, node: str, folder: JobStore, tree: JobRecord, *, 
             return
         job = None if alone else ClusterJobStore(settings.state_dir).find(tree.id)
         if job and job.incarnation == tree.incarnation:
-            shared = ClusterJobStore.of(settings)
-            with shared.lock(job.id):
+            shared_jobs = ClusterJobStore.of(settings)
+            with shared_jobs.lock(job.id):
                 if not folder.find(job.id).runs:  # its next incarnation may have a record by now
                     return
-                stored = shared.find(job.id)
+                stored = shared_jobs.find(job.id)
                 if stored is None or stored.started < job.started:
-                    shared.save(job)
+                    shared_jobs.save(job)
             nodes = job.nodes
         elif alone:
             nodes = [node]

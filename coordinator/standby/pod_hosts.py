@@ -57,12 +57,12 @@ class PodHosts:
         store = open_store(settings)
         if not isinstance(store, KubernetesStore):
             return None
-        found = store.get(f"pods/{job}.json")
-        if found is None:
+        stored = store.get(f"pods/{job}.json")
+        if stored is None:
             return cls(store, job)
-        nodes = found.document.get("nodes", ())
-        standby = found.document.get("standby", "")
-        return cls(store, job, [str(node) for node in nodes], str(standby), found.version)
+        nodes = stored.document.get("nodes", ())
+        standby = stored.document.get("standby", "")
+        return cls(store, job, [str(node) for node in nodes], str(standby), stored.version)
 
     def replace(self, nodes: Iterable[str], standby: str) -> None:
         """Write the nodes that may run the job from now on; with none, delete the document.

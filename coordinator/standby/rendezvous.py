@@ -39,23 +39,23 @@ def gather(first: Standby, waiting: Iterable[Standby], lost: Collection[int] = (
     :param lost: the trees that go to a spare if they have no standby of their own.
     :raises ContainersIncompleteError: a tree has no standby or several, or --nnodes differs.
     """
-    found = defaultdict[int, list[Standby]](list)
-    wrong = []
+    by_tree = defaultdict[int, list[Standby]](list)
+    problems = []
     spares = []
-    for one in sorted(waiting, key=lambda one: one.tree, reverse=True):
-        if one.target.owner != first.target.owner or (one.tree == 0 and not one.deciding):
+    for standby in sorted(waiting, key=lambda one: one.tree, reverse=True):
+        if standby.target.owner != first.target.owner or (standby.tree == 0 and not standby.deciding):
             continue
-        if one.trees != first.trees:
-            wrong.append(f"rank {one.tree} has --nnodes {one.trees}")
-        if not one.spare:
-            found[one.tree].append(one)
-        elif one.has_seen_job:
-            spares.append(one)
+        if standby.trees != first.trees:
+            problems.append(f"rank {standby.tree} has --nnodes {standby.trees}")
+        if not standby.spare:
+            by_tree[standby.tree].append(standby)
+        elif standby.has_seen_job:
+            spares.append(standby)
     trees = range(first.trees)
     for tree in trees:
-        if not found[tree] and tree in lost and spares:
-            found[tree].append(spares.pop())
-    wrong += [f"rank {t} has {len(found[t]) or 'no'} containers" for t in trees if len(found[t]) != 1]
-    if wrong:
-        raise ContainersIncompleteError(job=first.job, trees=first.trees, evidence=wrong[:_SHOWN])
-    return [found[tree][0] for tree in trees]
+        if not by_tree[tree] and tree in lost and spares:
+            by_tree[tree].append(spares.pop())
+    problems += [f"rank {t} has {len(by_tree[t]) or 'no'} containers" for t in trees if len(by_tree[t]) != 1]
+    if problems:
+        raise ContainersIncompleteError(job=first.job, trees=first.trees, evidence=problems[:_SHOWN])
+    return [by_tree[tree][0] for tree in trees]

@@ -71,10 +71,10 @@ class StandbyRequest:
         return self.tree >= self.trees
 
 
-def _node_rank(given: Mapping[str, str], environment: Mapping[str, str], trees: int) -> int:
+def _node_rank(options: Mapping[str, str], environment: Mapping[str, str], trees: int) -> int:
     """Return `--node-rank`, or else the rank that the container's launcher has put into its environment."""
     default = "0" if trees == 1 else next((environment[name] for name in _RANKS if name in environment), "")
-    return _number("--node-rank", given.get("node-rank", default), 0, 2 * _MAX_TREES - 1)
+    return _number("--node-rank", options.get("node-rank", default), 0, 2 * _MAX_TREES - 1)
 
 
 def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
@@ -88,42 +88,42 @@ def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
     if not head:
         raise UsageError(what="the agent does not know this request; use the cw-standby beside its socket")
     fields = [field.partition("=")[::2] for field in rest]
-    given = dict(fields)
-    trees = _number("--nnodes", given.get("nnodes", "1"), 1, _MAX_TREES)
-    files = given.get("files", "rewind")
+    options = dict(fields)
+    trees = _number("--nnodes", options.get("nnodes", "1"), 1, _MAX_TREES)
+    files = options.get("files", "rewind")
     if files not in _POLICIES:
         raise UsageError(what=f"--files takes {', '.join(_POLICIES)}; not {files!r}")
     labels = _labels(fields)
     # Only a start gives a job these labels: a restore has the hook if its snapshot has.
-    mirror = parse_mirror_option(given.get("mirror"))
-    same_step = wants_same_step(labels) or "same-step" in given or mirror > 0
+    mirror = parse_mirror_option(options.get("mirror"))
+    same_step = wants_same_step(labels) or "same-step" in options or mirror > 0
     labels = with_mirror(labels, 0)
     labels.pop(SAME_STEP_LABEL, None)
-    stay = "stay" in given and trees > 1
+    stay = "stay" in options and trees > 1
     if same_step and not stay:
         option = "--mirror" if mirror else "--same-step"
         raise UsageError(what=f"{option} needs survivors: give --stay, and --nnodes of two or more")
-    labels = with_keeping(labels, on="keep-communicators" in given, gpu="gpu" in given)
+    labels = with_keeping(labels, on="keep-communicators" in options, gpu="gpu" in options)
     return StandbyRequest(
         kind=head[1],
         number=int(head[2]),
-        job=check_name("job id", given.get("job-id", "")),
-        tree=_node_rank(given, environment, trees),
+        job=check_name("job id", options.get("job-id", "")),
+        tree=_node_rank(options, environment, trees),
         trees=trees,
-        labels=with_between_steps(labels, on="between-steps" in given, gpu="gpu" in given),
+        labels=with_between_steps(labels, on="between-steps" in options, gpu="gpu" in options),
         files=FilePolicy(files),
-        grace=_time("--grace", given.get("grace", "30s")),
-        wait=_time("--wait", given.get("wait", "10m")),
-        gpu="gpu" in given,
+        grace=_time("--grace", options.get("grace", "30s")),
+        wait=_time("--wait", options.get("wait", "10m")),
+        gpu="gpu" in options,
         stay=stay,
         same_step=same_step,
         mirror=mirror,
-        require_proof="require-proof" in given or "lease" in given,
-        lease=_time("--lease", given["lease"]) if "lease" in given else None,
-        hide_gap=parse_names(given["hide-gap"]) if "hide-gap" in given else "",
-        run=check_name("run", given["run"]) if "run" in given else "",
-        leaving="leaving" in given,
-        folder=Path(given.get("folder", "/")),
+        require_proof="require-proof" in options or "lease" in options,
+        lease=_time("--lease", options["lease"]) if "lease" in options else None,
+        hide_gap=parse_names(options["hide-gap"]) if "hide-gap" in options else "",
+        run=check_name("run", options["run"]) if "run" in options else "",
+        leaving="leaving" in options,
+        folder=Path(options.get("folder", "/")),
         command=[value for name, value in fields if name == "command"],
     )
 

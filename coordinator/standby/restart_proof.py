@@ -74,22 +74,23 @@ class RestartProof:
                 why += ", or the job's lease has run out there"
             raise NodesMayRunJobError(job=job, evidence=[f"{node}: {why}" for node in unproven])
 
-        signs = self._probe(survey.silent)
-        hosts = self._recorded_hosts() if ProbeResult.REFUSES in signs.values() else ()
-        long_silent = silence.long_silent(signs, hosts, runtime.monotonic())
+        probe_results = self._probe(survey.silent)
+        hosts = self._recorded_hosts() if ProbeResult.REFUSES in probe_results.values() else ()
+        long_silent = silence.long_silent(probe_results, hosts, runtime.monotonic())
         probed = {
             node: replace(
                 survey.silent[node],
                 long_silent=node in long_silent,
-                reacts=sign is not ProbeResult.NONE,
+                reacts=probe_result is not ProbeResult.NONE,
                 seen_running_the_job=node in seen,
             )
-            for node, sign in signs.items()
+            for node, probe_result in probe_results.items()
         }
         unproven = assess(replace(survey, silent={**survey.silent, **probed})).unproven
         if unproven:
             evidence = [
-                f"{node}: {_SEEN_THERE if node in long_silent else signs[node].value}" for node in unproven
+                f"{node}: {_SEEN_THERE if node in long_silent else probe_results[node].value}"
+                for node in unproven
             ]
             raise NodesMayRunJobError(job=job, evidence=evidence)
 
@@ -147,8 +148,8 @@ class RestartProof:
     def _recorded_hosts(self) -> set[str]:
         """Return the nodes that the job ran on, according to our record and its newest snapshot."""
         caller = self.caller
-        known = caller.records.cluster.find(caller.job)
-        hosts = set(known.may_run_on if known else ())
+        record = caller.records.cluster.find(caller.job)
+        hosts = set(record.may_run_on if record else ())
         repository = open_repository(caller.settings)
         for ref in repository.list_snapshots(caller.job)[-1:]:
             with dropping(IntegrityError, SnapshotNotFoundError):

@@ -93,7 +93,7 @@ def install_standby(folder: Path) -> None:
     target = folder / source.name
     if target.is_file() and filecmp.cmp(source, target, shallow=False):
         return
-    new = target.with_name(f".{target.name}.new")
-    shutil.copy2(source, new)
-    new.chmod(0o755)
-    new.replace(target)
+    temporary = target.with_name(f".{target.name}.new")
+    shutil.copy2(source, temporary)
+    temporary.chmod(0o755)
+    temporary.replace(target)

@@ -65,12 +65,12 @@ class SharedSurvey(Generic[_SummaryT]):
         :param pause: the seconds until the next look, for which a surveyor keeps its turn.
         :raises CwError: as `survey`.
         """
-        asked = runtime.monotonic()
+        asked_at = runtime.monotonic()
         turn = self._ask_for_turn(cluster)
         self.is_surveyor = turn is None or turn["surveyor"] == self._caller.place
         if turn and not self.is_surveyor:
             _log.debug("job %s: no survey, because %s has the turn", self._caller.job, turn["surveyor"])
-            return self._news_in(turn, asked)
+            return self._news_in(turn, asked_at)
         self.began = runtime.monotonic()
         if turn is None:
             return survey()
@@ -83,12 +83,12 @@ class SharedSurvey(Generic[_SummaryT]):
         self._ask(cluster, self._arbiter, pause + deadlines.SILENCE.total_seconds(), self._told)
         return summary
 
-    def _news_in(self, turn: TurnAnswer, asked: float) -> _SummaryT | None:
+    def _news_in(self, turn: TurnAnswer, asked_at: float) -> _SummaryT | None:
         report = turn["newest"]
         if report is None or report == self._told:
             return None
         # From the question, not the answer: a delay must not make a survey seem newer than it is.
-        began = asked - (turn["now"] - report["began"])
+        began = asked_at - (turn["now"] - report["began"])
         if began < self.began:
             return None
         check(report["summary"], self._summary_type, f"The survey of {turn['surveyor']}")

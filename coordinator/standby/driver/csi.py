@@ -58,10 +58,10 @@ class StandbyVolume:
         return kubelet.NodeGetInfoResponse(node_id=self._node).SerializeToString()
 
     def publish(self, request: bytes) -> bytes:
-        asked = kubelet.NodePublishVolumeRequest.FromString(request)
-        if not asked.readonly:  # the runtime would make the container's mount writable again
+        volume = kubelet.NodePublishVolumeRequest.FromString(request)
+        if not volume.readonly:  # the runtime would make the container's mount writable again
             raise PermissionError(errno.EROFS, f"a volume of {DRIVER} needs `readOnly: true` beside `driver`")
-        target = Path(asked.target_path)
+        target = Path(volume.target_path)
         target.mkdir(exist_ok=True)
         if not target.samefile(self._source):
             check(

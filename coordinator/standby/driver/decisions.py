@@ -65,14 +65,14 @@ def needs_census(record: PodRunRecord, now: float) -> bool:
 
 
 def with_census(record: PodRunRecord, census: PodCensus) -> PodRunRecord:
-    before = record.generation.census
+    previous = record.generation.census
     generation = replace(record.generation, census=census)
     # A pod may wait for a node for hours. One that is deleted and not gone may still run (P10).
     # Its loss also explains the restores that have failed.
     if census.ready < record.run.size or census.evicted_at:
         generation = replace(generation, incomplete_at=census.at, failures=0)
     # Waiting pods ask all the time, so the API server was away. No restore can begin without it.
-    if before and census.at - before.at > _SILENT_RESTORE + 2 * rest_seconds(record.run.size):
+    if previous and census.at - previous.at > _SILENT_RESTORE + 2 * rest_seconds(record.run.size):
         generation = replace(generation, incomplete_at=census.at)
     return replace(record, generation=generation)
 

@@ -22,16 +22,16 @@ def entry_point_of(container: OciBundle, *, has_arguments: bool) -> list[str]:
     """
     monitor = container.monitor
     path = monitor.root / monitor.resolve(monitor.options.get("-address", _CRIO_SOCKET)).lstrip("/")
-    held = os.open(path, os.O_PATH)  # a socket's address holds only 107 bytes
+    socket_fd = os.open(path, os.O_PATH)  # a socket's address holds only 107 bytes
     try:
         with grpc.insecure_channel(
-            f"unix:/proc/self/fd/{held}", [("grpc.default_authority", "localhost")]
+            f"unix:/proc/self/fd/{socket_fd}", [("grpc.default_authority", "localhost")]
         ) as channel:
             config = json.loads(_image_info(channel, container.id))["imageSpec"]["config"]
     except (grpc.RpcError, ValueError, LookupError) as error:
         raise OSError(errno.EIO, f"{container.runtime} does not describe the image: {error!r}") from error
     finally:
-        os.close(held)
+        os.close(socket_fd)
     return [*(config.get("Entrypoint") or ()), *(() if has_arguments else config.get("Cmd") or ())]
 
 

@@ -94,8 +94,8 @@ class PodRunControl:
 
     def note_end(self, pod: AskingPod) -> None:
         is_deleted = _is_deleted(self._read(pod_path(pod.namespace, pod.name)))
-        ended = partial(decisions.at_own_end, is_deleted=is_deleted)
-        self.documents.change_generation(pod.namespace, pod.run, pod.job, ended)
+        mark_ended = partial(decisions.at_own_end, is_deleted=is_deleted)
+        self.documents.change_generation(pod.namespace, pod.run, pod.job, mark_ended)
 
     def note_unasked_start(self, pod: AskingPod) -> None:
         """Give up the saved work of a run, one of whose pods has started without our answer."""
@@ -127,59 +127,59 @@ class PodRunControl:
 
     def _join(self, pod: AskingPod) -> PodStartOrder:
         """Find a new container's run, and make its record. An order without a record is final."""
-        described = self._read(pod_path(pod.namespace, pod.name))
+        pod_object = self._read(pod_path(pod.namespace, pod.name))
         # Such a container is about to be stopped. Its command could empty the files of saved work.
-        if _is_deleted(described):
+        if _is_deleted(pod_object):
             return PodStartOrder(PodStart.WAIT)
         read = cache(self._read)
-        member = member_of(described, read)
+        member = member_of(pod_object, read)
         run = member.run
         if member.reason or is_over(run, read):
             return PodStartOrder(PodStart.PLAIN)
 
-        def joined(stored: PodRunRecord | None) -> PodRunRecord:
+        def join_record(stored: PodRunRecord | None) -> PodRunRecord:
             if stored and stored.run.template == run.template:
                 return stored
-            new = self._first_record(pod, run, described)
+            new_record = self._first_record(pod, run, pod_object)
             if stored is None:
-                return replace(new, generation=RunGeneration(since=runtime.time()))
+                return replace(new_record, generation=RunGeneration(since=runtime.time()))
             ended = stored.anew(runtime.time(), "its size, image, command or variables were changed")
-            return replace(new, generation=ended.generation, abandoned=ended.abandoned)
+            return replace(new_record, generation=ended.generation, abandoned=ended.abandoned)
 
         return PodStartOrder(
-            PodStart.WAIT, self.documents.change(run.namespace, run.name, joined), member.rank
+            PodStart.WAIT, self.documents.change(run.namespace, run.name, join_record), member.rank
         )
 
-    def _first_record(self, pod: AskingPod, run: PodRun, described: Any) -> PodRunRecord:
+    def _first_record(self, pod: AskingPod, run: PodRun, pod_object: Any) -> PodRunRecord:
         if pod.must_be_first_process:
             return PodRunRecord(run, UnprotectedReason("init-system"))
-        shared = empty_dir_of_sidecar(described)
-        if shared:
-            return PodRunRecord(run, UnprotectedReason("shared-empty-dir", shared))
+        shared_volume = empty_dir_of_sidecar(pod_object)
+        if shared_volume:
+            return PodRunRecord(run, UnprotectedReason("shared-empty-dir", shared_volume))
         config = self._read(f"/api/v1/namespaces/{self.namespace}/configmaps/policy") or {}
         try:
             policies = parse_policy(config.get("data", {}).get("policy.yaml", ""), Path("policy.yaml"))
         except PolicyFileError:
             return PodRunRecord(run, UnprotectedReason("not-selected", "the policy file is not valid"))
-        return record_by_policy(run, described, policies)
+        return record_by_policy(run, pod_object, policies)
 
     def _decide(self, pod: AskingPod, record: PodRunRecord, rank: int, began: float) -> PodStartOrder:
         census = self._census(record)
         answer = PodStart.WAIT
         is_anew = False
 
-        def decided(stored: PodRunRecord | None) -> PodRunRecord | None:
+        def apply_decision(stored: PodRunRecord | None) -> PodRunRecord | None:
             nonlocal answer, is_anew
             if stored is None:
                 return None
             now = runtime.time()
-            counted = decisions.with_census(stored, census) if census else stored
-            decision = decisions.decide_start(counted, now - began, now)
+            current = decisions.with_census(stored, census) if census else stored
+            decision = decisions.decide_start(current, now - began, now)
             answer = decision.answer
             is_anew = decision.record.job != stored.job
             return decision.record
 
-        stored = self.documents.change(pod.namespace, record.run.name, decided)
+        stored = self.documents.change(pod.namespace, record.run.name, apply_decision)
         if stored is None:
             return PodStartOrder(PodStart.WAIT)
         if is_anew and stored.generation.why_anew:
@@ -195,20 +195,20 @@ class PodRunControl:
         if not decisions.needs_census(record, now):
             return None
 
-        def claimed(stored: RunGeneration) -> RunGeneration:
+        def claim_census(stored: RunGeneration) -> RunGeneration:
             is_first = stored.census_claimed_at == record.generation.census_claimed_at
             return replace(stored, census_claimed_at=now) if is_first else stored
 
-        generation = self.documents.change_generation(run.namespace, run.name, record.job, claimed)
+        generation = self.documents.change_generation(run.namespace, run.name, record.job, claim_census)
         if generation is None or generation.census_claimed_at != now:
             return None
         return census_of(self._selected(pod_path(run.namespace), run), self._jobs_of(run), now)
 
     def _jobs_of(self, run: PodRun) -> list[Any]:
-        jobs = f"/apis/batch/v1/namespaces/{run.namespace}/jobs"
-        if run.owner_path.startswith(jobs):
+        jobs_path = f"/apis/batch/v1/namespaces/{run.namespace}/jobs"
+        if run.owner_path.startswith(jobs_path):
             return list(filter(None, [self._read(run.owner_path)]))
-        return self._selected(jobs, run)  # a JobSet's Jobs have the labels of their pods
+        return self._selected(jobs_path, run)  # a JobSet's Jobs have the labels of their pods
 
     def _selected(self, path: str, run: PodRun) -> list[Any]:
         return (

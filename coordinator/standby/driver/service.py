@@ -53,20 +53,20 @@ def parse_question(message: bytes, namespace: str, pod: str) -> DriverQuestion:
     """:raises UsageError, InvalidNameError: it is not valid. The container controls every byte."""
     first, *rest = message.decode(errors="replace").split("\0")
     fields = [field.partition("=")[::2] for field in rest]
-    given = dict(fields)
+    options = dict(fields)
     head = _HEAD.fullmatch(first)
-    rank = given.get("node-rank", "0")
+    rank = options.get("node-rank", "0")
     if head is None or not re.fullmatch("[0-9]{1,4}", rank):
         raise UsageError(what="the driver does not know this question")
     asking = AskingPod(
         namespace,
         pod,
         command=[value for name, value in fields if name == "command"],
-        run=check_name("run", given["run"]) if "run" in given else "",
-        job=shorten_id(f"{namespace}.{given.get('job-id', '')}"),
+        run=check_name("run", options["run"]) if "run" in options else "",
+        job=shorten_id(f"{namespace}.{options.get('job-id', '')}"),
         rank=int(rank),
     )
-    return DriverQuestion(head[1], int(head[2]), asking, "has-jax" in given)
+    return DriverQuestion(head[1], int(head[2]), asking, "has-jax" in options)
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,8 +111,8 @@ class PodDriver:
         if question.kind == "start":
             return self._start(question, self.control.start(pod, question.number), pid)
         if question.kind == "term":
-            holds, rest = self.control.holds_signal(pod)
-            return f"hold {rest}" if holds else "pass", []
+            holds, rest_time = self.control.holds_signal(pod)
+            return f"hold {rest_time}" if holds else "pass", []
         if question.kind == "ended":
             self.control.note_end(pod)
         elif question.kind == "started":

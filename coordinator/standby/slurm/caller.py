@@ -69,7 +69,9 @@ class SingleFlightCache(Generic[_T]):
         now = runtime.monotonic()
         with self._lock:
             self._answers = {
-                k: (end, a) for k, (end, a) in self._answers.items() if now < end or not a.done()
+                cached_key: (expiry, future)
+                for cached_key, (expiry, future) in self._answers.items()
+                if now < expiry or not future.done()
             }
             if key not in self._answers:
                 self._answers[key] = (now + seconds, runtime.in_background(ask))

@@ -53,8 +53,8 @@ def of_wrapped(reaper: int, root: int, *, is_batch: bool) -> UnprotectedReason |
             if sandboxes.identity(pid) != sandboxes.identity(os.getpid()):
                 return UnprotectedReason("container")
     variables = environment_of(reaper)
-    is_mpiruns = not is_batch and names.get(root, "").startswith(_MPI_DAEMONS)
-    if is_mpiruns or "PMI_FD" in variables or has_mpi_client(reaper, variables):
+    is_mpi_daemon = not is_batch and names.get(root, "").startswith(_MPI_DAEMONS)
+    if is_mpi_daemon or "PMI_FD" in variables or has_mpi_client(reaper, variables):
         return UnprotectedReason("mpi")
     refusals = hard_refusals(reaper)
     return UnprotectedReason("takes-fail", str(refusals[0])) if refusals else None
@@ -79,11 +79,15 @@ def _consumer_of_steps(names: Mapping[int, str]) -> str:
     pipes: dict[int, dict[int, str]] = {}
     for pid in names:
         with dropping(OSError, procfs.ProcessGoneError):
-            pipes[pid] = {d.fd: d.target for d in procfs.descriptors(pid) if d.target.startswith("pipe:")}
+            pipes[pid] = {
+                descriptor.fd: descriptor.target
+                for descriptor in procfs.descriptors(pid)
+                if descriptor.target.startswith("pipe:")
+            }
     writers = [pid for pid in pipes if names[pid] == "srun"]
     for writer in writers:  # it grows meanwhile
-        for pid, held in pipes.items():
-            ends = [fd for fd, pipe in held.items() if pipe == pipes[writer].get(1)]
+        for pid, pipe_by_fd in pipes.items():
+            ends = [fd for fd, pipe in pipe_by_fd.items() if pipe == pipes[writer].get(1)]
             # The link has the permissions of its descriptor (proc(5)).
             is_reader = any((procfs.PROC / f"{pid}/fd/{fd}").lstat().st_mode & stat.S_IRUSR for fd in ends)
             if is_reader and pid not in writers:
@@ -113,7 +117,7 @@ def may_launch_later(script: bytes, position: int) -> bool:
 def _script_launches(pid: int) -> bool:
     if not procfs.read_stat(pid).comm.endswith(("sh", "slurm_script")):
         return False
-    for number in _SCRIPT_FDS.intersection(held.fd for held in procfs.descriptors(pid)):
+    for number in _SCRIPT_FDS.intersection(descriptor.fd for descriptor in procfs.descriptors(pid)):
         # dash reads ahead, so only bash's position says anything.
         position = int(procfs.fdinfo(pid, number).split()[1]) if number == max(_SCRIPT_FDS) else 0
         handle = os.open(procfs.PROC / f"{pid}/fd/{number}", os.O_PATH)

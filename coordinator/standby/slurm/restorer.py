@@ -74,8 +74,8 @@ class StepRestorer:
     def run(self, deadline: float) -> None:
         """Try until the step is resumed, can't be, or the monotonic time is over."""
         while True:
-            why, may_pass = self._try()
-            if not (may_pass and runtime.monotonic() < deadline):
+            why, is_temporary = self._try()
+            if not (is_temporary and runtime.monotonic() < deadline):
                 break
             runtime.sleep(_BETWEEN_TRIES)
         _log.info("%s: %s", self._saved.id, f"not resumed: {why}" if why else "resumed")
@@ -129,14 +129,18 @@ class StepRestorer:
             running = {tree: node for node, facts in nodes.items() for tree in facts.running_trees}
             if len(running) == len(survey.tasks):
                 return True
-            answers_of(ask_all({t: clients[n].end_call(job, t, timedelta()) for t, n in running.items()}))
+            answers_of(
+                ask_all(
+                    {tree: clients[node].end_call(job, tree, timedelta()) for tree, node in running.items()}
+                )
+            )
         self._may_have_trees = False
         return False
 
     def _resume(self, survey: StepSurvey, repository: Repository) -> str:
         if not self._move("waiting", "restoring"):
             return "its tasks were told to start"
-        done = resume(
+        outcome = resume(
             repository,
             self._saved.id,
             partial(self._restore, survey, repository),
@@ -144,18 +148,26 @@ class StepRestorer:
             of_uid(self._record.uid),
             is_other_runs=lambda commit: commit.created.timestamp() < self._saved.adopted - CLOCK_SKEW,
         )
-        return "" if done.snapshot else done.why
+        return "" if outcome.snapshot else outcome.why
 
     def _restore(self, survey: StepSurvey, repository: Repository, ref: SnapshotRef) -> None:
         record = self._record
         placeholders = (Placeholder(task["pid"], task["starttime"], task["tether"]) for task in survey.tasks)
-        targets = [TargetContainer(place, of_uid(record.uid), None, record.labels) for place in placeholders]
+        targets = [
+            TargetContainer(placeholder, of_uid(record.uid), None, record.labels)
+            for placeholder in placeholders
+        ]
         # Slurm starts a job again only when each of its old nodes has ended it, or is down.
-        known = self._jobs.cluster.find(ref.job)
-        former = {*(known.nodes if known else ()), *(tree.node for tree in repository.read_commit(ref).nodes)}
-        request = RestoreRequest(ref, FilePolicy(record.files), assume_dead=sorted(former), into=targets)
+        old_job = self._jobs.cluster.find(ref.job)
+        former_nodes = {
+            *(old_job.nodes if old_job else ()),
+            *(tree.node for tree in repository.read_commit(ref).nodes),
+        }
+        request = RestoreRequest(
+            ref, FilePolicy(record.files), assume_dead=sorted(former_nodes), into=targets
+        )
         executor = ClusterExecutor(
-            self._jobs, self._settings, survey.nodes, self._cluster.only({*former, *survey.nodes})
+            self._jobs, self._settings, survey.nodes, self._cluster.only({*former_nodes, *survey.nodes})
         )
         try:
             for line in merge_lines(restore(request, executor, repository, NoProgress()).notes):

@@ -35,9 +35,9 @@ def store_rules(_node: str, settings: Settings, question: SlurmRulesQuestion) ->
     path = settings.state_dir / RULES_FILE
     with _starting:
         if not path.exists() or path.read_text() != question["text"]:
-            new = path.with_suffix(".new")
-            new.write_text(question["text"])
-            new.replace(path)
+            temporary = path.with_suffix(".new")
+            temporary.write_text(question["text"])
+            temporary.replace(path)
     return {}
 
 

@@ -34,27 +34,30 @@ from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH, REAPER, SlurmStepId
 
 _LONGEST_EVIDENCE = 300
 _STEP_SECONDS = 3
-_looking = runtime.new_lock()
-_looks: dict[int, Future[StepOnNode | None]] = {}
+_inspections_lock = runtime.new_lock()
+_inspections: dict[int, Future[StepOnNode | None]] = {}
 """By the pid of the step's daemon."""
 
 
 def find(_node: str, _settings: Settings, question: SlurmTasksQuestion) -> SlurmTasksAnswer:
     """Describe the steps that are asked for. One that hangs on its user's files holds up no other."""
-    wanted = {}
-    with _looking:
-        for pid in [pid for pid, look in _looks.items() if look.done()]:
-            del _looks[pid]
+    inspections = {}
+    with _inspections_lock:
+        for pid in [pid for pid, inspection in _inspections.items() if inspection.done()]:
+            del _inspections[pid]
         for pid, step in _local_daemons():
             uid = question["steps"].get(str(step))
             if uid is None:
                 continue
-            if pid not in _looks:
-                _looks[pid] = runtime.in_background(partial(_unless_ending, pid, uid, step))
-            wanted[str(step)] = _looks[pid]
-    runtime.completed_within(wanted.values(), _STEP_SECONDS)
-    late = StepOnNode(tasks=[], reason="no-agent", evidence="")
-    steps = {name: look.result() if look.done() else late for name, look in wanted.items()}
+            if pid not in _inspections:
+                _inspections[pid] = runtime.in_background(partial(_unless_ending, pid, uid, step))
+            inspections[str(step)] = _inspections[pid]
+    runtime.completed_within(inspections.values(), _STEP_SECONDS)
+    timed_out = StepOnNode(tasks=[], reason="no-agent", evidence="")
+    steps = {
+        name: inspection.result() if inspection.done() else timed_out
+        for name, inspection in inspections.items()
+    }
     return {"steps": {name: step for name, step in steps.items() if step}}
 
 

@@ -44,12 +44,12 @@ def _record_tree(caller: StandbyClient) -> JobRecord:
     host_pid(peer.pid, request.number)  # it must be its own child
     if request.stay:
         caller.standbys.mark_staying(caller.key, request.trees)
-    trail = audit.action(caller.settings, "run", job=job, owner=target.owner)
-    with trail, job_lock(caller.store.lock_path(job), job):
-        unused, folder = caller.store.next_incarnation(job)
+    audit_action = audit.action(caller.settings, "run", job=job, owner=target.owner)
+    with audit_action, job_lock(caller.store.lock_path(job), job):
+        unused_incarnation, folder = caller.store.next_incarnation(job)
         record = new_record(
             job,
-            unused if caller.alone else 0,
+            unused_incarnation if caller.alone else 0,
             LaunchedTree(peer.pid, peer.starttime, request.number),
             root=request.number,
             command=request.command,

@@ -22,7 +22,7 @@ from cw_snapshot.coordinator.standby.client import StandbyClient
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Retry
 
-_MAY_PASS = (ExitCode.UNREACHABLE, ExitCode.NOT_FOUND)
+_TEMPORARY_FAILURES = (ExitCode.UNREACHABLE, ExitCode.NOT_FOUND)
 """A folder that is not mounted yet has no repository."""
 
 
@@ -48,13 +48,13 @@ def change_generation(
 def saving(caller: StandbyClient) -> Iterator[None]:
     """Have the run's pods hold their signals during the block. A save does not need the API server."""
 
-    def under_way(stored: RunGeneration) -> RunGeneration:
+    def mark_saving(stored: RunGeneration) -> RunGeneration:
         return replace(stored, eviction="saving")
 
     with dropping(CwError):
-        change_generation(caller, under_way)
+        change_generation(caller, mark_saving)
     try:
-        with _heartbeat(caller, under_way):
+        with _heartbeat(caller, mark_saving):
             yield
     except CwError:
         with dropping(CwError):
@@ -91,13 +91,13 @@ def restoring(caller: StandbyClient) -> Iterator[None]:
     :raises RunNotResumedError: they have done so already.
     """
 
-    def begun(stored: RunGeneration) -> RunGeneration:
+    def mark_restoring(stored: RunGeneration) -> RunGeneration:
         failures = stored.failures + bool(stored.restoring_at)  # the last one has died with its agent
         # The eviction is over now. Afterwards, we might die first, or wipe out the next one.
         return replace(stored.after_eviction(began), restoring_at=began, failures=failures)
 
     began = runtime.time()
-    generation = change_generation(caller, begun)
+    generation = change_generation(caller, mark_restoring)
     if generation is None or generation.state != "adopted":
         raise RunNotResumedError(job=caller.job, why="another of its pods has started from the beginning")
     try:
@@ -123,17 +123,17 @@ def restoring(caller: StandbyClient) -> Iterator[None]:
 def after_failure(generation: RunGeneration, *, error: CwError, began: float, now: float) -> RunGeneration:
     """Count a failed restore either as one of its tries, or towards `resume_wait`."""
     was_turned_away = error.retry == Retry.LATER and now - began < HEARTBEAT_SECONDS
-    if was_turned_away or error.exit_code in _MAY_PASS or causing_signal(error):
+    if was_turned_away or error.exit_code in _TEMPORARY_FAILURES or causing_signal(error):
         return replace(generation, restoring_at=0)
     return replace(generation, restoring_at=0, failures=generation.failures + 1, incomplete_at=now)
 
 
 @contextmanager
 def _heartbeat(caller: StandbyClient, renewed: Callable[[RunGeneration], RunGeneration]) -> Iterator[None]:
-    over = runtime.new_event()
+    stop = runtime.new_event()
 
     def renew() -> None:
-        while not over.wait(HEARTBEAT_SECONDS):
+        while not stop.wait(HEARTBEAT_SECONDS):
             with dropping(CwError):  # then no driver can write either
                 change_generation(caller, renewed)
 
@@ -141,5 +141,5 @@ def _heartbeat(caller: StandbyClient, renewed: Callable[[RunGeneration], RunGene
     try:
         yield
     finally:
-        over.set()
+        stop.set()
         thread.join()

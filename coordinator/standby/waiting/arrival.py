@@ -44,10 +44,10 @@ class ArrivalWatch:
         while (view := caller.own_tree()) is None:
             if not self._expected and caller.tree_is_arriving():
                 self.expect()
-            left = deadline - runtime.monotonic()
-            if left <= 0:
+            seconds_left = deadline - runtime.monotonic()
+            if seconds_left <= 0:
                 return False
-            runtime.sleep(min(left, interval.total_seconds()))
+            runtime.sleep(min(seconds_left, interval.total_seconds()))
         caller.warn(view.record.start_findings)
         how = f"goes on from {view.record.restored_from}"
         if standbys.has_migrated(view.record):

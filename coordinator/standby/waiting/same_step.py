@@ -35,10 +35,10 @@ class StandbyReplay:
         self._rollback = rollback
         self._job: ClusterJob | None = None
         self._save(leading=True)
-        found = rollback.survey()
-        self._recovery = recovery = SameStepRecovery(caller.job, rollback.cluster, found.awake)
+        survey = rollback.survey()
+        self._recovery = recovery = SameStepRecovery(caller.job, rollback.cluster, survey.awake)
         recovery.rescue([], snapshot)
-        why = ((found.loss and found.loss.order) or {}).get("no_replay")
+        why = ((survey.loss and survey.loss.order) or {}).get("no_replay")
         if why:
             recovery.give_up(RollbackNeededError(why))
         recovery.begin_copy(nodes)

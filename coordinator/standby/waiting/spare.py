@@ -54,8 +54,10 @@ class ObservedJobState(Enum):
 def _presence_in(spare: Standby, answers: Mapping[str, wire.NodeFacts | CwError]) -> PresenceSummary:
     awake = {node: facts for node, facts in answers.items() if not isinstance(facts, CwError)}
     slurm_job = spare.target.labels.get(JOB_LABEL, "")
-    ours = (standby for standby in standbys_in(awake) if standby.target.owner == spare.target.owner)
-    ranks = [standby.tree for standby in ours if not (standby.spare or standby.other_slurm_job(slurm_job))]
+    of_owner = (standby for standby in standbys_in(awake) if standby.target.owner == spare.target.owner)
+    ranks = [
+        standby.tree for standby in of_owner if not (standby.spare or standby.other_slurm_job(slurm_job))
+    ]
     return PresenceSummary(
         awake=list(awake),
         running=[node for node, facts in awake.items() if spare.job in facts.running_jobs],
@@ -65,7 +67,7 @@ def _presence_in(spare: Standby, answers: Mapping[str, wire.NodeFacts | CwError]
     )
 
 
-def _sight_of(presence: PresenceSummary, hosts: Collection[str]) -> ObservedJobState:
+def _state_of(presence: PresenceSummary, hosts: Collection[str]) -> ObservedJobState:
     """Return the state of a spare's job.
 
     :param hosts: the nodes on which the job was last seen; none if it has not been.
@@ -89,14 +91,14 @@ class SpareWatch:
     def __init__(self, caller: StandbyClient, deadline: float) -> None:
         self._caller = caller
         self._deadline = deadline
-        self._sight = ObservedJobState.ABSENT
+        self._job_state = ObservedJobState.ABSENT
         self._hosts = list[str]()
         self.since = runtime.monotonic()
         """Since when the job has been as it was last seen, on the monotonic clock."""
         self._first_nodes: list[str] = []
         """Where tree 0 was last seen to run."""
         self._shared = self._new_survey()
-        self._saw(caller.standbys.hosts(caller.key))
+        self._remember_hosts(caller.standbys.hosts(caller.key))
 
     @property
     def may_lead(self) -> bool:
@@ -123,22 +125,24 @@ class SpareWatch:
         answer = caller.standbys.pop_answer(caller.key) or {}
         if "error" in answer:
             raise RemoteError(answer["error"], "container 0")
-        self._saw(answer.get("nodes", []))
-        sight = self._ask(pause)
-        if sight is None:
+        self._remember_hosts(answer.get("nodes", []))
+        state = self._ask(pause)
+        if state is None:
             return None
-        if sight is not self._sight:
-            self._sight, self.since = sight, runtime.monotonic()
+        if state is not self._job_state:
+            self._job_state, self.since = state, runtime.monotonic()
         lasted = runtime.monotonic() - self.since
-        if sight is ObservedJobState.SILENT and lasted > caller.request.wait.total_seconds():
-            raise NodesMayRunJobError(job=caller.job, evidence=[f"{n}: no answer" for n in self._hosts[:8]])
-        if sight is not ObservedJobState.ABSENT:
-            return sight
+        if state is ObservedJobState.SILENT and lasted > caller.request.wait.total_seconds():
+            raise NodesMayRunJobError(
+                job=caller.job, evidence=[f"{node}: no answer" for node in self._hosts[:8]]
+            )
+        if state is not ObservedJobState.ABSENT:
+            return state
         if not self._hosts and runtime.monotonic() > self._deadline:
             why = ["the job has not begun within --wait, and this container is only a spare"]
             raise ContainersIncompleteError(job=caller.job, trees=caller.request.trees, evidence=why)
         patience = min(deadlines.GONE, caller.request.wait / 4).total_seconds()
-        return ObservedJobState.ENDED if self._hosts and lasted > patience else sight
+        return ObservedJobState.ENDED if self._hosts and lasted > patience else state
 
     def _ask(self, pause: float) -> ObservedJobState | None:
         job = self._caller.job
@@ -146,12 +150,14 @@ class SpareWatch:
         try:
             cluster = cluster_of(self._caller)
         except CwError:  # the file is being replaced, or its store is away
-            return self._sight if self._sight is not ObservedJobState.ABSENT else ObservedJobState.SILENT
+            return (
+                self._job_state if self._job_state is not ObservedJobState.ABSENT else ObservedJobState.SILENT
+            )
         if can_skip_survey(self._caller, cluster):
             return ObservedJobState.GATHERS
-        if self._sight is ObservedJobState.RUNS:
-            asked = [node for node in self._hosts if node in cluster.nodes][:1]
-            if _presence_in(spare, describe_nodes(job, cluster.only(asked), asked))["running"]:
+        if self._job_state is ObservedJobState.RUNS:
+            one_host = [node for node in self._hosts if node in cluster.nodes][:1]
+            if _presence_in(spare, describe_nodes(job, cluster.only(one_host), one_host))["running"]:
                 self._shared = self._new_survey()  # all surveys until now are out of date
                 return ObservedJobState.RUNS
         if self._first_standby_stays(cluster):
@@ -164,8 +170,8 @@ class SpareWatch:
         for node in presence["first_nodes"]:
             self._require_same_slurm_job(cluster, node)
         self._first_nodes = presence["first_nodes"] or self._first_nodes
-        self._saw(presence["running"])
-        return _sight_of(presence, self._hosts)
+        self._remember_hosts(presence["running"])
+        return _state_of(presence, self._hosts)
 
     def _first_standby_stays(self, cluster: Cluster) -> bool:
         """Return whether tree 0 of a large job has ended in a container that stays, and will restore it."""
@@ -177,29 +183,29 @@ class SpareWatch:
             return False
         answers = container_answers(caller.job, cluster, self._first_nodes).values()
         staying = (tree for answer in answers for tree in answer["trees"] if tree["standby"])
-        ours = (tree for tree in staying if tree["owner"] == caller.container.owner)
-        return any(tree["tree"] == 0 and tree["state"] != "running" for tree in ours)
+        of_owner = (tree for tree in staying if tree["owner"] == caller.container.owner)
+        return any(tree["tree"] == 0 and tree["state"] != "running" for tree in of_owner)
 
     def _require_same_slurm_job(self, cluster: Cluster, first_node: str) -> None:
         caller = self._caller
-        other = caller.standby.target.labels.get(JOB_LABEL)
-        if not other:
+        spares_slurm_job = caller.standby.target.labels.get(JOB_LABEL)
+        if not spares_slurm_job:
             return
         labels: Mapping[str, str] = {}
         with dropping(CwError):
             if caller.records.cluster.shared:
-                known = caller.records.cluster.find(caller.job)
-                labels = known.labels if known else {}
+                job = caller.records.cluster.find(caller.job)
+                labels = job.labels if job else {}
             else:
                 with cluster.connect([first_node]) as clients:
                     question = {0: (clients[first_node], ContainerQuestion(job=caller.job, tree=0))}
                     record = answers_of(ask_each(CONTAINER, question, only_reads=True))[0]["job"]
                 labels = record["labels"] if record else {}
-        own = labels.get(JOB_LABEL, other)
-        if own != other:
-            raise OtherSlurmJobError(job=caller.job, own=own, other=other)
+        jobs_slurm_job = labels.get(JOB_LABEL, spares_slurm_job)
+        if jobs_slurm_job != spares_slurm_job:
+            raise OtherSlurmJobError(job=caller.job, own=jobs_slurm_job, other=spares_slurm_job)
 
-    def _saw(self, hosts: list[str]) -> None:
+    def _remember_hosts(self, hosts: list[str]) -> None:
         caller = self._caller
         if hosts and hosts != self._hosts:
             self._hosts = hosts

@@ -112,7 +112,7 @@ def reason_to_stay(caller: StandbyClient, record: JobRecord) -> str:
     A dying container closes its connections before its node counts it as gone, so this looks for a moment.
     """
     shared = _loss_survey(caller)
-    ended = shared.began
+    ended_at = shared.began
     while True:
         order = rollback_order(record)
         if order is not None:
@@ -126,7 +126,7 @@ def reason_to_stay(caller: StandbyClient, record: JobRecord) -> str:
         except CwError as error:
             caller.log(f"the job's other nodes can't be asked: {error.message}")
             return ""
-        waited = timedelta(seconds=shared.began - ended)
+        waited = timedelta(seconds=shared.began - ended_at)
         reason = _reason_in(summary, caller, waited, is_own=shared.is_surveyor) if summary else None
         if reason is not None:
             return reason
@@ -152,14 +152,14 @@ def _reason_in(summary: LossSummary, caller: StandbyClient, waited: timedelta, *
 @contextmanager
 def watch_for_loss(caller: StandbyClient) -> Iterator[None]:
     """While a standby waits, have the job's surviving trees killed once it can be rolled back."""
-    over = runtime.new_event()
+    stop = runtime.new_event()
 
     def watch() -> None:
         shared = _loss_survey(caller)
         logged = ""
         pause = deadlines.loss_poll_seconds(0, caller.request.trees)
         # Thousands were ended at once, and the restore would wait while the arbiter answers them all.
-        if has_large_job(caller) and _was_ended_by_order(caller) and over.wait(pause):
+        if has_large_job(caller) and _was_ended_by_order(caller) and stop.wait(pause):
             return
         for looks in itertools.count():
             try:
@@ -174,14 +174,14 @@ def watch_for_loss(caller: StandbyClient) -> Iterator[None]:
             if obstacle and obstacle != logged:
                 caller.log(f"waiting: {obstacle}")
             logged = obstacle
-            if over.wait(pause):
+            if stop.wait(pause):
                 return
 
     runtime.start_thread(watch, name="loss")
     try:
         yield
     finally:
-        over.set()
+        stop.set()
 
 
 def _was_ended_by_order(caller: StandbyClient) -> bool:
@@ -271,28 +271,28 @@ class _StandbySteps(Party, Effects):
             raise JobChangedError
 
     def choose_snapshot(self, known: Knowledge) -> Knowledge:
-        with own_snapshots(self._caller, self.latest.silent) as offered:
-            sizes = {len(offer.commit.nodes) for offer in offered.snapshots}
-            if offered.outdated or self._rollback.trees not in sizes:
+        with own_snapshots(self._caller, self.latest.silent) as sources:
+            sizes = {len(snapshot.commit.nodes) for snapshot in sources.snapshots}
+            if sources.outdated or self._rollback.trees not in sizes:
                 self._require_same_trees()
                 why = "it has no snapshot within reach"
-                raise NoRollbackError(job=self._caller.job, why=why, evidence=offered.notes)
-            self._newest = offered.snapshots[0].commit
+                raise NoRollbackError(job=self._caller.job, why=why, evidence=sources.notes)
+            self._newest = sources.snapshots[0].commit
         return replace(known, needs_rescue=has_hook(self._newest) and bool(known.loss.lost))
 
     def confirm(self, known: Knowledge) -> Knowledge:
         caller = self._caller
-        now = self._rollback.survey()  # the store may have been slow, and a silent node may be back
-        if now.loss and now.loss.unproven:
-            now = self._rollback.with_proofs(now)
-        if (now.seen, now.loss) != (self.latest.seen, known.loss):
+        new_survey = self._rollback.survey()  # the store may have been slow, and a silent node may be back
+        if new_survey.loss and new_survey.loss.unproven:
+            new_survey = self._rollback.with_proofs(new_survey)
+        if (new_survey.seen, new_survey.loss) != (self.latest.seen, known.loss):
             raise JobChangedError
-        self.latest = now
-        chosen = self._rollback.plan(now)
+        self.latest = new_survey
+        chosen = self._rollback.plan(new_survey)
         if known.needs_rescue and chosen[min(chosen)].place != caller.place:
             return replace(known, others_end_survivors=True)
-        trail = audit.action(caller.settings, "recover", job=caller.job, owner=caller.container.owner)
-        self._held.enter_context(trail)
+        audit_action = audit.action(caller.settings, "recover", job=caller.job, owner=caller.container.owner)
+        self._held.enter_context(audit_action)
         return known
 
     def rescue(self, known: Knowledge) -> None:
@@ -334,16 +334,16 @@ def gather_for_rollback(
     :raises CwError: the standbys are not all there, a node is not proven dead, or another standby decides.
     """
     rollback = _rollback(caller, lease)
-    found = rollback.survey()
-    loss = found.loss
-    if loss is None or not any(one.standby for one in loss.survivors.values()):
+    survey = rollback.survey()
+    loss = survey.loss
+    if loss is None or not any(survivor.standby for survivor in loss.survivors.values()):
         return None
     if not loss.is_down:
         return None
-    chosen = rollback.plan(found)
-    waiting = {(one.node, one.target.key): one for one in found.waiting}
-    for tree, one in loss.survivors.items():
-        if not one.runs and (stayed := waiting.get((one.node, one.standby))):
+    chosen = rollback.plan(survey)
+    waiting = {(standby.node, standby.target.key): standby for standby in survey.waiting}
+    for tree, survivor in loss.survivors.items():
+        if not survivor.runs and (stayed := waiting.get((survivor.node, survivor.standby))):
             chosen[tree] = stayed
     faults = [f"rank {tree} does not wait yet" for tree in range(rollback.trees) if tree not in chosen]
     _note_late_trees(caller, loss, chosen)
@@ -351,13 +351,13 @@ def gather_for_rollback(
         faults = [f"rank 0 goes to another container, on {chosen[0].node}"]
     # The lease may be that of a rival's restore. To fence it would kill the job that the rival brings back.
     will_fence = lease is not None and not faults
-    if will_fence and _is_changing(rollback, found):
+    if will_fence and _is_changing(rollback, survey):
         faults = ["another container is restoring the job"]
     if faults:
         raise ContainersIncompleteError(job=caller.job, trees=rollback.trees, evidence=faults[:8])
     if loss.order and loss.order.get("files"):
         caller.request = replace(caller.request, files=_file_policy(loss.order))
-    return [chosen[tree] for tree in range(rollback.trees)], found
+    return [chosen[tree] for tree in range(rollback.trees)], survey
 
 
 def _note_late_trees(caller: StandbyClient, loss: JobAssessment, waiting: Mapping[int, Standby]) -> None:
@@ -373,8 +373,8 @@ def require_late_standbys(caller: StandbyClient) -> None:
     :raises ContainersIncompleteError: a standby does not wait yet.
     """
     answers = container_answers(caller.job, cluster_of(caller), [tree.node for tree in caller.late_trees])
-    heard = [tree for tree in caller.late_trees if tree.node in answers]
-    caller.late_trees = [tree for tree in heard if _is_still_late(tree, answers[tree.node])]
+    answered_trees = [tree for tree in caller.late_trees if tree.node in answers]
+    caller.late_trees = [tree for tree in answered_trees if _is_still_late(tree, answers[tree.node])]
     if caller.late_trees:
         faults = [f"rank {tree.tree} does not wait yet" for tree in caller.late_trees]
         raise ContainersIncompleteError(job=caller.job, trees=caller.request.trees, evidence=faults[:8])
@@ -385,7 +385,10 @@ def _is_still_late(tree: TreeRecord, answer: ContainerTreesAnswer) -> bool:
         return False
     # A new order may declare its node broken, and the rollback then goes on without it.
     before = (tree.standby, tree.incarnation, tree.order)
-    return any((now["standby"], now["incarnation"], now["order"]) == before for now in answer["trees"])
+    return any(
+        (current["standby"], current["incarnation"], current["order"]) == before
+        for current in answer["trees"]
+    )
 
 
 def _file_policy(order: Mapping[str, Any]) -> FilePolicy:
