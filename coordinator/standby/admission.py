@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from cw_snapshot.coordinator.config.open_repository import open_repository
 from cw_snapshot.coordinator.records.jobs import start_findings
@@ -74,37 +74,52 @@ def admit(caller: StandbyClient) -> None:
     bound = caller.standbys.bind(caller.container.init, job_or_run)
     if bound != job_or_run:
         raise ContainerHasJobError(job=job, bound=bound)
+
     views = [store.find(job) for store in (caller.records, caller.store) if store.knows(job)]
     if any(blocks_id(record, owner) for record in (*views, caller.records.cluster.find(job)) if record):
         raise ContainerJobIdTakenError(job=job, owner=owner)
-    # An owner keeps an id that root has given it, or that it has used before.
-    if not (
-        may_claim(caller.container, job)
-        or any(owner_of(view.record) == owner for view in views)
-        or owner in _owners(open_repository(caller.settings), job)
-    ):
+    if not _may_use_id(caller, (owner_of(view.record) for view in views)):
         raise NameNotYoursError(
             prefix=f"{id_prefixes(caller.container.uid)[0]}.", option="--job-id", name=job
         )
+
     containers = max(caller.request.trees, caller.request.tree + 1)
-    if containers > 1 and not (caller.node and caller.settings.cluster):
+    is_in_cluster = caller.node and caller.settings.cluster
+    if containers > 1 and not is_in_cluster:
         raise StandaloneAgentError(trees=containers)
     if caller.request.lease is not None:
         from cw_snapshot.coordinator.standby import container_lease  # gRPC is slow to import
 
         container_lease.check(caller, caller.request.lease)
+
     refusals = hard_refusals(caller.peer.pid)
     if refusals:
         raise ContainerUnprotectableError(evidence=list(map(str, refusals)))
+    # Called only for the error that it raises under `strict_start`.
     start_findings.to_record(
         job, start_findings.from_record(caller.findings), strict=caller.settings.strict_start
     )
 
 
+def _may_use_id(caller: StandbyClient, recorded_owners: Iterable[str]) -> bool:
+    """Return whether the container's owner may use the job id that its standby asks for."""
+    if may_claim(caller.container, caller.job):
+        return True
+    # An owner keeps an id that root has given it, or that it has used before. This node's records or the
+    # repository's snapshots show that.
+    owner = caller.container.owner
+    if owner in recorded_owners:
+        return True
+    return owner in _owners(open_repository(caller.settings), caller.job)
+
+
 def findings_of(caller: StandbyClient, standbys: Sequence[Standby]) -> list[Finding]:
     """Return the preflight findings of all the job's containers, for a start from the beginning."""
-    places = ((one.findings, "" if caller.alone else f"container {one.tree}") for one in standbys)
-    return [finding for kept, place in places for finding in start_findings.from_record(kept, place)]
+    findings: list[Finding] = []
+    for standby in standbys:
+        place = "" if caller.alone else f"container {standby.tree}"
+        findings += start_findings.from_record(standby.findings, place)
+    return findings
 
 
 def admit_to_snapshots(caller: StandbyClient, repository: Repository) -> None:
@@ -116,9 +131,14 @@ def admit_to_snapshots(caller: StandbyClient, repository: Repository) -> None:
     """
     job = caller.job
     owner = caller.container.owner
-    if not is_named_for(job, owner) and (owners := _owners(repository, job)) and owner not in owners:
+    if is_named_for(job, owner):  # nobody else's snapshots can take such an id from its owner
+        return
+    owners = _owners(repository, job)
+    if owners and owner not in owners:
         raise ContainerJobIdTakenError(job=job, owner=owner)
 
 
 def _owners(repository: Repository, job: str) -> set[str]:
-    return set(map(owner_of_commit, repository.read_commits(repository.list_snapshots(job))[0]))
+    """Return the owners of the job's snapshots."""
+    commits, _ = repository.read_commits(repository.list_snapshots(job))
+    return {owner_of_commit(commit) for commit in commits}

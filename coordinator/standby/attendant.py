@@ -80,8 +80,9 @@ def main(connection: socket.socket) -> None:
         if settings:
             audit.denied(settings, "standby", refusal, job=caller.job if caller else None)
         send(connection, f"note {error_text(refusal)}")
-        own = caller.stayed.exit_code if caller and caller.stayed else None  # the job's status, after all
-        send(connection, f"refused {own or refusal.exit_code:d}")
+        # A container that has waited for a rollback in vain exits with the status of its job.
+        job_status = caller.stayed.exit_code if caller and caller.stayed else None
+        send(connection, f"refused {job_status or refusal.exit_code:d}")
     finally:
         connection.shutdown(socket.SHUT_WR)
 

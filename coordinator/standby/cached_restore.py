@@ -1,6 +1,6 @@
 """Restores a job in containers from the agents' caches, so that it need not wait for the store.
 
-Invariant: the caches only ever add snapshots to choose from. That a job has none is for the store to say.
+Invariant: the caches only ever add snapshots to choose from. Only the store can say that a job has none.
 """
 
 from __future__ import annotations
@@ -72,7 +72,7 @@ def resume_from_caches(
         )
     if restored is None:
         return result
-    chosen = restored[0]
+    chosen, _ = restored
     newest = "the newest that can be restored" if result.failed else "the newest"
     why = f"it is {newest} ({chosen.level}, from the caches)"
     return replace(result, snapshot=chosen.commit.snapshot, why=why)

@@ -70,20 +70,26 @@ class StandbyClient:
         self.key = process_key(peer.pid, peer.starttime)
         self.container = container_of(peer.pid)
         variables = os.fsdecode((procfs.PROC / str(peer.pid) / "environ").read_bytes()).split("\0")
-        self.environment = dict(variable.partition("=")[::2] for variable in variables)
-        peer.confirm()
+        assignments = (variable.partition("=") for variable in variables)
+        self.environment = {name: text for name, _, text in assignments}
+        peer.confirm()  # what /proc has shown counts only if the pid is still the peer's
+
         settings = with_jobs_gpu_features(settings, self.environment)
         self.settings = with_container_strictness(settings, self.environment)
         self.request = request = parse(message, self.environment)
         namespace = self.container.namespace  # it has no dots, so two namespaces never share a job id
-        if (request.run or request.kind == "adopt") and not (request.run and namespace):
+        claims_wrapped_pod = request.run or request.kind == "adopt"
+        is_pod_with_run = request.run and namespace
+        if claims_wrapped_pod and not is_pod_with_run:
             raise UsageError(what="only the driver of a pod gives cw-standby a run")
         self.job = check_name(
             "job id", shorten_id(f"{namespace}.{request.job}") if namespace else request.job
         )
+
         self.records = JobRecords.of(settings)
         self.standbys = StandbyRegistry(settings.state_dir)
         self.alone = request.trees == 1 and not self._needs_cluster_record()
+        """Whether the job has only this container, and is recorded on this machine, not in the cluster."""
         self.tree = request.tree
         """The number of this standby's tree. A spare's changes when :meth:`own_tree` finds one."""
         self.store = self.records if self.alone else tree_store(settings.state_dir, request.tree)
@@ -98,7 +104,8 @@ class StandbyClient:
         """Some of the survivors whose standbys did not wait yet when this one last tried a rollback."""
         self.afterwards: Callable[[], None] = lambda: None
         """What is left to do once the standby has its job."""
-        for tree, store, view in self._records() if request.stay or request.run else ():
+        own_records = self._records() if request.stay or request.run else []
+        for tree, store, view in own_records:
             if has_stayed(view.record):
                 self.stayed = view
                 self.tree = tree
@@ -108,12 +115,14 @@ class StandbyClient:
     def _needs_cluster_record(self) -> bool:
         """Slurm's nodes have no policy runners, so there even a job of one container is the cluster's."""
         is_in_slurm_cluster = self.node and step_of(self.peer.pid) and self.records.cluster.shared
-        # An older agent has recorded it as this machine's own.
+        # If an older agent has recorded the job as this machine's own, it stays so.
         return bool(is_in_slurm_cluster) and self._own_record(self.records) is None
 
     def is_other_runs(self, commit: Commit) -> bool:
-        """Return whether a snapshot is of another run under this id. A spare has another command anyway."""
-        if self.request.spare or self.stayed or self.request.run:
+        """Return whether a snapshot belongs to another run that has used this job id."""
+        if self.request.spare:  # its command differs from the job's anyway
+            return False
+        if self.stayed or self.request.run:  # its earlier tree or the pod's driver has settled the run
             return False
         return NewRun.of(self.job, self.request.command, self.environment, self.records).is_other_runs(commit)
 
@@ -156,7 +165,8 @@ class StandbyClient:
         peer = self.peer
         target = target_of(self.container, Placeholder(peer.pid, peer.starttime, request.number))
         labels = with_allocation_labels(request.labels, self.environment) | target.labels
-        labels |= {RUN_LABEL: request.run} if request.run else {}
+        if request.run:
+            labels[RUN_LABEL] = request.run
         target = replace(target, labels=labels, ends=allocation_end(self.environment))
         identity = (self.job, request.tree, request.trees, self.node)
         hook = request.same_step if request.stay else None
@@ -188,9 +198,12 @@ class StandbyClient:
         has none. One that a migration brings counts only once that is committed.
         """
         for tree, store, view in self._records():
-            # Read again: an abort removes the record, and then the mark.
-            reread = None if is_arriving(view.record) else self._own_record(store)
-            if reread and reread.record == view.record and not has_stayed(reread.record):
+            if is_arriving(view.record):
+                continue
+            # Read the record again: an aborted migration removes first the record, and then the mark.
+            reread = self._own_record(store)
+            is_unchanged = reread is not None and reread.record == view.record
+            if is_unchanged and not has_stayed(view.record):
                 self.tree = tree
                 self.store = store
                 return reread
@@ -226,8 +239,18 @@ class StandbyClient:
         return [(tree, store) for tree, store in tree_stores(state_dir).items() if tree < self.request.trees]
 
     def _records(self) -> list[tuple[int, JobStore, JobView]]:
-        found = [(tree, store, view) for tree, store in self._places() if (view := self._own_record(store))]
-        return sorted(found, key=lambda one: one[2].record.incarnation, reverse=True)
+        """Return each tree that this standby has had, with its folder and record, the newest first."""
+        records = []
+        for tree, store in self._places():
+            view = self._own_record(store)
+            if view:
+                records.append((tree, store, view))
+
+        def incarnation(entry: tuple[int, JobStore, JobView]) -> int:
+            _, _, tree_view = entry
+            return tree_view.record.incarnation
+
+        return sorted(records, key=incarnation, reverse=True)
 
     def _own_record(self, store: JobStore) -> JobView | None:
         with dropping(JobNotFoundError):

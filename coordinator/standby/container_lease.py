@@ -1,8 +1,8 @@
 """`cw-standby --lease`: a lease for a job in containers, whose end proves a silent node dead
 (docs/internals/leases.md).
 
-Invariant: the witnesses' newest lease is never taken for that of a copy which runs without it. So a start
-either replaces that lease, or tells the witnesses to disregard it.
+Invariant: an earlier lease is never mistaken for the lease of a copy of the job that runs without it. So a
+start either replaces the witnesses' newest lease, or tells them to disregard it.
 
 The standby of tree 0 reads the lease, asks the nodes, and fences the lease that it has read before it starts
 anything. A job that starts from the beginning, and a restored job of one container, get their guards in their
@@ -69,8 +69,8 @@ def check(caller: StandbyClient, term: timedelta) -> None:
 def read(caller: StandbyClient) -> LeaseStatus | None:
     """Return the state of the job's newest lease, if this container accepts that as proof of death.
 
-    Call it before the nodes are asked. A lease that is read later may be that of a copy that they did not
-    have yet.
+    Call it before the nodes are asked. A lease that is read later may belong to a copy of the job that has
+    started since they answered.
     """
     return leases.lease_status(caller.job, _with_jobs_witnesses(caller)) if caller.request.lease else None
 
@@ -112,7 +112,7 @@ def leased_start(caller: StandbyClient, job: ClusterJob, silent: Sequence[str]) 
                 leases.withdraw(quorum, lease)
             raise
         if _start_guards(caller, quorum, lease, job) and not caller.alone:
-            with dropping(CwError, OSError):  # the job runs
+            with dropping(CwError, OSError):  # the job runs already, so its start must not fail
                 caller.records.cluster.update(job, lease=lease.term, witnesses=job.witnesses)
 
 
@@ -122,7 +122,10 @@ def _start_guards(caller: StandbyClient, quorum: Quorum, lease: Lease, job: Clus
     :raises LeaseHeldError: a rival has the lease, and our tree was killed.
     """
     deadline = runtime.monotonic() + _GUARD_PATIENCE.total_seconds()
-    while (own_tree := caller.own_tree()) and own_tree.runs:
+    while True:
+        own_tree = caller.own_tree()
+        if not own_tree or not own_tree.runs:
+            return False
         try:
             leases.start_guards(quorum, lease, job, new=False, for_standby=True)
             return True
@@ -137,4 +140,3 @@ def _start_guards(caller: StandbyClient, quorum: Quorum, lease: Lease, job: Clus
                 running_findings.add(own_tree.record, finding)
                 return False
         runtime.sleep(deadlines.RETRY.total_seconds())
-    return False

@@ -121,6 +121,7 @@ def start_command(
         unused_incarnation, tree_folder = store.next_incarnation(job, incarnation)
         for line in put_back_in_container(job, peer.pid, caller.container, caller.request.command):
             caller.log(f"note: {line}")
+
         variables = _variables(caller, gpu, early=early, hook=hook, mirror=mirror)
         for name, value in variables.items() - caller.environment.items():
             send(caller.connection, f"env {name}={value}")
@@ -129,7 +130,8 @@ def start_command(
         if not forked:
             raise UsageError(what="cw-standby did not start the job's command")
         root = int(forked[1])
-        host_pid(peer.pid, root)  # it must be its own child
+        host_pid(peer.pid, root)  # raises unless that process is the standby's own child
+
         record = new_record(
             job,
             unused_incarnation if caller.alone else incarnation,
@@ -146,6 +148,7 @@ def start_command(
             start_findings=caller.findings,
         )
         store.save(record)
+
     caller.warn(caller.findings)
     for line in choice.describe(job, record.labels):
         caller.log(line)
@@ -177,6 +180,8 @@ def _variables(
         variables = wall_clock.with_library(variables, library)
     if not caller.request.gpu:
         return variables
-    added = choice.job_variables(caller.job, caller.request.tree, variables, labels)
-    variables |= {name: value for name, value in added.items() if early or name != "NCCL_RUNTIME_CONNECT"}
+    for name, text in choice.job_variables(caller.job, caller.request.tree, variables, labels).items():
+        if name == "NCCL_RUNTIME_CONNECT" and not early:
+            continue
+        variables[name] = text
     return with_libraries(variables, libraries_for(caller.peer.pid, caller.request.folder, caller.settings))

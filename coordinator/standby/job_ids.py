@@ -18,10 +18,12 @@ def may_claim(container: Container, job: str) -> bool:
     """
     if container.namespace or container.uid == 0:  # a pod's id is composed by us
         return True
-    if container.runtime not in (SANDBOX, SLURM):
+    if container.runtime not in (SANDBOX, SLURM):  # root has started it
         return owner_by_prefix(job) in (None, container.owner)
     if is_named_for(job, container.owner):
         return True
     numbered = re.fullmatch(r"[^.]+-([0-9]+)", job)
     step = step_of(container.init)
-    return numbered is not None and step is not None and numbered[1] == str(step.job)
+    if numbered is None or step is None:
+        return False
+    return numbered[1] == str(step.job)

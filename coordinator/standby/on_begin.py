@@ -92,7 +92,13 @@ def handle_begin(caller: StandbyClient) -> None:
     runtime.start_thread(_interrupt_on_hangup, caller, name="interrupt on hangup")
     _admit_patiently(caller, deadline)
     caller.standbys.pop_answer(caller.key)  # left for an attendant that died
-    wait = _wait_as_spare if caller.request.spare else _wait_for_decision if caller.tree else _coordinate
+    if caller.request.spare:
+        wait = _wait_as_spare
+    elif caller.tree == 0:
+        wait = _coordinate
+    else:
+        wait = _wait_for_decision
+
     arrival = ArrivalWatch(caller)
     with caller.standbys.announced(caller.standby), ExitStack() as watching:
         if caller.request.stay:
@@ -102,7 +108,7 @@ def handle_begin(caller: StandbyClient) -> None:
             caller.standbys.mark_staying(caller.key, caller.request.trees)
             watching.enter_context(watch_for_loss(caller))
         if caller.stayed:
-            arrival.expect()  # so that it outlasts a restore that is cut off
+            arrival.expect()  # so that the standby survives an interrupted restore
             remembered.forget(caller.peer.pid)  # the next tree would inherit the addresses of the last
         wait(caller, arrival, deadline)
     caller.afterwards()
@@ -131,11 +137,15 @@ def _interrupt_on_hangup(caller: StandbyClient) -> None:
 
 
 def _wait_for_decision(caller: StandbyClient, arrival: ArrivalWatch, deadline: float) -> None:
+    """Wait until this tree is restored or migrated here, or tree 0's standby says to start the command."""
     caller.log(
         f"waiting for the other containers of {caller.job}; if the job already runs, waiting to take "
         "over this rank"
     )
-    while (answer := caller.standbys.pop_answer(caller.key)) is None:
+    while True:
+        answer = caller.standbys.pop_answer(caller.key)
+        if answer is not None:
+            break
         is_overdue = runtime.monotonic() > deadline and not caller.is_busy()
         if arrival.wait(deadlines.POLL.total_seconds()):
             return
@@ -145,6 +155,7 @@ def _wait_for_decision(caller: StandbyClient, arrival: ArrivalWatch, deadline: f
                 "job; see its log"
             ]
             raise ContainersIncompleteError(job=caller.job, trees=caller.request.trees, evidence=why)
+
     if "error" in answer:
         raise RemoteError(answer["error"], "container 0")
     early = answer.get("connects_early", False)
@@ -155,13 +166,15 @@ def _wait_for_decision(caller: StandbyClient, arrival: ArrivalWatch, deadline: f
 
 
 def _coordinate(caller: StandbyClient, arrival: ArrivalWatch, deadline: float) -> None:
+    """As the standby of tree 0, try again and again to restore or start the job, unless a tree arrives."""
     attempts = _Attempts(caller)
     started_at = runtime.monotonic()
     pause = 0.0
-    # Like a spare, one that has stayed expects a tree already, and need not notice its arrival at once.
+    # Like a spare, a standby that has stayed expects a tree already, and need not notice its arrival at once.
     interval = deadlines.SPARE_POLL if caller.stayed else deadlines.POLL
     while not arrival.wait(pause, interval):
-        if "error" in (answer := caller.standbys.pop_answer(caller.key) or {}):
+        answer = caller.standbys.pop_answer(caller.key) or {}
+        if "error" in answer:
             raise RemoteError(answer["error"], caller.node)
         if attempts.succeeds(last=lambda: runtime.monotonic() > deadline and not arrival.is_under_way()):
             return
@@ -213,7 +226,7 @@ class _Attempts:
         """Since when no node has run the job, on the monotonic clock."""
         self._unproven: list[str] = []
         """The nodes that the last attempt has counted as dead only because they are silent."""
-        self._unused = 0
+        self._unused_incarnation = 0
         """An incarnation above those on all nodes, if the last attempt has learnt one; otherwise 0."""
 
     def succeeds(self, last: Callable[[], bool]) -> bool:
@@ -225,7 +238,8 @@ class _Attempts:
         standbys = list[Standby]()
         spares = list[Standby]()
         try:
-            with caller.standbys.announced(first := replace(caller.standby, tree=0, deciding=True)):
+            first = replace(caller.standby, tree=0, deciding=True)
+            with caller.standbys.announced(first):
                 standbys, spares, silent = self._gather(first)
                 is_rollback = caller.request.stay and (self._rolls_back or bool(caller.stayed))
                 _resume_or_start(
@@ -233,9 +247,9 @@ class _Attempts:
                     standbys,
                     spares,
                     silent,
-                    used=is_rollback,
+                    is_rollback=is_rollback,
                     unproven=self._unproven,
-                    least=self._unused,
+                    least_incarnation=self._unused_incarnation,
                 )
                 return True
         except CwError as error:
@@ -263,7 +277,7 @@ class _Attempts:
         hosts = PodHosts.read(caller.settings, caller.job) if in_pod else None
         self._down_since = self._down_since or runtime.monotonic()
         self._unproven = []
-        self._unused = 0
+        self._unused_incarnation = 0
         if caller.settings.cluster is None:
             standbys, spares = self._choose(first, waiting, [])
             return standbys, spares, []
@@ -283,8 +297,9 @@ class _Attempts:
                 standbys, survey = rollback
                 self._end_earlier_claims(standbys, survey.silent, hosts, lease)
                 self._rolls_back = True
-                self._unused = survey.unused
+                self._unused_incarnation = survey.unused
                 return standbys, [], survey.silent
+
         others, silent = peers.find_remote_standbys(caller, self._silence, hosts, lease)
         standbys, spares = self._choose(first, [*waiting, *others], silent)
         if _uses_spare(caller, standbys) and not hosts:
@@ -333,7 +348,9 @@ class _Attempts:
         if self._down_since and runtime.monotonic() - self._down_since >= self._silence.patience:
             return range(caller.request.trees)
         record = caller.records.cluster.find(caller.job) if dead else None
-        return {tree for tree, node in enumerate(record.nodes if record else ()) if node in dead}
+        if not record:
+            return set()
+        return {tree for tree, node in enumerate(record.nodes) if node in dead}
 
 
 def _log_reliance_on_silence(caller: StandbyClient, unproven: Sequence[str]) -> None:
@@ -347,8 +364,7 @@ def _log_reliance_on_silence(caller: StandbyClient, unproven: Sequence[str]) -> 
         )
     caller.log(
         "note: this container counts a node that does not answer as dead, so a job that is only cut "
-        "off can run "
-        "twice; --require-proof or --lease prevents that"
+        "off can run twice; --require-proof or --lease prevents that"
     )
 
 
@@ -385,13 +401,13 @@ def _resume(
     """Restore the newest snapshot that works, from the caches or else from the store."""
     cached = ResumeResult(caller.job)
     if not caller.alone or AgentCache.find(caller.settings.state_dir):
-        from cw_snapshot.coordinator.standby.cached_restore import (
-            resume_from_caches,
-        )  # gRPC is slow to import
+        # gRPC is slow to import.
+        from cw_snapshot.coordinator.standby.cached_restore import resume_from_caches
 
         cached = resume_from_caches(caller, silent, bring_back)
         if cached.snapshot:
             return cached
+
     store = open_repository(caller.settings)
     admit_to_snapshots(caller, store)
     outcome = resume(
@@ -402,10 +418,11 @@ def _resume(
         caller.container.owner,
         is_other_runs=caller.is_other_runs,
     )
+    # A start from the beginning would discard the work in a snapshot that only the caches have.
     if cached.failed and not outcome.snapshot:
         advice = "{snapshot}: {message} To go on without that snapshot: `cw-snapshot rm {snapshot}`"
         raise NotResumedError(
-            job=caller.job, evidence=[advice.format(**standby) for standby in cached.failed]
+            job=caller.job, evidence=[advice.format(**failure) for failure in cached.failed]
         )
     return outcome
 
@@ -427,16 +444,18 @@ def _resume_or_start(
     spares: Sequence[Standby],
     silent: Sequence[str],
     *,
-    used: bool,
+    is_rollback: bool,
     unproven: Sequence[str] = (),
-    least: int = 0,
+    least_incarnation: int = 0,
 ) -> None:
     """Restore the job, or else start it from the beginning.
 
     :param silent: the nodes that count as dead; `unproven` has those for which silence is the only reason.
-    :param least: an incarnation above those on all nodes; 0 if they have not been asked for it.
+    :param is_rollback: some of the containers have run the job, so it must not start from the beginning.
+    :param least_incarnation: a number above the incarnations on all nodes; 0 if they have not been asked.
     """
-    # Only around the last step. A container that is stopped while it looks for snapshots has replaced nobody.
+    # `replacing` records that the unproven nodes were assumed dead. It wraps only the restore or start
+    # itself: a container that is stopped while it looks for snapshots has replaced nobody.
     replacing = partial(
         assuming_dead, caller.settings.state_dir, caller.job, caller.container.owner, unproven
     )
@@ -450,17 +469,17 @@ def _resume_or_start(
     if caller.request.stay:
         from cw_snapshot.coordinator.standby.waiting import stay
 
-        least = least or stay.unused_incarnation(caller, list(silent))
+        least_incarnation = least_incarnation or stay.unused_incarnation(caller, list(silent))
 
     def bring_back(ref: SnapshotRef, repository: Repository) -> None:
-        # A restore looks for the others itself, but can't know that a standby lacks --gpu.
+        # A restore makes the other findings itself, but can't know that a standby lacks --gpu.
         gpu_findings = [finding for finding in findings if finding.code == GPU_CODE]
         request = RestoreRequest(
             ref, caller.request.files, assume_dead=dead, into=targets, findings=gpu_findings
         )
         executor = executor_on(None if caller.alone else nodes, caller.records, settings)
-        replay = stay.prepare_replay(caller, repository.read_commit(ref), nodes) if used else None
-        request = replace(request, least_incarnation=least)
+        replay = stay.prepare_replay(caller, repository.read_commit(ref), nodes) if is_rollback else None
+        request = replace(request, least_incarnation=least_incarnation)
         if caller.alone:
             with _leased_start(caller, _single_container(caller), silent), replacing():
                 report = restore(request, executor, repository, NoProgress())
@@ -475,13 +494,18 @@ def _resume_or_start(
             caller.log(f"note: {line}")
         caller.warn(report.start_findings)
 
-    outcome = (_resume_run if caller.request.run else _resume)(caller, silent, bring_back)
-    if not outcome.snapshot and used:
-        raise stay.NoRollbackError(job=job, why=outcome.why)
-    if not outcome.snapshot and not outcome.failed and _uses_spare(caller, standbys):
-        raise SpareCannotStartError(job=job, evidence=[outcome.why])
+    resume_job = _resume_run if caller.request.run else _resume
+    outcome = resume_job(caller, silent, bring_back)
+    if not outcome.snapshot:
+        if is_rollback:
+            raise stay.NoRollbackError(job=job, why=outcome.why)
+        if not outcome.failed and _uses_spare(caller, standbys):
+            raise SpareCannotStartError(job=job, evidence=[outcome.why])
+
+    # Tell the spares where the job runs.
     with dropping(CwError):  # a job may end before its spares have seen it run
         _send_decision(caller, [standbys[0], *spares], nodes=sorted(set(nodes)))
+
     if outcome.snapshot:
         caller.report_restore(str(outcome.snapshot))
         signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the standby may hang up now
@@ -492,7 +516,7 @@ def _resume_or_start(
         with _leased_start(caller, _single_container(caller), silent), replacing():
             start_command(caller, outcome.why, 0, gpu_choice(caller, nodes), early=True, hook=False)
     else:
-        incarnation = max(old_record.incarnation + 1 if old_record else 0, least)
+        incarnation = max(old_record.incarnation + 1 if old_record else 0, least_incarnation)
         first_target = targets[0]
         stored_findings = start_findings.to_record(job, findings, strict=settings.strict_start)
         hook = gets_hook(caller, standbys)

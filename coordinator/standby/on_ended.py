@@ -1,4 +1,8 @@
-"""Handles a standby's `ended` request, which it sends when its job has exited."""
+"""Handles a standby's `ended` request, which it sends when its job has exited.
+
+The answer `exit STATUS` sets the container's exit status, and `again` makes the standby wait for another
+tree. docs/internals/standby.md has the whole protocol.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +33,7 @@ def handle_ended(caller: StandbyClient) -> None:
     if view is None:  # if the standby has expected a migration, that was aborted, and it waits again
         send(caller.connection, "again" if caller.stayed else "none")
         return
+
     status = Path(view.record.status)
     wait_status = caller.request.number
     if view.record.init == caller.peer.pid:  # otherwise its cw-init has done this
@@ -36,32 +41,40 @@ def handle_ended(caller: StandbyClient) -> None:
     if caller.request.run:  # an agent that has died may not have said `restored`
         send(caller.connection, "has-run")
     is_saved = status.with_name(SAVED).exists()
-    if caller.request.run and (is_saved or caller.request.leaving):
+    is_evicted = caller.request.run and (is_saved or caller.request.leaving)
+    if is_evicted:
         _end_for_eviction(caller, view.record, is_saved=is_saved)
         return
+
+    successor = None if is_saved else replaced_by(view.record)
+    may_stay = caller.request.stay and wait_status != 0
     if is_saved:
         caller.log(f"{caller.job} was saved and ended; start the container again to resume it")
         send(caller.connection, f"exit {ExitCode.AGAIN:d}")
-    elif successor := replaced_by(view.record):
+    elif successor:
         caller.log(
             f"{caller.job} was ended here: while this node was silent, the job was resumed on {successor}"
         )
         send(caller.connection, "none")
-    elif caller.request.stay and wait_status and _stays(caller, view.record):
+    elif may_stay and _stays(caller, view.record):
         send(caller.connection, "again")
         return
     else:
         _wait_until_unused(caller)
-        if caller.request.stay:  # it would ask a second time
+        if caller.request.stay:  # without an answer, it would ask a second time
             send(caller.connection, "none")
-    if caller.container.namespace and caller.tree == 0 and caller.settings.cluster:
+
+    is_first_pod = caller.container.namespace and caller.tree == 0
+    if is_first_pod and caller.settings.cluster:
         caller.connection.shutdown(socket.SHUT_WR)  # the container need not wait for the store
         with dropping(CwError):  # the job's next pod then asks the nodes
             _release_hosts(caller)
 
 
 def _end_for_eviction(caller: StandbyClient, record: JobRecord, *, is_saved: bool) -> None:
-    """Let the evicted ones of a run's wrapped pods exit, and keep the others: an exit counts as a failure."""
+    """Let a wrapped pod exit if it is being evicted. The run's other pods stay and wait for the restore,
+    because their exit would count as a failure.
+    """
     mark_left(record)  # it has not ended by itself, whatever its status
     if is_saved:
         caller.log(f"{caller.job} was saved, and resumes once all its pods are there")

@@ -1,8 +1,9 @@
 """Handles a standby's `notice` request: take its job and stop it within the grace period.
 
-A waiting standby into which a tree is arriving hangs up on `begin` and sends `notice`. The destination votes
-no in YIELD if its standby is no longer announced. The attendant waits for the outcome: after a commit it
-saves the job, and after an abort the standby exits with 128 plus the signal.
+A notice may come while a migration brings a tree into a waiting standby's container. That standby hangs up on
+`begin` and sends `notice`. If the migration has not yet passed its phase YIELD, this node then votes against
+it, because the standby is no longer announced. We wait for the outcome: after a commit we save the job, and
+after an abort the standby exits with 128 plus the signal.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ def handle_notice(caller: StandbyClient) -> None:
 
 
 def _save_run(caller: StandbyClient, grace_left: timedelta) -> None:
-    """Save the job of wrapped pods. Their owner has not asked for that, so a failing save soon gives way."""
+    """Save the job of wrapped pods. Their owner has not asked for that, so give up after a few failures."""
     if not _runs(caller):
         return
     caller.log(f"saving {caller.job}, because one of its pods is being stopped")
@@ -72,7 +73,9 @@ def _wait_for_arrival(caller: StandbyClient, grace_left: timedelta) -> timedelta
     while True:
         waited = timedelta(seconds=runtime.monotonic() - started_at)
         busy = caller.is_busy()  # read first: a tree that has arrived by then is found
-        if (caller.own_tree() and not caller.is_prepared()) or not busy or waited > grace_left:
+        if caller.own_tree() and not caller.is_prepared():  # the tree has arrived
+            return waited
+        if not busy or waited > grace_left:
             return waited
         runtime.sleep(deadlines.POLL.total_seconds())
 

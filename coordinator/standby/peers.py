@@ -57,15 +57,18 @@ def find_remote_standbys(
     :raises NodesMayRunJobError, PodNodeSilentError: it may still run on an unreachable node.
     """
     cluster = cluster_of(caller)
-    awake = _responding(describe_nodes_patiently(caller.job, cluster, [caller.node])[0])
+    answers, _ = describe_nodes_patiently(caller.job, cluster, [caller.node])
+    awake = _responding(answers)
     running = [node for node, facts in awake.items() if caller.job in facts.running_jobs]
     last_hosts = [] if pod_hosts or caller.request.spare else _last_seen_on(caller, awake, running)
     if running:
         raise ClusterJobRunsError(job=caller.job, nodes=nodes_text(running))
+
     restores = [operation for facts in awake.values() for operation in facts.restores]
     # The caller would fence the lease, which may be that restore's, and so kill the job that it brings back.
     if lease and restores:
         raise JobBeingRestoredError(job=caller.job, operation=restores[0])
+
     silent = [node for node in cluster.nodes if node not in awake]
     RestartProof(caller, cluster, lease).require(awake, silence, pod_hosts, last_hosts)
     return standbys_in({node: facts for node, facts in awake.items() if node != caller.node}), silent
@@ -117,10 +120,9 @@ def can_skip_survey(caller: StandbyClient, cluster: Cluster) -> bool:
     """
     if not (has_large_job(caller) and caller.is_busy()):
         return False
-    own = cluster.only([caller.node])
-    return any(
-        facts.restores for facts in _responding(describe_nodes(caller.job, own, [*own.nodes])).values()
-    )
+    this_node = cluster.only([caller.node])
+    answers = describe_nodes(caller.job, this_node, list(this_node.nodes))
+    return any(facts.restores for facts in _responding(answers).values())
 
 
 def set_up_mirror(caller: StandbyClient, job: ClusterJob, *, check_budget: bool) -> None:
@@ -164,9 +166,11 @@ def _notify_first_tree(caller: StandbyClient, cluster: Cluster) -> NoticeSummary
     def with_first_tree(answers: Mapping[str, wire.NodeFacts | CwError]) -> list[str]:
         return [node for node, facts in _responding(answers).items() if 0 in facts.running_trees]
 
-    # Some other slow node must not use up the grace time.
+    # Ask with a short timeout first: some other slow node must not use up the grace time.
     first_nodes = with_first_tree(describe_nodes(caller.job, cluster, [caller.node]))
-    first_nodes = first_nodes or with_first_tree(describe_nodes_patiently(caller.job, cluster)[0])
+    if not first_nodes:
+        patient_answers, _ = describe_nodes_patiently(caller.job, cluster)
+        first_nodes = with_first_tree(patient_answers)
     with cluster.connect(first_nodes) as clients:
         for client in clients.values():
             client.notice(caller.job)

@@ -1,7 +1,8 @@
-"""Enters the pods' jobs that have started without the Kubernetes store into it.
+"""Adds to the Kubernetes store those jobs in pods that have started before the node had that store.
 
 An upgrade gives a node the store while its jobs run. Without their records there, a notice could not save
-them. No other node is asked. If this one was declared dead, the job may have a successor, whose entries stay.
+them. No other node is asked. If this node was declared dead, the job may have a successor, whose entries
+stay.
 
 At its start, an agent writes `pods/JOB.json` and the record of each such job whose tree 0 it runs. If another
 standby has written that document, the agent only adds its job's nodes. A record that started later stays.
@@ -20,7 +21,7 @@ from cw_snapshot.coordinator.records.jobs.local import JobRecord, JobStore, tree
 from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreachableError, StoreConflictError
 from cw_snapshot.errors import CwError
 
-_AGAIN = timedelta(seconds=5)
+_RETRY_INTERVAL = timedelta(seconds=5)
 
 
 def adopt_running_pods(settings: Settings, node: str) -> None:
@@ -29,15 +30,15 @@ def adopt_running_pods(settings: Settings, node: str) -> None:
     """
 
     def keep_trying() -> None:
-        runtime.sleep(_AGAIN.total_seconds())
+        runtime.sleep(_RETRY_INTERVAL.total_seconds())
         adopt_running_pods(settings, node)
 
     try:
-        for folder, alone in (
-            (tree_store(settings.state_dir, 0), False),
-            (JobStore(settings.state_dir), True),
-        ):
-            for record in (view.record for view in folder.all_running()):
+        first_trees = tree_store(settings.state_dir, 0)
+        single_container_jobs = JobStore(settings.state_dir)
+        for folder, alone in ((first_trees, False), (single_container_jobs, True)):
+            for view in folder.all_running():
+                record = view.record
                 if record.standby and record.owner.startswith("kubernetes:"):
                     _adopt(settings, node, folder, record, alone=alone)
     except (ClusterStoreUnreachableError, StoreConflictError, BusyError):
@@ -52,6 +53,7 @@ def _adopt(settings: Settings, node: str, folder: JobStore, tree: JobRecord, *, 
         standby = f"{node}/{tree.standby}"
         if hosts is None or hosts.standby == standby:
             return
+
         job = None if alone else ClusterJobStore(settings.state_dir).find(tree.id)
         if job and job.incarnation == tree.incarnation:
             shared_jobs = ClusterJobStore.of(settings)
@@ -66,9 +68,10 @@ def _adopt(settings: Settings, node: str, folder: JobStore, tree: JobRecord, *, 
             nodes = [node]
         else:
             return
+
         if not set(nodes) <= set(hosts.nodes):
             hosts.replace([*hosts.nodes, *nodes], hosts.standby or standby)
     except (ClusterStoreUnreachableError, StoreConflictError, BusyError):
-        raise
+        raise  # the caller tries again
     except CwError as error:
         warn_once(f"job {tree.id} was not entered into the cluster store: {error}")

@@ -4,8 +4,8 @@ A new pod proves nothing about the old one: `kubectl delete --force` frees its n
 these nodes must say that the job has ended there, or Kubernetes that the node is dead. Other silent nodes
 need no such proof; one of them must not hold up every job of the cluster.
 
-Tree 0's `ended` lets the container exit. It then removes the nodes that say within 15 s that the job has
-ended, and the document with the last node. If that fails, the next pod asks those nodes.
+When tree 0 ends, its agent first lets the container exit. It then removes the nodes that say within 15 s that
+the job has ended, and deletes the document with the last node. If that fails, the next pod asks those nodes.
 """
 
 from __future__ import annotations

@@ -42,20 +42,26 @@ def gather(first: Standby, waiting: Iterable[Standby], lost: Collection[int] = (
     by_tree = defaultdict[int, list[Standby]](list)
     problems = []
     spares = []
-    for standby in sorted(waiting, key=lambda one: one.tree, reverse=True):
-        if standby.target.owner != first.target.owner or (standby.tree == 0 and not standby.deciding):
+    for standby in sorted(waiting, key=lambda standby: standby.tree, reverse=True):
+        if standby.target.owner != first.target.owner:  # another owner must not join or block the job
+            continue
+        if standby.tree == 0 and not standby.deciding:  # it is no rival at the moment
             continue
         if standby.trees != first.trees:
             problems.append(f"rank {standby.tree} has --nnodes {standby.trees}")
         if not standby.spare:
             by_tree[standby.tree].append(standby)
-        elif standby.has_seen_job:
+        elif standby.has_seen_job:  # otherwise a missing tree may only be late
             spares.append(standby)
+
     trees = range(first.trees)
     for tree in trees:
-        if not by_tree[tree] and tree in lost and spares:
-            by_tree[tree].append(spares.pop())
-    problems += [f"rank {t} has {len(by_tree[t]) or 'no'} containers" for t in trees if len(by_tree[t]) != 1]
+        needs_spare = not by_tree[tree] and tree in lost
+        if needs_spare and spares:
+            by_tree[tree].append(spares.pop())  # the spare with the lowest number
+        count = len(by_tree[tree])
+        if count != 1:
+            problems.append(f"rank {tree} has {count or 'no'} containers")
     if problems:
         raise ContainersIncompleteError(job=first.job, trees=first.trees, evidence=problems[:_SHOWN])
     return [by_tree[tree][0] for tree in trees]

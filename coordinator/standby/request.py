@@ -73,12 +73,15 @@ class StandbyRequest:
 
 def _node_rank(options: Mapping[str, str], environment: Mapping[str, str], trees: int) -> int:
     """Return `--node-rank`, or else the rank that the container's launcher has put into its environment."""
-    default = "0" if trees == 1 else next((environment[name] for name in _RANKS if name in environment), "")
+    launcher_ranks = (environment[name] for name in _RANKS if name in environment)
+    default = "0" if trees == 1 else next(launcher_ranks, "")
+    # The ranks beyond the job's trees are those of spares.
     return _number("--node-rank", options.get("node-rank", default), 0, 2 * _MAX_TREES - 1)
 
 
 def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
-    """Parse a standby's request. Unknown fields are ignored.
+    """Parse a standby's request: `1 KIND NUMBER`, then `NAME=VALUE` fields, separated by NUL. Unknown fields
+    are ignored.
 
     :param environment: the standby's environment.
     :raises UsageError, InvalidNameError: it is not valid.
@@ -87,12 +90,16 @@ def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
     head = _HEAD.fullmatch(first)
     if not head:
         raise UsageError(what="the agent does not know this request; use the cw-standby beside its socket")
-    fields = [field.partition("=")[::2] for field in rest]
+    kind, number = head.groups()
+    assignments = (field.partition("=") for field in rest)
+    fields = [(name, text) for name, _, text in assignments]
     options = dict(fields)
+
     trees = _number("--nnodes", options.get("nnodes", "1"), 1, _MAX_TREES)
     files = options.get("files", "rewind")
     if files not in _POLICIES:
         raise UsageError(what=f"--files takes {', '.join(_POLICIES)}; not {files!r}")
+
     labels = _labels(fields)
     # Only a start gives a job these labels: a restore has the hook if its snapshot has.
     mirror = parse_mirror_option(options.get("mirror"))
@@ -104,9 +111,10 @@ def parse(message: bytes, environment: Mapping[str, str]) -> StandbyRequest:
         option = "--mirror" if mirror else "--same-step"
         raise UsageError(what=f"{option} needs survivors: give --stay, and --nnodes of two or more")
     labels = with_keeping(labels, on="keep-communicators" in options, gpu="gpu" in options)
+
     return StandbyRequest(
-        kind=head[1],
-        number=int(head[2]),
+        kind=kind,
+        number=int(number),
         job=check_name("job id", options.get("job-id", "")),
         tree=_node_rank(options, environment, trees),
         trees=trees,

@@ -62,7 +62,8 @@ class RestartProof:
         else:
             survey = self._survey(JobKind.NEW_CONTAINERS, silent, silent)
 
-        # The survey takes silence as given. What lacks proof even so is not worth a probe.
+        # First assume that all these nodes have long been silent. If one lacks proof even then, probing
+        # can't help.
         survey, doubts = ask_kubernetes(survey, self.caller.settings, [self.caller.node])
         unproven = assess(survey).unproven
         if unproven:
@@ -74,6 +75,7 @@ class RestartProof:
                 why += ", or the job's lease has run out there"
             raise NodesMayRunJobError(job=job, evidence=[f"{node}: {why}" for node in unproven])
 
+        # Now test that assumption.
         probe_results = self._probe(survey.silent)
         hosts = self._recorded_hosts() if ProbeResult.REFUSES in probe_results.values() else ()
         long_silent = silence.long_silent(probe_results, hosts, runtime.monotonic())
@@ -88,10 +90,10 @@ class RestartProof:
         }
         unproven = assess(replace(survey, silent={**survey.silent, **probed})).unproven
         if unproven:
-            evidence = [
-                f"{node}: {_SEEN_THERE if node in long_silent else probe_results[node].value}"
-                for node in unproven
-            ]
+            evidence = []
+            for node in unproven:
+                why = _SEEN_THERE if node in long_silent else probe_results[node].value
+                evidence.append(f"{node}: {why}")
             raise NodesMayRunJobError(job=job, evidence=evidence)
 
     def require_for_spare(self, silent: Sequence[str]) -> None:
@@ -129,20 +131,26 @@ class RestartProof:
 
     def _probe(self, silent: Mapping[str, SilentNode]) -> dict[str, ProbeResult]:
         """Connect to the agent's port of each node whose death is not certain."""
-        probes = {
-            name: partial(probe, self.cluster.nodes[name])
-            for name, node in silent.items()
-            if name in self.cluster.nodes and not (node.marked_off or node.lease_over)
-        }
+        probes = {}
+        for name, node in silent.items():
+            is_certainly_dead = node.marked_off or node.lease_over
+            if name in self.cluster.nodes and not is_certainly_dead:
+                probes[name] = partial(probe, self.cluster.nodes[name])
         return answers_of(ask_all(probes))
 
     def _possible_hosts(self, silent: Sequence[str]) -> Sequence[str]:
-        """Only a record in a shared store rules a node out. A snapshot does not: the job may have moved."""
+        """Return the nodes that may run the job.
+
+        Only a record in a shared store rules a node out. A snapshot does not: the job may have moved since.
+        """
         caller = self.caller
         jobs = caller.records.cluster
-        if not (silent and jobs.shared) or caller.alone:
+        if not silent:
+            return silent
+        if not jobs.shared or caller.alone:  # the job has no shared record
             return silent
         hosts = nodes_that_may_run(jobs, jobs.find(caller.job))
+        # During an outage of the store, the record is a local copy that may be out of date.
         return silent if jobs.outage(caller.job) else hosts
 
     def _recorded_hosts(self) -> set[str]:

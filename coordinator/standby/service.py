@@ -45,7 +45,7 @@ def serve_standbys(folder: Path, settings: Settings, node: str | None) -> None:
 
     :raises CwError: the settings name no repository, or the folder can't be used.
     """
-    repository_url(settings)
+    repository_url(settings)  # raises if there is none
     if node and settings.cluster:
         adopt_running_pods(settings, node)
         start_watch(settings, node)
@@ -81,7 +81,8 @@ def clock_library_for(pid: int, folder: Path, settings: Settings) -> Path:
     if builds is None:
         raise UsageError(what=f"--hide-gap needs the agent's whole folder at {folder}, not single files")
     files = {wall_clock.LIBRARY: wall_clock.installed_library().read_bytes()}
-    builds.claim(build := build_name(files), pid, "the agent", files)
+    build = build_name(files)
+    builds.claim(build, pid, "the agent", files)
     return folder / BUILDS / build / wall_clock.LIBRARY
 
 

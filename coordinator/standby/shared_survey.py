@@ -1,7 +1,8 @@
-"""Lets one standby of a job survey the nodes, and tells the others what it has seen (P12).
+"""Lets one standby of a job survey the nodes, and tells the others what it has seen. So the calls to an
+ordinary agent do not grow with the job's size.
 
-An agent, the arbiter, gives the turn and keeps the summary. The turn only saves work: whoever kills or
-restores a tree has asked the nodes itself, so two surveyors at once do no harm (P10).
+An agent, the arbiter, gives one standby the turn to survey, and keeps its summary. The turn only saves work:
+whoever kills or restores a tree has asked the nodes itself, so two surveyors at once do no harm.
 """
 
 from __future__ import annotations
@@ -37,7 +38,8 @@ def arbiters_among(nodes: Sequence[str]) -> Sequence[str]:
     """Return nodes that are far apart in the cluster file, since neighbours often fail together."""
     # In a large cluster, the first nodes are busy in a restore: as witnesses, and as the relay of rank 0.
     first = math.isqrt(len(nodes)) // 2 if len(nodes) > DIRECT_NODES else 0
-    return nodes[first :: math.ceil(len(nodes) / _ARBITERS) or 1]
+    stride = math.ceil(len(nodes) / _ARBITERS) or 1
+    return nodes[first::stride]
 
 
 class SharedSurvey(Generic[_SummaryT]):
@@ -52,7 +54,7 @@ class SharedSurvey(Generic[_SummaryT]):
         subject = [summary_type.__name__, caller.container.owner, caller.request.trees, *conditions]
         self._subject = json.dumps(subject)
         self._arbiter = ""
-        self._told: SurveyReport | None = None
+        self._last_report: SurveyReport | None = None
         self.began = runtime.monotonic()
         """The monotonic time at which the last summary's survey began, at the earliest."""
         self.is_surveyor = False
@@ -71,28 +73,32 @@ class SharedSurvey(Generic[_SummaryT]):
         if turn and not self.is_surveyor:
             _log.debug("job %s: no survey, because %s has the turn", self._caller.job, turn["surveyor"])
             return self._news_in(turn, asked_at)
+
         self.began = runtime.monotonic()
         if turn is None:
             return survey()
         try:
             summary = survey()
         except CwError:
-            self._ask(cluster, self._arbiter, 0)  # another standby may have more luck
+            self._ask(cluster, self._arbiter, 0)  # give up the turn: another standby may succeed
             raise
-        self._told = SurveyReport(began=turn["now"], summary=summary)
-        self._ask(cluster, self._arbiter, pause + deadlines.SILENCE.total_seconds(), self._told)
+        self._last_report = SurveyReport(began=turn["now"], summary=summary)
+        self._ask(cluster, self._arbiter, pause + deadlines.SILENCE.total_seconds(), self._last_report)
         return summary
 
     def _news_in(self, turn: TurnAnswer, asked_at: float) -> _SummaryT | None:
+        """Return the summary that the arbiter has sent, if it is newer than the last one that we know."""
         report = turn["newest"]
-        if report is None or report == self._told:
+        if report is None or report == self._last_report:
             return None
-        # From the question, not the answer: a delay must not make a survey seem newer than it is.
-        began = asked_at - (turn["now"] - report["began"])
+        # Convert the arbiter's clock to ours. Count back from our question, not from its answer: a delay
+        # must not make a survey seem newer than it is.
+        age = turn["now"] - report["began"]
+        began = asked_at - age
         if began < self.began:
             return None
         check(report["summary"], self._summary_type, f"The survey of {turn['surveyor']}")
-        self._told = report
+        self._last_report = report
         self.began = began
         return cast("_SummaryT", report["summary"])
 
@@ -112,6 +118,7 @@ class SharedSurvey(Generic[_SummaryT]):
     def _ask(
         self, cluster: Cluster, arbiter: str, seconds: float, report: SurveyReport | None = None
     ) -> TurnAnswer | None:
+        """Ask an arbiter for the turn for `seconds`, and hand it `report`. Return None if the call fails."""
         caller = self._caller
         question = TurnQuestion(job=caller.job, subject=self._subject, standby=caller.place, seconds=seconds)
         if report:

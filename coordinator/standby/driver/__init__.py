@@ -1,4 +1,7 @@
 """The driver on every node. It mounts cw-standby into wrapped pods, and tells them how to start.
 
-It needs no agent, repository or secret, so that pods start without those (docs/internals/unchanged-pods.md).
+A wrapped pod is one whose command our admission webhook has put behind cw-standby.
+
+The driver needs no agent, repository or secret, so that pods start without those
+(docs/internals/unchanged-pods.md).
 """

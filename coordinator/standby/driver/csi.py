@@ -24,7 +24,8 @@ from cw_snapshot.errors import UsageError
 
 _log = logging.getLogger(__name__)
 _MS_BIND = 4096
-_DETACH_WITHOUT_FOLLOWING = 2 | 8
+_MNT_DETACH = 2
+_UMOUNT_NOFOLLOW = 8
 _THREADS = 4
 
 
@@ -71,8 +72,8 @@ class StandbyVolume:
 
     def unpublish(self, request: bytes) -> bytes:
         target = Path(kubelet.NodeUnpublishVolumeRequest.FromString(request).target_path)
-        # It fails if nothing is mounted. After any other failure, so does the removal.
-        LIBC.umount2(bytes(target), _DETACH_WITHOUT_FOLLOWING)
+        # The result is ignored: the call fails if nothing is mounted. If it fails otherwise, so will rmdir.
+        LIBC.umount2(bytes(target), _MNT_DETACH | _UMOUNT_NOFOLLOW)
         with dropping(FileNotFoundError):
             target.rmdir()
         return b""

@@ -1,5 +1,8 @@
 """Decides from a run's record whether a pod resumes or starts, and whether its stop signal is held. Pure.
 
+A run is the pods of one workload. A generation is its life from one start from the beginning to the next. It
+is adopted once the agents have recorded it as a job. A census is a summary of one listing of the run's pods.
+
 Invariant: once a generation is adopted, a pod is told to run its command only together with a new generation,
 which tells all other pods the same. None of these rules does so while a restore is under way.
 """
@@ -19,7 +22,7 @@ from cw_snapshot.coordinator.records.kubernetes.run_record import (
 )
 
 SAVE_BEGINS_WITHIN = 30
-"""Seconds from a stop signal until rank 0's agent has begun the take. Later, it is taken to be away."""
+"""Seconds from a stop signal until rank 0's agent has begun the take. After that, it counts as away."""
 SIGNAL_COMES_WITHIN = 60
 """Seconds from a pod's deletion, through its preStop hook, until the take has begun."""
 CREATED_WITHIN = 30
@@ -27,6 +30,7 @@ CREATED_WITHIN = 30
 _OWN_END = "a pod has finished or failed by itself"
 _PODS_A_SECOND = 10
 _SILENT_RESTORE = 6 * HEARTBEAT_SECONDS
+"""Seconds without a heartbeat after which a restore no longer counts as under way."""
 
 
 class PodStart(StrEnum):
@@ -54,31 +58,35 @@ def rest_seconds(size: int) -> float:
 
 
 def needs_census(record: PodRunRecord, now: float) -> bool:
-    """Return whether the asking pod's driver is to list the run's pods for all."""
+    """Return whether the asking pod's driver should list the run's pods, on behalf of all drivers."""
     generation = record.generation
-    matters = generation.state == "adopted" or _must_agree(record)
-    return (
-        matters
-        and not record.reason
-        and abs(now - generation.census_claimed_at) >= rest_seconds(record.run.size)
-    )
+    if generation.state != "adopted" and not _must_agree(record):
+        return False
+    if record.reason:  # the run is not protected
+        return False
+    return abs(now - generation.census_claimed_at) >= rest_seconds(record.run.size)
 
 
 def with_census(record: PodRunRecord, census: PodCensus) -> PodRunRecord:
+    """Return the record with a new census. Restart its `resume_wait` if no restore could have begun."""
     previous = record.generation.census
     generation = replace(record.generation, census=census)
-    # A pod may wait for a node for hours. One that is deleted and not gone may still run (P10).
-    # Its loss also explains the restores that have failed.
+    # A pod may wait for a node for hours. A pod that is deleted but not gone may still run, and a tree must
+    # never run twice. A missing pod also explains the restores that have failed.
     if census.ready < record.run.size or census.evicted_at:
         generation = replace(generation, incomplete_at=census.at, failures=0)
-    # Waiting pods ask all the time, so the API server was away. No restore can begin without it.
+    # Waiting pods ask all the time, so a long gap means that the API server was away. No restore can begin
+    # without it.
     if previous and census.at - previous.at > _SILENT_RESTORE + 2 * rest_seconds(record.run.size):
         generation = replace(generation, incomplete_at=census.at)
     return replace(record, generation=generation)
 
 
 def decide_start(record: PodRunRecord, waited: float, now: float) -> PodStartDecision:
-    """:param waited: the seconds since the pod began to ask."""
+    """Decide whether an asking pod waits, resumes from a snapshot, or runs its command.
+
+    :param waited: the seconds since the pod began to ask.
+    """
     generation = record.generation
     if record.reason:
         return PodStartDecision(PodStart.PLAIN, record)
@@ -94,13 +102,16 @@ def decide_start(record: PodRunRecord, waited: float, now: float) -> PodStartDec
     if census is None or census.at < now - waited:
         return PodStartDecision(PodStart.WAIT, record)
     why = _why_not_resumed(record, census, waited, now)
-    return (
-        decide_start(record.anew(now, why), waited, now) if why else PodStartDecision(PodStart.RESUME, record)
-    )
+    if why:
+        return decide_start(record.anew(now, why), waited, now)
+    return PodStartDecision(PodStart.RESUME, record)
 
 
 def _must_agree(record: PodRunRecord) -> bool:
-    """Ranks hang if only some have our NCCL variables, and a webhook that is away leaves pods unwrapped."""
+    """Return whether either all pods of the run must start protected, or none.
+
+    Ranks hang if only some have our NCCL variables, and a webhook that is away leaves pods unwrapped.
+    """
     return record.run.gpus and record.run.size > 1
 
 
@@ -118,6 +129,7 @@ def _first_start(record: PodRunRecord, waited: float, now: float) -> PodStart:
 
 
 def _why_not_resumed(record: PodRunRecord, census: PodCensus, waited: float, now: float) -> str:
+    """Return why the run must start from the beginning, or "" if it may still be resumed."""
     generation = record.generation
     if census.is_migrating:  # the job runs, and this pod is the destination
         return ""
@@ -125,7 +137,8 @@ def _why_not_resumed(record: PodRunRecord, census: PodCensus, waited: float, now
         return UNWRAPPED
     if census.has_finished_rank and record.run.size > 1:  # it gets no pod again
         return "a pod has finished"
-    # cw-standby may not have reached us. On cgroup v2, a lack of memory kills it too.
+    # cw-standby may not have reported its rank's end: on cgroup v2, a lack of memory kills it too. So look
+    # at the pods' states, but ignore failures from before this generation or during an eviction.
     excused_until = now if generation.eviction else max(generation.since, generation.evicted_at)
     if census.out_of_memory_at > excused_until:
         return "a pod has run out of memory"

@@ -1,4 +1,7 @@
-"""Asks the container runtime what an image would run. Admission can't: that needs the registry's keys."""
+"""Asks the container runtime what an image would run.
+
+The admission webhook can't find that out, because it has no credentials for the image's registry.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +35,10 @@ def entry_point_of(container: OciBundle, *, has_arguments: bool) -> list[str]:
         raise OSError(errno.EIO, f"{container.runtime} does not describe the image: {error!r}") from error
     finally:
         os.close(socket_fd)
-    return [*(config.get("Entrypoint") or ()), *(() if has_arguments else config.get("Cmd") or ())]
+    command = list(config.get("Entrypoint") or ())
+    if not has_arguments:
+        command += config.get("Cmd") or ()
+    return command
 
 
 def _image_info(channel: grpc.Channel, container: str) -> str:

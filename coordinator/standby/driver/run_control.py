@@ -61,9 +61,11 @@ class PodStartOrder:
 
 @dataclass(frozen=True, slots=True)
 class PodRunControl:
-    """Every method raises a CwError while the API server is away. The pod then asks again.
+    """Answers a wrapped pod's questions from its run's record. `decisions.py` explains the terms.
 
-    :param namespace: the agents'.
+    Every method raises a CwError while the API server is away. The pod then asks again.
+
+    :param namespace: the Kubernetes namespace of the agents.
     """
 
     api: KubernetesApi
@@ -75,7 +77,7 @@ class PodRunControl:
         if pod.run:
             record = self.documents.find(pod.namespace, pod.run)
             if record is None or is_over(record.run, self._read):
-                # Without the chart, its records are gone although the run is not.
+                # Uninstalling our Helm chart removes the records, although the run goes on.
                 return PodStartOrder(PodStart.PLAIN if self.is_uninstalled() else PodStart.OVER)
             return self._decide(pod, record, pod.rank, began)
         order = self._join(pod)
@@ -118,11 +120,14 @@ class PodRunControl:
         )
 
     def is_uninstalled(self) -> bool:
-        """A refusal alone is no proof: an API server that is just starting refuses everybody."""
+        """Return whether the namespace with the runs' records is deleted.
+
+        A refused request alone is no proof: an API server that is just starting refuses everybody.
+        """
         return _is_deleted(self._read(f"/api/v1/namespaces/{runs_namespace(self.namespace)}"))
 
     def _read(self, path: str) -> Any:
-        """Not from the server's cache, to which an owner that was just made would be gone."""
+        """Read an object past the server's cache, in which an owner that was just made would look deleted."""
         return self.api.get(path, dict, cached=False)
 
     def _join(self, pod: AskingPod) -> PodStartOrder:
@@ -146,9 +151,8 @@ class PodRunControl:
             ended = stored.anew(runtime.time(), "its size, image, command or variables were changed")
             return replace(new_record, generation=ended.generation, abandoned=ended.abandoned)
 
-        return PodStartOrder(
-            PodStart.WAIT, self.documents.change(run.namespace, run.name, join_record), member.rank
-        )
+        record = self.documents.change(run.namespace, run.name, join_record)
+        return PodStartOrder(PodStart.WAIT, record, member.rank)
 
     def _first_record(self, pod: AskingPod, run: PodRun, pod_object: Any) -> PodRunRecord:
         if pod.must_be_first_process:
@@ -207,14 +211,15 @@ class PodRunControl:
     def _jobs_of(self, run: PodRun) -> list[Any]:
         jobs_path = f"/apis/batch/v1/namespaces/{run.namespace}/jobs"
         if run.owner_path.startswith(jobs_path):
-            return list(filter(None, [self._read(run.owner_path)]))
+            job = self._read(run.owner_path)
+            return [job] if job else []
         return self._selected(jobs_path, run)  # a JobSet's Jobs have the labels of their pods
 
     def _selected(self, path: str, run: PodRun) -> list[Any]:
-        return (
-            self.api.get(path, lambda listed: list(listed["items"]), cached=False, labelSelector=run.selector)
-            or []
+        objects = self.api.get(
+            path, lambda listing: list(listing["items"]), cached=False, labelSelector=run.selector
         )
+        return objects or []
 
 
 def _is_deleted(api_object: Any) -> bool:

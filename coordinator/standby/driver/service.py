@@ -37,6 +37,7 @@ from cw_snapshot.snapshot.runtimes import lookup
 
 _log = logging.getLogger(__name__)
 MOST_OF_CONTAINER = 4
+"""How many questions of one container are served at once."""
 _HEAD = re.compile(r"1 (command|start|term|ended|no-agent|started) ([0-9]{1,9})")
 _PIECE_BYTES = MAX_MESSAGE_BYTES - len("item ")
 
@@ -50,9 +51,13 @@ class DriverQuestion:
 
 
 def parse_question(message: bytes, namespace: str, pod: str) -> DriverQuestion:
-    """:raises UsageError, InvalidNameError: it is not valid. The container controls every byte."""
+    """Parse `1 KIND NUMBER` and the `NAME=VALUE` fields after it. NUL separates them.
+
+    :raises UsageError, InvalidNameError: it is not valid. The container controls every byte.
+    """
     first, *rest = message.decode(errors="replace").split("\0")
-    fields = [field.partition("=")[::2] for field in rest]
+    assignments = (field.partition("=") for field in rest)
+    fields = [(name, text) for name, _, text in assignments]
     options = dict(fields)
     head = _HEAD.fullmatch(first)
     rank = options.get("node-rank", "0")
@@ -66,7 +71,8 @@ def parse_question(message: bytes, namespace: str, pod: str) -> DriverQuestion:
         job=shorten_id(f"{namespace}.{options.get('job-id', '')}"),
         rank=int(rank),
     )
-    return DriverQuestion(head[1], int(head[2]), asking, "has-jax" in options)
+    kind, number = head.groups()
+    return DriverQuestion(kind, int(number), asking, "has-jax" in options)
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,7 +118,8 @@ class PodDriver:
             return self._start(question, self.control.start(pod, question.number), pid)
         if question.kind == "term":
             holds, rest_time = self.control.holds_signal(pod)
-            return f"hold {rest_time}" if holds else "pass", []
+            answer = f"hold {rest_time}" if holds else "pass"
+            return answer, []
         if question.kind == "ended":
             self.control.note_end(pod)
         elif question.kind == "started":
@@ -154,7 +161,9 @@ class PodDriver:
 
 
 def _unprotected_start(pod: AskingPod) -> PodStart:
-    """Others stay below cw-standby, which ends them after their own grace period."""
+    """Return how a pod starts without protection. Only an init system replaces cw-standby. Other commands
+    stay below it, so that it can end them after their own grace period.
+    """
     return PodStart.EXEC if pod.must_be_first_process else PodStart.PLAIN
 
 
@@ -166,11 +175,18 @@ def _options(record: PodRunRecord, rank: int) -> list[str]:
         f"--job-id={record.short_id}",
         f"--nnodes={run.size}",
         f"--node-rank={rank}",
+        "--require-proof",
+        "--wait=1d",
     ]
-    return [*options, "--require-proof", "--wait=1d", *["--stay"] * (run.size > 1), *["--gpu"] * run.gpus]
+    if run.size > 1:
+        options.append("--stay")
+    if run.gpus:
+        options.append("--gpu")
+    return options
 
 
 def _send(connection: socket.socket, answer: str, items: Sequence[str] = ()) -> None:
+    """Send each item as the message `item`, continued by `more` if it is long, and then the answer."""
     for item in map(os.fsencode, items):
         for offset in range(0, len(item) or 1, _PIECE_BYTES):
             connection.send((b"more " if offset else b"item ") + item[offset : offset + _PIECE_BYTES])

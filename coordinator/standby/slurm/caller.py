@@ -36,7 +36,9 @@ class CallingTask:
     def of(cls, connection: socket.socket, settings: Settings) -> CallingTask:
         """:raises UnknownPeerError: the process is no task's wrapper."""
         peer = peer_of(connection)
-        daemon = procfs.read_stat(procfs.read_stat(peer.pid).ppid).ppid
+        # The peer is a cw-reaper, whose parent is cw-task, whose parent is slurmstepd.
+        parent = procfs.read_stat(peer.pid).ppid
+        daemon = procfs.read_stat(parent).ppid
         step = served_by(daemon)
         facts = local_tasks.read(peer.pid) if step else None
         peer.confirm()
@@ -79,6 +81,8 @@ class SingleFlightCache(Generic[_T]):
         return answer.result()
 
     def keep(self, key: Hashable, seconds: float) -> None:
+        """Keep the key's answer for `seconds` from now."""
         with self._lock:
             if key in self._answers:
-                self._answers[key] = (runtime.monotonic() + seconds, self._answers[key][1])
+                _, answer = self._answers[key]
+                self._answers[key] = (runtime.monotonic() + seconds, answer)

@@ -19,10 +19,14 @@ from cw_snapshot.snapshot.runtimes.slurm_tasks import has_mpi_client, uid_of
 
 _STATE_VARIABLE = "SLURM_CW_SNAPSHOT"
 _LAUNCHER = re.compile(rb"(?m)^(?![ \t]*#).*?\b(srun|mpirun|mpiexec)\b")
+"""Matches a script's line up to a program that starts steps, unless the line is a comment."""
 _LOG_FILTERS = ("tee", "cat", "grep", "sed", "tr", "ts", "logger")
 _MPI_DAEMONS = ("orted", "prted", "hydra_")
 _LOG_NAMES = (".log", ".out", ".err", "/log", "/log.txt")
-_SCRIPT_FDS = {255, 10}
+_STDOUT = 1
+_BASH_SCRIPT_FD = 255
+_DASH_SCRIPT_FD = 10
+_SCRIPT_FDS = {_BASH_SCRIPT_FD, _DASH_SCRIPT_FD}
 """Where bash and dash keep the script that they run."""
 _SCRIPT_BYTES = 1 << 20
 _MOST_PROCESSES = 64
@@ -48,19 +52,23 @@ def of_wrapped(reaper: int, root: int, *, is_batch: bool) -> UnprotectedReason |
         return UnprotectedReason("piped-output", reader)
     for pid, name in names.items():
         with dropping(OSError, procfs.ProcessGoneError):  # it has exited
-            if is_batch and (name == "srun" or _script_launches(pid)):
+            starts_steps = is_batch and (name == "srun" or _script_launches(pid))
+            if starts_steps:
                 return UnprotectedReason("between-steps")
             if sandboxes.identity(pid) != sandboxes.identity(os.getpid()):
                 return UnprotectedReason("container")
+
     variables = environment_of(reaper)
     is_mpi_daemon = not is_batch and names.get(root, "").startswith(_MPI_DAEMONS)
-    if is_mpi_daemon or "PMI_FD" in variables or has_mpi_client(reaper, variables):
+    uses_mpi = is_mpi_daemon or "PMI_FD" in variables or has_mpi_client(reaper, variables)
+    if uses_mpi:
         return UnprotectedReason("mpi")
     refusals = hard_refusals(reaper)
     return UnprotectedReason("takes-fail", str(refusals[0])) if refusals else None
 
 
 def _first_processes(root: int) -> dict[int, str]:
+    """Return the names of the processes nearest to a tree's root, by pid."""
     names: dict[int, str] = {}
     pending = [root]
     while pending and len(names) < _MOST_PROCESSES:
@@ -84,10 +92,12 @@ def _consumer_of_steps(names: Mapping[int, str]) -> str:
                 for descriptor in procfs.descriptors(pid)
                 if descriptor.target.startswith("pipe:")
             }
+
+    # Follow each srun's output down its pipeline. The loop appends the harmless log filters that it passes.
     writers = [pid for pid in pipes if names[pid] == "srun"]
-    for writer in writers:  # it grows meanwhile
+    for writer in writers:
         for pid, pipe_by_fd in pipes.items():
-            ends = [fd for fd, pipe in pipe_by_fd.items() if pipe == pipes[writer].get(1)]
+            ends = [fd for fd, pipe in pipe_by_fd.items() if pipe == pipes[writer].get(_STDOUT)]
             # The link has the permissions of its descriptor (proc(5)).
             is_reader = any((procfs.PROC / f"{pid}/fd/{fd}").lstat().st_mode & stat.S_IRUSR for fd in ends)
             if is_reader and pid not in writers:
@@ -98,9 +108,11 @@ def _consumer_of_steps(names: Mapping[int, str]) -> str:
 
 
 def _empties_results(pid: int) -> bool:
-    """As `grep loss >results.csv`. The plugin asks the same about srun itself."""
-    target = os.readlink(procfs.PROC / f"{pid}/fd/1")
-    flags = int(procfs.fdinfo(pid, 1).split()[3], 8)
+    """Return whether a process, if started again, would truncate a file that is no log, as in
+    `grep loss >results.csv`. The plugin asks the same about srun itself.
+    """
+    target = os.readlink(procfs.PROC / f"{pid}/fd/{_STDOUT}")
+    flags = int(procfs.fdinfo(pid, _STDOUT).split()[3], 8)  # it begins with "pos: N flags: OCTAL"
     is_file = target.startswith("/") and not target.startswith("/dev/")
     return is_file and not flags & os.O_APPEND and not target.endswith(_LOG_NAMES)
 
@@ -115,14 +127,17 @@ def may_launch_later(script: bytes, position: int) -> bool:
 
 
 def _script_launches(pid: int) -> bool:
+    """Return whether a process is a shell whose script may still start a step."""
     if not procfs.read_stat(pid).comm.endswith(("sh", "slurm_script")):
         return False
     for number in _SCRIPT_FDS.intersection(descriptor.fd for descriptor in procfs.descriptors(pid)):
         # dash reads ahead, so only bash's position says anything.
-        position = int(procfs.fdinfo(pid, number).split()[1]) if number == max(_SCRIPT_FDS) else 0
+        position = int(procfs.fdinfo(pid, number).split()[1]) if number == _BASH_SCRIPT_FD else 0
         handle = os.open(procfs.PROC / f"{pid}/fd/{number}", os.O_PATH)
         try:
-            if may_launch_later(call_as(of_account(uid_of(pid)), partial(_read, handle)), position):
+            # Read with the user's rights, not with root's.
+            script = call_as(of_account(uid_of(pid)), partial(_read, handle))
+            if may_launch_later(script, position):
                 return True
         finally:
             os.close(handle)

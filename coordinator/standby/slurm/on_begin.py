@@ -36,13 +36,15 @@ _restoring: set[int] = set()
 def answer(caller: CallingTask, waited: int) -> str:
     """Return `wait`, `restoring`, `restored [LINE]`, `fail`, or `start STEPS LINE`.
 
-    :param waited: seconds.
+    STEPS has the numbers of the steps that may resume, between commas, or is `-`. LINE is for the user.
+
+    :param waited: the seconds for which the task has waited.
     :raises CwError: the store or Slurm is away. The task then asks again, until its own time is over.
     """
+    # A step's tasks on this node share one answer. Rank 0 has its own, since it also starts the restorer.
     key = (caller.daemon, caller.facts.rank == 0)
-    return _answers.get(
-        key, partial(_decide, caller, caller.facts.wait_seconds - waited), caller.poll_seconds
-    )
+    seconds_left = caller.facts.wait_seconds - waited
+    return _answers.get(key, partial(_decide, caller, seconds_left), caller.poll_seconds)
 
 
 def _decide(caller: CallingTask, seconds_left: int) -> str:
@@ -54,11 +56,13 @@ def _decide(caller: CallingTask, seconds_left: int) -> str:
         record = caller.documents.change_if_needed(record, lambda stored: setattr(stored, "has_begun", True))
         numbers = record.waiting_numbers
         if BATCH not in numbers and BATCH not in record.starts:
-            return _start(caller, record, f",{','.join(numbers)}," if numbers else "-", record.why_anew)
+            steps = f",{','.join(numbers)}," if numbers else "-"
+            return _start(caller, record, steps, record.why_anew)
     return _follow_start(caller, record, seconds_left)
 
 
 def _in_this_attempt(caller: CallingTask, record: SlurmJobRecord) -> SlurmJobRecord:
+    """Return the job's record, after entering the requeue if it does not show that yet."""
     job = slurm_queue.single_job(record.number) if record.attempt != caller.facts.restarts else None
     if job is None or job.attempt <= record.attempt:
         return record
@@ -69,6 +73,7 @@ def _in_this_attempt(caller: CallingTask, record: SlurmJobRecord) -> SlurmJobRec
 
 
 def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int) -> str:
+    """Answer from the step's recorded outcome. While there is none, rank 0 keeps a restorer running."""
     step = caller.step.step
     documents = caller.documents
     is_first = caller.facts.rank == 0
@@ -78,10 +83,12 @@ def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int
         record = documents.change(
             record, lambda stored: stored.match(step, task["size"], digests, task["variables"])
         )
+
     has_restorer = documents.store.holder(restore_hold(record.number, step)) is not None
     if seconds_left < 0 and not has_restorer:
         why = "the agent on the node of its first task does not work"
         record = documents.change(record, lambda stored: stored.start_anew(step, why))
+
     start = record.starts.get(step)
     if start and start.outcome == "resumed":
         return f"restored {_OLD_TIME}" if start.has_old_time else "restored"
@@ -89,7 +96,9 @@ def _follow_start(caller: CallingTask, record: SlurmJobRecord, seconds_left: int
         return "fail"
     if start and start.outcome == "anew":
         return _start(caller, record, "-", start.why)
-    if is_first and not has_restorer and caller.daemon not in _restoring:
+
+    needs_restorer = not has_restorer and caller.daemon not in _restoring
+    if is_first and needs_restorer:
         _restoring.add(caller.daemon)
         runtime.start_thread(_run_restorer, caller, seconds_left, name="restorer")
     return "restoring" if has_restorer else "wait"
@@ -105,11 +114,13 @@ def _start(caller: CallingTask, record: SlurmJobRecord, steps: str, why: str) ->
 
 
 def _put_back(caller: CallingTask, record: SlurmJobRecord) -> None:
-    """The job will look for its own newest checkpoint, which a restore may have set aside."""
+    """Put back the checkpoints that a restore has set aside, since the job will look for its newest."""
     for step in record.steps:
         with dropping(OSError, CwError):  # no reason to keep a job from starting
             job = ClusterJobStore.of(caller.settings).find(step.id) if step.state != "finished" else None
-            if job and job.restored_from and step not in record.running:
+            if not job or not job.restored_from:
+                continue
+            if step not in record.running:
                 CheckpointMoves(step.id, [step.folder], job.command, ROOT, of_account(record.uid)).put_back()
 
 

@@ -21,7 +21,7 @@ _verdicts = SingleFlightCache[bool]()
 
 
 def must_hold(caller: CallingTask) -> bool:
-    # To wait for the runner's next look at Slurm would delay every `scancel`.
+    # Ask Slurm directly: waiting for the policy runner's next poll would delay every `scancel`.
     job = _jobs.get(caller.daemon, partial(slurm_queue.single_job, caller.step.job), caller.poll_seconds)
     if job is None or not job.preempted:
         return False
@@ -49,8 +49,9 @@ def why_deliver(job: SqueueJob, record: SlurmJobRecord | None, step: str, now: f
     if is_late or not job.runs:
         return "its grace time is over"
     reason = record.reasons.get(step) if record else None
-    # The runner looks at those two again before it saves.
-    if not job.may_requeue or (reason and reason.code not in ("no-agent", "tasks-ended")):
+    # These two reasons are not final: the runner checks them again before it saves.
+    has_lasting_obstacle = reason and reason.code not in ("no-agent", "tasks-ended")
+    if not job.may_requeue or has_lasting_obstacle:
         return "it is not protected"
     if save == "failed":
         return "its save has failed"

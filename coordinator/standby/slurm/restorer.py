@@ -50,7 +50,7 @@ from cw_snapshot.storage.format.commit import SnapshotRef
 _log = logging.getLogger("cw_snapshot.coordinator.standby.slurm.restorer")
 _BETWEEN_TRIES = 1.0
 _MOST_FAILURES = 2
-"""The first may have met the death of an agent, for which the next try waits."""
+"""The first failure may come from the death of an agent, for which the next try waits."""
 _LONGEST_REASON = 600
 
 
@@ -69,7 +69,9 @@ class StepRestorer:
         self._failures = 0
         self._saved = next(saved for saved in record.steps if saved.id == record.starts[step].id)
         self._may_have_trees = record.starts[step].outcome == "restoring"
-        """After a restorer that has died, or a restore whose last phase has lost a node."""
+        """Whether trees may run already: after a restorer has died, or a restore has lost a node in its last
+        phase.
+        """
 
     def run(self, deadline: float) -> None:
         """Try until the step is resumed, can't be, or the monotonic time is over."""
@@ -78,6 +80,7 @@ class StepRestorer:
             if not (is_temporary and runtime.monotonic() < deadline):
                 break
             runtime.sleep(_BETWEEN_TRIES)
+
         _log.info("%s: %s", self._saved.id, f"not resumed: {why}" if why else "resumed")
         if not why:
             self._documents.change(self._record, lambda stored: stored.note_resumed(self._step))
@@ -90,7 +93,7 @@ class StepRestorer:
             )
 
     def _try(self) -> tuple[str, bool]:
-        """Return why the step is not resumed, or "", and whether that may pass."""
+        """Try once. Return why the step is not resumed ("" if it is), and whether another try may succeed."""
         name = f"{self._record.number}.{self._step}"
         nodes = node_lists.parse(self._record.nodes)
         survey = survey_steps(self._cluster, {name: (self._record.uid, nodes)})[name]
@@ -102,12 +105,14 @@ class StepRestorer:
             return "some of its tasks are missing", bool(survey.tasks)
         if self._saved.layout not in ("", survey.layout):
             return "its tasks are spread over the nodes in another way than before", False
+
         try:
             if self._may_have_trees and self._keep_whole_or_kill(survey):
                 return "", False
             repository = open_repository(self._settings)
         except CwError as error:  # a folder that is not mounted yet has no repository
             return f"its restore can't begin: {error.message.rstrip('.')}", True
+
         try:
             return self._resume(survey, repository), False
         except CwError as error:
@@ -124,8 +129,9 @@ class StepRestorer:
         job = self._saved.id
         with self._jobs.cluster.lock(job), self._cluster.connect(survey.nodes) as clients:
             nodes = answers_of(ask_all({node: client.describe_call(job) for node, client in clients.items()}))
-            for operation in (operation for facts in nodes.values() for operation in facts.restores):
-                raise JobBeingRestoredError(job=job, operation=operation)
+            for facts in nodes.values():
+                if facts.restores:
+                    raise JobBeingRestoredError(job=job, operation=facts.restores[0])
             running = {tree: node for node, facts in nodes.items() for tree in facts.running_trees}
             if len(running) == len(survey.tasks):
                 return True
@@ -159,10 +165,8 @@ class StepRestorer:
         ]
         # Slurm starts a job again only when each of its old nodes has ended it, or is down.
         old_job = self._jobs.cluster.find(ref.job)
-        former_nodes = {
-            *(old_job.nodes if old_job else ()),
-            *(tree.node for tree in repository.read_commit(ref).nodes),
-        }
+        former_nodes = set(old_job.nodes if old_job else ())
+        former_nodes.update(tree.node for tree in repository.read_commit(ref).nodes)
         request = RestoreRequest(
             ref, FilePolicy(record.files), assume_dead=sorted(former_nodes), into=targets
         )
@@ -197,8 +201,10 @@ def main(number: int, step: str, uid: int, seconds: float) -> None:
         settings = replace(settings, repository=fleet.repository)
     with documents.store.hold(restore_hold(number, step)):
         record = documents.find(number, uid)
-        start = record.starts.get(step) if record else None
-        if record and start and start.outcome in ("waiting", "restoring"):
+        if not record:
+            return
+        start = record.starts.get(step)
+        if start and start.outcome in ("waiting", "restoring"):
             StepRestorer(settings, documents, record, step).run(deadline)
 
 

@@ -24,6 +24,7 @@ from cw_snapshot.coordinator.standby.slurm.caller import CallingTask
 SOCKET = Path("/run/cw-snapshot/slurm.sock")
 _QUESTION = re.compile(r"(begin|term|ended|terminated) ([0-9]{1,9})")
 _MOST_OF_USER = 256
+_QUESTION_BYTES = 64
 _ANSWER_BYTES = 2048
 _starting = runtime.new_lock()
 _servers: list[QuestionServer] = []
@@ -58,15 +59,16 @@ def serve_tasks(settings: Settings) -> None:
 
 
 def _answer(settings: Settings, connection: socket.socket) -> None:
-    question = _QUESTION.fullmatch(connection.recv(64).decode(errors="replace"))
+    question = _QUESTION.fullmatch(connection.recv(_QUESTION_BYTES).decode(errors="replace"))
     if question is None:
         return
     connection.send(b"received")
     caller = CallingTask.of(connection, settings)
+    kind = question[1]
     number = int(question[2])
-    if question[1] == "begin":
+    if kind == "begin":
         connection.send(on_begin.answer(caller, number).encode(errors="replace")[:_ANSWER_BYTES])
-    elif question[1] == "term":
+    elif kind == "term":
         connection.send(b"hold" if on_term.must_hold(caller) else b"pass")
     else:
-        on_ended.record_end(caller, number, by_itself=question[1] == "ended")
+        on_ended.record_end(caller, number, by_itself=kind == "ended")

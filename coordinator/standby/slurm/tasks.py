@@ -36,7 +36,7 @@ _LONGEST_EVIDENCE = 300
 _STEP_SECONDS = 3
 _inspections_lock = runtime.new_lock()
 _inspections: dict[int, Future[StepOnNode | None]] = {}
-"""By the pid of the step's daemon."""
+"""The background threads that describe steps, by the pid of the step's daemon."""
 
 
 def find(_node: str, _settings: Settings, question: SlurmTasksQuestion) -> SlurmTasksAnswer:
@@ -52,6 +52,7 @@ def find(_node: str, _settings: Settings, question: SlurmTasksQuestion) -> Slurm
             if pid not in _inspections:
                 _inspections[pid] = runtime.in_background(partial(_unless_ending, pid, uid, step))
             inspections[str(step)] = _inspections[pid]
+
     runtime.completed_within(inspections.values(), _STEP_SECONDS)
     timed_out = StepOnNode(tasks=[], reason="no-agent", evidence="")
     steps = {
@@ -83,13 +84,16 @@ def _describe(daemon: int, uid: int, *, is_batch: bool) -> StepOnNode:
         is_starting = procfs.read_stat(child).comm.startswith("slurmstepd")
         if is_starting or uid_of(child) != uid:
             continue
-        task = next(filter(None, map(wrapped_task, orphans.children_by_age(child)[:1])), None)
+        # In a wrapped task, the child is cw-task, and its oldest child is cw-reaper.
+        grandchildren = orphans.children_by_age(child)
+        task = wrapped_task(grandchildren[0]) if grandchildren else None
         if task is None:
             reason = reason or obstacles.of_unwrapped(child)
             continue
         tasks.append(task)
-        # The tasks of a node are alike, and each check costs time.
-        if len(tasks) == 1 and task["state"] == "started" and not task["is_saved"]:
+        # Check only the first task: those of a node are alike, and each check costs time.
+        is_running = task["state"] == "started" and not task["is_saved"]
+        if len(tasks) == 1 and is_running:
             reason = reason or obstacles.of_wrapped(task["pid"], _root_of(task), is_batch=is_batch)
     evidence = reason.evidence[:_LONGEST_EVIDENCE] if reason else ""
     return {"tasks": tasks, "reason": reason.code if reason else "", "evidence": evidence}
@@ -125,7 +129,10 @@ def _root_of(task: WrappedTask) -> int:
 
 
 def adopt(_node: str, settings: Settings, question: AdoptTasksQuestion) -> NoAnswer:
-    """:raises ProcessGoneError: a task has ended."""
+    """Record running tasks as the trees of a job.
+
+    :raises ProcessGoneError: a task has ended.
+    """
     with audit.action(settings, "run", job=question["job"], owner=question["owner"], who={"via": "policy"}):
         for task in question["tasks"]:
             _record(task, question, settings)

@@ -41,7 +41,7 @@ def _record_tree(caller: StandbyClient) -> JobRecord:
     peer = caller.peer
     request = caller.request
     target = caller.standby.target
-    host_pid(peer.pid, request.number)  # it must be its own child
+    host_pid(peer.pid, request.number)  # raises unless that process is the standby's own child
     if request.stay:
         caller.standbys.mark_staying(caller.key, request.trees)
     audit_action = audit.action(caller.settings, "run", job=job, owner=target.owner)
@@ -71,7 +71,7 @@ def _wait_for_trees(caller: StandbyClient) -> list[str] | None:
     began = runtime.monotonic()
     while True:
         caller.peer.confirm()
-        generation = change_generation(caller, lambda stored: stored)
+        generation = change_generation(caller, lambda stored: stored)  # only reads it
         if generation is None or generation.state != "starting":
             return None
         if caller.alone:
@@ -86,7 +86,7 @@ def _wait_for_trees(caller: StandbyClient) -> list[str] | None:
 
 
 def _record_job(caller: StandbyClient, tree: JobRecord, nodes: list[str]) -> None:
-    # First, so that no snapshot exists whose restore would not ask these nodes (P10).
+    # Write the hosts first. A restore that did not ask these nodes could make the job run twice.
     hosts = PodHosts.read(caller.settings, caller.job)
     if hosts:
         hosts.replace(nodes, caller.place)

@@ -1,4 +1,7 @@
-"""What the agent writes into the record of a wrapped pod's run, by which the drivers decide."""
+"""Writes the progress of saves and restores into the record of a wrapped pod's run.
+
+The nodes' drivers decide by that record; `driver/decisions.py` explains runs and generations.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Retry
 
 _TEMPORARY_FAILURES = (ExitCode.UNREACHABLE, ExitCode.NOT_FOUND)
-"""A folder that is not mounted yet has no repository."""
+"""NOT_FOUND is among them because a folder that is not mounted yet has no repository."""
 
 
 class RunNotResumedError(CwError):
@@ -92,14 +95,18 @@ def restoring(caller: StandbyClient) -> Iterator[None]:
     """
 
     def mark_restoring(stored: RunGeneration) -> RunGeneration:
-        failures = stored.failures + bool(stored.restoring_at)  # the last one has died with its agent
-        # The eviction is over now. Afterwards, we might die first, or wipe out the next one.
+        failures = stored.failures
+        if stored.restoring_at:  # the previous restore has died with its agent
+            failures += 1
+        # End the eviction now. If that waited until after the restore, we might die first, or wipe out the
+        # next eviction.
         return replace(stored.after_eviction(began), restoring_at=began, failures=failures)
 
     began = runtime.time()
     generation = change_generation(caller, mark_restoring)
     if generation is None or generation.state != "adopted":
         raise RunNotResumedError(job=caller.job, why="another of its pods has started from the beginning")
+
     try:
         with (
             _heartbeat(caller, lambda stored: replace(stored, restoring_at=runtime.time())),
@@ -110,6 +117,7 @@ def restoring(caller: StandbyClient) -> Iterator[None]:
         with dropping(CwError):
             change_generation(caller, partial(after_failure, error=error, began=began, now=runtime.time()))
         raise
+
     now = runtime.time()
     with dropping(CwError):  # the job runs
         change_generation(
@@ -123,7 +131,8 @@ def restoring(caller: StandbyClient) -> Iterator[None]:
 def after_failure(generation: RunGeneration, *, error: CwError, began: float, now: float) -> RunGeneration:
     """Count a failed restore either as one of its tries, or towards `resume_wait`."""
     was_turned_away = error.retry == Retry.LATER and now - began < HEARTBEAT_SECONDS
-    if was_turned_away or error.exit_code in _TEMPORARY_FAILURES or causing_signal(error):
+    is_temporary = was_turned_away or error.exit_code in _TEMPORARY_FAILURES
+    if is_temporary or causing_signal(error):
         return replace(generation, restoring_at=0)
     return replace(generation, restoring_at=0, failures=generation.failures + 1, incomplete_at=now)
 

@@ -41,13 +41,17 @@ class ArrivalWatch:
         """Wait up to `seconds` for a tree. If there is one, tell the standby and return True."""
         caller = self._caller
         deadline = runtime.monotonic() + seconds
-        while (view := caller.own_tree()) is None:
+        while True:
+            view = caller.own_tree()
+            if view is not None:
+                break
             if not self._expected and caller.tree_is_arriving():
                 self.expect()
             seconds_left = deadline - runtime.monotonic()
             if seconds_left <= 0:
                 return False
             runtime.sleep(min(seconds_left, interval.total_seconds()))
+
         caller.warn(view.record.start_findings)
         how = f"goes on from {view.record.restored_from}"
         if standbys.has_migrated(view.record):
@@ -63,7 +67,10 @@ class ArrivalWatch:
     def _join_hosts(self) -> None:
         """Enter this node among the hosts of a pod's job. Tree 0's standby removes them at the job's end."""
         caller = self._caller
+        if not caller.container.namespace:
+            return
         with dropping(CwError):  # the job's next pod then asks the nodes
-            if caller.container.namespace and (hosts := PodHosts.read(caller.settings, caller.job)):
+            hosts = PodHosts.read(caller.settings, caller.job)
+            if hosts:
                 writer = caller.place if caller.tree == 0 else hosts.standby
                 hosts.replace([*hosts.nodes, caller.node], writer)

@@ -1,5 +1,7 @@
 """The standbys' part in a same-step recovery. See "In containers" in docs/internals/same-step.md.
 
+To rescue is to save the surviving ranks' newest state. In the replay, the restored job skips to that step.
+
 Invariant: of all who see a loss, only the standby that gets the first lost tree ends the survivors, after it
 has rescued them. `recover` does that only if this standby doesn't.
 """
@@ -38,7 +40,8 @@ class StandbyReplay:
         survey = rollback.survey()
         self._recovery = recovery = SameStepRecovery(caller.job, rollback.cluster, survey.awake)
         recovery.rescue([], snapshot)
-        why = ((survey.loss and survey.loss.order) or {}).get("no_replay")
+        order = survey.loss.order if survey.loss else None
+        why = order.get("no_replay") if order else None
         if why:
             recovery.give_up(RollbackNeededError(why))
         recovery.begin_copy(nodes)
@@ -78,6 +81,9 @@ class StandbyReplay:
         return not (view and view.runs)
 
     def _save(self, *, leading: bool) -> None:
-        report = None if leading else asdict(self._recovery.report)
-        traffic = report and {name: report.pop(name) for name in TRAFFIC_FIELDS}
+        report = None
+        traffic = None
+        if not leading:
+            report = asdict(self._recovery.report)
+            traffic = {name: report.pop(name) for name in TRAFFIC_FIELDS}
         save_replay_outcome(self._caller.settings.state_dir, self._caller.job, report, traffic)

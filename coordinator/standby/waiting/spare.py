@@ -1,7 +1,7 @@
 """How a spare follows its job, to wait as long as that lives and no longer.
 
 While the job runs, the spare asks one of its nodes every few seconds, whatever the job's size. Only when that
-one no longer says yes does one of the job's spares ask all nodes, for the others too.
+node no longer runs the job does one of the job's spares ask all nodes, on behalf of the other spares too.
 """
 
 from __future__ import annotations
@@ -130,7 +130,9 @@ class SpareWatch:
         if state is None:
             return None
         if state is not self._job_state:
-            self._job_state, self.since = state, runtime.monotonic()
+            self._job_state = state
+            self.since = runtime.monotonic()
+
         lasted = runtime.monotonic() - self.since
         if state is ObservedJobState.SILENT and lasted > caller.request.wait.total_seconds():
             raise NodesMayRunJobError(
@@ -153,6 +155,7 @@ class SpareWatch:
             return (
                 self._job_state if self._job_state is not ObservedJobState.ABSENT else ObservedJobState.SILENT
             )
+
         if can_skip_survey(self._caller, cluster):
             return ObservedJobState.GATHERS
         if self._job_state is ObservedJobState.RUNS:
@@ -162,9 +165,12 @@ class SpareWatch:
                 return ObservedJobState.RUNS
         if self._first_standby_stays(cluster):
             return ObservedJobState.GATHERS
-        presence = self._shared.look(
-            cluster, lambda: _presence_in(spare, describe_nodes_patiently(job, cluster)[0]), pause
-        )
+
+        def survey() -> PresenceSummary:
+            answers, _ = describe_nodes_patiently(job, cluster)
+            return _presence_in(spare, answers)
+
+        presence = self._shared.look(cluster, survey, pause)
         if presence is None:
             return None
         for node in presence["first_nodes"]:

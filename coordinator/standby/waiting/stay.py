@@ -57,6 +57,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 from cw_snapshot.storage.format.commit import Commit
 
+_RANKS_SHOWN = 8
 _LATE_TREES_POLLED = 16
 """Once so many of the late standbys wait, nearly all do."""
 
@@ -81,7 +82,7 @@ def _rollback(caller: StandbyClient, lease: LeaseStatus | None = None) -> Contai
 def _why(loss: JobAssessment) -> str:
     if not loss.lost:
         return "another of its containers waits for a rollback"
-    ranks = ", ".join(map(str, loss.lost[:8]))
+    ranks = ", ".join(map(str, loss.lost[:_RANKS_SHOWN]))
     return f"rank {ranks} is on a node that does not answer" if loss.unproven else f"it has lost rank {ranks}"
 
 
@@ -120,6 +121,7 @@ def reason_to_stay(caller: StandbyClient, record: JobRecord) -> str:
         refusal = wants_same_step(record.labels) and replay_refusal(caller.settings, caller.job, caller.tree)
         if refusal:
             return f"its replay has failed: {refusal}"
+
         pause = (deadlines.RETRY + deadlines.arbiter_round(caller.request.trees)).total_seconds()
         try:
             summary = shared.look(cluster_of(caller), lambda: _summary_of(_rollback(caller).survey()), pause)
@@ -143,7 +145,8 @@ def _reason_in(summary: LossSummary, caller: StandbyClient, waited: timedelta, *
     if caller.node in summary["unheard"]:
         if waited < deadlines.GIVE_UP:  # our own agent may be slow, and its silence looks like a loss
             return None
-        return "" if is_own else summary["why_down"]  # cut off from the surveyor, as the tree may have been
+        # If another standby has surveyed, this node is cut off from it, as the tree may have been.
+        return "" if is_own else summary["why_down"]
     if summary["why_down"] or waited > deadlines.SILENCE:
         return summary["why_down"]
     return None
@@ -158,8 +161,10 @@ def watch_for_loss(caller: StandbyClient) -> Iterator[None]:
         shared = _loss_survey(caller)
         logged = ""
         pause = deadlines.loss_poll_seconds(0, caller.request.trees)
-        # Thousands were ended at once, and the restore would wait while the arbiter answers them all.
-        if has_large_job(caller) and _was_ended_by_order(caller) and stop.wait(pause):
+        # Thousands of trees may have been ended at once. If all their standbys asked the arbiter now, the
+        # restore would have to wait. So they pause first.
+        starts_with_pause = has_large_job(caller) and _was_ended_by_order(caller)
+        if starts_with_pause and stop.wait(pause):
             return
         for looks in itertools.count():
             try:
@@ -185,7 +190,10 @@ def watch_for_loss(caller: StandbyClient) -> Iterator[None]:
 
 
 def _was_ended_by_order(caller: StandbyClient) -> bool:
-    """A tree that has failed by itself has an empty order. The survivors are then still to be ended."""
+    """Return whether this standby's tree was killed for a rollback.
+
+    A tree that has failed by itself has an empty order. The survivors are then still to be ended.
+    """
     with dropping(CwError):
         return bool(caller.stayed and rollback_order(caller.stayed.record))
     return False
@@ -198,7 +206,8 @@ def _follow(caller: StandbyClient, summary: LossSummary, *, is_own: bool) -> str
         # Only this standby may rescue. It may also reach a node or a store that the surveyor can't.
         summary = _survey_and_act(caller)
     # A wrapped pod also stays when its job was saved, and its driver says when that is over.
-    if caller.stayed and summary["why_over"] and not caller.request.run:
+    waits_in_vain = caller.stayed and summary["why_over"]
+    if waits_in_vain and not caller.request.run:
         refusal = NoRollbackError(job=caller.job, why=summary["why_over"])
         caller.standbys.answer(caller.key, {"error": error_document(refusal)})
     return summary["obstacle"]
@@ -214,7 +223,9 @@ def _is_changing(rollback: ContainerRollback, survey: ContainerSurvey) -> bool:
 
 
 class _StandbySteps(Party, Effects):
-    """The steps of one look of a waiting standby."""
+    """The steps of a recovery, as a waiting standby carries them out after one survey. `drive` calls them
+    (docs/internals/recovery.md).
+    """
 
     _newest: Commit
 
@@ -289,6 +300,7 @@ class _StandbySteps(Party, Effects):
             raise JobChangedError
         self.latest = new_survey
         chosen = self._rollback.plan(new_survey)
+        # Only the standby that gets the first lost tree rescues the survivors and ends them.
         if known.needs_rescue and chosen[min(chosen)].place != caller.place:
             return replace(known, others_end_survivors=True)
         audit_action = audit.action(caller.settings, "recover", job=caller.job, owner=caller.container.owner)
@@ -340,11 +352,14 @@ def gather_for_rollback(
         return None
     if not loss.is_down:
         return None
+
     chosen = rollback.plan(survey)
     waiting = {(standby.node, standby.target.key): standby for standby in survey.waiting}
     for tree, survivor in loss.survivors.items():
-        if not survivor.runs and (stayed := waiting.get((survivor.node, survivor.standby))):
+        stayed = waiting.get((survivor.node, survivor.standby))
+        if stayed and not survivor.runs:
             chosen[tree] = stayed
+
     faults = [f"rank {tree} does not wait yet" for tree in range(rollback.trees) if tree not in chosen]
     _note_late_trees(caller, loss, chosen)
     if not faults and chosen[0].place != caller.place:
@@ -354,7 +369,8 @@ def gather_for_rollback(
     if will_fence and _is_changing(rollback, survey):
         faults = ["another container is restoring the job"]
     if faults:
-        raise ContainersIncompleteError(job=caller.job, trees=rollback.trees, evidence=faults[:8])
+        raise ContainersIncompleteError(job=caller.job, trees=rollback.trees, evidence=faults[:_RANKS_SHOWN])
+
     if loss.order and loss.order.get("files"):
         caller.request = replace(caller.request, files=_file_policy(loss.order))
     return [chosen[tree] for tree in range(rollback.trees)], survey
@@ -377,7 +393,9 @@ def require_late_standbys(caller: StandbyClient) -> None:
     caller.late_trees = [tree for tree in answered_trees if _is_still_late(tree, answers[tree.node])]
     if caller.late_trees:
         faults = [f"rank {tree.tree} does not wait yet" for tree in caller.late_trees]
-        raise ContainersIncompleteError(job=caller.job, trees=caller.request.trees, evidence=faults[:8])
+        raise ContainersIncompleteError(
+            job=caller.job, trees=caller.request.trees, evidence=faults[:_RANKS_SHOWN]
+        )
 
 
 def _is_still_late(tree: TreeRecord, answer: ContainerTreesAnswer) -> bool:

@@ -34,7 +34,7 @@ def test_nccl_connects_early_in_all_trees_or_in_none(second, monkeypatch):
         lambda *_, **how: variables.append(first_start._variables(caller, {}, **how)),
     )
     standbys = [Standby.from_json(NEWER), Standby.from_json(second)]
-    on_begin._resume_or_start(caller, standbys, [], [], used=False)
+    on_begin._resume_or_start(caller, standbys, [], [], is_rollback=False)
     caller.standbys.pop_answer.return_value = word
     on_begin._wait_for_decision(caller, MagicMock(), 0)
     assert [one.get("NCCL_RUNTIME_CONNECT") for one in variables] == ["0" if second is NEWER else None] * 2
@@ -70,7 +70,7 @@ def test_the_standby_knows_that_its_job_runs_before_the_replay_is_led(monkeypatc
     monkeypatch.setattr(on_begin, "_resume", lambda *given: given[2](MagicMock(), MagicMock()) or MagicMock())
     monkeypatch.setattr(stay, "unused_incarnation", lambda *_: 1)
     monkeypatch.setattr(stay, "prepare_replay", lambda *_: calls.replay)
-    on_begin._resume_or_start(caller, [Standby.from_json(NEWER)], [], [], used=True)
+    on_begin._resume_or_start(caller, [Standby.from_json(NEWER)], [], [], is_rollback=True)
     caller.afterwards()
     assert [name for name, *_ in calls.method_calls] == ["send", "replay.lead"]
     assert calls.send.call_args.args[1].startswith("restored ")
