@@ -48,16 +48,16 @@ def assume_dead_options(names: Collection[str]) -> str:
 def compress(names: Iterable[str]) -> str:
     """Return a short list that stands for these names."""
     numbers: dict[tuple[str, str], list[str]] = {}
-    plain = []
+    parts = []
     for name in dict.fromkeys(names):
         match = _NUMBERED.fullmatch(name)
         if match:
             numbers.setdefault((match[1], match[3]), []).append(match[2])
         else:
-            plain.append(name)
+            parts.append(name)
     for (before, after), found in numbers.items():
-        plain.append(before + (found[0] if len(found) == 1 else f"[{_runs(found)}]") + after)
-    return ",".join(sorted(plain))
+        parts.append(before + (found[0] if len(found) == 1 else f"[{_runs(found)}]") + after)
+    return ",".join(sorted(parts))
 
 
 def _runs(numbers: list[str]) -> str:

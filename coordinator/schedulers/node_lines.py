@@ -26,12 +26,12 @@ def merge_lines(lines: Iterable[str]) -> list[str]:
     """Merge many lines that differ only in a name into one with ranges. If they also differ in their numbers,
     a few stand for all. Any other line stays as it is, and where it is.
     """
-    split = [_MAY_VARY.split(line) for line in lines]
+    split_lines = [_MAY_VARY.split(line) for line in lines]
     similar: dict[tuple[str, ...], list[list[str]]] = {}
-    for parts in split:
+    for parts in split_lines:
         similar.setdefault(tuple(parts[::2]), []).append(parts)
     merged = []
-    for parts in split:
+    for parts in split_lines:
         group = similar[tuple(parts[::2])]
         if len(group) <= SPELLED_OUT:
             merged.append("".join(parts))
@@ -44,21 +44,23 @@ def _by_common_words(group: Sequence[list[str]]) -> list[list[list[str]]]:
     """Divide similar lines by the words of which there are only a few, such as an error's number. Otherwise a
     pid in each line would hide the node with another error.
     """
-    places = [place for place, words in enumerate(zip(*group, strict=True)) if len(set(words)) <= _EXAMPLES]
+    common_columns = [
+        column for column, words in enumerate(zip(*group, strict=True)) if len(set(words)) <= _EXAMPLES
+    ]
     divided: dict[tuple[str, ...], list[list[str]]] = {}
     for parts in group:
-        divided.setdefault(tuple(parts[place] for place in places), []).append(parts)
+        divided.setdefault(tuple(parts[column] for column in common_columns), []).append(parts)
     return sorted(divided.values(), key=len, reverse=True)
 
 
 def _merge_group(group: Sequence[list[str]]) -> list[str]:
     columns = enumerate(zip(*group, strict=True))
-    place = next((place for place, words in columns if _are_names(words)), None)
-    if place is None:
+    column = next((column for column, words in columns if _are_names(words)), None)
+    if column is None:
         return first_lines(list(dict.fromkeys(map("".join, group))), _MOST_WITHOUT_NAME)
     names: dict[tuple[str, str], list[str]] = {}
     for parts in group:
-        names.setdefault(("".join(parts[:place]), "".join(parts[place + 1 :])), []).append(parts[place])
+        names.setdefault(("".join(parts[:column]), "".join(parts[column + 1 :])), []).append(parts[column])
     texts = sorted(names, key=lambda text: -len(names[text]))
     shown = len(texts) if len(texts) <= SPELLED_OUT else _EXAMPLES
     lines = [before + compress(names[before, after]) + after for before, after in texts[:shown]]

@@ -67,12 +67,12 @@ class NodeStateFiles:
         if len(nodes) < _LISTED_FROM_NODES:
             return nodes
         try:
-            named = {path.stem for path in self.folder.iterdir()}
+            nodes_with_files = {path.stem for path in self.folder.iterdir()}
         except FileNotFoundError:
             return ()
         except OSError:  # its files may still be readable
             return nodes
-        return [node for node in nodes if node in named]
+        return [node for node in nodes if node in nodes_with_files]
 
     def _why_off(self, node: str) -> str:
         return self._read(f"{node}.fenced") or self._read(f"{node}.off", expires=True)
@@ -112,8 +112,8 @@ class NodeStateFiles:
         """
         path = self.folder / name
         try:
-            written = path.stat().st_mtime
-            if expires and not -_SKEW_SECONDS <= time.time() - written <= OFF_SECONDS:
+            written_at = path.stat().st_mtime
+            if expires and not -_SKEW_SECONDS <= time.time() - written_at <= OFF_SECONDS:
                 return ""
             check_file(path)
             with path.open("rb") as file:

@@ -32,7 +32,7 @@ def reasons_by_node(reasons: Mapping[str, str]) -> list[str]:
     for node, reason in reasons.items():
         if reason:
             nodes.setdefault(reason, []).append(node)
-    return [f"{nodes_text(own)}: {reason}" for reason, own in nodes.items()]
+    return [f"{nodes_text(names)}: {reason}" for reason, names in nodes.items()]
 
 
 @dataclass(frozen=True, slots=True)

@@ -65,16 +65,18 @@ class SlurmScheduler(Scheduler):
     def states(self, nodes: Sequence[str]) -> dict[str, NodeState]:
         states = self._plain.states(nodes)
         try:
-            known = client.nodes()
+            slurm_nodes = client.nodes()
         except client.SlurmRefusedError as error:
             if not any(state.off for node, state in states.items() if node in self._job.nodes):
                 raise
             warn_once(" ".join([error.message, *error.evidence]))  # the proof does not depend on Slurm
             return states
         for node, state in states.items():
-            one = known.get(node)
-            if one and one.out_of_service:
-                states[node] = replace(state, draining=True, reason=state.reason or one.reason or one.state)
+            slurm_node = slurm_nodes.get(node)
+            if slurm_node and slurm_node.out_of_service:
+                states[node] = replace(
+                    state, draining=True, reason=state.reason or slurm_node.reason or slurm_node.state
+                )
         return states
 
     def spares(self, count: int, *, idle: Sequence[str], plan_only: bool = False) -> list[str]:
@@ -91,21 +93,23 @@ class SlurmScheduler(Scheduler):
             client.shrink(self._allocation()[0], added)
 
     def leave(self, node: str, reason: str | None) -> None:
-        found, held = self._allocation()
-        if node not in held:  # Slurm has dropped it
+        allocation, allocated_nodes = self._allocation()
+        if node not in allocated_nodes:  # Slurm has dropped it
             return
-        one = client.nodes().get(node)
+        slurm_node = client.nodes().get(node)
         mark = self._plain.states([node])[node]
-        withdrawn = one is not None and one.out_of_service
+        is_out_of_service = slurm_node is not None and slurm_node.out_of_service
         if reason is None and (mark.off or mark.draining):
             reason = mark.reason  # or Slurm would give it to the next job
-        if reason is not None and not withdrawn:  # an administrator's reason stays
+        if reason is not None and not is_out_of_service:  # an administrator's reason stays
             client.drain(node, reason)
-        if mark.off or node == found.batch_host:  # Slurm drops the first itself, and the job needs the second
+        if (
+            mark.off or node == allocation.batch_host
+        ):  # Slurm drops the first itself, and the job needs the second
             return
         # A healthy node that was swapped for the allocation's own spare is the next spare.
-        if self._added or withdrawn or reason is not None:
-            client.shrink(found, [node])
+        if self._added or is_out_of_service or reason is not None:
+            client.shrink(allocation, [node])
 
     def _allocation(self) -> tuple[SlurmJob, list[str]]:
         """Return the job's Slurm allocation and its nodes. The recorded Slurm job id comes from a user's
@@ -113,23 +117,23 @@ class SlurmScheduler(Scheduler):
         """
         if not re.fullmatch(r"[0-9]{1,10}(_[0-9]{1,10})?", self._number):
             raise self._unusable("that is not a job number")
-        found = client.job(f"--jobs={self._number}")
-        other = of_uid(found.uid)
-        if other != (owner := owner_of(self._job)):
+        allocation = client.job(f"--jobs={self._number}")
+        slurm_owner = of_uid(allocation.uid)
+        if slurm_owner != (owner := owner_of(self._job)):
             raise AllocationNotOwnedError(
                 job=self._job.id,
                 owner=owner,
                 number=self._number,
-                other=other,
+                other=slurm_owner,
                 otherwise=client.WITHOUT_SLURM,
             )
-        if found.state != "RUNNING":
-            raise self._unusable(f"it is {found.state}")
-        held = client.nodes_of(found)
-        if not self._verified and not set(held) & set(self._job.nodes):
-            raise self._unusable(f"it has {found.hostlist}, which includes none of the job's nodes")
+        if allocation.state != "RUNNING":
+            raise self._unusable(f"it is {allocation.state}")
+        allocated_nodes = client.nodes_of(allocation)
+        if not self._verified and not set(allocated_nodes) & set(self._job.nodes):
+            raise self._unusable(f"it has {allocation.hostlist}, which includes none of the job's nodes")
         self._verified = True
-        return found, held
+        return allocation, allocated_nodes
 
     def _unusable(self, why: str) -> AllocationUnusableError:
         return AllocationUnusableError(
@@ -139,36 +143,41 @@ class SlurmScheduler(Scheduler):
     def _acquire(
         self, count: int, offered: Sequence[str], pool: Sequence[str] | None, *, plan_only: bool
     ) -> list[str]:
-        (found, held), known = self._allocation(), client.nodes()
-        if found.batch_host and self._plain.members.marks.state(found.batch_host).off:
-            raise self._unusable(f"its batch script has died with {found.batch_host}")
+        (allocation, allocated_nodes), slurm_nodes = self._allocation(), client.nodes()
+        if allocation.batch_host and self._plain.members.marks.state(allocation.batch_host).off:
+            raise self._unusable(f"its batch script has died with {allocation.batch_host}")
         flaws = {
-            node: _unfit_in_slurm(known.get(node), found.partition)
-            or unfit_reason(node, state, None if node in held else pool)
+            node: _unfit_in_slurm(slurm_nodes.get(node), allocation.partition)
+            or unfit_reason(node, state, None if node in allocated_nodes else pool)
             for node, state in self._plain.states(offered).items()
         }
         fit = [node for node in offered if not flaws[node]]
-        own = [n for n in fit if n in held][:count]
-        outside = [n for n in fit if n not in held]
-        if len(own) < count:  # also for a plan, and before anybody frees a node in vain
-            client.check_expansion(found)
+        inside = [node for node in fit if node in allocated_nodes][:count]
+        outside = [node for node in fit if node not in allocated_nodes]
+        if len(inside) < count:  # also for a plan, and before anybody frees a node in vain
+            client.check_expansion(allocation)
         if len(fit) < count:
             raise NoSparesError.of(self._job.id, count, len(fit), flaws)
-        if plan_only or len(own) == count:
-            return [*own, *sorted(outside, key=lambda node: known[node].readiness(found.partition))][:count]
+        if plan_only or len(inside) == count:
+            return [
+                *inside,
+                *sorted(outside, key=lambda node: slurm_nodes[node].readiness(allocation.partition)),
+            ][:count]
         try:
-            added = client.expand(found, count - len(own), sorted(known.keys() - outside), self._limit)
+            added = client.expand(
+                allocation, count - len(inside), sorted(slurm_nodes.keys() - outside), self._limit
+            )
         except client.SlurmRefusedError as error:
-            error.evidence += [f"{node}: {known[node].state}" for node in outside[:10]]
+            error.evidence += [f"{node}: {slurm_nodes[node].state}" for node in outside[:10]]
             raise
         self._added += added
-        return own + added
+        return inside + added
 
 
-def _unfit_in_slurm(one: SlurmNode | None, partition: str) -> str:
+def _unfit_in_slurm(slurm_node: SlurmNode | None, partition: str) -> str:
     """Return why Slurm can't give a node to a job of this partition, or "" if it can."""
-    if one is None or partition not in one.tiers:
+    if slurm_node is None or partition not in slurm_node.tiers:
         return f"not in partition {partition}, and Slurm expands a job only within its partition"
-    if one.out_of_service or one.has("not_responding"):
-        return f"{one.state} in Slurm ({one.reason or 'no reason given'})"
+    if slurm_node.out_of_service or slurm_node.has("not_responding"):
+        return f"{slurm_node.state} in Slurm ({slurm_node.reason or 'no reason given'})"
     return ""

@@ -63,13 +63,13 @@ class SlurmRefusedError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-def _refusal(what: str, *said: str) -> SlurmRefusedError:
-    fixes = (fix for sign, fix in _FIXES.items() if any(sign in line for line in said))
+def _refusal(what: str, *output: str) -> SlurmRefusedError:
+    fixes = (fix for sign, fix in _FIXES.items() if any(sign in line for line in output))
     fix = next(
         fixes,
         f"resolve the error that Slurm reports; Slurm's commands must work on this machine. {WITHOUT_SLURM}",
     )
-    return SlurmRefusedError(what=what, fix=fix, evidence=list(dict.fromkeys(said))[-10:])
+    return SlurmRefusedError(what=what, fix=fix, evidence=list(dict.fromkeys(output))[-10:])
 
 
 def _environment() -> dict[str, str]:
@@ -77,7 +77,7 @@ def _environment() -> dict[str, str]:
 
 
 def run(
-    what: str, *words: str, limit: timedelta = COMMAND_TIMEOUT, cwd: str = "/", **how: Any
+    what: str, *words: str, limit: timedelta = COMMAND_TIMEOUT, cwd: str = "/", **process_options: Any
 ) -> subprocess.CompletedProcess[str]:
     """Run a Slurm command and return its result.
 
@@ -86,18 +86,18 @@ def run(
     """
     seconds = limit.total_seconds()
     try:
-        done = subprocess.run(
+        completed = subprocess.run(
             words, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace",
-            env=_environment(), cwd=cwd, timeout=seconds, check=False, **how,
+            env=_environment(), cwd=cwd, timeout=seconds, check=False, **process_options,
         )  # fmt: skip
     except OSError as error:
         raise _refusal(what, f"{words[0]}: {error.strerror}") from error
     except subprocess.TimeoutExpired as error:
-        said = (error.stderr or b"").decode(errors="replace").splitlines()
-        raise _refusal(what, *said, f"{words[0]}: no answer within {seconds:g} s") from error
-    if done.returncode:
-        raise _refusal(what, *(done.stderr or done.stdout).splitlines())
-    return done
+        output = (error.stderr or b"").decode(errors="replace").splitlines()
+        raise _refusal(what, *output, f"{words[0]}: no answer within {seconds:g} s") from error
+    if completed.returncode:
+        raise _refusal(what, *(completed.stderr or completed.stdout).splitlines())
+    return completed
 
 
 def ask(what: str, parse: Callable[[str], _T], *words: str) -> _T:
@@ -136,12 +136,12 @@ def nodes_of(found: SlurmJob) -> list[str]:
 
 def switches() -> dict[str, str]:
     """Return, by node name, its leaf switch or block in Slurm's topology; nothing if it has none."""
-    found: dict[str, str] = {}
-    shown = run("show its topology", "scontrol", "show", "topology").stdout
-    for switch, hostlist in slurm_output.parse_topology(shown).items():
+    switch_by_node: dict[str, str] = {}
+    output = run("show its topology", "scontrol", "show", "topology").stdout
+    for switch, hostlist in slurm_output.parse_topology(output).items():
         nodes = run(f"expand {hostlist}", "scontrol", "show", "hostnames", hostlist).stdout.split()
-        found |= dict.fromkeys(nodes, switch)
-    return found
+        switch_by_node |= dict.fromkeys(nodes, switch)
+    return switch_by_node
 
 
 def drain(node: str, reason: str) -> None:
@@ -158,8 +158,8 @@ def check_expansion(target: SlurmJob) -> None:
     """
     if not (target.asked_gres or target.exclusive):
         return
-    shown = run("show its configuration", "scontrol", "show", "config").stdout
-    why = target.expansion_obstacle(slurm_output.parse_configuration(shown))
+    output = run("show its configuration", "scontrol", "show", "config").stdout
+    why = target.expansion_obstacle(slurm_output.parse_configuration(output))
     if why:
         raise SlurmRefusedError(
             what=f"add nodes to job {target.number}: it can't expand a job with GPUs or other GRES",
@@ -187,23 +187,23 @@ def expand(target: SlurmJob, count: int, excluded: Collection[str], limit: timed
     user: dict[str, Any] = {"user": target.uid, "group": target.gid, "extra_groups": []} if target.uid else {}
     with _cancelled_afterwards(name) as group:
         run(what, *words, limit=limit + COMMAND_TIMEOUT, process_group=group, **user)
-        extra = job(f"--name={name}", f"--user={target.uid}")
-        got = nodes_of(extra)
-        what = f"add {nodes_text(got)} to job {target.number}"
-        held, said = _resize(what, target, f"JobId={extra.number}", "NumNodes=0")
-        if len(set(got) & held) != count:
-            raise _refusal(what, *said)
-    return got
+        temporary_job = job(f"--name={name}", f"--user={target.uid}")
+        new_nodes = nodes_of(temporary_job)
+        what = f"add {nodes_text(new_nodes)} to job {target.number}"
+        allocated, output = _resize(what, target, f"JobId={temporary_job.number}", "NumNodes=0")
+        if len(set(new_nodes) & allocated) != count:
+            raise _refusal(what, *output)
+    return new_nodes
 
 
 def shrink(target: SlurmJob, leaving: Collection[str]) -> None:
     """Take nodes out of a running job. Slurm kills the job's steps there."""
     what = f"take {nodes_text(leaving)} out of job {target.number}"
-    kept = [node for node in nodes_of(target) if node not in leaving]
-    if kept:
-        held, said = _resize(what, target, f"JobId={target.number}", f"NodeList={','.join(kept)}")
-        if held & set(leaving):
-            raise _refusal(what, *said)
+    remaining = [node for node in nodes_of(target) if node not in leaving]
+    if remaining:
+        allocated, output = _resize(what, target, f"JobId={target.number}", f"NodeList={','.join(remaining)}")
+        if allocated & set(leaving):
+            raise _refusal(what, *output)
 
 
 def _resize(what: str, target: SlurmJob, *update: str) -> tuple[set[str], list[str]]:
@@ -214,8 +214,8 @@ def _resize(what: str, target: SlurmJob, *update: str) -> tuple[set[str], list[s
     few seconds, says "Job update not available right now", and exits with 0.
     """
     with tempfile.TemporaryDirectory() as folder:  # scontrol writes slurm_job_N_resize.sh
-        done = run(what, "scontrol", "update", *update, cwd=folder)
-    return set(nodes_of(job(f"--jobs={target.number}"))), (done.stdout + done.stderr).splitlines()
+        completed = run(what, "scontrol", "update", *update, cwd=folder)
+    return set(nodes_of(job(f"--jobs={target.number}"))), (completed.stdout + completed.stderr).splitlines()
 
 
 @contextmanager
@@ -234,10 +234,10 @@ def _cancelled_afterwards(name: str) -> Iterator[int]:
         cwd="/",
         process_group=0,
     )
-    word = b""
+    last_message = b""
     try:
         yield watchdog.pid
-        word = b"finished\n"
+        last_message = b"finished\n"
     finally:
         with suppress(subprocess.TimeoutExpired):  # it keeps trying
-            watchdog.communicate(word, timeout=COMMAND_TIMEOUT.total_seconds())
+            watchdog.communicate(last_message, timeout=COMMAND_TIMEOUT.total_seconds())

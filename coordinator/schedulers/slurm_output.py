@@ -156,19 +156,19 @@ def parse_job(text: str) -> SlurmJob:
 
 def parse_topology(text: str) -> dict[str, str]:
     """Parse the output of `scontrol show topology` into the hostlist of each leaf switch or block."""
-    found = {}
+    hostlists = {}
     for line in text.splitlines():
         fields = {name: value for name, _, value in (word.partition("=") for word in line.split())}
         name = fields.get("SwitchName") or fields.get("BlockName")
         if name and fields.get("Level", "0") == "0" and fields.get("Nodes"):
-            found[name] = fields["Nodes"]
-    return found
+            hostlists[name] = fields["Nodes"]
+    return hostlists
 
 
 def parse_configuration(text: str) -> dict[str, str]:
     """Return the settings of `scontrol show config` that have a value."""
-    found = re.findall(r"^(\w+) *= (\S+)", text, re.MULTILINE)
-    return {name: value for name, value in found if value not in _UNSET}
+    settings = re.findall(r"^(\w+) *= (\S+)", text, re.MULTILINE)
+    return {name: value for name, value in settings if value not in _UNSET}
 
 
 def parse_cpus(text: str) -> dict[str, int]:
@@ -176,10 +176,10 @@ def parse_cpus(text: str) -> dict[str, int]:
 
     :raises ValueError: there is no node in :data:`CPU_FORMAT`.
     """
-    found = re.findall(r"^([^|\s]+)\|(\d{1,9})\|", text, re.MULTILINE)
-    if not found:
+    rows = re.findall(r"^([^|\s]+)\|(\d{1,9})\|", text, re.MULTILINE)
+    if not rows:
         raise ValueError(f"expected nodes, got {text[:200]!r}")
-    return {node: int(cpus) for node, cpus in found}
+    return {node: int(cpus) for node, cpus in rows}
 
 
 def parse_nodes(text: str) -> dict[str, SlurmNode]:

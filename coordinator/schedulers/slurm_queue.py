@@ -98,7 +98,7 @@ def split_rows(text: str, separator: str, width: int) -> list[list[str]]:
     if rest.strip() or len(values) % width:
         raise ValueError(f"expected rows of {width} fields, got {text[-200:]!r}")
     values = ["" if value == "(null)" else value.strip() for value in values]
-    return [values[at : at + width] for at in range(0, len(values), width)]
+    return [values[start : start + width] for start in range(0, len(values), width)]
 
 
 def _number(text: str) -> int:
@@ -109,8 +109,8 @@ def parse_job(row: Sequence[str]) -> SqueueJob:
     field = dict(zip(_FIELDS, row, strict=True))
     # The first is there only if Slurm's accounting tracks GPUs.
     allocated = re.search(r"gres/gpu=(\d{1,9})", field["tres-alloc"])
-    asked = re.search(r"gpu(?::(?!\d+(?:,|$))[^:,=]+)?(?:[:=](\d{1,9}))?", field["tres-per-node"])
-    on_each = int(asked[1] or 1) if asked else 0
+    requested = re.search(r"gpu(?::(?!\d+(?:,|$))[^:,=]+)?(?:[:=](\d{1,9}))?", field["tres-per-node"])
+    gpus_per_node = int(requested[1] or 1) if requested else 0
     return SqueueJob(
         number=_number(field["JobID"]),
         name=field["JobArrayID"],
@@ -127,7 +127,7 @@ def parse_job(row: Sequence[str]) -> SqueueJob:
         started=_number(field["StartTime"]),
         ends=_number(field["EndTime"]),
         preempted=_number(field["PreemptTime"]),
-        gpus=int(allocated[1]) if allocated else on_each * _number(field["NumNodes"]),
+        gpus=int(allocated[1]) if allocated else gpus_per_node * _number(field["NumNodes"]),
     )
 
 
@@ -179,15 +179,15 @@ def cause_of_requeue(record: SlurmJobRecord) -> RequeueCause:
     if record.cause or not record.unfinished:
         return record.cause or RequeueCause.OTHER
     try:
-        shown = slurm_client.run(
+        output = slurm_client.run(
             "describe the job's nodes", "scontrol", "-o", "show", "node", record.nodes
         ).stdout
     except slurm_client.SlurmRefusedError:
         if set(node_lists.parse(record.nodes)) <= slurm_client.nodes().keys():
             raise
         return RequeueCause.NODE_FAILURE  # a node has left the cluster
-    has_booted = any(int(time) > record.started for time in re.findall(r" BootTime=(\d+)", shown))
-    is_down = re.search(r" State=(\S*\+)?(DOWN|NOT_RESPONDING)", shown)
+    has_booted = any(int(time) > record.started for time in re.findall(r" BootTime=(\d+)", output))
+    is_down = re.search(r" State=(\S*\+)?(DOWN|NOT_RESPONDING)", output)
     return RequeueCause.NODE_FAILURE if is_down or has_booted else RequeueCause.OTHER
 
 
@@ -197,8 +197,8 @@ def requeue(job: SqueueJob) -> None:
 
 
 def configuration() -> dict[str, str]:
-    shown = slurm_client.run("show its configuration", "scontrol", "show", "config").stdout
-    settings = slurm_output.parse_configuration(shown)
+    output = slurm_client.run("show its configuration", "scontrol", "show", "config").stdout
+    settings = slurm_output.parse_configuration(output)
     # scontrol does not show this one.
     for path in filter(None, (os.environ.get("SLURM_CONF"), settings.get("SLURM_CONF"), *_CONFIGURATIONS)):
         with dropping(OSError):

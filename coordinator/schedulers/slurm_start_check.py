@@ -32,9 +32,9 @@ def findings(number: str, nodes: Sequence[str]) -> list[Finding]:
 
 
 def _gaps(number: str, nodes: Sequence[str]) -> Iterator[str]:
-    found = client.job(f"--jobs={number}")
-    outside = sorted(set(nodes) - set(client.nodes_of(found)))
+    allocation = client.job(f"--jobs={number}")
+    outside = sorted(set(nodes) - set(client.nodes_of(allocation)))
     if outside:
         yield f"Slurm job {number} does not have {first_names(outside, _NAMED)}"
-    if not found.exclusive and found.cpus < (total := client.cpus_of(found)):
-        yield f"Slurm job {number} has {found.cpus} of the {total} CPUs of its nodes"
+    if not allocation.exclusive and allocation.cpus < (total := client.cpus_of(allocation)):
+        yield f"Slurm job {number} has {allocation.cpus} of the {total} CPUs of its nodes"

@@ -17,8 +17,8 @@ def why_not_dead(api: KubernetesApi, node: str, living: str) -> str:
         return api.get(f"/api/v1/nodes/{name}", taints_of, cached=False)
 
     try:
-        found = taints(node)
-        if found is None:
+        node_taints = taints(node)
+        if node_taints is None:
             known = taints(living) is not None
             return (
                 ""
@@ -31,4 +31,4 @@ def why_not_dead(api: KubernetesApi, node: str, living: str) -> str:
     except KubernetesApiError as error:
         return error.message
     command = f"kubectl taint node {node} {OUT_OF_SERVICE}=nodeshutdown:NoExecute"
-    return "" if OUT_OF_SERVICE in found else f"if it is powered off, run `{command}`"
+    return "" if OUT_OF_SERVICE in node_taints else f"if it is powered off, run `{command}`"

@@ -29,14 +29,16 @@ def addresses_of(slices: Any) -> dict[str, str]:
 
     Agents that are not ready count, since their nodes may run jobs. A new pod wins over a terminating one.
     """
-    found = []
-    for part in slices["items"]:
-        for endpoint in part.get("endpoints") or []:
+    candidates = []
+    for endpoint_slice in slices["items"]:
+        for endpoint in endpoint_slice.get("endpoints") or []:
             address = ipaddress.ip_address(endpoint["addresses"][0])
             host = f"[{address}]" if isinstance(address, ipaddress.IPv6Address) else address
             stays = not endpoint.get("conditions", {}).get("terminating")
-            found.append((str(endpoint["nodeName"]), stays, f"{host}:{int(part['ports'][0]['port'])}"))
-    return {node: address for node, _, address in sorted(found)}
+            candidates.append(
+                (str(endpoint["nodeName"]), stays, f"{host}:{int(endpoint_slice['ports'][0]['port'])}")
+            )
+    return {node: address for node, _, address in sorted(candidates)}
 
 
 def zones_of(slices: Any) -> dict[str, str]:
@@ -71,7 +73,7 @@ class ClusterFileWriter:
         :param now: monotonic seconds.
         :raises KubernetesApiError: the listing failed; the file is unchanged.
         """
-        listed = self._api.get(
+        listing = self._api.get(
             self._path,
             lambda slices: (
                 addresses_of(slices),
@@ -80,9 +82,9 @@ class ClusterFileWriter:
             ),
             labelSelector=self._selector,
         )
-        if listed is None:
+        if listing is None:
             raise KubernetesApiError(host=self._api.host, path=self._path, why="404 Not Found")
-        nodes, zones, version = listed
+        nodes, zones, version = listing
         self._seen |= dict.fromkeys(nodes, now)
         for node in self._nodes.keys() - nodes.keys():
             recent = now - self._seen[node] < _LINGER.total_seconds()

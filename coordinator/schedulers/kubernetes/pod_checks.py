@@ -39,23 +39,23 @@ def missing_rights(api: KubernetesApi, namespace: str) -> list[Finding]:
     """Return a refusal if we may not do all that the migration of a pod in this namespace needs."""
 
     def allowed(group: str, resource: str, verb: str) -> bool:
-        wanted = {"group": group, "resource": resource, "verb": verb}
-        wanted |= {} if resource == "nodes" else {"namespace": namespace}
+        attributes = {"group": group, "resource": resource, "verb": verb}
+        attributes |= {} if resource == "nodes" else {"namespace": namespace}
         path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
-        review = api.change("POST", path, {"spec": {"resourceAttributes": wanted}})
+        review = api.change("POST", path, {"spec": {"resourceAttributes": attributes}})
         return bool(review.get("status", {}).get("allowed"))
 
-    lacking = [f"{right[2]} {right[1]}" for right in _RIGHTS if not allowed(*right)]
+    denied = [f"{right[2]} {right[1]}" for right in _RIGHTS if not allowed(*right)]
     fix = "add `healing` to the `components` of your kustomization, or set the Helm value of that name"
     what = "the agents lack the rights to migrate pods"
-    return [refusal("pod-rights", what, ", ".join(lacking), fix)] if lacking else []
+    return [refusal("pod-rights", what, ", ".join(denied), fix)] if denied else []
 
 
 def pod_refusals(api: KubernetesApi, pod: Any) -> list[Finding]:
     """Return what keeps a core/v1 Pod from being migrated."""
     job = job_of(api, pod)
-    found = [*_of_owner(pod, job), *_of_state(pod), *_of_placement(pod, job), *_of_volumes(api, pod)]
-    return [finding.at(f"pod {pod['metadata']['name']}") for finding in found]
+    refusals = [*_of_owner(pod, job), *_of_state(pod), *_of_placement(pod, job), *_of_volumes(api, pod)]
+    return [finding.at(f"pod {pod['metadata']['name']}") for finding in refusals]
 
 
 def _of_owner(pod: Any, job: Any) -> Iterator[Finding]:
@@ -132,7 +132,9 @@ def _field_that_names_one_node(template: Any) -> str:
     allowed: set[str] = set()
     for term in terms:  # a node must match any one term, and all rules of that term
         rules = [*term.get("matchExpressions", ()), *term.get("matchFields", ())]
-        names = [set(one["values"]) for one in rules if one["key"] in _NODE_NAMES and one["operator"] == "In"]
+        names = [
+            set(rule["values"]) for rule in rules if rule["key"] in _NODE_NAMES and rule["operator"] == "In"
+        ]
         if not names:
             return ""
         allowed |= set.intersection(*names)

@@ -83,15 +83,15 @@ class ReleasedPod:
         """Return those of a namespace, or of all, unless they are being deleted. Whoever may edit a pod can
         forge its mark.
         """
-        found = []
+        released = []
         for pod in _items(
             api, pod_path(namespace) if namespace else "/api/v1/pods", MIGRATING, cached=cached
         ):
             with suppress(LookupError, TypeError, ValueError, OverflowError, RecursionError):
                 note = json.loads(pod["metadata"]["annotations"][MIGRATING])
                 if _job_reference(pod) and not pod["metadata"].get("deletionTimestamp"):
-                    found.append(cls(api, pod, str(note["job"]), int(note["tree"])))
-        return found
+                    released.append(cls(api, pod, str(note["job"]), int(note["tree"])))
+        return released
 
     @property
     def name(self) -> str:
@@ -125,12 +125,12 @@ class ReleasedPod:
             self._patch(metadata)
 
     def delete(self) -> None:
-        same = {"preconditions": {"uid": self.pod["metadata"]["uid"]}}
-        self.api.change("DELETE", pod_path(self.namespace, self.name), same)
+        same_pod_only = {"preconditions": {"uid": self.pod["metadata"]["uid"]}}
+        self.api.change("DELETE", pod_path(self.namespace, self.name), same_pod_only)
 
     def _patch(self, metadata: dict[str, Any]) -> None:
-        same = {"uid": self.pod["metadata"]["uid"]}
-        self.api.change("PATCH", pod_path(self.namespace, self.name), {"metadata": metadata | same})
+        same_pod_only = {"uid": self.pod["metadata"]["uid"]}
+        self.api.change("PATCH", pod_path(self.namespace, self.name), {"metadata": metadata | same_pod_only})
 
 
 def cordon(api: KubernetesApi, node: str, reason: str) -> None:
@@ -167,18 +167,25 @@ def _set_taint(api: KubernetesApi, name: str, job: str, *, wanted: bool) -> None
     """A patch replaces a node's whole list of taints, so it is conditional, and repeated after a conflict."""
     path = f"/api/v1/nodes/{name}"
     digest = hashlib.sha256(job.encode()).hexdigest()[:_DIGITS]
-    ours = {"key": f"{_TAINT}-{digest}", "effect": "NoSchedule"}
+    our_taint = {"key": f"{_TAINT}-{digest}", "effect": "NoSchedule"}
     for _ in range(_TRIES):
         node = api.get(path, dict, cached=False)
         if node is None:
             return
-        others = [one for one in node["spec"].get("taints", ()) if one["key"] != ours["key"]]
+        other_taints = [
+            node_taint
+            for node_taint in node["spec"].get("taints", ())
+            if node_taint["key"] != our_taint["key"]
+        ]
         metadata = {
             "resourceVersion": node["metadata"]["resourceVersion"],
             "labels": {MIGRATING: "true" if wanted or _tainted_for(node) - {job} else None},
             "annotations": {f"{MIGRATING}-{digest}": job if wanted else None},
         }
-        patch = {"metadata": metadata, "spec": {"taints": [*others, ours] if wanted else others}}
+        patch = {
+            "metadata": metadata,
+            "spec": {"taints": [*other_taints, our_taint] if wanted else other_taints},
+        }
         status, answer = api.call("PATCH", path, patch, api.limit)
         if status in (HTTPStatus.OK, HTTPStatus.NOT_FOUND):
             return

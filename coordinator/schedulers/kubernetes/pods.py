@@ -54,8 +54,8 @@ def why_waiting(pod: Any) -> str:
     status = pod["status"]
     if status["phase"] == "Running":
         return ""
-    reasons = [one["state"].get("waiting", {}) for one in status.get("containerStatuses", ())]
-    reasons += [one for one in status.get("conditions", ()) if one["status"] == "False"]
+    reasons = [container["state"].get("waiting", {}) for container in status.get("containerStatuses", ())]
+    reasons += [condition for condition in status.get("conditions", ()) if condition["status"] == "False"]
     return next(
         filter(None, (one.get("message") or one.get("reason") for one in reasons)), str(status["phase"])
     )
@@ -94,9 +94,9 @@ class PodInfo:
         if _JOBSET in labels:
             owners.append(f"JobSet/{labels[_JOBSET]}")
         keys = {
-            one.get("key", "")
-            for one in spec.get("tolerations", [])
-            if one.get("effect", "") in ("", "NoSchedule")
+            toleration.get("key", "")
+            for toleration in spec.get("tolerations", [])
+            if toleration.get("effect", "") in ("", "NoSchedule")
         }
         tolerated = frozenset(taint for taint in (CORDON, *_DRAINS) if keys & {"", taint})
         deleted = bool(metadata.get("deletionTimestamp"))

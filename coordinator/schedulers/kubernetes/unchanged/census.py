@@ -73,16 +73,16 @@ def _is_undisturbed(pod: Any) -> bool:
 
 
 def _last_exit(pods: Iterable[Any], reason: str) -> float:
-    return max((at for pod in pods for at in _exits(pod, reason)), default=0)
+    return max((exited_at for pod in pods for exited_at in _exits(pod, reason)), default=0)
 
 
 def _exits(pod: Any, reason: str) -> Iterator[float]:
     name = pod["spec"]["containers"][training_container(pod)]["name"]
     for container in pod["status"].get("containerStatuses", ()):
         for state in ("state", "lastState") if container["name"] == name else ():
-            end = container.get(state, {}).get("terminated", {})
-            if end.get("reason") == reason and end.get("finishedAt"):
-                yield _seconds(end["finishedAt"])
+            termination = container.get(state, {}).get("terminated", {})
+            if termination.get("reason") == reason and termination.get("finishedAt"):
+                yield _seconds(termination["finishedAt"])
 
 
 def _seconds(text: str) -> float:

@@ -108,14 +108,14 @@ class _OwnerReader:
 
 def _of_job(pod: Any, owners: _OwnerReader) -> RunMember:
     job, run = owners.get("batch/v1", "jobs", controller_of(pod))
-    above = controller_of(job)
-    if above.get("kind") in _ONLY_LAUNCH:
-        return _of_other(pod, above, "other-owner")
-    if kind_of(above) == "jobset.x-k8s.io/v1alpha2/JobSet":
-        return _of_job_set(pod, above, owners)
+    controller = controller_of(job)
+    if controller.get("kind") in _ONLY_LAUNCH:
+        return _of_other(pod, controller, "other-owner")
+    if kind_of(controller) == "jobset.x-k8s.io/v1alpha2/JobSet":
+        return _of_job_set(pod, controller, owners)
     spec = job["spec"]
     selector = f"batch.kubernetes.io/job-name={job['metadata']['name']}"
-    run = _with_pods(run, _pods_of(spec), selector, [spec["template"]])
+    run = _with_pods(run, _pod_count(spec), selector, [spec["template"]])
     if _has_independent_pods(spec):
         index = _index_of(pod)
         return RunMember(replace(_part(run, str(index)), size=1, selector=f"{selector},{_INDEX}={index}"))
@@ -124,24 +124,24 @@ def _of_job(pod: Any, owners: _OwnerReader) -> RunMember:
 
 def _of_job_set(pod: Any, reference: Mapping[str, Any], owners: _OwnerReader) -> RunMember:
     job_set, run = owners.get("jobset.x-k8s.io/v1alpha2", "jobsets", reference)
-    above = controller_of(job_set)
-    if above.get("kind") == "TrainJob":
-        run = replace(run, title=f"TrainJob/{above['name']}")
+    controller = controller_of(job_set)
+    if controller.get("kind") == "TrainJob":
+        run = replace(run, title=f"TrainJob/{controller['name']}")
     parts = {part["name"]: part for part in job_set["spec"]["replicatedJobs"]}
-    own = labels_of(pod)[f"{_JOBSET}replicatedjob-name"]
+    own_part = labels_of(pod)[f"{_JOBSET}replicatedjob-name"]
     # What others wait to complete, such as a TrainJob's download, never runs together with them.
     needs = [need for part in parts.values() for need in part.get("dependsOn", ())]
-    earlier = {need["name"] for need in needs if need["status"] == "Complete"}
-    names = [own] if own in earlier else [name for name in parts if name not in earlier]
+    prerequisites = {need["name"] for need in needs if need["status"] == "Complete"}
+    names = [own_part] if own_part in prerequisites else [name for name in parts if name not in prerequisites]
     specs = {name: parts[name]["template"]["spec"] for name in names}
-    sizes = [parts[name].get("replicas", 1) * _pods_of(specs[name]) for name in names]
+    sizes = [parts[name].get("replicas", 1) * _pod_count(specs[name]) for name in names]
     selector = f"{_JOBSET}jobset-name={reference['name']},{_JOBSET}replicatedjob-name in ({','.join(names)})"
     run = _with_pods(run, sum(sizes), selector, [spec["template"] for spec in specs.values()])
     earlier_jobs = int(labels_of(pod)[f"{_JOBSET}job-index"])
-    rank = sum(sizes[: names.index(own)]) + earlier_jobs * _pods_of(specs[own]) + _index_of(pod)
+    rank = sum(sizes[: names.index(own_part)]) + earlier_jobs * _pod_count(specs[own_part]) + _index_of(pod)
     # JobSet's webhook makes its Jobs indexed by default.
     reason = _why_no_ranks({"completionMode": "Indexed"} | spec for spec in specs.values())
-    return RunMember(_part(run, own) if own in earlier else run, rank, reason)
+    return RunMember(_part(run, own_part) if own_part in prerequisites else run, rank, reason)
 
 
 def _of_pytorch_job(pod: Any, owners: _OwnerReader) -> RunMember:
@@ -151,11 +151,13 @@ def _of_pytorch_job(pod: Any, owners: _OwnerReader) -> RunMember:
     selector = f"{_KUBEFLOW}job-name={job['metadata']['name']}"
     run = _with_pods(run, sum(sizes.values()), selector, [spec["template"] for spec in replicas.values()])
     labels = labels_of(pod)
-    first = sizes.get("master", 0) if labels[f"{_KUBEFLOW}replica-type"].lower() == "worker" else 0
+    first_rank_of_role = (
+        sizes.get("master", 0) if labels[f"{_KUBEFLOW}replica-type"].lower() == "worker" else 0
+    )
     elastic = job["spec"].get("elasticPolicy") or {}
     bounds = {elastic.get("minReplicas"), elastic.get("maxReplicas")} - {None}
     reason = UnprotectedReason("elastic") if len(bounds) > 1 else None
-    return RunMember(run, first + int(labels[f"{_KUBEFLOW}replica-index"]), reason)
+    return RunMember(run, first_rank_of_role + int(labels[f"{_KUBEFLOW}replica-index"]), reason)
 
 
 def _of_leader_worker_set(pod: Any, owners: _OwnerReader) -> RunMember:
@@ -193,11 +195,13 @@ def _with_pods(run: PodRun, size: int, selector: str, templates: Iterable[Any]) 
 
 def _part(run: PodRun, part: str) -> PodRun:
     """Return the run of those of an owner's pods that are independent of its others."""
-    shown = run.name.rpartition("-")[0]
-    return replace(run, name=f"{shown}-{_digest([run.owner_uid, part])}", title=f"{run.title}/{part}")
+    readable_prefix = run.name.rpartition("-")[0]
+    return replace(
+        run, name=f"{readable_prefix}-{_digest([run.owner_uid, part])}", title=f"{run.title}/{part}"
+    )
 
 
-def _pods_of(job_spec: Any) -> int:
+def _pod_count(job_spec: Any) -> int:
     return int(job_spec.get("completions") or job_spec.get("parallelism", 1))
 
 
@@ -209,13 +213,13 @@ def _has_independent_pods(job_spec: Any) -> bool:
     """Return whether a Job's indexes need not run together, as in a sweep."""
     if job_spec.get("completionMode") != "Indexed":
         return False
-    return job_spec.get("parallelism", 1) < _pods_of(job_spec) or "backoffLimitPerIndex" in job_spec
+    return job_spec.get("parallelism", 1) < _pod_count(job_spec) or "backoffLimitPerIndex" in job_spec
 
 
 def _why_no_ranks(job_specs: Iterable[Any]) -> UnprotectedReason | None:
     for spec in job_specs:
         has_ranks = spec.get("completionMode") == "Indexed" and not _has_independent_pods(spec)
-        if _pods_of(spec) > 1 and not has_ranks:
+        if _pod_count(spec) > 1 and not has_ranks:
             return UnprotectedReason("no-ranks")
     return None
 

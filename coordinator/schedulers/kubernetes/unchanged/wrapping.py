@@ -61,8 +61,8 @@ def gpus_in(container: Any) -> int:
     """Return a container's GPUs. A claim of dynamic resource allocation counts as one."""
     resources = container.get("resources") or {}
     limits = resources.get("limits") or {}
-    counted = sum(int(_quantity(number)) for name, number in limits.items() if _GPU.fullmatch(name))
-    return counted or len(resources.get("claims") or ())
+    gpu_count = sum(int(_quantity(number)) for name, number in limits.items() if _GPU.fullmatch(name))
+    return gpu_count or len(resources.get("claims") or ())
 
 
 def training_container(pod: Any) -> int:
@@ -117,8 +117,8 @@ def empty_dir_of_sidecar(pod: Any) -> str:
         mounts = (mount for container in containers for mount in container.get("volumeMounts", ()))
         return {mount["name"] for mount in mounts if not mount.get("readOnly")}
 
-    empty = (volume for volume in spec.get("volumes", ()) if "emptyDir" in volume)
-    on_disk: set[str] = {volume["name"] for volume in empty if not volume["emptyDir"].get("medium")}
+    empty_dirs = (volume for volume in spec.get("volumes", ()) if "emptyDir" in volume)
+    on_disk: set[str] = {volume["name"] for volume in empty_dirs if not volume["emptyDir"].get("medium")}
     return min(on_disk & written_by([main]) & written_by(sidecars), default="")
 
 
@@ -137,14 +137,14 @@ def patch_for(pod: Any, save_seconds: int) -> list[dict[str, Any]]:
     command = ["--", *main["command"]] if main.get("command") else ["--entry-point", "--"]
     volume = {"name": DRIVER, "csi": {"driver": DRIVER, "readOnly": True}}
     mount = {"name": DRIVER, "mountPath": WRAPPED_POD_MOUNT, "readOnly": True}
-    values = {
+    values_by_path = {
         "/metadata/labels": labels_of(pod) | {WRAPPED_LABEL: "true"},
         "/spec/terminationGracePeriodSeconds": grace + save_seconds,
         "/spec/volumes": [*spec.get("volumes", ()), volume],
         f"/spec/containers/{index}/volumeMounts": [*main.get("volumeMounts", ()), mount],
         f"/spec/containers/{index}/command": [*standby, *command],
     }
-    return [{"op": "add", "path": path, "value": value} for path, value in values.items()]
+    return [{"op": "add", "path": path, "value": value} for path, value in values_by_path.items()]
 
 
 def _has_own_wrapper(spec: Any) -> bool:
