@@ -31,12 +31,24 @@ def nodes_in_order(names: Collection[str]) -> str:
         return ",".join(names)
     runs: list[list[str]] = []
     for name in names:
-        last = _NUMBERED.fullmatch(runs[-1][-1]) if runs else None
-        if last and name == f"{last[1]}{int(last[2]) + 1:0{len(last[2])}}{last[3]}":
+        if runs and name == _next_name(runs[-1][-1]):
             runs[-1].append(name)
         else:
             runs.append([name])
     return ",".join(map(compress, runs))
+
+
+def _next_name(name: str) -> str | None:
+    """Return `gpu010` for `gpu009`, and None for a name without a number."""
+    match = _NUMBERED.fullmatch(name)
+    if not match:
+        return None
+    prefix, number, suffix = match.groups()
+    return prefix + _next_number(number, width=len(number)) + suffix
+
+
+def _next_number(number: str, width: int) -> str:
+    return str(int(number) + 1).zfill(width)
 
 
 def assume_dead_options(names: Collection[str]) -> str:
@@ -52,19 +64,23 @@ def compress(names: Iterable[str]) -> str:
     for name in dict.fromkeys(names):
         match = _NUMBERED.fullmatch(name)
         if match:
-            numbers.setdefault((match[1], match[3]), []).append(match[2])
+            prefix, number, suffix = match.groups()
+            numbers.setdefault((prefix, suffix), []).append(number)
         else:
             parts.append(name)
-    for (before, after), found in numbers.items():
-        parts.append(before + (found[0] if len(found) == 1 else f"[{_runs(found)}]") + after)
+    for (prefix, suffix), group in numbers.items():
+        middle = group[0] if len(group) == 1 else f"[{_runs(group)}]"
+        parts.append(prefix + middle + suffix)
     return ",".join(sorted(parts))
 
 
 def _runs(numbers: list[str]) -> str:
+    """Return numbers as ranges, such as `001-128,130`. A range is padded like its first number."""
     runs: list[list[str]] = []
-    for number in sorted(numbers, key=lambda one: (len(one), one)):
-        if runs and number == f"{int(runs[-1][-1]) + 1:0{len(runs[-1][0])}}":
-            runs[-1].append(number)
+    for number in sorted(numbers, key=lambda digits: (len(digits), digits)):
+        last_run = runs[-1] if runs else None
+        if last_run and number == _next_number(last_run[-1], width=len(last_run[0])):
+            last_run.append(number)
         else:
             runs.append([number])
     return ",".join(run[0] if len(run) == 1 else f"{run[0]}-{run[-1]}" for run in runs)

@@ -46,6 +46,7 @@ def _drain_key(node: str) -> str:
 
 
 def _key_part(node: str) -> str:
+    """Escape a node's name, so that in a key it looks like neither a hidden file nor a document."""
     name = quote(node, safe="")
     return name.replace(".", "%2E") if name.startswith(".") or name.endswith(DOCUMENT_SUFFIXES) else name
 
@@ -63,22 +64,25 @@ class MemberList:
     at: str = ""
 
     def changes_to(self, other: MemberList) -> list[str]:
-        """Describe what `other` has different."""
-        found = [f"adds {node}" for node in other.nodes if node not in self.nodes]
-        found += [f"lacks {node}" for node in self.nodes if node not in other.nodes]
-        found += [
+        """Describe how `other` differs from this list."""
+        changes = [f"adds {node}" for node in other.nodes if node not in self.nodes]
+        changes += [f"lacks {node}" for node in self.nodes if node not in other.nodes]
+        changes += [
             f"has {node} at {address}, not {self.nodes[node]}"
             for node, address in other.nodes.items()
             if self.nodes.get(node, address) != address
         ]
         old = _spares_text(self.spares)
-        if old != (new := _spares_text(other.spares)):
-            found.append(f"has the spares {new}, not {old}")
-        return found
+        new = _spares_text(other.spares)
+        if old != new:
+            changes.append(f"has the spares {new}, not {old}")
+        return changes
 
 
 def _spares_text(spares: Sequence[str] | None) -> str:
-    return "(any idle node)" if spares is None else nodes_text(sorted(spares)) or "(none)"
+    if spares is None:
+        return "(any idle node)"
+    return nodes_text(sorted(spares)) or "(none)"
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,8 +151,10 @@ class Membership:
         return {node: _with_drain(self.marks.state(node), drains.get(_drain_key(node))) for node in nodes}
 
     def _shared_drains(self) -> dict[str, str]:
-        found = self.store.list("nodes") if self.shared else {}
-        return {key: str(one.document.get("drained") or "no reason given") for key, one in found.items()}
+        documents = self.store.list("nodes") if self.shared else {}
+        return {
+            key: str(stored.document.get("drained") or "no reason given") for key, stored in documents.items()
+        }
 
     def drain(self, node: str, reason: str) -> None:
         """Mark a node as drained, for all machines if there is a shared store. An earlier reason stays."""
@@ -161,9 +167,11 @@ class Membership:
     def resume(self, node: str) -> list[str]:
         """Put a node back in service, and return the marks that were removed for that."""
         removed = []
-        if self.shared and self.store.get(key := _drain_key(node)):
-            self.store.update(key, lambda _: None)
-            removed.append(f"its drain in {self.store.name}")
+        if self.shared:
+            key = _drain_key(node)
+            if self.store.get(key):
+                self.store.update(key, lambda _: None)
+                removed.append(f"its drain in {self.store.name}")
         return removed + [str(path) for path in self.marks.clear(node)]
 
     # -- nodes and spares ---------------------------------------------------------------
@@ -171,7 +179,8 @@ class Membership:
     @property
     def own(self) -> MemberList:
         """The nodes and spares of this machine's cluster file."""
-        nodes, spares = (self.file.nodes, self.file.spares) if self.file else ({}, None)
+        nodes = self.file.nodes if self.file else {}
+        spares = self.file.spares if self.file else None
         return MemberList(dict(nodes), None if spares is None else list(spares), host(), now_text())
 
     def published(self) -> MemberList | None:
@@ -179,20 +188,24 @@ class Membership:
 
         :raises StateDamagedError: they are not such a list.
         """
-        if not self.shared or (found := self.store.get(MEMBERS_KEY)) is None:
+        stored = self.store.get(MEMBERS_KEY) if self.shared else None
+        if stored is None:
             return None
-        nodes, spares, by, at = (found.document.get(name) for name in ("nodes", "spares", "host", "at"))
-        names = isinstance(spares, list) and all(isinstance(name, str) for name in spares)
-        if not isinstance(nodes, dict) or not (names or spares is None):
+        document = stored.document
+        nodes = document.get("nodes")
+        spares = document.get("spares")
+        is_name_list = isinstance(spares, list) and all(isinstance(name, str) for name in spares)
+        are_spares_valid = is_name_list or spares is None
+        if not isinstance(nodes, dict) or not are_spares_valid:
             why = "it is not a list of nodes; `cw-snapshot cluster publish` replaces it"
-            raise StateDamagedError(path=MEMBERS_KEY, why=why, version=found.version)
-        return MemberList(nodes, spares, str(by), str(at))
+            raise StateDamagedError(path=MEMBERS_KEY, why=why, version=stored.version)
+        return MemberList(nodes, spares, str(document.get("host")), str(document.get("at")))
 
     def publish(self) -> None:
         """Replace the shared store's nodes and spares by those of this machine's cluster file."""
         try:
-            found = self.store.get(MEMBERS_KEY)
-            version = found.version if found else None
+            stored = self.store.get(MEMBERS_KEY)
+            version = stored.version if stored else None
         except StateDamagedError as error:
             version = error.fields.get("version")
         self.store.put(MEMBERS_KEY, asdict(self.own), version)
@@ -201,39 +214,50 @@ class Membership:
         """Return the only nodes that may be chosen as spares, or None for any. If this machine's cluster file
         differs from the shared store, the store counts, and a warning is logged.
         """
-        agreed = self.published()
-        for difference in self._difference(agreed):
+        published = self.published()
+        for difference in self._difference(published):
             warn_once(difference)
-        return self._pool(agreed)
+        return self._pool(published)
 
-    def _pool(self, agreed: MemberList | None) -> Sequence[str] | None:
+    def _pool(self, published: MemberList | None) -> Sequence[str] | None:
         own = self.own
-        if agreed is None:
+        if published is None:
             return own.spares
-        if agreed.nodes == own.nodes:
-            return agreed.spares
-        offered = agreed.nodes if agreed.spares is None else agreed.spares
-        return [node for node in offered if node in own.nodes and own.nodes[node] == agreed.nodes.get(node)]
+        if published.nodes == own.nodes:
+            return published.spares
+        # The two lists differ, so use only the nodes that have the same address in both.
+        offered = published.nodes if published.spares is None else published.spares
+        return [
+            node for node in offered if node in own.nodes and own.nodes[node] == published.nodes.get(node)
+        ]
 
-    def _difference(self, agreed: MemberList | None) -> Iterator[str]:
-        if agreed and (changes := agreed.changes_to(self.own)):
-            listed = [*changes[:_LISTED_DIFFERENCES], *(["…"] if changes[_LISTED_DIFFERENCES:] else [])]
-            yield (
-                f"the cluster file {self.settings.cluster} differs from what {agreed.host} has published at "
-                f"{agreed.at}: it {'; it '.join(listed)}. Spares are chosen from the published nodes. Copy "
-                f"the file from {agreed.host}; if this machine's file is right, run `cw-snapshot "
-                "cluster publish`"
-            )
+    def _difference(self, published: MemberList | None) -> Iterator[str]:
+        """Yield one warning if this machine's cluster file differs from the published list."""
+        if not published:
+            return
+        changes = published.changes_to(self.own)
+        if not changes:
+            return
+        listed = changes[:_LISTED_DIFFERENCES]
+        if len(changes) > _LISTED_DIFFERENCES:
+            listed.append("…")
+        yield (
+            f"the cluster file {self.settings.cluster} differs from what {published.host} has published at "
+            f"{published.at}: it {'; it '.join(listed)}. Spares are chosen from the published nodes. Copy "
+            f"the file from {published.host}; if this machine's file is right, run `cw-snapshot "
+            "cluster publish`"
+        )
 
     def publish_first(self) -> None:
         """Publish this machine's nodes in etcd unless some are there, and otherwise warn if they differ. In
         Kubernetes the nodes follow the pods, so nothing is published unasked.
         """
-        agreed = self.published()
-        for difference in self._difference(agreed):
+        published = self.published()
+        for difference in self._difference(published):
             warn_once(difference)
-        if agreed is None and self.file and isinstance(self.file.store, EtcdConfig):
-            with suppress(StoreConflictError):
+        uses_etcd = self.file and isinstance(self.file.store, EtcdConfig)
+        if published is None and uses_etcd:
+            with suppress(StoreConflictError):  # another machine has just published
                 self.store.put(MEMBERS_KEY, asdict(self.own), None)
 
     def warn_of_drained(self, nodes: Sequence[str]) -> None:
@@ -247,18 +271,21 @@ class Membership:
     def listing(self) -> NodeListing:
         """Return every node with its state. No agent is asked, and what can't be read becomes a problem."""
         problems: list[str] = []
-        agreed = None
+        published = None
         drains = dict[str, str]()
         holders = dict[str, str | None]()
         try:
-            drains, agreed = self._shared_drains(), self.published()
-            spares = self._pool(agreed) or ()
+            shared_drains = self._shared_drains()
+            published = self.published()
+            drains = shared_drains  # only once both reads have succeeded
+            spares = self._pool(published) or ()
             if len(spares) <= _MAX_HOLDS_READ:
                 holders = {node: self.store.holder(spare_key(node)) for node in spares}
         except CwError as error:
             problems.append(f"drains and spares may be missing: {error.message} Fix: {error.fix}")
-        problems += self._difference(agreed)
-        pool = self._pool(agreed)
+        problems += self._difference(published)
+
+        pool = self._pool(published)
         nodes = []
         for node, address in self.own.nodes.items():
             try:

@@ -26,17 +26,20 @@ def merge_lines(lines: Iterable[str]) -> list[str]:
     """Merge many lines that differ only in a name into one with ranges. If they also differ in their numbers,
     a few stand for all. Any other line stays as it is, and where it is.
     """
+    # In a split line, the parts at even positions are fixed text, and the others are the words that may vary.
     split_lines = [_MAY_VARY.split(line) for line in lines]
     similar: dict[tuple[str, ...], list[list[str]]] = {}
     for parts in split_lines:
         similar.setdefault(tuple(parts[::2]), []).append(parts)
+
     merged = []
     for parts in split_lines:
         group = similar[tuple(parts[::2])]
         if len(group) <= SPELLED_OUT:
             merged.append("".join(parts))
-        elif parts is group[0]:
-            merged += [line for alike in _by_common_words(group) for line in _merge_group(alike)]
+        elif parts is group[0]:  # a large group is shown where its first line was
+            for subgroup in _by_common_words(group):
+                merged += _merge_group(subgroup)
     return merged
 
 
@@ -54,13 +57,20 @@ def _by_common_words(group: Sequence[list[str]]) -> list[list[list[str]]]:
 
 
 def _merge_group(group: Sequence[list[str]]) -> list[str]:
+    """Merge similar split lines by their first column of names."""
     columns = enumerate(zip(*group, strict=True))
     column = next((column for column, words in columns if _are_names(words)), None)
     if column is None:
-        return first_lines(list(dict.fromkeys(map("".join, group))), _MOST_WITHOUT_NAME)
+        distinct_lines = dict.fromkeys("".join(parts) for parts in group)
+        return first_lines(list(distinct_lines), _MOST_WITHOUT_NAME)
+
+    # Collect the names that have the same text around them.
     names: dict[tuple[str, str], list[str]] = {}
     for parts in group:
-        names.setdefault(("".join(parts[:column]), "".join(parts[column + 1 :])), []).append(parts[column])
+        before = "".join(parts[:column])
+        after = "".join(parts[column + 1 :])
+        names.setdefault((before, after), []).append(parts[column])
+
     texts = sorted(names, key=lambda text: -len(names[text]))
     shown = len(texts) if len(texts) <= SPELLED_OUT else _EXAMPLES
     lines = [before + compress(names[before, after]) + after for before, after in texts[:shown]]

@@ -117,7 +117,8 @@ class NodeStateFiles:
                 return ""
             check_file(path)
             with path.open("rb") as file:
-                return " ".join(file.read(_REASON_BYTES).decode(errors="replace").split()) or str(path)
+                reason = file.read(_REASON_BYTES).decode(errors="replace")
+            return " ".join(reason.split()) or str(path)
         except FileNotFoundError:
             return ""
         except OSError as error:

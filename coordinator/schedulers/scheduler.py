@@ -21,9 +21,9 @@ class NoSparesError(CwError):
     exit_code = ExitCode.REFUSED
 
     @classmethod
-    def of(cls, job: str, count: int, found: int, flaws: Mapping[str, str]) -> NoSparesError:
+    def of(cls, job: str, count: int, available: int, flaws: Mapping[str, str]) -> NoSparesError:
         """Return the error for a job, with why each idle node was passed over."""
-        return cls(job=job, count=count, found=found, evidence=reasons_by_node(flaws))
+        return cls(job=job, count=count, found=available, evidence=reasons_by_node(flaws))
 
 
 def reasons_by_node(reasons: Mapping[str, str]) -> list[str]:

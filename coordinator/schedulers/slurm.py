@@ -67,9 +67,11 @@ class SlurmScheduler(Scheduler):
         try:
             slurm_nodes = client.nodes()
         except client.SlurmRefusedError as error:
+            # If a node of the job is marked as off, its recovery can go on: that proof does not depend on
+            # Slurm.
             if not any(state.off for node, state in states.items() if node in self._job.nodes):
                 raise
-            warn_once(" ".join([error.message, *error.evidence]))  # the proof does not depend on Slurm
+            warn_once(" ".join([error.message, *error.evidence]))
             return states
         for node, state in states.items():
             slurm_node = slurm_nodes.get(node)
@@ -90,7 +92,8 @@ class SlurmScheduler(Scheduler):
     def release(self, nodes: Sequence[str]) -> None:
         added = [node for node in nodes if node in self._added]
         if added:
-            client.shrink(self._allocation()[0], added)
+            allocation, _ = self._allocation()
+            client.shrink(allocation, added)
 
     def leave(self, node: str, reason: str | None) -> None:
         allocation, allocated_nodes = self._allocation()
@@ -99,16 +102,19 @@ class SlurmScheduler(Scheduler):
         slurm_node = client.nodes().get(node)
         mark = self._plain.states([node])[node]
         is_out_of_service = slurm_node is not None and slurm_node.out_of_service
-        if reason is None and (mark.off or mark.draining):
+        is_marked = mark.off or mark.draining
+        if reason is None and is_marked:
             reason = mark.reason  # or Slurm would give it to the next job
         if reason is not None and not is_out_of_service:  # an administrator's reason stays
             client.drain(node, reason)
-        if (
-            mark.off or node == allocation.batch_host
-        ):  # Slurm drops the first itself, and the job needs the second
+
+        if mark.off:  # Slurm drops a dead node by itself
             return
-        # A healthy node that was swapped for the allocation's own spare is the next spare.
-        if self._added or is_out_of_service or reason is not None:
+        if node == allocation.batch_host:  # the job's batch script runs there
+            return
+        # A healthy node that was swapped for the allocation's own spare stays, as the next spare.
+        is_unhealthy = is_out_of_service or reason is not None
+        if self._added or is_unhealthy:
             client.shrink(allocation, [node])
 
     def _allocation(self) -> tuple[SlurmJob, list[str]]:
@@ -119,7 +125,8 @@ class SlurmScheduler(Scheduler):
             raise self._unusable("that is not a job number")
         allocation = client.job(f"--jobs={self._number}")
         slurm_owner = of_uid(allocation.uid)
-        if slurm_owner != (owner := owner_of(self._job)):
+        owner = owner_of(self._job)
+        if slurm_owner != owner:
             raise AllocationNotOwnedError(
                 job=self._job.id,
                 owner=owner,
@@ -143,30 +150,35 @@ class SlurmScheduler(Scheduler):
     def _acquire(
         self, count: int, offered: Sequence[str], pool: Sequence[str] | None, *, plan_only: bool
     ) -> list[str]:
-        (allocation, allocated_nodes), slurm_nodes = self._allocation(), client.nodes()
+        """Return `count` of the offered nodes. Expand the allocation if it has too few of them."""
+        allocation, allocated_nodes = self._allocation()
+        slurm_nodes = client.nodes()
         if allocation.batch_host and self._plain.members.marks.state(allocation.batch_host).off:
             raise self._unusable(f"its batch script has died with {allocation.batch_host}")
-        flaws = {
-            node: _unfit_in_slurm(slurm_nodes.get(node), allocation.partition)
-            or unfit_reason(node, state, None if node in allocated_nodes else pool)
-            for node, state in self._plain.states(offered).items()
-        }
+
+        flaws = {}
+        for node, state in self._plain.states(offered).items():
+            # A node of the job's own allocation need not be on the cluster's list of spares.
+            node_pool = None if node in allocated_nodes else pool
+            slurm_flaw = _unfit_in_slurm(slurm_nodes.get(node), allocation.partition)
+            flaws[node] = slurm_flaw or unfit_reason(node, state, node_pool)
         fit = [node for node in offered if not flaws[node]]
         inside = [node for node in fit if node in allocated_nodes][:count]
         outside = [node for node in fit if node not in allocated_nodes]
+
         if len(inside) < count:  # also for a plan, and before anybody frees a node in vain
             client.check_expansion(allocation)
         if len(fit) < count:
             raise NoSparesError.of(self._job.id, count, len(fit), flaws)
         if plan_only or len(inside) == count:
-            return [
-                *inside,
-                *sorted(outside, key=lambda node: slurm_nodes[node].readiness(allocation.partition)),
-            ][:count]
-        try:
-            added = client.expand(
-                allocation, count - len(inside), sorted(slurm_nodes.keys() - outside), self._limit
+            soonest_first = sorted(
+                outside, key=lambda node: slurm_nodes[node].readiness(allocation.partition)
             )
+            return [*inside, *soonest_first][:count]
+
+        excluded = sorted(slurm_nodes.keys() - outside)
+        try:
+            added = client.expand(allocation, count - len(inside), excluded, self._limit)
         except client.SlurmRefusedError as error:
             error.evidence += [f"{node}: {slurm_nodes[node].state}" for node in outside[:10]]
             raise

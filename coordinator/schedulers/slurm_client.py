@@ -122,16 +122,17 @@ def nodes() -> dict[str, SlurmNode]:
     return ask("describe its nodes", slurm_output.parse_nodes, *words)
 
 
-def cpus_of(found: SlurmJob) -> int:
+def cpus_of(slurm_job: SlurmJob) -> int:
     """Return how many CPUs a job's nodes have, whether or not they are allocated to the job."""
-    words = ("sinfo", "--Node", f"--nodes={found.hostlist}", f"--Format={slurm_output.CPU_FORMAT}")
+    words = ("sinfo", "--Node", f"--nodes={slurm_job.hostlist}", f"--Format={slurm_output.CPU_FORMAT}")
     return sum(ask("describe the job's nodes", slurm_output.parse_cpus, *words).values())
 
 
-def nodes_of(found: SlurmJob) -> list[str]:
-    if not found.hostlist:
+def nodes_of(slurm_job: SlurmJob) -> list[str]:
+    hostlist = slurm_job.hostlist
+    if not hostlist:
         return []
-    return run(f"expand {found.hostlist}", "scontrol", "show", "hostnames", found.hostlist).stdout.split()
+    return run(f"expand {hostlist}", "scontrol", "show", "hostnames", hostlist).stdout.split()
 
 
 def switches() -> dict[str, str]:
@@ -185,11 +186,13 @@ def expand(target: SlurmJob, count: int, excluded: Collection[str], limit: timed
     words += [f"--immediate={seconds}", f"--exclude={','.join(excluded)}", *target.expansion_options()]
     # As the job's user, whose limits then apply.
     user: dict[str, Any] = {"user": target.uid, "group": target.gid, "extra_groups": []} if target.uid else {}
+
     with _cancelled_afterwards(name) as group:
         run(what, *words, limit=limit + COMMAND_TIMEOUT, process_group=group, **user)
         temporary_job = job(f"--name={name}", f"--user={target.uid}")
         new_nodes = nodes_of(temporary_job)
         what = f"add {nodes_text(new_nodes)} to job {target.number}"
+        # Shrinking the temporary job to nothing hands its nodes to the job that it expands.
         allocated, output = _resize(what, target, f"JobId={temporary_job.number}", "NumNodes=0")
         if len(set(new_nodes) & allocated) != count:
             raise _refusal(what, *output)

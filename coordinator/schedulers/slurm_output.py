@@ -17,6 +17,7 @@ JOB_FORMAT = (
 NODE_FORMAT = "NodeList:|,PartitionName:|,PriorityTier:|,StateComplete:|,Reason:"
 CPU_FORMAT = "NodeList:|,CPUs:|"
 _UNSET = ("(null)", "N/A", "n/a")
+_UNIT_FACTORS = {"": 1, "M": 1, "G": 1024, "T": 1024**2, "P": 1024**3}
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,8 +56,9 @@ class SlurmJob:
     @property
     def asked_gres(self) -> list[str]:
         """Return the generic resources that the job requested, whether per node, job, socket or task."""
-        asked = ",".join((self.gres, self.per_job, self.per_socket, self.per_task)).split(",")
-        return [one for one in asked if re.match("gres[:/]", one) and not re.search("[:=]0$", one)]
+        requests = ",".join((self.gres, self.per_job, self.per_socket, self.per_task)).split(",")
+        generic = [request for request in requests if re.match("gres[:/]", request)]
+        return [request for request in generic if not re.search("[:=]0$", request)]  # without counts of 0
 
     def expansion_obstacle(self, configuration: Mapping[str, str]) -> str:
         """Return why Slurm would allocate another node for this Slurm job and then refuse to add it to the
@@ -71,7 +73,8 @@ class SlurmJob:
             return ""
         if self.asked_gres:
             return f"it has {', '.join(self.asked_gres)}"
-        if self.exclusive and (types := configuration.get("GresTypes")):
+        types = configuration.get("GresTypes")
+        if self.exclusive and types:
             return f"it is exclusive, and slurm.conf has GresTypes={types}"
         return ""
 
@@ -105,8 +108,9 @@ class SlurmJob:
         return int(totals.get(resource, 0) / max(1, totals.get("node", 1)))
 
     def _totals(self) -> dict[str, float]:
-        found = re.findall(r"(?:^|,)(\w+)=(\d{1,15}(?:\.\d+)?)([MGTP]?)", self.allocated)
-        return {name: float(number) * 1024 ** "MGTP".index(unit or "M") for name, number, unit in found}
+        """Return the allocated amount of each resource, with memory in MiB."""
+        amounts = re.findall(r"(?:^|,)(\w+)=(\d{1,15}(?:\.\d+)?)([MGTP]?)", self.allocated)
+        return {name: float(number) * _UNIT_FACTORS[unit] for name, number, unit in amounts}
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,7 +164,10 @@ def parse_topology(text: str) -> dict[str, str]:
     for line in text.splitlines():
         fields = {name: value for name, _, value in (word.partition("=") for word in line.split())}
         name = fields.get("SwitchName") or fields.get("BlockName")
-        if name and fields.get("Level", "0") == "0" and fields.get("Nodes"):
+        is_leaf = fields.get("Level", "0") == "0"
+        if not is_leaf:
+            continue
+        if name and fields.get("Nodes"):
             hostlists[name] = fields["Nodes"]
     return hostlists
 

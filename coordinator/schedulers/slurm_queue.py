@@ -18,17 +18,23 @@ from cw_snapshot.coordinator.schedulers import slurm_client, slurm_output
 
 _CONFIGURATIONS = ("/etc/slurm/slurm.conf", "/etc/slurm-llnl/slurm.conf", "/run/slurm/conf/slurm.conf")
 _FIELDS = (
-    *("JobID", "JobArrayID", "UserID", "UserName", "State", "Partition", "Account", "NodeList", "BatchHost"),
-    *(
-        "BatchFlag",
-        "Requeue",
-        "RestartCnt",
-        "StartTime",
-        "EndTime",
-        "PreemptTime",
-        "tres-alloc",
-        "tres-per-node",
-    ),
+    "JobID",
+    "JobArrayID",
+    "UserID",
+    "UserName",
+    "State",
+    "Partition",
+    "Account",
+    "NodeList",
+    "BatchHost",
+    "BatchFlag",
+    "Requeue",
+    "RestartCnt",
+    "StartTime",
+    "EndTime",
+    "PreemptTime",
+    "tres-alloc",
+    "tres-per-node",
     "NumNodes",
 )
 _RUNNING = ("RUNNING", "SIGNALING", "RESIZING")
@@ -93,7 +99,10 @@ def is_configured() -> bool:
 
 
 def split_rows(text: str, separator: str, width: int) -> list[list[str]]:
-    """:raises ValueError: the text is cut short."""
+    """Split squeue's output, in which `separator` ends each field, into rows of `width` fields.
+
+    :raises ValueError: the text is cut short.
+    """
     *values, rest = text.split(separator)
     if rest.strip() or len(values) % width:
         raise ValueError(f"expected rows of {width} fields, got {text[-200:]!r}")
@@ -107,7 +116,8 @@ def _number(text: str) -> int:
 
 def parse_job(row: Sequence[str]) -> SqueueJob:
     field = dict(zip(_FIELDS, row, strict=True))
-    # The first is there only if Slurm's accounting tracks GPUs.
+    # The allocated GPUs are listed only if Slurm's accounting tracks GPUs. Otherwise use the request for each
+    # node, which has the form gpu[:TYPE][:COUNT].
     allocated = re.search(r"gres/gpu=(\d{1,9})", field["tres-alloc"])
     requested = re.search(r"gpu(?::(?!\d+(?:,|$))[^:,=]+)?(?:[:=](\d{1,9}))?", field["tres-per-node"])
     gpus_per_node = int(requested[1] or 1) if requested else 0
@@ -132,7 +142,8 @@ def parse_job(row: Sequence[str]) -> SqueueJob:
 
 
 def _rows(fields: Sequence[str], *options: str) -> list[list[str]]:
-    # A user may put any text into an account's name, and must not forge another job's row with it.
+    # The separator is random: a user may put any text into an account's name, and must not forge another
+    # job's row with it.
     separator = f"|{runtime.token_hex(6)}"
     columns = ",".join(f"{name}:{separator}" for name in fields)
     words = ("squeue", *options, f"--Format={columns}")
@@ -144,7 +155,8 @@ def active_jobs() -> list[SqueueJob]:
 
     :raises SlurmRefusedError: as do all functions that ask Slurm.
     """
-    return list(map(parse_job, _rows(_FIELDS, f"--states={','.join([*_RUNNING, *_PAUSED, 'COMPLETING'])}")))
+    states = ",".join([*_RUNNING, *_PAUSED, "COMPLETING"])
+    return [parse_job(row) for row in _rows(_FIELDS, f"--states={states}")]
 
 
 def single_job(number: int) -> SqueueJob | None:
@@ -164,7 +176,7 @@ def running_steps() -> dict[int, dict[str, str]]:
 
 
 def jobs_not_ended() -> set[int]:
-    """Also lists all waiting jobs, so it costs the controller more."""
+    """Return the numbers of all jobs that run or wait. That costs the controller more than `active_jobs`."""
     return {
         _number(job)
         for job, state in _rows(("JobID", "State"), "--array", "--states=all")
@@ -197,9 +209,10 @@ def requeue(job: SqueueJob) -> None:
 
 
 def configuration() -> dict[str, str]:
+    """Return Slurm's settings by name."""
     output = slurm_client.run("show its configuration", "scontrol", "show", "config").stdout
     settings = slurm_output.parse_configuration(output)
-    # scontrol does not show this one.
+    # scontrol does not show SignalChildrenProcesses, so read it from the cgroup.conf beside slurm.conf.
     for path in filter(None, (os.environ.get("SLURM_CONF"), settings.get("SLURM_CONF"), *_CONFIGURATIONS)):
         with dropping(OSError):
             text = Path(path).with_name("cgroup.conf").read_text(errors="replace")

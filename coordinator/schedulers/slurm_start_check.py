@@ -36,5 +36,8 @@ def _gaps(number: str, nodes: Sequence[str]) -> Iterator[str]:
     outside = sorted(set(nodes) - set(client.nodes_of(allocation)))
     if outside:
         yield f"Slurm job {number} does not have {first_names(outside, _NAMED)}"
-    if not allocation.exclusive and allocation.cpus < (total := client.cpus_of(allocation)):
+    if allocation.exclusive:
+        return
+    total = client.cpus_of(allocation)
+    if allocation.cpus < total:
         yield f"Slurm job {number} has {allocation.cpus} of the {total} CPUs of its nodes"

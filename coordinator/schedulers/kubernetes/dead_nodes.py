@@ -9,8 +9,8 @@ from cw_snapshot.coordinator.schedulers.kubernetes.pods import OUT_OF_SERVICE, t
 def why_not_dead(api: KubernetesApi, node: str, living: str) -> str:
     """Return why a silent node does not count as dead, or "" if it does.
 
-    :param living: a node that answers. A missing Node proves nothing unless that one's exists: agents may
-        have other names.
+    :param living: a node that answers. A missing Node proves nothing unless the living node has a Node,
+        because agents may be named differently from their Nodes.
     """
 
     def taints(name: str) -> frozenset[str] | None:
@@ -19,14 +19,11 @@ def why_not_dead(api: KubernetesApi, node: str, living: str) -> str:
     try:
         node_taints = taints(node)
         if node_taints is None:
-            known = taints(living) is not None
+            if taints(living) is not None:
+                return ""
             return (
-                ""
-                if known
-                else (
-                    f"Kubernetes has no Node of that name, nor the living node {living}; name agents "
-                    "after their Nodes"
-                )
+                f"Kubernetes has no Node of that name, nor the living node {living}; name agents "
+                "after their Nodes"
             )
     except KubernetesApiError as error:
         return error.message

@@ -37,12 +37,13 @@ def post_event(
 
     :param once: a pod gets no second Event with this word, as long as Kubernetes keeps the first.
     """
-    if api is None or not (namespace and pod):
+    is_in_pod = namespace and pod
+    if api is None or not is_in_pod:
         return
     api = replace(api, limit=_LIMIT)
     now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
     with suppress(KubernetesApiError):
-        uid = api.get(pod_path(namespace, pod), lambda found: found["metadata"]["uid"])
+        uid = api.get(pod_path(namespace, pod), lambda pod_object: pod_object["metadata"]["uid"])
         event = {
             "metadata": {"name": f"{uid}.{once}"} if once else {"generateName": f"{pod}-"},
             "involvedObject": dict(apiVersion="v1", kind="Pod", namespace=namespace, name=pod, uid=uid),  # noqa: C408

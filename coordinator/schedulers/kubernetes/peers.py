@@ -35,16 +35,20 @@ def addresses_of(slices: Any) -> dict[str, str]:
             address = ipaddress.ip_address(endpoint["addresses"][0])
             host = f"[{address}]" if isinstance(address, ipaddress.IPv6Address) else address
             stays = not endpoint.get("conditions", {}).get("terminating")
-            candidates.append(
-                (str(endpoint["nodeName"]), stays, f"{host}:{int(endpoint_slice['ports'][0]['port'])}")
-            )
+            port = int(endpoint_slice["ports"][0]["port"])
+            candidates.append((str(endpoint["nodeName"]), stays, f"{host}:{port}"))
+    # A node's last entry wins, and a pod that stays sorts after a terminating one.
     return {node: address for node, _, address in sorted(candidates)}
 
 
 def zones_of(slices: Any) -> dict[str, str]:
     """Return the zone of each node for which an EndpointSliceList names one."""
-    endpoints = (one for part in slices["items"] for one in part.get("endpoints") or [])
-    return {str(one["nodeName"]): str(one["zone"]) for one in endpoints if one.get("zone")}
+    zones = {}
+    for endpoint_slice in slices["items"]:
+        for endpoint in endpoint_slice.get("endpoints") or []:
+            if endpoint.get("zone"):
+                zones[str(endpoint["nodeName"])] = str(endpoint["zone"])
+    return zones
 
 
 class ClusterFileWriter:
@@ -65,6 +69,7 @@ class ClusterFileWriter:
         self._selector = f"kubernetes.io/service-name={service}"
         self._file = folder / "cluster.json"
         self._seen: dict[str, float] = {}
+        """When each node's agent was last listed, in monotonic seconds."""
         self._nodes: dict[str, str] = {}
 
     def refresh(self, now: float) -> str:
@@ -85,12 +90,16 @@ class ClusterFileWriter:
         if listing is None:
             raise KubernetesApiError(host=self._api.host, path=self._path, why="404 Not Found")
         nodes, zones, version = listing
+
+        # Keep a node whose agent has just gone, unless its Node is deleted too.
         self._seen |= dict.fromkeys(nodes, now)
         for node in self._nodes.keys() - nodes.keys():
             recent = now - self._seen[node] < _LINGER.total_seconds()
             if recent and self._api.get(f"/api/v1/nodes/{node}", bool):
                 nodes[node] = self._nodes[node]
-        self._nodes, self._seen = nodes, {node: self._seen[node] for node in nodes}
+        self._nodes = nodes
+        self._seen = {node: self._seen[node] for node in nodes}
+
         identity = {"authority": "ca.pem", "certificate": "coordinator.pem", "key": "coordinator.key"}
         draft = self._file.with_suffix(".new")
         draft.touch(0o600)

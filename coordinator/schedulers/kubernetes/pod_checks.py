@@ -16,7 +16,7 @@ _RIGHTS = (
     ("", "persistentvolumeclaims", "get"),
     ("batch", "jobs", "get"),
 )
-"""The group, resource and verb of each right that a migration needs beyond the base's."""
+"""The group, resource and verb of each right that a migration needs beyond the base installation's."""
 _SHARED_MODES = frozenset(("ReadWriteMany", "ReadOnlyMany"))
 _DISKS = frozenset(("awsElasticBlockStore", "azureDisk", "cinder", "fc", "gcePersistentDisk", "iscsi", "rbd"))
 """The kinds of volume that name a block device without a claim."""
@@ -40,12 +40,13 @@ def missing_rights(api: KubernetesApi, namespace: str) -> list[Finding]:
 
     def allowed(group: str, resource: str, verb: str) -> bool:
         attributes = {"group": group, "resource": resource, "verb": verb}
-        attributes |= {} if resource == "nodes" else {"namespace": namespace}
+        if resource != "nodes":  # Nodes are in no namespace
+            attributes["namespace"] = namespace
         path = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
         review = api.change("POST", path, {"spec": {"resourceAttributes": attributes}})
         return bool(review.get("status", {}).get("allowed"))
 
-    denied = [f"{right[2]} {right[1]}" for right in _RIGHTS if not allowed(*right)]
+    denied = [f"{verb} {resource}" for group, resource, verb in _RIGHTS if not allowed(group, resource, verb)]
     fix = "add `healing` to the `components` of your kustomization, or set the Helm value of that name"
     what = "the agents lack the rights to migrate pods"
     return [refusal("pod-rights", what, ", ".join(denied), fix)] if denied else []
@@ -83,7 +84,8 @@ def _of_state(pod: Any) -> Iterator[Finding]:
         what = "after a failed migration, the Job would delete a pod that is not ready"
         yield refusal("pod-not-ready", what, "", "wait until it is ready, or remove its readinessProbe")
     tolerations = pod["spec"].get("tolerations", ())
-    if any(not one.get("key") and one.get("effect", "") in ("", "NoSchedule") for one in tolerations):
+    keyless = (toleration for toleration in tolerations if not toleration.get("key"))  # these match any taint
+    if any(toleration.get("effect", "") in ("", "NoSchedule") for toleration in keyless):
         what = "the new pod could be placed on the same node"
         fix = "remove that toleration, or give it a key"
         yield refusal("pod-tolerates-cordon", what, "it tolerates every taint", fix)
@@ -104,7 +106,10 @@ def _of_placement(pod: Any, job: Any) -> Iterator[Finding]:
             "or submit it to a ResourceFlavor without topologyName"
         )
         yield refusal("pod-kueue-topology", what, sign, fix)
-    elif field := _field_that_names_one_node(template):
+        return
+
+    field = _field_that_names_one_node(template)
+    if field:
         what = "the new pod would be bound to the same node"
         fix = "let the Job's template choose nodes by a label that several nodes have"
         yield refusal("pod-bound-to-node", what, f"the Job's {field} names one node", fix)
@@ -148,7 +153,7 @@ def _of_volumes(api: KubernetesApi, pod: Any) -> Iterator[Finding]:
         claim = volume.get("persistentVolumeClaim", {}).get("claimName")
         if claim:
             path = f"/api/v1/namespaces/{pod['metadata']['namespace']}/persistentvolumeclaims/{claim}"
-            modes = api.get(path, lambda found: list(found["spec"]["accessModes"])) or []
+            modes = api.get(path, lambda claim_object: list(claim_object["spec"]["accessModes"])) or []
             if not _SHARED_MODES.intersection(modes):
                 yield refusal("pod-volume", what, f"claim {claim} is {', '.join(modes) or 'gone'}", fix)
         for kind in _DISKS.intersection(volume):

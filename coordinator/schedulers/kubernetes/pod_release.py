@@ -31,8 +31,10 @@ _TRIES = 10
 
 
 def _job_reference(pod: Any) -> Any:
-    owners = pod["metadata"].get("ownerReferences", ())
-    return next((one for one in owners if (one["apiVersion"], one["kind"]) == ("batch/v1", "Job")), None)
+    for owner in pod["metadata"].get("ownerReferences", ()):
+        if (owner["apiVersion"], owner["kind"]) == ("batch/v1", "Job"):
+            return owner
+    return None
 
 
 def job_of(api: KubernetesApi, pod: Any) -> Any:
@@ -47,11 +49,12 @@ def job_of(api: KubernetesApi, pod: Any) -> Any:
 
 def _mark(note: str | None) -> dict[str, Any]:
     """Return the metadata of a patch that marks an object; with None, of one that removes the mark."""
-    return {"labels": {MIGRATING: note and "true"}, "annotations": {MIGRATING: note}}
+    label = "true" if note else None
+    return {"labels": {MIGRATING: label}, "annotations": {MIGRATING: note}}
 
 
 def _items(api: KubernetesApi, path: str, selector: str, *, cached: bool = False) -> list[Any]:
-    return api.get(path, lambda found: list(found["items"]), cached=cached, labelSelector=selector) or []
+    return api.get(path, lambda listing: list(listing["items"]), cached=cached, labelSelector=selector) or []
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,13 +83,13 @@ class ReleasedPod:
 
     @classmethod
     def find(cls, api: KubernetesApi, namespace: str = "", *, cached: bool = False) -> list[ReleasedPod]:
-        """Return those of a namespace, or of all, unless they are being deleted. Whoever may edit a pod can
-        forge its mark.
+        """Return the released pods of a namespace, or of all, unless they are being deleted.
+
+        Whoever may edit a pod can forge its mark, so a mark that can't be parsed is skipped.
         """
         released = []
-        for pod in _items(
-            api, pod_path(namespace) if namespace else "/api/v1/pods", MIGRATING, cached=cached
-        ):
+        path = pod_path(namespace) if namespace else "/api/v1/pods"
+        for pod in _items(api, path, MIGRATING, cached=cached):
             with suppress(LookupError, TypeError, ValueError, OverflowError, RecursionError):
                 note = json.loads(pod["metadata"]["annotations"][MIGRATING])
                 if _job_reference(pod) and not pod["metadata"].get("deletionTimestamp"):
@@ -164,7 +167,10 @@ def _tainted_for(node: Any) -> set[str]:
 
 
 def _set_taint(api: KubernetesApi, name: str, job: str, *, wanted: bool) -> None:
-    """A patch replaces a node's whole list of taints, so it is conditional, and repeated after a conflict."""
+    """Add or remove a job's taint on a node.
+
+    A patch replaces a node's whole list of taints, so it is conditional, and repeated after a conflict.
+    """
     path = f"/api/v1/nodes/{name}"
     digest = hashlib.sha256(job.encode()).hexdigest()[:_DIGITS]
     our_taint = {"key": f"{_TAINT}-{digest}", "effect": "NoSchedule"}
@@ -177,9 +183,10 @@ def _set_taint(api: KubernetesApi, name: str, job: str, *, wanted: bool) -> None
             for node_taint in node["spec"].get("taints", ())
             if node_taint["key"] != our_taint["key"]
         ]
+        is_tainted_by_us = wanted or _tainted_for(node) - {job}
         metadata = {
             "resourceVersion": node["metadata"]["resourceVersion"],
-            "labels": {MIGRATING: "true" if wanted or _tainted_for(node) - {job} else None},
+            "labels": {MIGRATING: "true" if is_tainted_by_us else None},
             "annotations": {f"{MIGRATING}-{digest}": job if wanted else None},
         }
         patch = {

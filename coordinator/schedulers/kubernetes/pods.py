@@ -39,9 +39,10 @@ def pod_path(namespace: str, name: str = "") -> str:
     return f"/api/v1/namespaces/{namespace}/pods/{name}".removesuffix("/")
 
 
-def true_conditions(found: Any) -> set[str]:
+def true_conditions(api_object: Any) -> set[str]:
     """Return the types of the conditions that hold for a Pod or a Job."""
-    return {one["type"] for one in found.get("status", {}).get("conditions", ()) if one["status"] == "True"}
+    conditions = api_object.get("status", {}).get("conditions", ())
+    return {condition["type"] for condition in conditions if condition["status"] == "True"}
 
 
 def has_ended(pod: Any) -> bool:
@@ -56,9 +57,11 @@ def why_waiting(pod: Any) -> str:
         return ""
     reasons = [container["state"].get("waiting", {}) for container in status.get("containerStatuses", ())]
     reasons += [condition for condition in status.get("conditions", ()) if condition["status"] == "False"]
-    return next(
-        filter(None, (one.get("message") or one.get("reason") for one in reasons)), str(status["phase"])
-    )
+    for reason in reasons:
+        text: str | None = reason.get("message") or reason.get("reason")
+        if text:
+            return text
+    return str(status["phase"])
 
 
 def taints_of(node: Any) -> frozenset[str]:
@@ -98,6 +101,7 @@ class PodInfo:
             for toleration in spec.get("tolerations", [])
             if toleration.get("effect", "") in ("", "NoSchedule")
         }
+        # A toleration without a key matches every taint.
         tolerated = frozenset(taint for taint in (CORDON, *_DRAINS) if keys & {"", taint})
         deleted = bool(metadata.get("deletionTimestamp"))
         return cls(str(spec.get("nodeName", "")), labels, tuple(owners), deleted, tolerated)

@@ -19,18 +19,23 @@ LONGEST_INIT = 1800
 
 
 def census_of(pods: Sequence[Any], jobs: Sequence[Any], now: float) -> PodCensus:
-    """:param jobs: the run's Jobs. They remember a complete index, whose evicted pod is gone."""
+    """Return the counts and times by which the drivers decide whether a run can be resumed.
+
+    :param jobs: the run's Jobs. They remember a completed index even when its pod is evicted and gone.
+    """
     created = [pod for pod in pods if not has_ended(pod)]
     leaving = [pod for pod in pods if has_ended(pod) and pod["status"]["phase"] == "Running"]
+    unwrapped_names = (pod["metadata"]["name"] for pod in created if not is_wrapped(pod))
+    silent_nodes = (pod["spec"]["nodeName"] for pod in leaving if _is_on_silent_node(pod))
     return PodCensus(
         at=now,
         created=len(created),
         ready=sum(_should_be_ready(pod, now) for pod in created),
         has_finished_rank=any(map(_has_succeeded, jobs or pods)),
         unwrapped_at=max((_created_at(pod) for pod in pods if not is_wrapped(pod)), default=0),
-        unwrapped=next((pod["metadata"]["name"] for pod in created if not is_wrapped(pod)), ""),
+        unwrapped=next(unwrapped_names, ""),
         evicted_at=max(map(_deleted_at, leaving), default=0),
-        overdue_node=next((pod["spec"]["nodeName"] for pod in leaving if _is_on_silent_node(pod)), ""),
+        overdue_node=next(silent_nodes, ""),
         is_migrating=any(MIGRATING in labels_of(pod) for pod in created),
         out_of_memory_at=_last_exit(pods, "OOMKilled"),
         failed_at=_last_exit(filter(_is_undisturbed, pods), "Error"),
@@ -45,6 +50,7 @@ def _has_succeeded(pod_or_job: Any) -> bool:
 
 
 def _should_be_ready(pod: Any, now: float) -> bool:
+    """Return whether a pod runs on a live node, or has spent too long in its init containers."""
     status = pod["status"]
     if status["phase"] == "Running":
         return not _is_on_silent_node(pod)
@@ -58,12 +64,16 @@ def _created_at(pod: Any) -> float:
 
 
 def _is_on_silent_node(pod: Any) -> bool:
-    """The node controller takes back only `Ready`. A kubelet would take back both."""
-    return true_conditions(pod) & {"Ready", "ContainersReady"} == {"ContainersReady"}
+    """Return whether the pod's kubelet has stopped reporting.
+
+    The node controller then takes back only the condition `Ready`. A kubelet would take back both.
+    """
+    conditions = true_conditions(pod)
+    return "ContainersReady" in conditions and "Ready" not in conditions
 
 
 def _deleted_at(pod: Any) -> float:
-    """`deletionTimestamp` is the end of the grace period."""
+    """Return when a pod's deletion began. Its `deletionTimestamp` is the end of the grace period."""
     metadata = pod["metadata"]
     return _seconds(metadata["deletionTimestamp"]) - int(metadata.get("deletionGracePeriodSeconds", 0))
 
@@ -77,9 +87,12 @@ def _last_exit(pods: Iterable[Any], reason: str) -> float:
 
 
 def _exits(pod: Any, reason: str) -> Iterator[float]:
+    """Yield the times at which the pod's training container has exited for this reason."""
     name = pod["spec"]["containers"][training_container(pod)]["name"]
     for container in pod["status"].get("containerStatuses", ()):
-        for state in ("state", "lastState") if container["name"] == name else ():
+        if container["name"] != name:
+            continue
+        for state in ("state", "lastState"):
             termination = container.get(state, {}).get("terminated", {})
             if termination.get("reason") == reason and termination.get("finishedAt"):
                 yield _seconds(termination["finishedAt"])

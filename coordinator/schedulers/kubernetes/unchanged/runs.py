@@ -1,7 +1,8 @@
 """Finds the run that a pod belongs to, and its rank there. Pure, given a way to read the pod's owners.
 
-The owner that counts is the one that is one run. A JobSet makes new Jobs at each restart, so it counts and
-they don't. A CronJob or a workflow makes a new Job for each run, so it never counts.
+A run is the set of pods that train together, across restarts. It is named after the owner that lives just as
+long. A JobSet makes new Jobs at each restart, so the JobSet is the run, and not its Jobs. A CronJob or a
+workflow makes a new Job for each run, so there the Job is the run.
 
 A user writes labels and owners at will. So every owner is read from the pod's own namespace.
 """
@@ -127,9 +128,10 @@ def _of_job_set(pod: Any, reference: Mapping[str, Any], owners: _OwnerReader) ->
     controller = controller_of(job_set)
     if controller.get("kind") == "TrainJob":
         run = replace(run, title=f"TrainJob/{controller['name']}")
+
     parts = {part["name"]: part for part in job_set["spec"]["replicatedJobs"]}
     own_part = labels_of(pod)[f"{_JOBSET}replicatedjob-name"]
-    # What others wait to complete, such as a TrainJob's download, never runs together with them.
+    # A part whose completion the others wait for, such as a TrainJob's download, is a run of its own.
     needs = [need for part in parts.values() for need in part.get("dependsOn", ())]
     prerequisites = {need["name"] for need in needs if need["status"] == "Complete"}
     names = [own_part] if own_part in prerequisites else [name for name in parts if name not in prerequisites]
@@ -137,8 +139,11 @@ def _of_job_set(pod: Any, reference: Mapping[str, Any], owners: _OwnerReader) ->
     sizes = [parts[name].get("replicas", 1) * _pod_count(specs[name]) for name in names]
     selector = f"{_JOBSET}jobset-name={reference['name']},{_JOBSET}replicatedjob-name in ({','.join(names)})"
     run = _with_pods(run, sum(sizes), selector, [spec["template"] for spec in specs.values()])
+
+    # Ranks count through the parts, then through a part's Jobs, then through a Job's pods.
     earlier_jobs = int(labels_of(pod)[f"{_JOBSET}job-index"])
-    rank = sum(sizes[: names.index(own_part)]) + earlier_jobs * _pod_count(specs[own_part]) + _index_of(pod)
+    pods_of_earlier_parts = sum(sizes[: names.index(own_part)])
+    rank = pods_of_earlier_parts + earlier_jobs * _pod_count(specs[own_part]) + _index_of(pod)
     # JobSet's webhook makes its Jobs indexed by default.
     reason = _why_no_ranks({"completionMode": "Indexed"} | spec for spec in specs.values())
     return RunMember(_part(run, own_part) if own_part in prerequisites else run, rank, reason)
@@ -150,6 +155,7 @@ def _of_pytorch_job(pod: Any, owners: _OwnerReader) -> RunMember:
     sizes = {role: spec.get("replicas", 1) for role, spec in replicas.items()}
     selector = f"{_KUBEFLOW}job-name={job['metadata']['name']}"
     run = _with_pods(run, sum(sizes.values()), selector, [spec["template"] for spec in replicas.values()])
+
     labels = labels_of(pod)
     first_rank_of_role = (
         sizes.get("master", 0) if labels[f"{_KUBEFLOW}replica-type"].lower() == "worker" else 0
@@ -184,6 +190,7 @@ def _of_other(pod: Any, reference: Mapping[str, Any], code: str) -> RunMember:
 
 
 def _with_pods(run: PodRun, size: int, selector: str, templates: Iterable[Any]) -> PodRun:
+    """Return the run with its size, its pods' selector, and a digest that changes with what they run."""
     containers = [container for template in templates for container in template["spec"]["containers"]]
     # Only these fields: Kueue changes others each time that it admits a job.
     programs = [

@@ -48,7 +48,8 @@ class AdmissionHandler(BaseHTTPRequestHandler):
             if not 0 <= size <= LARGEST_REVIEW:
                 self.send_error(HTTPStatus.REQUEST_ENTITY_TOO_LARGE)
                 return
-            body = json.dumps(answer_to(json.loads(self.rfile.read(size)), self._save_seconds)).encode()
+            review = json.loads(self.rfile.read(size))
+            body = json.dumps(answer_to(review, self._save_seconds)).encode()
         except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError, RecursionError) as error:
             # Pods are validated after us. The API server ignores our failure, and names the mistake.
             _log.info("a pod is left alone, because it can't be read: %s", type(error).__name__)
@@ -61,7 +62,7 @@ class AdmissionHandler(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, *_: object, **__: object) -> None:
-        """The pods themselves show what was done."""
+        """Log no requests: the pods themselves show what was done."""
 
 
 def serve_webhook(listener: socket.socket, certificates: Path, save_seconds: int) -> None:
@@ -76,7 +77,8 @@ def serve_webhook(listener: socket.socket, certificates: Path, save_seconds: int
         raise CertificateError(path=certificates / "tls.crt", why=error) from error
 
     def serve(connection: socket.socket) -> None:
-        # A copy, because TLS takes the descriptor, by which the acceptor ends a slow client.
+        # TLS takes over the socket's descriptor. Give it a copy, because the acceptor needs the original to
+        # disconnect a slow client.
         with context.wrap_socket(connection.dup(), server_side=True) as encrypted:
             AdmissionHandler(encrypted, save_seconds)
 

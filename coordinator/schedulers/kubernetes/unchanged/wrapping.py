@@ -27,6 +27,8 @@ _NATIVE_RUNTIME = re.compile("nvidia.*|amd|runc|crun")
 _TRAINERS = ("pytorch", "node", "trainer", "train", "training")
 _SIDECAR = re.compile("proxy|sidecar|exporter|fluent|vault|logger|tensorboard")
 _PROBES = ("livenessProbe", "readinessProbe", "startupProbe")
+_DEFAULT_GRACE_SECONDS = 30
+"""Kubernetes' default for terminationGracePeriodSeconds."""
 _UNITS = {
     "m": Decimal("0.001"),
     **{unit: Decimal(1000**power) for power, unit in enumerate("kMGTPE", 1)},
@@ -106,11 +108,13 @@ def why_left_alone(pod: Any) -> UnprotectedReason | None:
 def empty_dir_of_sidecar(pod: Any) -> str:
     """Return an emptyDir on disk that both the training and a sidecar can write, or "".
 
-    A restore would replace files that the new pod's sidecar has open. Left out, the job would lose its own.
+    Such a volume can't be handled either way. Restoring it would replace files that the new pod's sidecar has
+    open, and leaving it out would lose the job's own files.
     """
     spec = pod["spec"]
     sidecars = list(spec["containers"])
     main = sidecars.pop(training_container(pod))
+    # An init container that always restarts is a sidecar too.
     sidecars += [init for init in spec.get("initContainers", ()) if init.get("restartPolicy") == "Always"]
 
     def written_by(containers: list[Any]) -> set[str]:
@@ -132,7 +136,7 @@ def patch_for(pod: Any, save_seconds: int) -> list[dict[str, Any]]:
     spec = pod["spec"]
     index = training_container(pod)
     main = spec["containers"][index]
-    grace = spec.get("terminationGracePeriodSeconds", 30)
+    grace = spec.get("terminationGracePeriodSeconds", _DEFAULT_GRACE_SECONDS)
     standby = [f"{WRAPPED_POD_MOUNT}/pod/cw-standby", f"--pod={grace}s", f"--grace={save_seconds}s"]
     command = ["--", *main["command"]] if main.get("command") else ["--entry-point", "--"]
     volume = {"name": DRIVER, "csi": {"driver": DRIVER, "readOnly": True}}
@@ -148,16 +152,20 @@ def patch_for(pod: Any, save_seconds: int) -> list[dict[str, Any]]:
 
 
 def _has_own_wrapper(spec: Any) -> bool:
-    """A script in the image may start cw-standby, so its usual volume counts too."""
+    """Return whether a pod already uses cw-standby or `resume-or-run`.
+
+    A script in the image may start cw-standby, so its usual volume counts too.
+    """
     for volume in spec.get("volumes") or ():
         if volume["name"] in ("cws", DRIVER):
             return True
         if volume.get("persistentVolumeClaim", {}).get("claimName") == "cws":
             return True
-    commands = (
-        [*container.get("command", ()), *container.get("args", ())] for container in spec["containers"]
-    )
-    return any(_OURS.search(word) for command in commands for word in command)
+    for container in spec["containers"]:
+        words = [*container.get("command", ()), *container.get("args", ())]
+        if any(_OURS.search(word) for word in words):
+            return True
+    return False
 
 
 def _foreign_sandbox(spec: Any) -> str:
