@@ -25,8 +25,8 @@ from cw_snapshot.snapshot.preflight.prediction.predict import Calibration
 
 _SCHEMA = "cw-snapshot/machine/1"
 _NAMES = tuple(field.name for field in fields(Calibration))
-_FIRST_AGAIN_SECONDS = 5.0
-_LATER = 4
+_FIRST_INTERVAL_SECONDS = 5.0
+_INTERVAL_FACTOR = 4
 AGAIN_AFTER_SECONDS = 600.0
 """The longest time between two measurements of this machine's speed; the first ones after boot follow each
 other sooner.
@@ -43,8 +43,8 @@ class _SavedCalibration:
 
     @property
     def holds_until(self) -> float:
-        again = _FIRST_AGAIN_SECONDS * float(_LATER) ** min(self.count - 1, 10)
-        return self.at + min(again, AGAIN_AFTER_SECONDS)
+        interval = _FIRST_INTERVAL_SECONDS * float(_INTERVAL_FACTOR) ** min(self.count - 1, 10)
+        return self.at + min(interval, AGAIN_AFTER_SECONDS)
 
 
 def current_calibration(state_dir: Path) -> Calibration:
@@ -56,37 +56,37 @@ def current_calibration(state_dir: Path) -> Calibration:
     boot = procfs.boot_id()
     now = runtime.boottime()
     try:
-        known = _saved(read_json(path), boot)
+        saved = _saved(read_json(path), boot)
     except StateDamagedError as error:
         log_dropped(error)
-        known = None  # will be rewritten
-    if known is not None and now < known.holds_until:
-        return known.pace
+        saved = None  # will be rewritten
+    if saved is not None and now < saved.holds_until:
+        return saved.pace
     try:
-        found = calibration.measure()
+        pace = calibration.measure()
     except OSError as error:
         log_dropped(error)
-        return known.pace if known else replace(Calibration(), cores=calibration.cores())
-    if known is not None:
-        found = best(known.pace, found)
+        return saved.pace if saved else replace(Calibration(), cores=calibration.cores())
+    if saved is not None:
+        pace = best(saved.pace, pace)
     try:
         make_private_dir(state_dir)
-        count = known.count + 1 if known else 1
-        document = {"schema": _SCHEMA, "boot": boot, "at": now, "count": count, "pace": asdict(found)}
+        count = saved.count + 1 if saved else 1
+        document = {"schema": _SCHEMA, "boot": boot, "at": now, "count": count, "pace": asdict(pace)}
         write_json(path, document)
     except OSError as error:
         log_dropped(error)
-        return found
-    return found
+        return pace
+    return pace
 
 
-def best(one: Calibration, other: Calibration) -> Calibration:
+def best(first: Calibration, second: Calibration) -> Calibration:
     """Combine two measurements of this machine's speed, taking the shorter time for each thing measured."""
     return replace(
-        one,
-        page_seconds=min(one.page_seconds, other.page_seconds),
-        byte_seconds=min(one.byte_seconds, other.byte_seconds),
-        look_seconds=min(one.look_seconds, other.look_seconds),
+        first,
+        page_seconds=min(first.page_seconds, second.page_seconds),
+        byte_seconds=min(first.byte_seconds, second.byte_seconds),
+        look_seconds=min(first.look_seconds, second.look_seconds),
     )
 
 
@@ -97,9 +97,9 @@ def _saved(document: Any, boot: str) -> _SavedCalibration | None:
     try:
         if document["schema"] != _SCHEMA or document["boot"] != boot:
             return None
-        known = Calibration(**{name: document["pace"][name] for name in _NAMES})
-        kept = _SavedCalibration(known, float(document["at"]), int(document["count"]))
+        pace = Calibration(**{name: document["pace"][name] for name in _NAMES})
+        saved = _SavedCalibration(pace, float(document["at"]), int(document["count"]))
     except (KeyError, TypeError, ValueError) as error:
         log_dropped(error)
         return None
-    return kept if known.cores == calibration.cores() else None
+    return saved if pace.cores == calibration.cores() else None

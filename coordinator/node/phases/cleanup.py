@@ -63,22 +63,24 @@ def find_leftovers() -> list[Leftover]:
     """Return what takes, restores and migrations that died have left on this node: work folders, shadows, and
     rules that translate or drop a job's packets.
     """
-    found = [
-        Leftover("work folder of a dead operation", str(f), partial(repair_abandoned, f))
-        for f in abandoned_folders()
+    leftovers = [
+        Leftover("work folder of a dead operation", str(folder), partial(repair_abandoned, folder))
+        for folder in abandoned_folders()
     ]
-    found += [
-        Leftover("address translation of a migrated job that has ended", str(f), partial(routes.remove, f))
-        for f in routes.abandoned()
+    leftovers += [
+        Leftover(
+            "address translation of a migrated job that has ended", str(path), partial(routes.remove, path)
+        )
+        for path in routes.abandoned()
     ]
     # A new shadow has no keeper yet, and criu's tables belong to a running take or restore, so leave them all
     # alone while one runs. Check that last, because one may start during the scan.
-    abandoned = [pid for pid in find_shadows() if _abandoned(pid)]
+    shadows = [pid for pid in find_shadows() if _abandoned(pid)]
     tables = _criu_tables()
     if folders_in_use():
-        return found
-    found += [Leftover("shadow without a keeper", f"pid {pid}", partial(_kill, pid)) for pid in abandoned]
-    found += [
+        return leftovers
+    leftovers += [Leftover("shadow without a keeper", f"pid {pid}", partial(_kill, pid)) for pid in shadows]
+    leftovers += [
         Leftover(
             "nftables table that a dead criu has left, which drops packets",
             f"inet {name}",
@@ -86,7 +88,7 @@ def find_leftovers() -> list[Leftover]:
         )
         for name in tables
     ]
-    return found
+    return leftovers
 
 
 def _abandoned(shadow: int) -> bool:
@@ -105,12 +107,12 @@ def _abandoned(shadow: int) -> bool:
 
 def _kill(pid: int) -> None:
     with dropping(ProcessLookupError):
-        process = os.pidfd_open(pid)  # the pid may be reused meanwhile
+        pidfd = os.pidfd_open(pid)  # the pid may be reused meanwhile
         try:
             if _abandoned(pid):
-                signal.pidfd_send_signal(process, signal.SIGKILL)
+                signal.pidfd_send_signal(pidfd, signal.SIGKILL)
         finally:
-            os.close(process)
+            os.close(pidfd)
 
 
 def _criu_tables() -> list[str]:
@@ -118,7 +120,7 @@ def _criu_tables() -> list[str]:
     job's TCP packets during a dump or restore.
     """
     try:
-        done = subprocess.run(
+        listing = subprocess.run(
             [tool("nft"), "list", "tables"],
             capture_output=True,
             text=True,
@@ -129,7 +131,7 @@ def _criu_tables() -> list[str]:
     except (OSError, subprocess.TimeoutExpired) as error:
         log_dropped(error)
         return []
-    rows = (line.split() for line in done.stdout.splitlines())
+    rows = (line.split() for line in listing.stdout.splitlines())
     return [row[2] for row in rows if len(row) == 3 and row[1] == "inet" and row[2].startswith("CRIU-")]
 
 

@@ -145,12 +145,12 @@ class TreeCommunicators:
         """The same for reports: `kept` or `recreated`; None if the tree has no communicator."""
         self.at_preflight: list[NcclStatus] = []
         """The ranks' statuses, after :meth:`filter_findings`."""
-        self._if_destroyed: list[Finding] = []
+        self._findings_if_destroyed: list[Finding] = []
         self._step_end = TreeStepEnd()
         self._destroying = False
         self._lost: NcclLostError | None = None
         self._cause: list[str] = []
-        self._renewing = ExitStack()
+        self._lease_renewal = ExitStack()
 
     def _find_ranks(self) -> NcclRanks:
         tree = self._find_tree()
@@ -163,9 +163,9 @@ class TreeCommunicators:
         """
         statuses = self._find_ranks().send("status")
         self.at_preflight = statuses
-        found = nccl_findings.before_teardown(findings, statuses)
-        found, self._if_destroyed = nccl_findings.split_for_keeping(found, statuses)
-        return [*found, *nccl_findings.predict_not_kept(statuses)] if plan_only else found
+        remaining = nccl_findings.before_teardown(findings, statuses)
+        remaining, self._findings_if_destroyed = nccl_findings.split_for_keeping(remaining, statuses)
+        return [*remaining, *nccl_findings.predict_not_kept(statuses)] if plan_only else remaining
 
     def choose_nics(self, *, force: bool = False) -> list[Finding]:
         """Test which NICs reach the other nodes, and choose those over which the ranks will recreate their
@@ -174,13 +174,13 @@ class TreeCommunicators:
         :param force: go on even if no NIC works.
         """
         with bootstrap_paths.listening(self._find_ranks().send("status")) as groups:
-            described = [cast(RankGroupJson, group.to_json()) for group in groups]
-            reply = self._confer({**BUSY_REPORT, "sites": described})
+            groups_json = [cast(RankGroupJson, group.to_json()) for group in groups]
+            reply = self._confer({**BUSY_REPORT, "sites": groups_json})
             while reply["step"] == "probe":
                 patience = deadlines.nccl_probe(self._limit)
-                asked = zip(groups, reply["values"], strict=True)
+                probes = zip(groups, reply["values"], strict=True)
                 reply = self._confer(
-                    {"reached": [group.reachable_nics(targets, patience) for group, targets in asked]}
+                    {"reached": [group.reachable_nics(targets, patience) for group, targets in probes]}
                 )
         if reply["step"] == "refuse" and not force:
             raise NcclUnreachableError(evidence=reply["why"])
@@ -198,11 +198,13 @@ class TreeCommunicators:
         """
         self.ranks = self._find_ranks()
         wanted = wants_between_steps(labels)
-        checked = choice.checked_abilities(labels).get(choice.GpuAbility.BETWEEN_STEPS)
-        if checked:
+        checked_versions = choice.checked_abilities(labels).get(choice.GpuAbility.BETWEEN_STEPS)
+        if checked_versions:
             # Nobody has asked for it, so a job without optimizers or with another NCCL gets no warning.
             statuses = self.ranks.send("status")
-            wanted = any("steps" in status for status in statuses) and nccl_versions(statuses) <= set(checked)
+            wanted = any("steps" in status for status in statuses) and nccl_versions(statuses) <= set(
+                checked_versions
+            )
         # A tree without a GPU has no memory to leave out, so its cut needs no search and no finding.
         self._step_end = TreeStepEnd(wanted=wanted and (bool(self.ranks.pids) or self._has_gpu_open()))
         self._step_end.seek(self.ranks, self._confer, _ms(self._lease))
@@ -218,8 +220,8 @@ class TreeCommunicators:
         return statuses
 
     def _keep_frozen(self) -> None:
-        self._renewing.close()
-        self._renewing.enter_context(self.ranks.lease_renewed(self._lease / 5))
+        self._lease_renewal.close()
+        self._lease_renewal.enter_context(self.ranks.lease_renewed(self._lease / 5))
 
     def quiesce(self, gpu_bytes: int, *, force: bool = False) -> list[Finding]:
         """Hold back the ranks' calls at a quiesce point, and give them what they need to come up again.
@@ -254,7 +256,7 @@ class TreeCommunicators:
             self.treatment = KEPT if self.keeps else RECREATED
         found = [
             *nccl_findings.check_kept(reply.get("not_kept", ())),
-            *([] if self.keeps else self._if_destroyed),
+            *([] if self.keeps else self._findings_if_destroyed),
         ]
         if remaining_refusals(found, force=force):
             raise PreflightRefusedError(found)
@@ -270,10 +272,10 @@ class TreeCommunicators:
         """
         self._destroying = True
         statuses = self._await_down("down")
-        late = set(self._find_ranks().pids) - set(self.ranks.pids)
-        if late:
+        new_pids = set(self._find_ranks().pids) - set(self.ranks.pids)
+        if new_pids:
             raise NcclFailedError(
-                pid=min(late), why="the process made its first communicator or step during the take"
+                pid=min(new_pids), why="the process made its first communicator or step during the take"
             )
         if self.keeps:
             self._verify(lambda tree: nccl_findings.before_release(tree, statuses), timedelta(), force=force)
@@ -309,10 +311,10 @@ class TreeCommunicators:
         for wait in (first_wait, deadlines.NCCL_WATCHDOG, deadlines.NCCL_WATCHDOG):
             runtime.sleep(wait.total_seconds())
             tree = self._find_tree()
-            bad = remaining_refusals(check(tree) if tree else [], force=force)
-            if not bad:
+            refusals = remaining_refusals(check(tree) if tree else [], force=force)
+            if not refusals:
                 return
-        raise NcclRefusedError(evidence=[str(finding) for finding in merge_similar(bad)])
+        raise NcclRefusedError(evidence=[str(finding) for finding in merge_similar(refusals)])
 
     def check_down(self) -> None:
         """Renew the ranks' lease, and check that none has come up by itself."""
@@ -322,13 +324,13 @@ class TreeCommunicators:
         """Call this before the ranks' threads are held or stopped: their lease then stands still, and criu
         can't dump a waiting caller.
         """
-        self._renewing.close()
+        self._lease_renewal.close()
 
     def check_complete(self, tree: Tree) -> None:
         """Check that the stopped tree has all its ranks."""
-        gone = set(self.ranks.pids) - {member.pid for member in tree.living}
-        if gone:
-            raise NcclFailedError(pid=min(gone), why="it has exited")
+        exited_pids = set(self.ranks.pids) - {member.pid for member in tree.living}
+        if exited_pids:
+            raise NcclFailedError(pid=min(exited_pids), why="it has exited")
 
     def follow_tree(self) -> None:
         """After a migration's commit, go on with the ranks that run here now: a destination has got some, and
@@ -350,15 +352,15 @@ class TreeCommunicators:
         others_may_be_down = not self._alone and "cut" in self.marks and not aborted
         if not (self._destroying or others_may_be_down):
             self.ranks.try_send("thaw")
-        left = self.ranks.resume(deadlines.nccl_resumed(self._up_limit))
+        not_up = self.ranks.resume(deadlines.nccl_resumed(self._up_limit))
         notes = []
-        if any(status["state"] == "lost" for status in left):
+        if any(status["state"] == "lost" for status in not_up):
             self._keep_frozen()  # a job that learns of the loss exits, and takes its shadows along
-            self._lost = NcclLostError(job=self._job, evidence=describe_statuses(left))
-        elif left:
+            self._lost = NcclLostError(job=self._job, evidence=describe_statuses(not_up))
+        elif not_up:
             what = "ranks have not confirmed that NCCL works again"
             fix = "check that the job makes steps"
-            notes = [Finding("nccl-waits", Severity.WARNING, what, "; ".join(describe_statuses(left)), fix)]
+            notes = [Finding("nccl-waits", Severity.WARNING, what, "; ".join(describe_statuses(not_up)), fix)]
         self.ranks = NcclRanks(())
         return notes
 
@@ -368,7 +370,7 @@ class TreeCommunicators:
         :raises NcclLostError: the ranks did not come up, and the tree was killed.
         """
         notes = self.resume(aborted=aborted)
-        self._renewing.close()
+        self._lease_renewal.close()
         lost = self._lost
         self._lost = None
         if lost is not None:
@@ -381,8 +383,8 @@ class TreeCommunicators:
         return notes
 
 
-def _ms(time_: timedelta) -> int:
-    return round(time_.total_seconds() * 1000)
+def _ms(duration: timedelta) -> int:
+    return round(duration.total_seconds() * 1000)
 
 
 def _expect(statuses: list[NcclStatus], state: str) -> None:

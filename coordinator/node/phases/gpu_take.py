@@ -40,9 +40,9 @@ class GpuTakeParticipant(TakeParticipant):
         super().__init__(request, context)
         self._kind = ArenaTreeTake if self._settings.gpu_custom_storage else GpuTreeTake
 
-    def _count_gpus(self, node: TreeTake, facts: TreeSize) -> TreeSize:
-        assert isinstance(node, GpuTreeTake)
-        return node.count_gpus(facts)
+    def _count_gpus(self, tree_take: TreeTake, facts: TreeSize) -> TreeSize:
+        assert isinstance(tree_take, GpuTreeTake)
+        return tree_take.count_gpus(facts)
 
     def _handlers(self) -> dict[Phase, PhaseHandler]:
         return {
@@ -55,9 +55,9 @@ class GpuTakeParticipant(TakeParticipant):
 
     @property
     def _with_gpus(self) -> GpuTreeTake:
-        node = self._tree_take
-        assert isinstance(node, GpuTreeTake)
-        return node
+        tree_take = self._tree_take
+        assert isinstance(tree_take, GpuTreeTake)
+        return tree_take
 
     def _prepare(self) -> take_messages.PreparedResult:
         self._preflight_result = self._preflight()

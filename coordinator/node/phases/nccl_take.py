@@ -28,7 +28,7 @@ class NcclTakeParticipant(GpuTakeParticipant):
     the GPUs, and recreate them afterwards, also after a failure.
     """
 
-    _locking = 0.0
+    _locking_began = 0.0
     """The time (CLOCK_MONOTONIC) at which the GPUs were about to be locked."""
 
     def __init__(self, request: NodeTakeRequest, context: OperationContext) -> None:
@@ -57,18 +57,18 @@ class NcclTakeParticipant(GpuTakeParticipant):
     def _labels(self) -> Mapping[str, str]:
         return self._record.labels if self._record else {}
 
-    def _filter_findings(self, node: TreeTake, findings: list[Finding]) -> list[Finding]:
-        assert isinstance(node, GpuTreeTake)
+    def _filter_findings(self, tree_take: TreeTake, findings: list[Finding]) -> list[Finding]:
+        assert isinstance(tree_take, GpuTreeTake)
         remaining = self._nccl.filter_findings(findings, plan_only=self._request.plan_only)
-        tree = combinations.GpuTreeFacts(
+        facts = combinations.GpuTreeFacts(
             self._labels,
             self._nccl.at_preflight,
-            uses_rdma=node.uses_rdma,
-            in_container=node.container is not None,
-            gpu_bytes=node.gpu_bytes,
+            uses_rdma=tree_take.uses_rdma,
+            in_container=tree_take.container is not None,
+            gpu_bytes=tree_take.gpu_bytes,
             host_bytes=meminfo()["MemTotal"],
         )
-        return [*remaining, *combinations.findings(tree)]
+        return [*remaining, *combinations.findings(facts)]
 
     def _quiesce(self) -> None:
         self._tree_take.notes += self._nccl.choose_nics(force=self._request.stop and self._request.force)
@@ -77,13 +77,13 @@ class NcclTakeParticipant(GpuTakeParticipant):
         self._with_gpus.communicators = self._nccl.treatment
         self.report.communicators = self._nccl.treatment
         # Also if a rank has failed to trim: some memory may have been freed.
-        if any(one.code in (BETWEEN_STEPS, WITHIN_STEP) for one in self._cut_findings):
+        if any(finding.code in (BETWEEN_STEPS, WITHIN_STEP) for finding in self._cut_findings):
             self._with_gpus.bytes_with_cache = self._with_gpus.bytes_by_gpu  # still preflight's
         self.stopped_since, self.pause_limit = self._nccl.marks["cut"], deadlines.GPU.total_seconds()
 
     def _lock(self) -> None:
         self._nccl.release(force=self._request.force)
-        self._locking = runtime.monotonic()
+        self._locking_began = runtime.monotonic()
         super()._lock()
 
     def _hold(self) -> None:
@@ -103,20 +103,23 @@ class NcclTakeParticipant(GpuTakeParticipant):
             self._tree_take.notes += self._nccl.resume(aborted=self.aborted)
         marks = self._nccl.marks
         report = self.report
-        times = {name: at and at + self._locking - marks["frozen"] for name, at in report.times.items()}
+        times = {name: at and at + self._locking_began - marks["frozen"] for name, at in report.times.items()}
         times |= {name: marks[name] - marks["frozen"] for name in ("cut", "down")}
         if not self._request.stop:
             self._pause_end = runtime.monotonic()
             times |= {"released": times["went"], "went": self._pause_end - marks["frozen"]}
             report.pause_seconds = round(times["went"], 6)
-        report.times = {name: round(at, 6) for name, at in times.items()}
+        report.times = {name: round(seconds, 6) for name, seconds in times.items()}
         return {"times": report.times, "notes": list(map(str, self._tree_take.notes))}
 
     def _pages(self) -> PagesResult:
         # Not as notes of the pause, which reach a cluster's report without their codes.
         result = super()._pages()
         self.report.findings += self._cut_findings
-        result["findings"] = [*result.get("findings", ()), *(one.to_json() for one in self._cut_findings)]
+        result["findings"] = [
+            *result.get("findings", ()),
+            *(finding.to_json() for finding in self._cut_findings),
+        ]
         if self._nccl.treatment:
             result["communicators"] = self._nccl.treatment
         return result

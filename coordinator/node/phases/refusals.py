@@ -43,4 +43,4 @@ class ContainerMigrationError(CwError):
 
 def remaining_refusals(findings: list[Finding], *, force: bool) -> list[Finding]:
     """Return the refusals among `findings`, without those that `force` overrides."""
-    return [f for f in refusals(findings) if not force or f.code in _NEVER_FORCED]
+    return [finding for finding in refusals(findings) if not force or finding.code in _NEVER_FORCED]

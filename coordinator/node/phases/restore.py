@@ -100,7 +100,11 @@ class NcclNotRestoredError(CwError):
 
 def _staged_families(reader: TreeReader) -> dict[str, int]:
     """Return the sizes of the streams of shared pages that are written into criu's memory, by name."""
-    return {n: s.size for n, s in reader.streams.items() if s.size and is_worth_staging(n, s.size)}
+    return {
+        name: stream.size
+        for name, stream in reader.streams.items()
+        if stream.size and is_worth_staging(name, stream.size)
+    }
 
 
 def _reported(decisions: list[FileDecision]) -> list[dict[str, Any]]:
@@ -128,13 +132,13 @@ class RestoreParticipant(Participant):
         self._saved: JobRecord | None = None
         self._log = Path()
         self._table = old_addresses.table_name(request.job)
-        self._translated = False
+        self._addresses_translated = False
         self._lease: FetchInput | None = None
         self._later: PostSnapshotFiles | None = None
         self._later_input: PostSnapshotInput = {"later_entries": ""}
         self._move_notes: list[str] = []
         self._start_findings: list[dict[str, Any]] = []
-        self._guarding: LeaseGuardProcess | None = None
+        self._lease_guard: LeaseGuardProcess | None = None
         self._before: JobRecord | None = None
         """This node's record of the job's previous incarnation, which the restore has overwritten. It is
         written back if the restore is undone.
@@ -174,13 +178,15 @@ class RestoreParticipant(Participant):
     def _tree_restore(self, reader: TreeReader, status: Path) -> TreeRestore:
         """Return the restore of the tree, with the rights of the user who has asked for it."""
         request = self._request
-        new = request.addresses
+        addresses = request.addresses
         connections = sum(name.startswith("image/tcp-stream-") for name in reader.streams)
-        files = sum(stream.size or 0 for stream in reader.streams.values())
-        pages = sum(int(s.extents["pages"].sum()) for s in reader.streams.values() if s.size is None)
-        size = DeadlineInputs(len(reader.metadata["processes"]), pages * PAGE_SIZE, connections, files)
-        around = caller_context.current
-        groups = (around.gid, *around.groups) if around else ()
+        file_bytes = sum(stream.size or 0 for stream in reader.streams.values())
+        pages = sum(
+            int(stream.extents["pages"].sum()) for stream in reader.streams.values() if stream.size is None
+        )
+        size = DeadlineInputs(len(reader.metadata["processes"]), pages * PAGE_SIZE, connections, file_bytes)
+        caller = caller_context.current
+        groups = (caller.gid, *caller.groups) if caller else ()
         return restore_class_for(caller_context.ordinary_uid(), reader.metadata, groups)(
             reader.metadata,
             criu=find_criu(),
@@ -196,9 +202,9 @@ class RestoreParticipant(Participant):
             user=self._record.get("user"),
             trust=request.trust or start_checks.is_trusted_with_root(request, self._settings),
             number=request.tree,
-            caller=around.pid if around else 0,
-            inherited=around.inherited if around else DEFAULT_SETTINGS if caller_context.identity else None,
-            addresses=AddressMap(new.own, new.peers, new.endpoints) if new else None,
+            caller=caller.pid if caller else 0,
+            inherited=caller.inherited if caller else DEFAULT_SETTINGS if caller_context.identity else None,
+            addresses=AddressMap(addresses.own, addresses.peers, addresses.endpoints) if addresses else None,
         )
 
     def _plan(self) -> RestorePlanResult:
@@ -211,14 +217,14 @@ class RestoreParticipant(Participant):
         else:
             recover_dead_operations()
             wait_for_remaining_processes(self._store, request.job)
-            _, own = self._store.next_incarnation(request.job, request.incarnation)
-            log = Path(self._record.get("log") or own / "output.log")
-            status = own / "status.json"
-            log = container_log(own) if request.into else log
-            self._own = own
+            _, incarnation_folder = self._store.next_incarnation(request.job, request.incarnation)
+            log = Path(self._record.get("log") or incarnation_folder / "output.log")
+            status = incarnation_folder / "status.json"
+            log = container_log(incarnation_folder) if request.into else log
+            self._own = incarnation_folder
         self._log = log
-        node = self._tree_restore(reader, status)
-        self._node = node
+        tree_restore = self._tree_restore(reader, status)
+        self._node = tree_restore
         self._reader = reader
         headroom = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
         pages = sum(int(stream.extents["pages"].sum()) for stream in reader.streams.values())
@@ -230,18 +236,22 @@ class RestoreParticipant(Participant):
             threads = prefetch_threads(repository.backend, self._settings.threads)
             if threads:
                 self._prefetch = partial(reader.prefetch, threads=threads, memory=memory.prefetch)
-            self._parallel.start_workers(n for n in reader.streams if n.startswith(("pages/", "gpu/")))
+            self._parallel.start_workers(
+                name for name in reader.streams if name.startswith(("pages/", "gpu/"))
+            )
             self._start_prefetch(list(_staged_families(reader)))
         later = self._find_later_entries()
-        findings, decisions = node.plan(request.files, request.redirect_to, self._settings.ignore_cpu_flags)
-        volumes = [one for one in findings if one.code == UNUSED_VOLUME_CODE]
-        findings = [one for one in findings if one.code != UNUSED_VOLUME_CODE]
+        findings, decisions = tree_restore.plan(
+            request.files, request.redirect_to, self._settings.ignore_cpu_flags
+        )
+        volumes = [finding for finding in findings if finding.code == UNUSED_VOLUME_CODE]
+        findings = [finding for finding in findings if finding.code != UNUSED_VOLUME_CODE]
         self._start_findings = start_checks.of_restore(request, reader.metadata, self._settings, volumes)
         if self._room:
             self._room.check(reader.streams, reader.metadata)
         reader.check()  # before a file of the job is changed
         return {
-            "owner": node.owner,
+            "owner": tree_restore.owner,
             "uids": uids_of(reader.metadata),
             "findings": [finding.to_json() for finding in findings],
             "start_findings": self._start_findings,
@@ -252,18 +262,18 @@ class RestoreParticipant(Participant):
     def _find_later_entries(self) -> PostSnapshotEntries:
         """Find what the job has made after the snapshot. First put back what the snapshot needs."""
         request = self._request
-        node, _ = self._restoring
+        tree_restore, _ = self._restoring
         lost = self._record.get("lost")
         if lost is None:  # an older coordinator
             return {"checkpoints": [], "others": [], "unfinished": []}
-        working = working_folder(request.into.pid) if request.into else self._record.get("folder", "")
-        self._later = later = node.later_files(
-            request.job, working, self._record.get("command", ()), lost["since"]
+        job_folder = working_folder(request.into.pid) if request.into else self._record.get("folder", "")
+        self._later = later = tree_restore.later_files(
+            request.job, job_folder, self._record.get("command", ()), lost["since"]
         )
         if not request.plan_only:
-            node.notes += later.put_back()
-        ours = [str(self._settings.state_dir), str(self._log.parent), self._settings.repository]
-        later.search(lost["until"], list(filter(None, ours)), only_local=request.tree > 0)
+            tree_restore.notes += later.put_back()
+        our_paths = [str(self._settings.state_dir), str(self._log.parent), self._settings.repository]
+        later.search(lost["until"], list(filter(None, our_paths)), only_local=request.tree > 0)
         return {
             "checkpoints": [entry.path for entry in later.entries if entry.is_checkpoint][:_MOST_REPORTED],
             "others": [entry.path for entry in later.entries if not entry.is_checkpoint][:_MOST_REPORTED],
@@ -278,15 +288,21 @@ class RestoreParticipant(Participant):
         assert self._parallel is not None
         if self._prefetch:
             streams = self._restoring[1].streams
-            own = [n for n in streams if n.startswith("pages/") and not self._parallel.is_large(n)]
-            self._prefetcher = self._prefetch(families or own)
+            process_streams = [
+                name for name in streams if name.startswith("pages/") and not self._parallel.is_large(name)
+            ]
+            self._prefetcher = self._prefetch(families or process_streams)
 
     def _fetch(self) -> None:
-        node, reader = self._restoring
+        tree_restore, reader = self._restoring
         make_private_dir(self._log.parent)
         families = _staged_families(reader)
-        sizes = {n: s.size for n, s in reader.streams.items() if s.size is not None and n not in families}
-        reader.restore_pages(node.image_sinks(sizes), threads=self._settings.threads)
+        sizes = {
+            name: stream.size
+            for name, stream in reader.streams.items()
+            if stream.size is not None and name not in families
+        }
+        reader.restore_pages(tree_restore.image_sinks(sizes), threads=self._settings.threads)
 
         def write_stored(record: FileRecord, target: int) -> None:
             sink = FileSink(target, sizes[record.carried])
@@ -295,108 +311,109 @@ class RestoreParticipant(Participant):
             finally:
                 sink.close()
 
-        node.prepare(write_stored, self._request.snapshot)
+        tree_restore.prepare(write_stored, self._request.snapshot)
         if families:
-            with node.family_sinks(families) as sinks:
+            with tree_restore.family_sinks(families) as sinks:
                 reader.restore_pages(sinks, threads=self._settings.threads, prefetcher=self._prefetcher)
                 self._start_prefetch([])
 
     def _skeleton(self) -> None:
-        node, reader = self._restoring
-        node.skeleton()
+        tree_restore, reader = self._restoring
+        tree_restore.skeleton()
         alone = self._context.confer is None
-        node.reset(
+        tree_restore.reset(
             resets.external_connections([reader.metadata["sockets"]])[0]
             if alone
             else self._record.get("outside", ())
         )
         if self._lease:
-            assert node.launched is not None
-            self._guarding = LeaseGuardProcess(
+            assert tree_restore.launched is not None
+            self._lease_guard = LeaseGuardProcess(
                 self._lease["lease"],
                 self._lease["node"],
                 self._store,
                 self._request.tree,
-                node.launched.init,
+                tree_restore.launched.init,
                 self._log,
             )
         self.stopped_since = runtime.monotonic()
 
     def _pages(self) -> RestorePagesResult:
-        node, _ = self._restoring
+        tree_restore, _ = self._restoring
         assert self._parallel is not None
-        written = 0
+        written_bytes = 0
 
         def progress(done: int, total: int) -> None:
-            nonlocal written
-            written = total
+            nonlocal written_bytes
+            written_bytes = total
             self._context.progress(done, total)
 
-        with runtime.thread_pool(1, "unlock") as aside:  # nft mostly waits for the kernel
-            unlocked = aside.submit(node.unlock)  # every tree has its sockets
-            self._parallel.restore_pages(node.sinks(), progress, self._prefetcher)
+        with runtime.thread_pool(1, "unlock") as thread:  # nft mostly waits for the kernel
+            unlocked = thread.submit(tree_restore.unlock)  # every tree has its sockets
+            self._parallel.restore_pages(tree_restore.sinks(), progress, self._prefetcher)
         unlocked.result()
-        node.fill()
+        tree_restore.fill()
         # As late as possible, but before any tree runs.
         if self._later and "other_jobs" in self._later_input:
             self._move_notes = self._later.set_aside(self._later_input["other_jobs"])
-        if self._guarding:
-            self._guarding.confirm()
+        if self._lease_guard:
+            self._lease_guard.confirm()
         self.stopped_since = runtime.monotonic()  # time spent writing pages does not count
-        result: RestorePagesResult = {"poured_bytes": written}
+        result: RestorePagesResult = {"poured_bytes": written_bytes}
         if self._context.source_bytes:
-            more = self._parallel.source_bytes
+            workers_bytes = self._parallel.source_bytes
             result["source_bytes"] = {
-                kind: own + more[kind] for kind, own in self._context.source_bytes.items()
+                kind: own_bytes + workers_bytes[kind]
+                for kind, own_bytes in self._context.source_bytes.items()
             }
         return result
 
     def _go(self) -> RestoreGoResult:
-        node, _ = self._restoring
+        tree_restore, _ = self._restoring
         if self._request.addresses is not None:
-            self._translated = True
+            self._addresses_translated = True
             with self._network():
                 self._translate_addresses(self._request.addresses)
         # Record first: from now on, every query for the job must find this tree.
         self._save_record()
         log_begin = self._log.stat().st_size if self._log.is_file() else 0
-        return {"pid": node.go(), "log_begin": log_begin}
+        return {"pid": tree_restore.go(), "log_begin": log_begin}
 
     def _translate_addresses(self, addresses: AddressTables) -> None:
         """Lead the addresses that the job remembers to its present ones. Call it in the tree's network."""
-        node, _ = self._restoring
-        assert node.launched is not None
-        here = {address for each in netns.addresses().values() for address in each}
+        tree_restore, _ = self._restoring
+        assert tree_restore.launched is not None
+        local_addresses = {address for each in netns.addresses().values() for address in each}
         targets = remembered.usable_targets(addresses.former, set(addresses.peers.values()))
-        entries = remembered.entries_for(targets, addresses.own, here)
+        entries = remembered.entries_for(targets, addresses.own, local_addresses)
         all_tcp = True
         if entries:
             try:
-                remembered.TreeAddresses(node.launched.init).update(entries)
+                remembered.TreeAddresses(tree_restore.launched.init).update(entries)
                 all_tcp = False
             except remembered.UnavailableError as error:
-                node.notes.append(remembered.limits_note(error))
+                tree_restore.notes.append(remembered.limits_note(error))
         old_addresses.reset(self._table, targets, all_tcp=all_tcp)
         try:
-            reserved_ports.reserve(self._table, old_addresses.single_ports(targets), here)
+            reserved_ports.reserve(self._table, old_addresses.single_ports(targets), local_addresses)
         except reserved_ports.NotReservedError as error:
-            node.notes.append(str(error))
+            tree_restore.notes.append(str(error))
 
     def _network(self) -> AbstractContextManager[None]:
         return netns.network_of(self._request.into.pid) if self._request.into else nullcontext()
 
     def _save_record(self) -> None:
-        node, reader = self._restoring
-        assert node.launched is not None and self._own is not None
+        tree_restore, reader = self._restoring
+        assert tree_restore.launched is not None and self._own is not None
         with dropping(JobNotFoundError):
             self._before = self._store.find(self._request.job).record
-        first = reader.metadata["processes"][0]
+        root_process = reader.metadata["processes"][0]
         record = new_record(
             self._request.job,
             self._request.incarnation,
-            node.launched,
+            tree_restore.launched,
             root=reader.metadata["root"],
-            command=self._record.get("command") or first.get("cmdline", []),
+            command=self._record.get("command") or root_process.get("cmdline", []),
             folder=self._record.get("folder", ""),
             log=self._log,
             status=self._own / "status.json",
@@ -431,10 +448,10 @@ class RestoreParticipant(Participant):
         """Run the restore's last phase, after all trees of the job have resumed: detach this tree, so that it
         is no longer killed if the restoring process dies.
         """
-        node = self._node
+        tree_restore = self._node
         record = self._saved
-        assert node is not None and record is not None, "GO comes first"
-        node.release()
+        assert tree_restore is not None and record is not None, "GO comes first"
+        tree_restore.release()
         if "gpu" in self._restoring[1].metadata:
             self._nccl_up(record)
         # A whole job may end at once; a part of one must not. A container's exit status speaks for itself.
@@ -443,35 +460,38 @@ class RestoreParticipant(Participant):
             raise RestoredTreeEndedError(evidence=[f"pid {record.init}", f"log {record.log}"])
         if self._later:
             self._later.moves.finish(job_runs=True)
-            node.notes += self._move_notes
+            tree_restore.notes += self._move_notes
         try:
-            node.end()
+            tree_restore.end()
         except OSError as error:  # no reason to kill a job that runs
-            node.notes.append(f"work files are left, which `cw-snapshot doctor --fix` removes: {error}")
+            tree_restore.notes.append(
+                f"work files are left, which `cw-snapshot doctor --fix` removes: {error}"
+            )
         self.stopped_since = None
-        if not (self._record.get("log") or node.uses_log or self._request.into):
-            node.notes.append(
+        if not (self._record.get("log") or tree_restore.uses_log or self._request.into):
+            tree_restore.notes.append(
                 "the job's output goes to the same place as before the snapshot, not to the job's log"
             )
         start_watcher(self._store, record, self._settings, gpu="gpu" in self._restoring[1].metadata)
-        return {"notes": node.notes, "log": record.log, "init": record.init}
+        return {"notes": tree_restore.notes, "log": record.log, "init": record.init}
 
     def _nccl_up(self, record: JobRecord) -> None:
         with dropping(procfs.ProcessGoneError, trees.TreeGoneError):  # it may end at once
             ranks = NcclRanks(member.pid for member in trees.find(record.root_pid).living)
-            new = self._request.addresses
-            if new:
+            addresses = self._request.addresses
+            if addresses:
                 try:
-                    ranks.readdress(new.own, new.peers, new.endpoints)
+                    ranks.readdress(addresses.own, addresses.peers, addresses.endpoints)
                 except NcclFailedError as error:
                     raise NcclNotRestoredError(
                         evidence=["pid {pid}: {why}".format(**error.fields)]
                     ) from error
-            left = ranks.resume(deadlines.GPU)  # they keep the time limit of their take
-            if any(status["state"] != "gone" for status in left):
-                raise NcclNotRestoredError(evidence=describe_statuses(left))
+            not_up = ranks.resume(deadlines.GPU)  # they keep the time limit of their take
+            if any(status["state"] != "gone" for status in not_up):
+                raise NcclNotRestoredError(evidence=describe_statuses(not_up))
             self._restoring[0].notes += [
-                f"a rank has not confirmed that NCCL works again: {line}" for line in describe_statuses(left)
+                f"a rank has not confirmed that NCCL works again: {line}"
+                for line in describe_statuses(not_up)
             ]
 
     def finish(self, *, durable: bool) -> None:
@@ -491,7 +511,7 @@ class RestoreParticipant(Participant):
             self._node.abort()
         if self._later is not None:
             self._later.moves.finish(job_runs=False)
-        if self._translated:
+        if self._addresses_translated:
             with dropping(procfs.ProcessGoneError), self._network():
                 old_addresses.remove(self._table)
         if self._saved is not None and self._before is not None:

@@ -169,16 +169,16 @@ class TakeParticipant(Participant):
         self._root_start = procfs.read_stat(self._root).starttime
         if self._record and mirror_budget(self._record.labels):
             detach_ranks(member.pid for member in tree.living)
-        facts = tree_size.read(tree, self._settings.library_copies)
+        size = tree_size.read(tree, self._settings.library_copies)
         limits = deadlines.take_limits(
-            DeadlineInputs(facts.processes, facts.private_bytes, facts.connections),
+            DeadlineInputs(size.processes, size.private_bytes, size.connections),
             self._settings.pause_limit,
             stop=request.stop,
             gpu_seconds_per_byte=gpu_seconds_per_byte,
         )
         if self._context.confer:
             limits = replace(limits, stop_tries=deadlines.stop_tries_in_cluster(self._settings.pause_limit))
-        node = self._kind(
+        tree_take = self._kind(
             tree,
             criu=find_criu(),
             name=self._context.name,
@@ -190,53 +190,53 @@ class TakeParticipant(Participant):
             carry_size=self._settings.carry_size,
             library_bytes=self._settings.library_copies,
         )
-        findings = self._filter_findings(node, node.preflight(facts))
-        if self._settings.trusts(node.container):
-            findings = [one for one in findings if one.code != preflight_checks.PTRACE_CODE]
-        return node, facts, findings
+        findings = self._filter_findings(tree_take, tree_take.preflight(size))
+        if self._settings.trusts(tree_take.container):
+            findings = [finding for finding in findings if finding.code != preflight_checks.PTRACE_CODE]
+        return tree_take, size, findings
 
     def _inspect(self, predictor: TakePredictor) -> tuple[TreeTake, Prediction]:
         """Run preflight on the running tree, and predict the pause and cost of taking it. The job is not
         stopped.
         """
-        begun = runtime.monotonic()
+        started_at = runtime.monotonic()
         request = self._request
         report = self.report
         with kept_detached(self._context.store, self._record, plan_only=request.plan_only):
-            node, facts, findings = self._run_preflight(predictor.rates.gpu_seconds_per_byte)
-        tree = node.tree
+            tree_take, size, findings = self._run_preflight(predictor.rates.gpu_seconds_per_byte)
+        tree = tree_take.tree
         findings += self._same_step_findings(tree)
         findings = [one for one in findings if request.plan_only or one.severity is not Severity.OK]
-        spent = 0.0 if request.plan_only else begun - self._context.begun
-        facts = replace(
-            facts, gpu_bytes=node.gpu_bytes, carried_bytes=facts.carried_bytes + node.large_file_bytes
+        spent_seconds = 0.0 if request.plan_only else started_at - self._context.begun
+        size = replace(
+            size, gpu_bytes=tree_take.gpu_bytes, carried_bytes=size.carried_bytes + tree_take.large_file_bytes
         )
-        facts = self._count_gpus(node, facts)
-        self._budget = ShadowBudget(tree, facts, writer_memory(self._settings))
+        size = self._count_gpus(tree_take, size)
+        self._budget = ShadowBudget(tree, size, writer_memory(self._settings))
         findings += self._budget.findings(goes_on=not request.stop)
-        facts = replace(facts, read_in_pause_bytes=0 if request.stop else self._budget.read_in_pause_bytes)
-        predicted = predictor.predict(facts, spent)
+        size = replace(size, read_in_pause_bytes=0 if request.stop else self._budget.read_in_pause_bytes)
+        predicted = predictor.predict(size, spent_seconds)
         report.findings = findings + store_space_findings(self._settings, predicted)
         report.predicted = predicted
         report.processes = len(tree.living)
-        report.preflight_seconds = runtime.monotonic() - begun
+        report.preflight_seconds = runtime.monotonic() - started_at
         if not request.plan_only and (bad := remaining_refusals(report.findings, force=request.force)):
             raise PreflightRefusedError(bad)
-        return node, predicted
+        return tree_take, predicted
 
     def _same_step_findings(self, tree: trees.Tree) -> list[Finding]:
         if not (self._record and wants_same_step(self._record.labels)):
             return []
-        found = before_take((member.pid for member in tree.living), plan_only=self._request.plan_only)
-        if not (found or self._request.plan_only):  # what a `recover` has left when it died
+        findings = before_take((member.pid for member in tree.living), plan_only=self._request.plan_only)
+        if not (findings or self._request.plan_only):  # what a `recover` has left when it died
             drop_rescues(self._settings.state_dir, self._request.job, timedelta(hours=1))
-        return found
+        return findings
 
-    def _count_gpus(self, node: TreeTake, facts: TreeSize) -> TreeSize:
+    def _count_gpus(self, tree_take: TreeTake, facts: TreeSize) -> TreeSize:
         """A hook for adding to a tree's size how its GPU memory is copied."""
         return facts
 
-    def _filter_findings(self, node: TreeTake, findings: list[Finding]) -> list[Finding]:
+    def _filter_findings(self, tree_take: TreeTake, findings: list[Finding]) -> list[Finding]:
         """A hook for dropping preflight findings that don't apply to this take. This class keeps all; the
         subclass for NCCL drops those that destroying the communicators will resolve.
         """
@@ -247,14 +247,14 @@ class TakeParticipant(Participant):
         stopping the job.
         """
         predictor = TakePredictor(self._request.job, self._settings)
-        node, predicted = self._inspect(predictor)
+        tree_take, predicted = self._inspect(predictor)
         leased = any(one.code == "write-lease" for one in self.report.findings)  # reading would break it
         if not (leased or remaining_refusals(self.report.findings, force=True)):
             self.report.findings += restorability.predicted_findings(
-                node.tree, goes_on=not self._request.stop, carry_size=self._settings.carry_size
+                tree_take.tree, goes_on=not self._request.stop, carry_size=self._settings.carry_size
             )
         if self._request.collapse:
-            self.report.collapsing = predictor.planned_collapse(node.tree, predicted)
+            self.report.collapsing = predictor.planned_collapse(tree_take.tree, predicted)
         return self.report.to_json()
 
     def _preflight(self) -> PreflightResult:
@@ -275,23 +275,23 @@ class TakeParticipant(Participant):
         )
         predictor = TakePredictor(self._request.job, self._settings)
         evidence = []
-        node, predicted = self._inspect(predictor)
+        tree_take, predicted = self._inspect(predictor)
         if self._request.collapse:
             context.stage("collapse")
-            self.report.collapsing = predictor.collapse(node.tree, predicted)
+            self.report.collapsing = predictor.collapse(tree_take.tree, predicted)
             collapsed = self.report.collapsing.collapse.collapsed
             if collapsed:
                 evidence = [
                     f"{collapsed * tree_size.HUGE_BYTES >> 20} MiB were already turned into huge pages"
                 ]
-            node, predicted = self._inspect(predictor)  # that may have taken long
+            tree_take, predicted = self._inspect(predictor)  # that may have taken long
         if not self._request.stop:
             refuse_if_too_long(predicted, self._settings.pause_limit, [*evidence, *self._why_longer()])
         assert self._budget is not None
         self._writer.allow_more(self._budget.spare_bytes)
-        self._node = node
-        self._upload = TreeUpload(node, self._writer, self._settings.threads, self._request.tree)
-        container = node.container
+        self._node = tree_take
+        self._upload = TreeUpload(tree_take, self._writer, self._settings.threads, self._request.tree)
+        container = tree_take.container
         context.stage("pause")
         record = self._record
         if record and context.confer:  # the job's record has this table, which is as large as the job
@@ -323,24 +323,24 @@ class TakeParticipant(Participant):
     def _broker(self, repository: Repository) -> ChunkBroker:
         """Return the broker of the tree's writer: the operation's, behind what earlier takes have stored."""
         request = self._request
-        told = self._request.previous
-        if told is None:
+        previous_take = self._request.previous
+        if previous_take is None:
             return self._context.broker
         previous = None
-        if told:
+        if previous_take:
             previous = ManifestRef(
-                told["manifest"],
-                told["size"],
-                locations=told["locations"],
-                peers=tuple(told["peers"]),
-                folders=frozenset(told.get("folders") or ()) or None,
+                previous_take["manifest"],
+                previous_take["size"],
+                locations=previous_take["locations"],
+                peers=tuple(previous_take["peers"]),
+                folders=frozenset(previous_take.get("folders") or ()) or None,
             )
         history = TreeHistory(
             request.job,
             request.tree,
             previous,
             request.group.trees if request.group else (),
-            told.get("group_number"),
+            previous_take.get("group_number"),
         )
         return KnownChunks(repository, history, self._context.broker)
 
@@ -348,9 +348,9 @@ class TakeParticipant(Participant):
         return list(map(str, self._budget.findings(goes_on=True))) if self._budget else []
 
     def _open(self) -> PreflightResult:
-        facts = self._preflight()
+        preflight_result = self._preflight()
         self._tree_take.open()
-        return facts
+        return preflight_result
 
     # -- the pause ----------------------------------------------------------------------
 
@@ -369,35 +369,35 @@ class TakeParticipant(Participant):
             self._connections.unbalanced = frozenset(data["unbalanced"])
             self._sends_outline = True
         else:
-            self._unheld = [InTransitEnd(*one) for one in data.get("unheld", ())]
+            self._unheld = [InTransitEnd(*end) for end in data.get("unheld", ())]
 
     def _shadow(self) -> ShadowResult:
-        node = self._tree_take
+        tree_take = self._tree_take
         budget = self._budget
-        node.drain.refuse_awaited(self._unheld)
-        node.shadow()
-        if budget is not None and not self._request.stop and not budget.fits_whole(node.tree):
+        tree_take.drain.refuse_awaited(self._unheld)
+        tree_take.shadow()
+        if budget is not None and not self._request.stop and not budget.fits_whole(tree_take.tree):
             self._store_in_pause(budget)
-        return {"without_shadow": node.without_shadow}
+        return {"without_shadow": tree_take.without_shadow}
 
     def _store_in_pause(self, budget: ShadowBudget) -> None:
         """Store pages while the job is still paused, until the shadows fit into the memory that is left. This
         is part of the phase SHADOW, so the other nodes wait, and every deadline of the pause applies.
         """
         assert self._upload is not None
-        node = self._tree_take
-        begun = runtime.monotonic()
+        tree_take = self._tree_take
+        started_at = runtime.monotonic()
         if not self._why_longer():
-            node.notes.append(GROWN)
+            tree_take.notes.append(GROWN)
         try:
             self._upload.store_until_shadows_fit(
-                budget, node.times.begin + self._settings.pause_limit.total_seconds()
+                budget, tree_take.times.begin + self._settings.pause_limit.total_seconds()
             )
         except CwError as error:
             error.evidence += self._why_longer()
             raise
-        node.times.mark("shadowed")
-        self._stored_in_pause = runtime.monotonic() - begun
+        tree_take.times.mark("shadowed")
+        self._stored_in_pause = runtime.monotonic() - started_at
 
     def _go(self) -> PauseEndResult:
         if not self._request.stop:
@@ -405,37 +405,37 @@ class TakeParticipant(Participant):
         return self._pause_over()
 
     def _pause_over(self) -> PauseEndResult:
-        node = self._tree_take
+        tree_take = self._tree_take
         self.stopped_since, self._pause_end = None, runtime.monotonic()
-        self.report.pause_seconds = None if self._request.stop else round(node.times.went, 6)
-        self.report.times = node.times.to_json()
-        return {"times": self.report.times, "notes": list(map(str, node.notes))}
+        self.report.pause_seconds = None if self._request.stop else round(tree_take.times.went, 6)
+        self.report.times = tree_take.times.to_json()
+        return {"times": self.report.times, "notes": list(map(str, tree_take.notes))}
 
     # -- after the pause ----------------------------------------------------------------
 
     def _pages(self) -> PagesResult:
-        node = self._tree_take
+        tree_take = self._tree_take
         writer = self._writer
         report = self.report
         assert writer is not None and self._upload is not None
-        report.without_shadow = list(node.without_shadow)
-        report.criu = node.plugin_stats
+        report.without_shadow = list(tree_take.without_shadow)
+        report.criu = tree_take.plugin_stats
         self._context.stage("pages")
         if self._context.repeats:
             self._context.repeats.job_runs = not self._request.stop
-        begun = runtime.monotonic()
-        reported = len(node.notes)
+        started_at = runtime.monotonic()
+        reported_notes = len(tree_take.notes)
         group = self._context.group
         if group:
             group.wait_until_connected()
         manifest = self._upload.finish()
         if group and group.trouble:
-            node.notes.append(_without_group(group.trouble))
-        report.findings += node.notes
+            tree_take.notes.append(_without_group(group.trouble))
+        report.findings += tree_take.notes
         report.stats = writer.stats
-        report.extra_memory_bytes = node.extra_memory_bytes
+        report.extra_memory_bytes = tree_take.extra_memory_bytes
         self._note_time()
-        findings = self._connections.unmatched_findings() + node.notes[reported:]
+        findings = self._connections.unmatched_findings() + tree_take.notes[reported_notes:]
         result: PagesResult = {
             "manifest": manifest.digest,
             "size": manifest.size,
@@ -445,7 +445,7 @@ class TakeParticipant(Participant):
             "findings": [finding.to_json() for finding in findings],
             "stats": cast(WriteStatsJson, asdict(report.stats)),
             "extra_memory_bytes": report.extra_memory_bytes,
-            "seconds": round(runtime.monotonic() - begun, 3),
+            "seconds": round(runtime.monotonic() - started_at, 3),
         }
         if manifest.folders is not None and self._repository_is_upgraded:
             result["upgraded_folders"] = sorted(manifest.folders)
@@ -458,10 +458,10 @@ class TakeParticipant(Participant):
         if self._context.behind is None:
             result["unmarked_after"], result["packs_exist"] = writer.unmarked_after(), writer.packs_exist()
             return result
-        behind = self._context.behind()
+        cache_backend = self._context.behind()
         if self._request.previous is not None:  # else its locations lack the packs that it reused
-            result["share"] = behind.share(manifest, writer.needed_packs)
-        return {"uncached": behind.troubles[0], **result} if behind.troubles else result
+            result["share"] = cache_backend.share(manifest, writer.needed_packs)
+        return {"uncached": cache_backend.troubles[0], **result} if cache_backend.troubles else result
 
     def _drain_cache(self) -> take_messages.PacksChecked:
         assert self._context.behind is not None and self._writer is not None
@@ -480,19 +480,19 @@ class TakeParticipant(Participant):
         if self._request.plan_only:
             return
         self._note_time()
-        node = self._tree_take
+        tree_take = self._tree_take
         if self._request.stop and not durable:
             _log.info("the tree runs on despite --stop: its snapshot is not durable, or not restorable")
-            node.abort()
+            tree_take.abort()
         else:
             if self._request.stop:
                 _log.info("killing the tree for --stop: its snapshot is durable")
                 if self._record is not None:
                     mark_saved(self._record)
                     kill_root(self._record)
-                node.kill()
+                tree_take.kill()
                 self.report.stopped_job = True
-            node.end()
+            tree_take.end()
             if self._request.stop and self._record is not None and not self._record.standby:
                 wait_for_status(self._record, deadlines.STOP_GRACE)  # or a restore would find it running
         self._close_writer()
@@ -552,8 +552,8 @@ class TakeParticipant(Participant):
             return error
         if error.exit_code is ExitCode.ABORTED and not (resumed or self._request.stop):
             return error
-        kind = SnapshotLostError if resumed else TakeAbortedError
-        return kind(cause=error.message, evidence=error.evidence, fix=error.fix or "take again.")
+        error_class = SnapshotLostError if resumed else TakeAbortedError
+        return error_class(cause=error.message, evidence=error.evidence, fix=error.fix or "take again.")
 
     def _job_ended(self) -> bool:
         return not procfs.is_running(self._root, self._root_start)

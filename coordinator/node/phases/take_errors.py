@@ -100,7 +100,7 @@ def refuse_if_too_long(predicted: Prediction, allowed: timedelta, evidence: Sequ
 
     :raises PauseTooLongError: the pause would be longer.
     """
-    stopped = predicted.pause_seconds - predicted.parts.gpus - predicted.parts.nccl
-    if stopped > allowed.total_seconds():
-        milliseconds = {"predicted": stopped * 1e3, "allowed": allowed.total_seconds() * 1e3}
+    stopped_seconds = predicted.pause_seconds - predicted.parts.gpus - predicted.parts.nccl
+    if stopped_seconds > allowed.total_seconds():
+        milliseconds = {"predicted": stopped_seconds * 1e3, "allowed": allowed.total_seconds() * 1e3}
         raise PauseTooLongError(evidence=evidence, **milliseconds)

@@ -41,21 +41,21 @@ class TakePredictor:
         """
         return predict(facts, self._pace, self.rates, spent_seconds)
 
-    def after_collapse(self, now: Prediction, candidates: list[CollapseCandidate]) -> Prediction:
+    def after_collapse(self, prediction: Prediction, candidates: list[CollapseCandidate]) -> Prediction:
         """Predict a take's pause and cost as if the address ranges `candidates` of the job had been merged
         from small pages into huge pages.
         """
-        return self.predict(collapsed(now.facts, candidates))
+        return self.predict(collapsed(prediction.facts, candidates))
 
-    def planned_collapse(self, tree: Tree, now: Prediction) -> CollapseReport:
+    def planned_collapse(self, tree: Tree, prediction: Prediction) -> CollapseReport:
         """Return the most by which merging the job's small pages into huge pages (`--collapse`) could shorten
         the pause. The real gain may be less, since the job may forbid huge pages.
         """
         candidates = collapse.find(tree)
         return CollapseReport(
             collapse.planned(candidates),
-            now.pause_seconds,
-            self.after_collapse(now, candidates).pause_seconds,
+            prediction.pause_seconds,
+            self.after_collapse(prediction, candidates).pause_seconds,
         )
 
     def collapse(self, tree: Tree, before: Prediction) -> CollapseReport:
@@ -63,26 +63,28 @@ class TakePredictor:
         merged, and the predicted pause before and after.
         """
         candidates = collapse.find(tree)
-        left = min(group.headroom for group in cgroups.memory_of(m.pid for m in tree.living))
-        done = collapse.collapse(
+        free_memory = min(group.headroom for group in cgroups.memory_of(member.pid for member in tree.living))
+        outcome = collapse.collapse(
             candidates,
-            headroom=left // _HEADROOM_PARTS,
+            headroom=free_memory // _HEADROOM_PARTS,
             limit=deadlines.collapse_limit(len(candidates) * tree_size.HUGE_BYTES),
         )
         # Keep the earlier CPU load, so the report shows only the gain from huge pages.
-        kept = ("busy", "gpu_bytes", "gpu_processes", "arena_gpus")
-        after = replace(tree_size.read(tree), **{name: getattr(before.facts, name) for name in kept})
-        return CollapseReport(done, before.pause_seconds, self.predict(after).pause_seconds)
+        unchanged_fields = ("busy", "gpu_bytes", "gpu_processes", "arena_gpus")
+        after = replace(
+            tree_size.read(tree), **{name: getattr(before.facts, name) for name in unchanged_fields}
+        )
+        return CollapseReport(outcome, before.pause_seconds, self.predict(after).pause_seconds)
 
 
 def collapsed(facts: TreeSize, candidates: list[CollapseCandidate]) -> TreeSize:
     """Return a tree's memory figures, from which its pause is predicted, as they would be if the address
     ranges `candidates` were merged from small pages into huge pages.
     """
-    ranges = Counter(c.pid for c in candidates)
+    ranges = Counter(candidate.pid for candidate in candidates)
     pages: Counter[int] = Counter()
     for candidate in candidates:
         pages[candidate.pid] += candidate.pages
     forks = tuple(fork.collapsed(ranges[fork.pid], pages[fork.pid]) for fork in facts.forks)
-    growth = sum(c.growth_bytes for c in candidates)
+    growth = sum(candidate.growth_bytes for candidate in candidates)
     return replace(facts, forks=forks, private_bytes=facts.private_bytes + growth)

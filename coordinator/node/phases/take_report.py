@@ -68,23 +68,26 @@ class TreeTakeReport:
         """Return the take's predicted and measured figures side by side. A prediction that is only an upper
         bound has the key `at_most`.
         """
-        p = self.predicted
-        if p is None:
+        predicted = self.predicted
+        if predicted is None:
             return {}
         stats = self.stats
         return {
-            "pause_seconds": {"predicted": round(p.pause_seconds, 4), "actual": self.pause_seconds},
+            "pause_seconds": {"predicted": round(predicted.pause_seconds, 4), "actual": self.pause_seconds},
             "durable_seconds": {
-                "predicted": round(p.durable_seconds, 3),
+                "predicted": round(predicted.durable_seconds, 3),
                 "actual": round(self.durable_seconds, 3),
             },
-            "read_bytes": {"predicted": p.read_bytes, "actual": stats.seen_bytes},
+            "read_bytes": {"predicted": predicted.read_bytes, "actual": stats.seen_bytes},
             "stored_bytes": {
-                "predicted": p.stored_bytes,
-                "at_most": p.stored_most_bytes,
+                "predicted": predicted.stored_bytes,
+                "at_most": predicted.stored_most_bytes,
                 "actual": stats.stored_bytes,
             },
-            "extra_memory_bytes": {"at_most": p.extra_memory_bytes, "actual": self.extra_memory_bytes},
+            "extra_memory_bytes": {
+                "at_most": predicted.extra_memory_bytes,
+                "actual": self.extra_memory_bytes,
+            },
         }
 
     def to_json(self) -> TreeReportJson:
@@ -97,7 +100,7 @@ class TreeTakeReport:
             "compared": self.compared(),
             "preflight_seconds": round(self.preflight_seconds, 3),
             "collapse": self.collapsing.to_json() if self.collapsing else None,
-            "findings": [f.to_json() for f in self.findings],
+            "findings": [finding.to_json() for finding in self.findings],
             "processes": self.processes,
             "without_shadow": self.without_shadow,
             "extra_memory_bytes": self.extra_memory_bytes,

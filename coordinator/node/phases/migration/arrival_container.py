@@ -49,9 +49,9 @@ class ArrivalContainer:
 
         :raises StandbyGoneError: it does not wait.
         """
-        for one in self._standbys.waiting(self._job):
-            if (one.target.key, one.target.owner) == self._identity:
-                return one.target
+        for standby in self._standbys.waiting(self._job):
+            if (standby.target.key, standby.target.owner) == self._identity:
+                return standby.target
         raise StandbyGoneError(job=self._job)
 
     def record(self, arriving: JobRecord, former_addresses: dict[str, str]) -> JobRecord:

@@ -84,9 +84,9 @@ class PreparedState:
         self._routes = routes or TreeRoutes(record.job, record.tree, self.tree.top)
         self._decisions = DecisionLog(state_dir)
         self._state_dir = state_dir
-        trees = tree_store(state_dir, record.tree)
-        self._store = JobStore(state_dir) if record.container.get("alone") else trees
-        self._path = trees.folder(record.job) / PREPARED_FILE
+        numbered_store = tree_store(state_dir, record.tree)
+        self._store = JobStore(state_dir) if record.container.get("alone") else numbered_store
+        self._path = numbered_store.folder(record.job) / PREPARED_FILE
         self._standby = record.container.get("standby", "")
         self.release_gpus: Callable[[], None] | None = None
         """Set by a destination's worker, whose cw-gpu has started the driver already."""
@@ -130,8 +130,10 @@ class PreparedState:
         operation = self.record.operation
         if self._decisions.key(operation):
             return self._decisions.write(operation, MigrationOutcome.ENDED)
-        known = self._decisions.outcome(operation)
-        return known or DecidingNode(**self.record.decider).ask_outcome(operation, deadlines.OUTCOME_RETRY)
+        recorded_outcome = self._decisions.outcome(operation)
+        return recorded_outcome or DecidingNode(**self.record.decider).ask_outcome(
+            operation, deadlines.OUTCOME_RETRY
+        )
 
     def try_to_resolve(self) -> bool:
         """Finish or undo this tree's migration if we can learn whether it was committed, or clean up if the

@@ -40,12 +40,12 @@ class DestinationParticipant(MigrationParticipant):
 
     _tree: MigrationTarget | None = None
     _stream: PageStreamReceiver | None = None
-    _own: Path | None = None
+    _incarnation_folder: Path | None = None
     """The incarnation's folder in this node's state directory, where the rebuilt tree's cw-init writes
     status.json.
     """
-    _saved: JobRecord | None = None
-    _into: ArrivalContainer | None = None
+    _saved_record: JobRecord | None = None
+    _arrival: ArrivalContainer | None = None
     _log: Path
 
     def _handlers(self) -> PhaseHandlers:
@@ -60,8 +60,8 @@ class DestinationParticipant(MigrationParticipant):
     def _hand_over(self) -> None:
         self._footprint.unlink(missing_ok=True)  # the prepared record lists them
         self._prepared.release_gpus = self._target.gpus.release
-        if self._into:
-            self._into.require_waiting()
+        if self._arrival:
+            self._arrival.require_waiting()
 
     @property
     def _target(self) -> MigrationTarget:
@@ -74,13 +74,13 @@ class DestinationParticipant(MigrationParticipant):
 
     def _pre_copy(self) -> JsonObject:
         request = self._request
-        new = self._request.addresses
-        assert new is not None
-        addresses = AddressMap(new.own, new.peers, new.endpoints)
+        new_addresses = self._request.addresses
+        assert new_addresses is not None
+        addresses = AddressMap(new_addresses.own, new_addresses.peers, new_addresses.endpoints)
         self._check(addresses)
-        bad = refusals(self._findings)
-        if bad:
-            raise MigrationRefusedError(bad)
+        refused_findings = refusals(self._findings)
+        if refused_findings:
+            raise MigrationRefusedError(refused_findings)
         if request.plan_only:
             self._stream = PageStreamReceiver(request.link_host, lambda _: None, lambda _: None)
         else:
@@ -92,8 +92,8 @@ class DestinationParticipant(MigrationParticipant):
         more = [PagePath(host, ports[host], own, deadlines.DIAL / 4) for host, own in paths if host in ports]
         for one in {port, *(path.port for path in more)}:
             old_addresses.exempt_port(one)
-        fewest = min(cores(), self._source.get("cores", 1))
-        self._stream.connect(port, request.link_key, deadlines.DIAL, more, fewest)
+        common_cores = min(cores(), self._source.get("cores", 1))
+        self._stream.connect(port, request.link_key, deadlines.DIAL, more, common_cores)
         if self._tree is not None:
             self._tree.gpus.prepare(self._source.get("gpu_processes", 0))
             self._tree.pre_copy()
@@ -112,8 +112,8 @@ class DestinationParticipant(MigrationParticipant):
             self._use_own_store()
         owner = self._source["record"].get("owner", "")
         key = self._container.get("standby", "")
-        self._into = ArrivalContainer(self._settings.state_dir, request.job, owner, key, required)
-        target = self._into.target
+        self._arrival = ArrivalContainer(self._settings.state_dir, request.job, owner, key, required)
+        target = self._arrival.target
         self._findings += container_requirements.check(required, target, trust=request.trust)
         if not refusals(self._findings):  # a wrong image or volume explains the files that differ
             with target.network():
@@ -121,23 +121,23 @@ class DestinationParticipant(MigrationParticipant):
 
     def _new_target(self, addresses: AddressMap) -> MigrationTarget:
         record = self._source["record"]
-        _, self._own = self._store.next_incarnation(self._request.job, record["incarnation"])
-        self._log = container_log(self._own) if self._into else Path(record["log"])
-        if self._into:
-            mark_arriving(self._own, self._container["incarnation"])
+        _, self._incarnation_folder = self._store.next_incarnation(self._request.job, record["incarnation"])
+        self._log = container_log(self._incarnation_folder) if self._arrival else Path(record["log"])
+        if self._arrival:
+            mark_arriving(self._incarnation_folder, self._container["incarnation"])
         make_private_dir(self._log.parent)
         size = DeadlineInputs(self._source["processes"], 0, len(self._source["outline"]["sockets"]))
         return MigrationTarget(
             criu=find_criu(),
             name=self._context.name,
             log=self._log,
-            status=self._own / "status.json",
+            status=self._incarnation_folder / "status.json",
             limits=deadlines.restore_limits(size),
             guard_log=self._context.guard_log,
             log_level=self._settings.criu_log_level,
             addresses=addresses,
-            until=None if self._into else step_daemon(),
-            container=self._into.target if self._into else None,
+            until=None if self._arrival else step_daemon(),
+            container=self._arrival.target if self._arrival else None,
             builds=builds_registry(self._settings.state_dir),
             user=record["user"],
             trust=self._request.trust,
@@ -146,8 +146,8 @@ class DestinationParticipant(MigrationParticipant):
         )
 
     def _open(self) -> None:
-        if self._into:
-            self._into.require_alive()  # the job is not paused yet
+        if self._arrival:
+            self._arrival.require_alive()  # the job is not paused yet
         self._target.open()
         if self._target.launched is not None:  # without a pre-copy, only REBUILD makes the tree
             self._register()
@@ -157,11 +157,11 @@ class DestinationParticipant(MigrationParticipant):
         try:
             self._target.rebuild(lambda made: write_json(self._footprint, made.to_json(), durable=False))
         except (CwError, OSError) as error:
-            if self._into:
-                cause = self._into.limits.failure_cause()
+            if self._arrival:
+                cause = self._arrival.limits.failure_cause()
                 if cause:
                     raise cause from error
-                self._into.require_alive()
+                self._arrival.require_alive()
             raise
         self._target.reset(self._rerouting["routes"].get("outside", ()))
         self._register()
@@ -172,41 +172,45 @@ class DestinationParticipant(MigrationParticipant):
         """
         request = self._request
         launched = self._target.launched
-        old = self._source["record"]
-        assert launched is not None and self._own is not None
-        if self._saved is not None and self._saved.init == launched.init:
+        source_record = self._source["record"]
+        assert launched is not None and self._incarnation_folder is not None
+        if self._saved_record is not None and self._saved_record.init == launched.init:
             return
         record = new_record(
             request.job,
-            old["incarnation"],
+            source_record["incarnation"],
             launched,
-            root=old["root"],
-            command=old["command"],
-            folder=old["folder"],
+            root=source_record["root"],
+            command=source_record["command"],
+            folder=source_record["folder"],
             log=self._log,
-            status=self._own / "status.json",
-            user=old["user"],
-            labels=old["labels"],
-            restored_from=old["restored_from"],
+            status=self._incarnation_folder / "status.json",
+            user=source_record["user"],
+            labels=source_record["labels"],
+            restored_from=source_record["restored_from"],
         )
-        self._saved = replace(record, started=old["started"], owner=old.get("owner", ""))
-        if self._into:
-            self._saved = self._into.record(self._saved, self._former_addresses())
-        self._store.save(self._saved)
+        self._saved_record = replace(
+            record, started=source_record["started"], owner=source_record.get("owner", "")
+        )
+        if self._arrival:
+            self._saved_record = self._arrival.record(self._saved_record, self._former_addresses())
+        self._store.save(self._saved_record)
         self._routes = TreeRoutes(request.job, request.tree, launched.init)
         self._routes.prepare()
         lease = self._source.get("lease")
         if lease:
             node = self._source.get("node", "an unnamed node")  # older commands don't say
             LeaseGuardProcess(
-                lease, node, self._context.store, request.tree, launched.init, Path(old["log"])
+                lease, node, self._context.store, request.tree, launched.init, Path(source_record["log"])
             ).confirm()
 
     def _former_addresses(self) -> dict[str, str]:
         """Return where the earlier addresses of a job of one container lead, for the restore of its next
         snapshot. The record of a job of several containers has that itself.
         """
-        if not (self._container.get("alone") and self._into and self._into.target.container.own_network):
+        if not (
+            self._container.get("alone") and self._arrival and self._arrival.target.container.own_network
+        ):
             return {}
         assert self._request.addresses is not None
         new = self._request.addresses.own
@@ -242,11 +246,11 @@ class DestinationParticipant(MigrationParticipant):
         super().undo(error)
         if self._tree is not None:
             self._footprint.unlink(missing_ok=True)
-        if self._saved is not None:
+        if self._saved_record is not None:
             self._store.forget(self._request.job)
-        if self._into is not None:
-            self._into.end_if_unfit(error)
-            if self._own is not None:
+        if self._arrival is not None:
+            self._arrival.end_if_unfit(error)
+            if self._incarnation_folder is not None:
                 self._log.unlink(missing_ok=True)
-        if self._own is not None:
-            discard_incarnation(self._own)
+        if self._incarnation_folder is not None:
+            discard_incarnation(self._incarnation_folder)

@@ -28,18 +28,18 @@ def predict_gpu_pause(take: Prediction, gpu_bytes: Collection[int], *, nccl: boo
     rates = take.rates
     assumed = []
     # A measured rate is per byte of all GPUs together. The assumed one is a single GPU's; all copy at once.
-    copied = sum(gpu_bytes)
-    if copied and rates.gpu_seconds_per_byte == ASSUMED_GPU_SECONDS_PER_BYTE:
-        copied = max(gpu_bytes)
+    copied_bytes = sum(gpu_bytes)
+    if copied_bytes and rates.gpu_seconds_per_byte == ASSUMED_GPU_SECONDS_PER_BYTE:
+        copied_bytes = max(gpu_bytes)
         assumed.append("gpus")
     if nccl and not rates.nccl_seconds:
         assumed.append("nccl")
     dump = parts.base + parts.processes + parts.threads + parts.descriptors + parts.connections
     dump += parts.mappings + parts.reserved + parts.shared + parts.carried  # no shadow is forked
-    walk = _SMAPS_SECONDS_PER_BYTE * max(gpu_bytes, default=0)
+    smaps_seconds = _SMAPS_SECONDS_PER_BYTE * max(gpu_bytes, default=0)
     seconds = {
         "nccl": (rates.nccl_seconds or _NCCL_SECONDS) if nccl else 0.0,
-        "gpus": copied * rates.gpu_seconds_per_byte,
-        "criu": 2 * dump + walk,  # the restore is taken to last as long as the dump
+        "gpus": copied_bytes * rates.gpu_seconds_per_byte,
+        "criu": 2 * dump + smaps_seconds,  # the restore is taken to last as long as the dump
     }
     return {"seconds": {name: round(part, 3) for name, part in seconds.items()}, "assumed": assumed}

@@ -123,8 +123,8 @@ class MigrationParticipant(Participant):
             before = role is not MigrationRole.DESTINATION
             return trees.find(self._store.running(self._request.job).root_pid) if before else None
         moved = self._decisions.outcome(self._request.operation) is MigrationOutcome.WENT
-        loser = MigrationRole.SOURCE if moved else MigrationRole.DESTINATION
-        return None if role is loser else living_tree(self._state.tree)
+        discarded_role = MigrationRole.SOURCE if moved else MigrationRole.DESTINATION
+        return None if role is discarded_role else living_tree(self._state.tree)
 
     @abstractmethod
     def _handlers(self) -> PhaseHandlers:
@@ -184,13 +184,13 @@ class MigrationParticipant(Participant):
             }
         else:
             common |= {Phase.OPEN: self._reach_decider, Phase.STOP: self._begin_pause}
-        result: dict[str, object] = {}
+        phase_result: dict[str, object] = {}
         for handlers in (common, self._handlers()):
             if phase in handlers:
-                result.update(handlers[phase]() or {})
-        found = self._findings
+                phase_result.update(handlers[phase]() or {})
+        findings = self._findings
         self._findings = []
-        return {**result, **PhaseFindings(findings=[finding.to_json() for finding in found])}
+        return {**phase_result, **PhaseFindings(findings=[finding.to_json() for finding in findings])}
 
     def _open_decision_log(self) -> None:
         request = self._request
@@ -231,13 +231,13 @@ class MigrationParticipant(Participant):
 
     def _gpu_record(self) -> GpuRecord | None:
         request = self._request
-        size = self._most_gpu_bytes
+        gpu_bytes = self._most_gpu_bytes
         if request.nccl is None:
             return None
-        arrives = request.addresses if request.role is MigrationRole.DESTINATION else None
-        limit = gpu_copy_limit(size) + deadlines.nccl_resumed(deadlines.nccl_up(request.nccl, size))
+        new_addresses = request.addresses if request.role is MigrationRole.DESTINATION else None
+        limit = gpu_copy_limit(gpu_bytes) + deadlines.nccl_resumed(deadlines.nccl_up(request.nccl, gpu_bytes))
         return {
-            "own": dict(arrives.own) if arrives else {},
+            "own": dict(new_addresses.own) if new_addresses else {},
             "peers": dict(self._rerouting["routes"]["moves"]) if self._rerouting else {},
             "seconds": limit.total_seconds(),
         }
@@ -264,16 +264,16 @@ class MigrationParticipant(Participant):
 
     def _prepare(self) -> None:
         request = self._request
-        part = self._part
+        migrating_tree = self._part
         pid = os.getpid()
-        assert part is not None and self.stopped_since is not None
+        assert migrating_tree is not None and self.stopped_since is not None
         us = {"pid": pid, "starttime": procfs.read_stat(pid).starttime}
         record = PreparedRecord(
             request.operation,
             request.job,
             request.tree,
             request.role,
-            part.paused_tree().to_json(),
+            migrating_tree.paused_tree().to_json(),
             {**self._rerouting["routes"]} if self._rerouting else {"resets": self._resets},
             asdict(request.decider),
             us | {"boot": procfs.boot_id(), "space": procfs.own_pid_namespace()},
@@ -285,7 +285,7 @@ class MigrationParticipant(Participant):
         # Save first, so that the guard or the watchdog is always responsible for the tree. If we die in
         # between, both act; but then we never voted yes, so both undo.
         self._state.save()
-        part.dismiss_guard()
+        migrating_tree.dismiss_guard()
         self._guard_dismissed = True
         self._state.check_intact()
 
@@ -296,17 +296,17 @@ class MigrationParticipant(Participant):
     def _go(self) -> PauseResult:
         assert self.stopped_since is not None
         self._prepared.go()
-        paused = runtime.monotonic() - self.stopped_since
+        pause_seconds = runtime.monotonic() - self.stopped_since
         self.stopped_since = None
-        return {"pause_seconds": round(paused, 6)}
+        return {"pause_seconds": round(pause_seconds, 6)}
 
     def _complete(self) -> MigrationCompleteResult:
-        result = self._summary()
+        summary = self._summary()
         self._prepared.complete()
         if self._routes is not None:
-            result["notes"] = [*result.get("notes", []), *self._routes.notes]
+            summary["notes"] = [*summary.get("notes", []), *self._routes.notes]
         self._end()
-        return result
+        return summary
 
     def _end(self) -> None:
         self.stopped_since = None

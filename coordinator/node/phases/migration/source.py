@@ -99,10 +99,10 @@ class SourceParticipant(MigrationParticipant):
         self._gpus.hold()
 
     def _plan(self) -> SourcePlanResult:
-        found = self._tree.preflight(self._job)
+        findings = self._tree.preflight(self._job)
         gpus = self._tree.gpus
         self._findings += (
-            self._nccl.filter_findings(found, plan_only=self._request.plan_only) if gpus else found
+            self._nccl.filter_findings(findings, plan_only=self._request.plan_only) if gpus else findings
         )
         return {
             "gpu_processes": gpus.count_gpus(self._job).gpu_processes if gpus else 0,
@@ -119,25 +119,27 @@ class SourceParticipant(MigrationParticipant):
     def _pre_copy(self) -> TreeFigures:
         self._stream.accept(deadlines.PLAN)  # the destination connects once it has found nothing in the way
         rate = self._stream.probe()
-        private = self._job.private_bytes
+        private_bytes = self._job.private_bytes
         gpus = self._tree.gpus
         if gpus or self._record.standby:
-            changing = private = self._tree.whole_bytes(self._job)
+            changing_bytes = private_bytes = self._tree.whole_bytes(self._job)
             if not self._request.plan_only:
                 self._part = self._tree
                 self._tree.pre_copy(self._stream)
                 if gpus:
                     gpus.prepare()
         elif self._request.plan_only:
-            changing = self._tree.sample_changes(_SAMPLE_TIME)
+            changing_bytes = self._tree.sample_changes(_SAMPLE_TIME)
         else:
             self._part = self._tree
             self._tree.pre_copy(self._stream, self._context.progress)
-            changing = self._tree.changed_bytes()
-        whole = self._job.shared_bytes + self._job.carried_bytes  # no shadow tells what of these has changed
+            changing_bytes = self._tree.changed_bytes()
+        untracked_bytes = (
+            self._job.shared_bytes + self._job.carried_bytes
+        )  # no shadow tells what of these has changed
         return {
-            "bytes": private + whole,
-            "changing_bytes": changing + whole,
+            "bytes": private_bytes + untracked_bytes,
+            "changing_bytes": changing_bytes + untracked_bytes,
             "link_bytes_per_second": round(rate),
             **(self._predict_gpus() if gpus else {}),
         }

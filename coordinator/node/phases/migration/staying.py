@@ -64,7 +64,7 @@ class StayingParticipant(MigrationParticipant):
 
     def _fence(self) -> None:
         assert self._routes is not None and self._rerouting is not None
-        self._tree.check([InTransitEnd(*one) for one in self._rerouting.get("unheld", ())])
+        self._tree.check([InTransitEnd(*end) for end in self._rerouting.get("unheld", ())])
         routes = self._rerouting["routes"]
         # The prepared record gets the whole table, so that the agent can finish if this worker dies.
         if "former_changes" in routes:

@@ -151,12 +151,12 @@ class MigrationWatchdog:
         while True:
             self._wake.clear()
             try:
-                found = self._files(PREPARED_FILE, FOOTPRINT_FILE)
+                unfinished = self._files(PREPARED_FILE, FOOTPRINT_FILE)
             except Exception as error:
                 log_unexpected(error)
-                found = []
+                unfinished = []
                 self._warn_once(f"warning: the jobs of this node can't be listed: {error}")
-            for path in found:
+            for path in unfinished:
                 try:
                     (self._resolve if path.name == PREPARED_FILE else _remove_leftover_files)(path)
                 except Exception as error:
@@ -167,13 +167,15 @@ class MigrationWatchdog:
             except Exception as error:
                 log_unexpected(error)
                 self._warn_once(f"warning: the routes of migrated jobs can't be checked: {error}")
-            self._wake.wait(deadlines.OUTCOME_RETRY.total_seconds() if found else _ROUND_SECONDS)
+            self._wake.wait(deadlines.OUTCOME_RETRY.total_seconds() if unfinished else _ROUND_SECONDS)
 
     def _containers(self) -> Iterator[int]:
         """Yield the pid of a process in each container in which a tree of this node runs."""
         for store in (JobStore(self._state_dir), *tree_stores(self._state_dir).values()):
             views = read_records(store.index.jobs(), store.find)
-            yield from (v.record.init for v in views if v.record.standby and v.state is JobState.RUNNING)
+            yield from (
+                view.record.init for view in views if view.record.standby and view.state is JobState.RUNNING
+            )
 
     def _resolve(self, path: Path) -> None:
         try:
@@ -196,9 +198,9 @@ class MigrationWatchdog:
             self._apply(path, document["job"])
         elif path not in self._applying:  # GPUs may need minutes, for which no other tree must wait
             self._applying.add(path)
-            runtime.start_thread(self._apply_apart, path, document["job"], name="apply apart")
+            runtime.start_thread(self._apply_in_thread, path, document["job"], name="apply apart")
 
-    def _apply_apart(self, path: Path, job: str) -> None:
+    def _apply_in_thread(self, path: Path, job: str) -> None:
         try:
             self._apply(path, job)
         except Exception as error:
@@ -250,9 +252,9 @@ def _remove_leftover_files(footprint: Path) -> None:
         from cw_snapshot.snapshot.migration.paused_tree import PausedTree  # most agents never need it
 
         with dropping(ValueError):  # half written when the node crashed
-            left = PausedTree.from_json(json.loads(footprint.read_text()))
+            half_built_tree = PausedTree.from_json(json.loads(footprint.read_text()))
             record = read_json(footprint.with_name("job.json"))
-            superseded = record and record["init"] != left.init  # a later tree may use these files
-            if not superseded and not left.undo_file_changes():
+            superseded = record and record["init"] != half_built_tree.init  # a later tree may use these files
+            if not superseded and not half_built_tree.undo_file_changes():
                 return
         footprint.unlink()
