@@ -43,7 +43,8 @@ class _SavedCalibration:
 
     @property
     def holds_until(self) -> float:
-        interval = _FIRST_INTERVAL_SECONDS * float(_INTERVAL_FACTOR) ** min(self.count - 1, 10)
+        exponent = min(self.count - 1, 10)  # bounded, so that the power can't overflow
+        interval = _FIRST_INTERVAL_SECONDS * float(_INTERVAL_FACTOR) ** exponent
         return self.at + min(interval, AGAIN_AFTER_SECONDS)
 
 

@@ -97,7 +97,8 @@ def _abandoned(shadow: int) -> bool:
     """
     try:
         status = procfs.status(shadow)
-        if status["State"][0] in "ZX" or status["TracerPid"] != "0":
+        is_dead = status["State"][0] in "ZX"
+        if is_dead or status["TracerPid"] != "0":
             return False
         return looks_like_shadow(shadow)
     except (procfs.ProcessGoneError, PermissionError) as error:
@@ -131,8 +132,12 @@ def _criu_tables() -> list[str]:
     except (OSError, subprocess.TimeoutExpired) as error:
         log_dropped(error)
         return []
-    rows = (line.split() for line in listing.stdout.splitlines())
-    return [row[2] for row in rows if len(row) == 3 and row[1] == "inet" and row[2].startswith("CRIU-")]
+    names = []
+    for line in listing.stdout.splitlines():
+        match line.split():
+            case [_, "inet", name] if name.startswith("CRIU-"):  # a line is `table FAMILY NAME`
+                names.append(name)
+    return names
 
 
 def _delete_table(name: str) -> None:

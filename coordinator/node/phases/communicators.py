@@ -1,5 +1,9 @@
 """Destroying and recreating the NCCL communicators of one tree, or keeping them, for a take or a migration
 (docs/internals/nccl.md).
+
+Our library in each rank obeys commands, and goes through these states: `frozen` (new NCCL calls are held
+back), `armed` (at the quiesce point, and ready to come up again), `down`, and `running` again or `lost`. The
+ranks wait for us only as long as we renew their *lease*.
 """
 
 from __future__ import annotations
@@ -107,8 +111,8 @@ class NcclLostError(CwError):
 
 class TreeCommunicators:
     """Has the ranks of one tree destroy their communicators at a point that all ranks of the job agree on,
-    and recreate them afterwards. Call the methods in the order they are defined; :meth:`conclude` is the way
-    on from any state.
+    and recreate them afterwards. Call the methods in the order they are defined. :meth:`conclude` lets the
+    ranks go on from any state.
 
     If this process dies, the ranks stop waiting for it after a while, and recreate them by themselves.
 
@@ -132,7 +136,13 @@ class TreeCommunicators:
         self._lease = deadlines.nccl_lease(limit)
         self._alone = confer is None
         rounds = QuiesceRounds(QuiesceSearch(*deadlines.quiesce_limits(limit)), step_wait)
-        self._confer = confer or (lambda report: rounds({"": report}, runtime.monotonic())[""])
+
+        def confer_locally(report: QuiesceReport) -> QuiesceReply:
+            """Act as the coordinator of a job whose only tree has the name ""."""
+            replies = rounds({"": report}, runtime.monotonic())
+            return replies[""]
+
+        self._confer = confer or confer_locally
         self.ranks = NcclRanks(())
         """The ranks whose NCCL calls we hold back."""
         self.marks: dict[str, float] = {}
@@ -159,7 +169,8 @@ class TreeCommunicators:
     def filter_findings(self, findings: list[Finding], *, plan_only: bool = False) -> list[Finding]:
         """Return preflight's findings without those that DOWN resolves, and with those that prevent it.
 
-        :param plan_only: :meth:`quiesce` won't follow, which tells the obstacles to keeping.
+        :param plan_only: also predict what would prevent keeping the communicators. A real take learns that
+            in :meth:`quiesce`.
         """
         statuses = self._find_ranks().send("status")
         self.at_preflight = statuses
@@ -200,7 +211,8 @@ class TreeCommunicators:
         wanted = wants_between_steps(labels)
         checked_versions = choice.checked_abilities(labels).get(choice.GpuAbility.BETWEEN_STEPS)
         if checked_versions:
-            # Nobody has asked for it, so a job without optimizers or with another NCCL gets no warning.
+            # `--gpu` has chosen this, not the user. So a job without optimizers, or with an NCCL that was not
+            # checked, goes without it and gets no warning.
             statuses = self.ranks.send("status")
             wanted = any("steps" in status for status in statuses) and nccl_versions(statuses) <= set(
                 checked_versions
@@ -214,7 +226,8 @@ class TreeCommunicators:
         return bool(tree and CudaBackend.find(gather(tree)))
 
     def _freeze(self) -> list[NcclStatus]:
-        self.ranks, self.marks = self._find_ranks(), {"frozen": runtime.monotonic()}
+        self.ranks = self._find_ranks()
+        self.marks = {"frozen": runtime.monotonic()}
         statuses = self.ranks.send(f"freeze {_ms(self._lease)}")
         self._keep_frozen()
         return statuses
@@ -231,6 +244,7 @@ class TreeCommunicators:
         """
         reporter = StatusReporter(self._step_end.known_to_coordinator)
         statuses = self._freeze()
+        # Ranks that wait at the end of a step were paused before this freeze.
         self.marks["frozen"] = self._step_end.stands_since or self.marks["frozen"]
         while True:
             _expect(statuses, "frozen")
@@ -251,19 +265,20 @@ class TreeCommunicators:
                 statuses = self.ranks.send("status")
             else:
                 raise ValueError(f"the coordinator sent the unexpected step {reply['step']!r}")
+
         self.keeps = any("keep" in arguments for arguments in reply["values"])
         if any(status["comms"] for status in statuses):
             self.treatment = KEPT if self.keeps else RECREATED
-        found = [
-            *nccl_findings.check_kept(reply.get("not_kept", ())),
-            *([] if self.keeps else self._findings_if_destroyed),
-        ]
-        if remaining_refusals(found, force=force):
-            raise PreflightRefusedError(found)
+        findings = list(nccl_findings.check_kept(reply.get("not_kept", ())))
+        if not self.keeps:
+            findings += self._findings_if_destroyed
+        if remaining_refusals(findings, force=force):
+            raise PreflightRefusedError(findings)
+
         self._up_limit = deadlines.nccl_up(self._limit, gpu_bytes)
         _expect(self.ranks.send(f"arm {_ms(self._up_limit)}", arguments_with_ids(reply)), "armed")
         self.marks["cut"] = runtime.monotonic()
-        return [*found, *self._step_end.trim(self.ranks, self._limit)]
+        return [*findings, *self._step_end.trim(self.ranks, self._limit)]
 
     def down(self, *, verify: bool = True, force: bool = False) -> None:
         """Destroy the communicators. Ranks that keep them only finish their GPU work.
@@ -285,8 +300,8 @@ class TreeCommunicators:
 
     def release(self, *, dumped: bool = True, force: bool = False) -> None:
         """Have ranks that keep their communicators close our net plugin's connections, and release their
-        imports. Call it once all nodes are down: until then a peer's kernel may wait for our data. Renews the
-        ranks' lease.
+        imports of other ranks' GPU memory. Call it once all nodes are down: until then a peer's kernel may
+        wait for our data. Renews the ranks' lease.
 
         :param dumped: the driver and criu will save this tree. Otherwise its imports stay.
         """
@@ -307,7 +322,7 @@ class TreeCommunicators:
         return statuses
 
     def _verify(self, check: Callable[[Tree], list[Finding]], first_wait: timedelta, *, force: bool) -> None:
-        # Threads take a moment to exit.
+        """Raise NcclRefusedError if `check` refuses the tree three times. Threads take a moment to exit."""
         for wait in (first_wait, deadlines.NCCL_WATCHDOG, deadlines.NCCL_WATCHDOG):
             runtime.sleep(wait.total_seconds())
             tree = self._find_tree()
@@ -349,6 +364,7 @@ class TreeCommunicators:
 
         :param aborted: the coordinator has sent ABORT, so we know every phase that others were told to run.
         """
+        # The ranks can simply go on only if no rank of the job has begun to destroy its communicators.
         others_may_be_down = not self._alone and "cut" in self.marks and not aborted
         if not (self._destroying or others_may_be_down):
             self.ranks.try_send("thaw")
@@ -388,6 +404,7 @@ def _ms(duration: timedelta) -> int:
 
 
 def _expect(statuses: list[NcclStatus], state: str) -> None:
+    """Raise NcclFailedError unless all ranks are in `state`, and report no problem."""
     for status in statuses:
         refusals = refusals_of(status)
         if refusals:

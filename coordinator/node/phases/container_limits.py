@@ -53,8 +53,10 @@ def restored_bytes(streams: Iterable[ManifestStream]) -> int:
     for stream in streams:
         if stream.name.startswith("pages/"):
             written = stream.extents[stream.extents["chunk"] != ZERO]
-            tables = len(np.unique(written["start"] // HUGE_BYTES)) * procfs.PAGE_SIZE
-            total += _PROCESS_BYTES + int(written["pages"].sum(dtype=np.uint64)) * PAGE_SIZE + tables
+            page_table_bytes = len(np.unique(written["start"] // HUGE_BYTES)) * procfs.PAGE_SIZE
+            total += (
+                _PROCESS_BYTES + int(written["pages"].sum(dtype=np.uint64)) * PAGE_SIZE + page_table_bytes
+            )
         elif stream.name.startswith(("image/pages-", f"{family_images.FOLDER}/pages-")):
             total += stream.size or 0
     return total
@@ -64,9 +66,9 @@ class ContainerLimits:
     """The cgroup limits and usage of the container of process `pid`, as they are before the restore."""
 
     def __init__(self, pid: int) -> None:
-        self._folders = cgroups.folders([pid], "memory")  # now: later it may be dead
-        *self._memory, self._machine = cgroups.memory_groups(self._folders)
-        self._tasks = cgroups.pids_of([pid])
+        self._folders = cgroups.folders([pid], "memory")  # read now, since the process may be dead later
+        *self._memory_groups, self._machine = cgroups.memory_groups(self._folders)
+        self._pids_groups = cgroups.pids_of([pid])
 
     def check(self, streams: Mapping[str, ManifestStream], metadata: Mapping[str, Any]) -> None:
         """Check that the container's memory and pids limits leave room for the tree to be restored.
@@ -79,28 +81,27 @@ class ContainerLimits:
     def require(self, needed: int, threads: int) -> None:
         """As :meth:`check`, for a tree of so many bytes and threads."""
         swap = cgroups.swap_left(self._folders)
-        short = [str(group) for group in self._memory if group.headroom + swap < needed]
-        if short:
-            why = (
-                f"the job needs at least {-(-needed // _MIB)} MiB of memory besides what the "
-                "container uses now"
-            )
-            raise ContainerTooSmallError(why=why, limit="memory", evidence=short)
+        too_small = [str(group) for group in self._memory_groups if group.headroom + swap < needed]
+        if too_small:
+            needed_mib = -(-needed // _MIB)  # rounded up
+            why = f"the job needs at least {needed_mib} MiB of memory besides what the container uses now"
+            raise ContainerTooSmallError(why=why, limit="memory", evidence=too_small)
         tasks = _OUR_TASKS + threads
-        short = [str(group) for group in self._tasks if group.limit - group.tasks < tasks]
-        if short:
+        too_small = [str(group) for group in self._pids_groups if group.limit - group.tasks < tasks]
+        if too_small:
             why = f"the restore needs at least {tasks} more tasks"
-            raise ContainerTooSmallError(why=why, limit="pids", evidence=short)
+            raise ContainerTooSmallError(why=why, limit="pids", evidence=too_small)
 
     def failure_cause(self) -> CwError | None:
         """Return a ContainerTooSmallError if the container hit its memory or pids limit during the failed
         restore; otherwise None.
         """
-        killed = list(self._kills())
-        if killed:
+        evidence = list(self._kills())
+        if evidence:
             why = "the container ran out of memory during the restore"
-            return ContainerTooSmallError(why=why, limit="memory", evidence=killed)
-        for before in self._tasks[:1]:
+            return ContainerTooSmallError(why=why, limit="memory", evidence=evidence)
+        if self._pids_groups:
+            before = self._pids_groups[0]
             now = cgroups.pids_group(Path(before.place))
             if now and now.refused > before.refused:
                 why = "the container ran out of tasks during the restore"
@@ -112,7 +113,8 @@ class ContainerLimits:
         innermost cgroup with a memory limit. Parent cgroups are ignored, since their kills may be other
         containers'.
         """
-        for before in self._memory[:1]:
+        if self._memory_groups:
+            before = self._memory_groups[0]
             now = cgroups.memory_group(Path(before.place))
             if now:
                 yield from killed_since([before], [now])

@@ -65,8 +65,13 @@ class GpuTakeParticipant(TakeParticipant):
         return {"record": self._preflight_result["record"]}
 
     def _lock(self) -> None:
-        self.stopped_since, self.pause_limit = runtime.monotonic(), deadlines.GPU.total_seconds()
+        self._restart_pause_clock()
         self._with_gpus.lock()
+
+    def _restart_pause_clock(self) -> None:
+        """Count the pause from now, against the limit for the GPUs' phases."""
+        self.stopped_since = runtime.monotonic()
+        self.pause_limit = deadlines.GPU.total_seconds()
 
     def _hold(self) -> None:
         self._with_gpus.hold()
@@ -82,8 +87,7 @@ class GpuTakeParticipant(TakeParticipant):
     def _go(self) -> PauseEndResult:
         if not self._request.stop:
             self._with_gpus.restore()
-            # Its threads still wait for the other nodes.
-            self.stopped_since, self.pause_limit = runtime.monotonic(), deadlines.GPU.total_seconds()
+            self._restart_pause_clock()  # the tree's threads still wait for the other nodes
         return {}
 
     def _release(self) -> PauseEndResult:
@@ -94,12 +98,16 @@ class GpuTakeParticipant(TakeParticipant):
     def finish(self, *, durable: bool) -> None:
         super().finish(durable=durable)
         # In a cluster only this node knows how fast its GPUs copy. Later predictions read it there.
-        if self._context.confer and self._context.op and not self._request.plan_only:
+        is_cluster_take = self._context.confer and not self._request.plan_only
+        if is_cluster_take and self._context.op:
             self._context.op.result = dict(self.report.to_json())
 
     def explain(self, error: BaseException) -> BaseException:
         # The job may have crashed by now, but not by its own fault.
-        by_driver = isinstance(error, GpuCopyLostError | GpuLockCrashedError | GpuStateRejectedError)
-        if not by_driver and isinstance(error, GpuLostError) and self._record and self._job_ended():
-            by_driver = not killed_on_purpose(self._record)  # a process without its GPU soon crashes
-        return error if by_driver else super().explain(error)
+        if isinstance(error, GpuCopyLostError | GpuLockCrashedError | GpuStateRejectedError):
+            return error
+        if isinstance(error, GpuLostError) and self._record:
+            has_crashed = self._job_ended() and not killed_on_purpose(self._record)
+            if has_crashed:  # as a process without its GPU soon does
+                return error
+        return super().explain(error)

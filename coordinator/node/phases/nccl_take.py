@@ -76,10 +76,11 @@ class NcclTakeParticipant(GpuTakeParticipant):
         self._cut_findings = self._nccl.quiesce(self._tree_take.gpu_bytes, force=self._request.force)
         self._with_gpus.communicators = self._nccl.treatment
         self.report.communicators = self._nccl.treatment
-        # Also if a rank has failed to trim: some memory may have been freed.
+        # The ranks may have freed cached GPU memory, even if one has failed to. Keep the size from before.
         if any(finding.code in (BETWEEN_STEPS, WITHIN_STEP) for finding in self._cut_findings):
             self._with_gpus.bytes_with_cache = self._with_gpus.bytes_by_gpu  # still preflight's
-        self.stopped_since, self.pause_limit = self._nccl.marks["cut"], deadlines.GPU.total_seconds()
+        self.stopped_since = self._nccl.marks["cut"]
+        self.pause_limit = deadlines.GPU.total_seconds()
 
     def _lock(self) -> None:
         self._nccl.release(force=self._request.force)
@@ -97,13 +98,19 @@ class NcclTakeParticipant(GpuTakeParticipant):
         return super()._skeleton()
 
     def _up(self) -> PauseEndResult:
+        """Wait until the ranks have their communicators again, and report the times of the whole pause."""
         if not self._nccl.ranks.pids:
             return {}
         if not self._request.stop:
             self._tree_take.notes += self._nccl.resume(aborted=self.aborted)
         marks = self._nccl.marks
         report = self.report
-        times = {name: at and at + self._locking_began - marks["frozen"] for name, at in report.times.items()}
+        # The times so far count from the locking of the GPUs, but the pause began when the ranks were frozen.
+        # A time of 0 means that the step did not happen.
+        times = dict(report.times)
+        for name, seconds in report.times.items():
+            if seconds:
+                times[name] = seconds + self._locking_began - marks["frozen"]
         times |= {name: marks[name] - marks["frozen"] for name in ("cut", "down")}
         if not self._request.stop:
             self._pause_end = runtime.monotonic()
@@ -113,7 +120,7 @@ class NcclTakeParticipant(GpuTakeParticipant):
         return {"times": report.times, "notes": list(map(str, self._tree_take.notes))}
 
     def _pages(self) -> PagesResult:
-        # Not as notes of the pause, which reach a cluster's report without their codes.
+        # The cut's findings are sent here: as notes of the pause, they would lose their codes on the way.
         result = super()._pages()
         self.report.findings += self._cut_findings
         result["findings"] = [

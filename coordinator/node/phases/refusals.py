@@ -6,8 +6,17 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.findings import Finding, merge_similar, refusals
 
 _NEVER_FORCED = {
-    *("own-tree", "not-a-job", "container", "namespace-init", "no-such-address", "nccl-feature"),
-    *("frozen-cgroup", "node-repository", "same-step-replay", "gpu-shared-memory", "scheduler-client"),
+    "own-tree",
+    "not-a-job",
+    "container",
+    "namespace-init",
+    "no-such-address",
+    "nccl-feature",
+    "frozen-cgroup",
+    "node-repository",
+    "same-step-replay",
+    "gpu-shared-memory",
+    "scheduler-client",
 }
 """Finding codes that `--force` does not override. Such a take would stop this command itself or the machine,
 run a container's programs as root, make a snapshot that can't be stored or restored, wait for tasks that

@@ -1,4 +1,11 @@
-"""The restore of one tree, phase by phase."""
+"""The restore of one tree, phase by phase (docs/internals/take-and-restore.md).
+
+PLAN checks that the tree fits this node. FETCH writes criu's images and the job's files. In SKELETON criu
+rebuilds the processes and holds them, PAGES fills their memory, GO resumes them, and COMPLETE detaches them.
+
+A *family* is a group of forked processes that share pages. *Later* entries are the files and folders that the
+job has made after the snapshot.
+"""
 
 from __future__ import annotations
 
@@ -108,10 +115,11 @@ def _staged_families(reader: TreeReader) -> dict[str, int]:
 
 
 def _reported(decisions: list[FileDecision]) -> list[dict[str, Any]]:
-    """Return the changes to open files, and the first of those to folders and closed files."""
+    """Return all changes to open files, and the first `_MOST_REPORTED` to folders and closed files."""
     changes = [decision for decision in decisions if decision.act is not FileAction.USE]
-    closed = [decision for decision in changes if not decision.record.id]
-    return [d.to_json() for d in (*(d for d in changes if d.record.id), *closed[:_MOST_REPORTED])]
+    to_open_files = [decision for decision in changes if decision.record.id]
+    to_others = [decision for decision in changes if not decision.record.id]
+    return [decision.to_json() for decision in to_open_files + to_others[:_MOST_REPORTED]]
 
 
 class RestoreParticipant(Participant):
@@ -123,27 +131,27 @@ class RestoreParticipant(Participant):
         self._store = context.store
         self._settings = context.settings
         self._record = request.record
-        self._node: TreeRestore | None = None
+        self._tree_operation: TreeRestore | None = None
         self._reader: TreeReader | None = None
         self._parallel: ParallelRestore | None = None
         self._prefetcher: Prefetcher | None = None
         self._prefetch: Callable[[list[str]], Prefetcher] | None = None
-        self._own: Path | None = None
-        self._saved: JobRecord | None = None
+        self._incarnation_folder: Path | None = None
+        self._saved_record: JobRecord | None = None
         self._log = Path()
         self._table = old_addresses.table_name(request.job)
         self._addresses_translated = False
         self._lease: FetchInput | None = None
-        self._later: PostSnapshotFiles | None = None
+        self._later_files: PostSnapshotFiles | None = None
         self._later_input: PostSnapshotInput = {"later_entries": ""}
         self._move_notes: list[str] = []
         self._start_findings: list[dict[str, Any]] = []
         self._lease_guard: LeaseGuardProcess | None = None
-        self._before: JobRecord | None = None
+        self._previous_record: JobRecord | None = None
         """This node's record of the job's previous incarnation, which the restore has overwritten. It is
         written back if the restore is undone.
         """
-        self._room = ContainerLimits(request.into.pid) if request.into else None
+        self._container_limits = ContainerLimits(request.into.pid) if request.into else None
         self.pause_limit = context.settings.pause_limit.total_seconds()
 
     def receive_input(self, data: FetchInput | PostSnapshotInput) -> None:
@@ -166,14 +174,16 @@ class RestoreParticipant(Participant):
         try:
             return handlers[phase]() or {}
         except (CwError, OSError) as error:
-            if self._room and (cause := self._room.failure_cause()):
+            # A limit that the container has hit explains the failure better than the error does.
+            cause = self._container_limits.failure_cause() if self._container_limits else None
+            if cause:
                 raise cause from error
             raise
 
     @property
     def _restoring(self) -> tuple[TreeRestore, TreeReader]:
-        assert self._node is not None and self._reader is not None, "PLAN comes first"
-        return self._node, self._reader
+        assert self._tree_operation is not None and self._reader is not None, "PLAN comes first"
+        return self._tree_operation, self._reader
 
     def _tree_restore(self, reader: TreeReader, status: Path) -> TreeRestore:
         """Return the restore of the tree, with the rights of the user who has asked for it."""
@@ -185,9 +195,17 @@ class RestoreParticipant(Participant):
             int(stream.extents["pages"].sum()) for stream in reader.streams.values() if stream.size is None
         )
         size = DeadlineInputs(len(reader.metadata["processes"]), pages * PAGE_SIZE, connections, file_bytes)
+
         caller = caller_context.current
         groups = (caller.gid, *caller.groups) if caller else ()
-        return restore_class_for(caller_context.ordinary_uid(), reader.metadata, groups)(
+        inherited = None
+        if caller:
+            inherited = caller.inherited
+        elif caller_context.identity:  # the caller's process is not known here
+            inherited = DEFAULT_SETTINGS
+
+        restore_class = restore_class_for(caller_context.ordinary_uid(), reader.metadata, groups)
+        return restore_class(
             reader.metadata,
             criu=find_criu(),
             name=self._context.name,
@@ -203,7 +221,7 @@ class RestoreParticipant(Participant):
             trust=request.trust or start_checks.is_trusted_with_root(request, self._settings),
             number=request.tree,
             caller=caller.pid if caller else 0,
-            inherited=caller.inherited if caller else DEFAULT_SETTINGS if caller_context.identity else None,
+            inherited=inherited,
             addresses=AddressMap(addresses.own, addresses.peers, addresses.endpoints) if addresses else None,
         )
 
@@ -218,14 +236,18 @@ class RestoreParticipant(Participant):
             recover_dead_operations()
             wait_for_remaining_processes(self._store, request.job)
             _, incarnation_folder = self._store.next_incarnation(request.job, request.incarnation)
-            log = Path(self._record.get("log") or incarnation_folder / "output.log")
+            if request.into:
+                log = container_log(incarnation_folder)
+            else:
+                log = Path(self._record.get("log") or incarnation_folder / "output.log")
             status = incarnation_folder / "status.json"
-            log = container_log(incarnation_folder) if request.into else log
-            self._own = incarnation_folder
+            self._incarnation_folder = incarnation_folder
         self._log = log
         tree_restore = self._tree_restore(reader, status)
-        self._node = tree_restore
+        self._tree_operation = tree_restore
         self._reader = reader
+
+        # The downloads start now, so that they overlap with the checks below.
         headroom = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
         pages = sum(int(stream.extents["pages"].sum()) for stream in reader.streams.values())
         memory = restore_memory(self._settings, headroom, pages * PAGE_SIZE)
@@ -240,6 +262,7 @@ class RestoreParticipant(Participant):
                 name for name in reader.streams if name.startswith(("pages/", "gpu/"))
             )
             self._start_prefetch(list(_staged_families(reader)))
+
         later = self._find_later_entries()
         findings, decisions = tree_restore.plan(
             request.files, request.redirect_to, self._settings.ignore_cpu_flags
@@ -247,8 +270,8 @@ class RestoreParticipant(Participant):
         volumes = [finding for finding in findings if finding.code == UNUSED_VOLUME_CODE]
         findings = [finding for finding in findings if finding.code != UNUSED_VOLUME_CODE]
         self._start_findings = start_checks.of_restore(request, reader.metadata, self._settings, volumes)
-        if self._room:
-            self._room.check(reader.streams, reader.metadata)
+        if self._container_limits:
+            self._container_limits.check(reader.streams, reader.metadata)
         reader.check()  # before a file of the job is changed
         return {
             "owner": tree_restore.owner,
@@ -267,7 +290,7 @@ class RestoreParticipant(Participant):
         if lost is None:  # an older coordinator
             return {"checkpoints": [], "others": [], "unfinished": []}
         job_folder = working_folder(request.into.pid) if request.into else self._record.get("folder", "")
-        self._later = later = tree_restore.later_files(
+        self._later_files = later = tree_restore.later_files(
             request.job, job_folder, self._record.get("command", ()), lost["since"]
         )
         if not request.plan_only:
@@ -281,13 +304,15 @@ class RestoreParticipant(Participant):
         }
 
     def _start_prefetch(self, families: list[str]) -> None:
-        """Start fetching and decompressing the pages that are written next, in background threads: those of
-        these families, or without any the processes' own. This uses cores that would be idle while the
-        restore checks files and criu rebuilds the skeleton.
+        """Start fetching and decompressing the pages that are written next, in background threads. This uses
+        cores that would be idle while the restore checks files and criu rebuilds the skeleton.
+
+        :param families: the streams to fetch; if empty, those of the processes' private pages.
         """
         assert self._parallel is not None
         if self._prefetch:
-            streams = self._restoring[1].streams
+            _, reader = self._restoring
+            streams = reader.streams
             process_streams = [
                 name for name in streams if name.startswith("pages/") and not self._parallel.is_large(name)
             ]
@@ -320,12 +345,12 @@ class RestoreParticipant(Participant):
     def _skeleton(self) -> None:
         tree_restore, reader = self._restoring
         tree_restore.skeleton()
-        alone = self._context.confer is None
-        tree_restore.reset(
-            resets.external_connections([reader.metadata["sockets"]])[0]
-            if alone
-            else self._record.get("outside", ())
-        )
+        # Connections that lead out of the job are reset. In a cluster, only the coordinator knows which do.
+        if self._context.confer is None:
+            external_by_tree = resets.external_connections([reader.metadata["sockets"]])
+            tree_restore.reset(external_by_tree[0])
+        else:
+            tree_restore.reset(self._record.get("outside", ()))
         if self._lease:
             assert tree_restore.launched is not None
             self._lease_guard = LeaseGuardProcess(
@@ -348,14 +373,17 @@ class RestoreParticipant(Participant):
             written_bytes = total
             self._context.progress(done, total)
 
-        with runtime.thread_pool(1, "unlock") as thread:  # nft mostly waits for the kernel
-            unlocked = thread.submit(tree_restore.unlock)  # every tree has its sockets
+        # Every tree has its sockets by now, so packets may flow again. Unlocking the network overlaps with
+        # the pages, since nft mostly waits for the kernel.
+        with runtime.thread_pool(1, "unlock") as thread:
+            unlocked = thread.submit(tree_restore.unlock)
             self._parallel.restore_pages(tree_restore.sinks(), progress, self._prefetcher)
         unlocked.result()
         tree_restore.fill()
-        # As late as possible, but before any tree runs.
-        if self._later and "other_jobs" in self._later_input:
-            self._move_notes = self._later.set_aside(self._later_input["other_jobs"])
+
+        # The later checkpoints are set aside as late as possible, but before any tree runs.
+        if self._later_files and "other_jobs" in self._later_input:
+            self._move_notes = self._later_files.set_aside(self._later_input["other_jobs"])
         if self._lease_guard:
             self._lease_guard.confirm()
         self.stopped_since = runtime.monotonic()  # time spent writing pages does not count
@@ -383,9 +411,12 @@ class RestoreParticipant(Participant):
         """Lead the addresses that the job remembers to its present ones. Call it in the tree's network."""
         tree_restore, _ = self._restoring
         assert tree_restore.launched is not None
-        local_addresses = {address for each in netns.addresses().values() for address in each}
+        local_addresses: set[str] = set()
+        for interface_addresses in netns.addresses().values():
+            local_addresses.update(interface_addresses)
         targets = remembered.usable_targets(addresses.former, set(addresses.peers.values()))
         entries = remembered.entries_for(targets, addresses.own, local_addresses)
+        # The nftables table redirects all TCP, unless the addresses can be translated for this tree alone.
         all_tcp = True
         if entries:
             try:
@@ -404,9 +435,9 @@ class RestoreParticipant(Participant):
 
     def _save_record(self) -> None:
         tree_restore, reader = self._restoring
-        assert tree_restore.launched is not None and self._own is not None
+        assert tree_restore.launched is not None and self._incarnation_folder is not None
         with dropping(JobNotFoundError):
-            self._before = self._store.find(self._request.job).record
+            self._previous_record = self._store.find(self._request.job).record
         root_process = reader.metadata["processes"][0]
         record = new_record(
             self._request.job,
@@ -416,7 +447,7 @@ class RestoreParticipant(Participant):
             command=self._record.get("command") or root_process.get("cmdline", []),
             folder=self._record.get("folder", ""),
             log=self._log,
-            status=self._own / "status.json",
+            status=self._incarnation_folder / "status.json",
             user=self._record.get("user", ""),
             labels=self._record.get("labels"),
             restored_from=self._request.snapshot,
@@ -440,7 +471,7 @@ class RestoreParticipant(Participant):
                 ends=allocation_end(os.environ),
             )
         self._store.save(record)
-        self._saved = record
+        self._saved_record = record
         if "lost" in self._record:
             lost_work.note(record, self._record["lost"]["seconds"], self._later_input["later_entries"])
 
@@ -448,18 +479,19 @@ class RestoreParticipant(Participant):
         """Run the restore's last phase, after all trees of the job have resumed: detach this tree, so that it
         is no longer killed if the restoring process dies.
         """
-        tree_restore = self._node
-        record = self._saved
-        assert tree_restore is not None and record is not None, "GO comes first"
+        record = self._saved_record
+        assert record is not None, "GO comes first"
+        tree_restore, reader = self._restoring
+        has_gpus = "gpu" in reader.metadata
         tree_restore.release()
-        if "gpu" in self._restoring[1].metadata:
+        if has_gpus:
             self._nccl_up(record)
         # A whole job may end at once; a part of one must not. A container's exit status speaks for itself.
         is_part = self._request.addresses is not None and self._request.into is None
         if is_part and self._store.find(record.id).state is not JobState.RUNNING:
             raise RestoredTreeEndedError(evidence=[f"pid {record.init}", f"log {record.log}"])
-        if self._later:
-            self._later.moves.finish(job_runs=True)
+        if self._later_files:
+            self._later_files.moves.finish(job_runs=True)
             tree_restore.notes += self._move_notes
         try:
             tree_restore.end()
@@ -468,14 +500,16 @@ class RestoreParticipant(Participant):
                 f"work files are left, which `cw-snapshot doctor --fix` removes: {error}"
             )
         self.stopped_since = None
-        if not (self._record.get("log") or tree_restore.uses_log or self._request.into):
+        output_is_logged = self._record.get("log") or tree_restore.uses_log or self._request.into
+        if not output_is_logged:
             tree_restore.notes.append(
                 "the job's output goes to the same place as before the snapshot, not to the job's log"
             )
-        start_watcher(self._store, record, self._settings, gpu="gpu" in self._restoring[1].metadata)
+        start_watcher(self._store, record, self._settings, gpu=has_gpus)
         return {"notes": tree_restore.notes, "log": record.log, "init": record.init}
 
     def _nccl_up(self, record: JobRecord) -> None:
+        """Have the restored ranks recreate their NCCL communicators, at their new addresses."""
         with dropping(procfs.ProcessGoneError, trees.TreeGoneError):  # it may end at once
             ranks = NcclRanks(member.pid for member in trees.find(record.root_pid).living)
             addresses = self._request.addresses
@@ -489,7 +523,8 @@ class RestoreParticipant(Participant):
             not_up = ranks.resume(deadlines.GPU)  # they keep the time limit of their take
             if any(status["state"] != "gone" for status in not_up):
                 raise NcclNotRestoredError(evidence=describe_statuses(not_up))
-            self._restoring[0].notes += [
+            tree_restore, _ = self._restoring
+            tree_restore.notes += [
                 f"a rank has not confirmed that NCCL works again: {line}"
                 for line in describe_statuses(not_up)
             ]
@@ -504,19 +539,19 @@ class RestoreParticipant(Participant):
             self._prefetcher.cancel()
         if self._parallel is not None:
             self._parallel.close()
-        if self._node is not None:
-            self._context.keep_log(self._node.log, error)
+        if self._tree_operation is not None:
+            self._context.keep_log(self._tree_operation.log, error)
             if isinstance(error, CwError):
-                error.evidence += [f"stays so: {note}" for note in self._node.notes]
-            self._node.abort()
-        if self._later is not None:
-            self._later.moves.finish(job_runs=False)
+                error.evidence += [f"stays so: {note}" for note in self._tree_operation.notes]
+            self._tree_operation.abort()
+        if self._later_files is not None:
+            self._later_files.moves.finish(job_runs=False)
         if self._addresses_translated:
             with dropping(procfs.ProcessGoneError), self._network():
                 old_addresses.remove(self._table)
-        if self._saved is not None and self._before is not None:
-            self._store.save(self._before)
-        elif self._saved is not None:
+        if self._saved_record is not None and self._previous_record is not None:
+            self._store.save(self._previous_record)
+        elif self._saved_record is not None:
             self._store.forget(self._request.job)
-        if self._own is not None:
-            discard_incarnation(self._own)
+        if self._incarnation_folder is not None:
+            discard_incarnation(self._incarnation_folder)

@@ -15,20 +15,20 @@ from cw_snapshot.snapshot.findings import BETWEEN_STEPS, WITHIN_STEP, Finding, S
 from cw_snapshot.snapshot.gpu.nccl.control import POLL_SECONDS, NcclRanks, NcclStatus, polls
 
 _MIB = 1 << 20
-_MOST_FREE = 0.15
+_MOST_FREE_SHARE = 0.15
 _FEW_BYTES = 256 * _MIB
 """The report advises on the free blocks between live tensors if they exceed that share of the tensors, and
 this many bytes a rank.
 """
 _EXPAND = "to copy less, start the job with PYTORCH_CUDA_ALLOC_CONF=expandable_segments:True"
-_LEFT = "the ranks had to leave the end of their step to reach a common point in their NCCL calls"
+_HAD_TO_LEAVE = "the ranks had to leave the end of their step to reach a common point in their NCCL calls"
 
 
 def for_coordinator(statuses: list[NcclStatus]) -> list[RankStatus]:
     """Return only the fields that the coordinator reads, since it parses the statuses of all ranks."""
     fields = RankStatus.__annotations__
-    told = [{name: value for name, value in status.items() if name in fields} for status in statuses]
-    return cast("list[RankStatus]", told)
+    rank_statuses = [{name: value for name, value in status.items() if name in fields} for status in statuses]
+    return cast("list[RankStatus]", rank_statuses)
 
 
 class TreeStepEnd:
@@ -41,6 +41,7 @@ class TreeStepEnd:
     def __init__(self, *, wanted: bool = False) -> None:
         self._wanted = wanted
         self._why = ["the take did not look for the end of a step"]
+        """Why the ranks don't stand at the end of a step; empty if they do."""
         self.stands_since: float | None = None
         """When (CLOCK_MONOTONIC) the first rank was seen at the end of the step at which all stand."""
         self.known_to_coordinator: list[RankStatus] | None = None
@@ -49,25 +50,25 @@ class TreeStepEnd:
     def seek(self, ranks: NcclRanks, confer: Callable[[QuiesceReport], QuiesceReply], lease_ms: int) -> None:
         """Return when all ranks of the job stand at the end of a step, or all run freely again."""
         statuses = ranks.send("status")
-        asked = False
-        first_told = for_coordinator(statuses)
-        seen: dict[tuple[int, int], float] = {}
+        has_sent_seek = False
+        first_statuses = for_coordinator(statuses)
+        standing_since: dict[tuple[int, int], float] = {}
         while True:
             now = runtime.monotonic()
-            seen = {key: seen.get(key, now) for key in _standing(statuses)}
-            told = for_coordinator(statuses)
-            reply = confer({**BUSY_REPORT, "seeking": {"wanted": self._wanted, "ranks": told}})
+            standing_since = {key: standing_since.get(key, now) for key in _standing(statuses)}
+            rank_statuses = for_coordinator(statuses)
+            reply = confer({**BUSY_REPORT, "seeking": {"wanted": self._wanted, "ranks": rank_statuses}})
             if reply["step"] != "seek":
                 break
             runtime.sleep(POLL_SECONDS)
             statuses = ranks.send(f"seek {lease_ms}", reply["values"])
-            asked = True
+            has_sent_seek = True
         self._why = reply["why"] if reply["step"] == "sought" else ["the command is older than its agents"]
         if reply.get("takes_brief"):
-            self.known_to_coordinator = first_told
+            self.known_to_coordinator = first_statuses
         if not self._why:
-            self.stands_since = min(seen.values(), default=None)
-        elif asked:
+            self.stands_since = min(standing_since.values(), default=None)
+        elif has_sent_seek:
             ranks.send("thaw")
 
     def trim(self, ranks: NcclRanks, limit: timedelta) -> list[Finding]:
@@ -80,7 +81,7 @@ class TreeStepEnd:
             return [_within_step(self._why)]
         statuses = ranks.send("status")
         if len(_standing(statuses)) < len(statuses):
-            return [_within_step([_LEFT])]
+            return [_within_step([_HAD_TO_LEAVE])]
         for _ in polls(limit):
             statuses = ranks.send("trim")
             if all(status["steps"]["trimmed"] for status in statuses):
@@ -90,22 +91,27 @@ class TreeStepEnd:
 
 def _standing(statuses: list[NcclStatus]) -> list[tuple[int, int]]:
     """Return the pid and the step's number of each rank that stands at the end of a step."""
-    return [(one["pid"], one["steps"]["number"]) for one in statuses if one.get("steps", {}).get("stands")]
+    return [
+        (status["pid"], status["steps"]["number"])
+        for status in statuses
+        if status.get("steps", {}).get("stands")
+    ]
 
 
 def _outcome(statuses: list[NcclStatus]) -> Finding:
-    failed = [
-        f"pid {one['pid']} did not free its cache: {one['steps']['failure'][:200] or 'it took too long'}"
-        for one in statuses
-        if one["steps"]["failure"] or not one["steps"]["trimmed"]
-    ]
-    if failed:
-        return _within_step(failed[:1])
-    before, after, live = (sum(one["steps"][key] for one in statuses) for key in ("before", "after", "live"))
+    for status in statuses:
+        steps = status["steps"]
+        if steps["failure"] or not steps["trimmed"]:
+            why = steps["failure"][:200] or "it took too long"
+            return _within_step([f"pid {status['pid']} did not free its cache: {why}"])
+
+    before = sum(status["steps"]["before"] for status in statuses)
+    after = sum(status["steps"]["after"] for status in statuses)
+    live = sum(status["steps"]["live"] for status in statuses)
     sizes = f"{before // _MIB} MiB and kept {after // _MIB} MiB, of which {live // _MIB} MiB are live tensors"
     what = "the job was cut between two steps, without its allocator's free blocks"
     evidence = f"after step {statuses[0]['steps']['number']}, torch held {sizes}"
-    scattered = after - live > max(_MOST_FREE * live, _FEW_BYTES * len(statuses))
+    scattered = after - live > max(_MOST_FREE_SHARE * live, _FEW_BYTES * len(statuses))
     return Finding(BETWEEN_STEPS, Severity.WARNING, what, evidence, _EXPAND if scattered else "")
 
 

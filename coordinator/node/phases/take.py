@@ -1,4 +1,9 @@
-"""The take of one tree, phase by phase."""
+"""The take of one tree, phase by phase (docs/internals/take-and-restore.md).
+
+OPEN runs preflight and starts criu. The pause has four phases: STOP stops the tree, SKELETON dumps all but
+its private memory, SHADOW forks a copy-on-write shadow of each process, and GO resumes it. PAGES then stores
+the shadows' memory. If that went into the node's cache, UPLOAD waits until the repository has it.
+"""
 
 from __future__ import annotations
 
@@ -99,6 +104,7 @@ class TakeParticipant(Participant):
     """
 
     _kind = TreeTake
+    """The class that does the work on the tree. A take with GPUs uses a subclass."""
 
     def __init__(self, request: NodeTakeRequest, context: OperationContext) -> None:
         self._request = request
@@ -108,7 +114,7 @@ class TakeParticipant(Participant):
         self._root = self._record.root_pid if self._record else request.root
         self._root_start = 0
         """The root process's start time. Together with its pid, it shows whether the job has ended."""
-        self._node: TreeTake | None = None
+        self._tree_operation: TreeTake | None = None
         self._writer: TreeWriter | None = None
         self._repository_is_upgraded = False
         self._upload: TreeUpload | None = None
@@ -129,7 +135,7 @@ class TakeParticipant(Participant):
     def run_phase(self, phase: Phase) -> JsonObject:
         handlers = take_messages.PLAN.run_by(self.plan) if self._request.plan_only else self._handlers()
         result = handlers[phase]() or {}
-        # By the end of this phase the tree runs again, so the digest adds nothing to its pause.
+        # By the end of the phase before PAGES the tree runs again, so the digest adds nothing to its pause.
         if self._request.digests_connections and (phase, Phase.PAGES) in pairwise(self._request.phases):
             digest = self._connections.digest(self._tree_take.dumped_sockets())
             return {**result, **PauseEndResult(connections=digest)}
@@ -148,8 +154,8 @@ class TakeParticipant(Participant):
 
     @property
     def _tree_take(self) -> TreeTake:
-        assert self._node is not None, "OPEN comes first"
-        return self._node
+        assert self._tree_operation is not None, "OPEN comes first"
+        return self._tree_operation
 
     # -- before the pause ---------------------------------------------------------------
 
@@ -157,7 +163,8 @@ class TakeParticipant(Participant):
         """Return the findings of preflight alone. Unlike :meth:`plan`, this predicts nothing, and so measures
         nothing of this machine and reads none of the job's files.
         """
-        return self._run_preflight(gpu_seconds_per_byte=0.0)[2]
+        _, _, findings = self._run_preflight(gpu_seconds_per_byte=0.0)
+        return findings
 
     def _run_preflight(self, gpu_seconds_per_byte: float) -> tuple[TreeTake, TreeSize, list[Finding]]:
         """Return the take of the running tree, which has not begun; the tree's size; and the findings."""
@@ -168,7 +175,8 @@ class TakeParticipant(Participant):
         tree = trees.find(self._root)
         self._root_start = procfs.read_stat(self._root).starttime
         if self._record and mirror_budget(self._record.labels):
-            detach_ranks(member.pid for member in tree.living)
+            detach_ranks(member.pid for member in tree.living)  # a dump would fail at the mirror's files
+
         size = tree_size.read(tree, self._settings.library_copies)
         limits = deadlines.take_limits(
             DeadlineInputs(size.processes, size.private_bytes, size.connections),
@@ -191,6 +199,7 @@ class TakeParticipant(Participant):
             library_bytes=self._settings.library_copies,
         )
         findings = self._filter_findings(tree_take, tree_take.preflight(size))
+        # For a trusted owner, the administrator has accepted that the container could trace criu.
         if self._settings.trusts(tree_take.container):
             findings = [finding for finding in findings if finding.code != preflight_checks.PTRACE_CODE]
         return tree_take, size, findings
@@ -206,7 +215,9 @@ class TakeParticipant(Participant):
             tree_take, size, findings = self._run_preflight(predictor.rates.gpu_seconds_per_byte)
         tree = tree_take.tree
         findings += self._same_step_findings(tree)
-        findings = [one for one in findings if request.plan_only or one.severity is not Severity.OK]
+        if not request.plan_only:
+            findings = [finding for finding in findings if finding.severity is not Severity.OK]
+
         spent_seconds = 0.0 if request.plan_only else started_at - self._context.begun
         size = replace(
             size, gpu_bytes=tree_take.gpu_bytes, carried_bytes=size.carried_bytes + tree_take.large_file_bytes
@@ -220,15 +231,18 @@ class TakeParticipant(Participant):
         report.predicted = predicted
         report.processes = len(tree.living)
         report.preflight_seconds = runtime.monotonic() - started_at
-        if not request.plan_only and (bad := remaining_refusals(report.findings, force=request.force)):
-            raise PreflightRefusedError(bad)
+
+        if not request.plan_only:
+            refusals = remaining_refusals(report.findings, force=request.force)
+            if refusals:
+                raise PreflightRefusedError(refusals)
         return tree_take, predicted
 
     def _same_step_findings(self, tree: trees.Tree) -> list[Finding]:
         if not (self._record and wants_same_step(self._record.labels)):
             return []
         findings = before_take((member.pid for member in tree.living), plan_only=self._request.plan_only)
-        if not (findings or self._request.plan_only):  # what a `recover` has left when it died
+        if not findings and not self._request.plan_only:  # remove what a dead `recover` has left
             drop_rescues(self._settings.state_dir, self._request.job, timedelta(hours=1))
         return findings
 
@@ -248,8 +262,9 @@ class TakeParticipant(Participant):
         """
         predictor = TakePredictor(self._request.job, self._settings)
         tree_take, predicted = self._inspect(predictor)
-        leased = any(one.code == "write-lease" for one in self.report.findings)  # reading would break it
-        if not (leased or remaining_refusals(self.report.findings, force=True)):
+        # The prediction reads the job's files, which would break a write lease (fcntl(2)) on one of them.
+        has_write_lease = any(finding.code == "write-lease" for finding in self.report.findings)
+        if not has_write_lease and not remaining_refusals(self.report.findings, force=True):
             self.report.findings += restorability.predicted_findings(
                 tree_take.tree, goes_on=not self._request.stop, carry_size=self._settings.carry_size
             )
@@ -263,7 +278,7 @@ class TakeParticipant(Participant):
         context = self._context
         repository = context.repository()
         self._repository_is_upgraded = repository.config.upgraded
-        # First: its threads have settled by the time of the pause.
+        # The writer comes first, so that its threads have settled by the time of the pause.
         self._writer = tree_writer(
             repository,
             self._broker(repository),
@@ -273,6 +288,7 @@ class TakeParticipant(Participant):
             restorable=False,
             repeats=context.repeats,
         )
+
         predictor = TakePredictor(self._request.job, self._settings)
         evidence = []
         tree_take, predicted = self._inspect(predictor)
@@ -284,17 +300,20 @@ class TakeParticipant(Participant):
                 evidence = [
                     f"{collapsed * tree_size.HUGE_BYTES >> 20} MiB were already turned into huge pages"
                 ]
-            tree_take, predicted = self._inspect(predictor)  # that may have taken long
+            tree_take, predicted = self._inspect(predictor)  # again, since collapsing may have taken long
         if not self._request.stop:
             refuse_if_too_long(predicted, self._settings.pause_limit, [*evidence, *self._why_longer()])
+
         assert self._budget is not None
         self._writer.allow_more(self._budget.spare_bytes)
-        self._node = tree_take
+        self._tree_operation = tree_take
         self._upload = TreeUpload(tree_take, self._writer, self._settings.threads, self._request.tree)
         container = tree_take.container
         context.stage("pause")
+
         record = self._record
-        if record and context.confer:  # the job's record has this table, which is as large as the job
+        # The coordinator's record of the job has the former addresses, whose number grows with the job.
+        if record and context.confer:
             record = replace(record, former_addresses={})
         findings = self.report.findings
         if self._request.digests_connections:
@@ -321,13 +340,16 @@ class TakeParticipant(Participant):
         return result
 
     def _broker(self, repository: Repository) -> ChunkBroker:
-        """Return the broker of the tree's writer: the operation's, behind what earlier takes have stored."""
+        """Return the broker that tells the writer which chunks to store.
+
+        It skips the chunks that earlier takes have stored, and asks the operation's broker about the rest.
+        """
         request = self._request
         previous_take = self._request.previous
         if previous_take is None:
             return self._context.broker
         previous = None
-        if previous_take:
+        if previous_take:  # empty if the tree has no earlier take
             previous = ManifestRef(
                 previous_take["manifest"],
                 previous_take["size"],
@@ -345,6 +367,7 @@ class TakeParticipant(Participant):
         return KnownChunks(repository, history, self._context.broker)
 
     def _why_longer(self) -> list[str]:
+        """Return why pages are expected to be stored within the pause; empty if they are not."""
         return list(map(str, self._budget.findings(goes_on=True))) if self._budget else []
 
     def _open(self) -> PreflightResult:
@@ -360,6 +383,7 @@ class TakeParticipant(Participant):
 
     def _skeleton(self) -> DumpResult:
         self._tree_take.skeleton()
+        # The job may have got its stop signal since preflight.
         slurm_refusals.check_signal(self._record)
         pod_refusals.check_signal(self._record)
         return {**self._tree_take.drain.facts, "unread_terminals": self._tree_take.unread_terminals()}
@@ -373,10 +397,11 @@ class TakeParticipant(Participant):
 
     def _shadow(self) -> ShadowResult:
         tree_take = self._tree_take
-        budget = self._budget
         tree_take.drain.refuse_awaited(self._unheld)
         tree_take.shadow()
-        if budget is not None and not self._request.stop and not budget.fits_whole(tree_take.tree):
+        # With --stop the job changes no more pages, so its shadows cost no memory.
+        budget = None if self._request.stop else self._budget
+        if budget is not None and not budget.fits_whole(tree_take.tree):
             self._store_in_pause(budget)
         return {"without_shadow": tree_take.without_shadow}
 
@@ -387,7 +412,7 @@ class TakeParticipant(Participant):
         assert self._upload is not None
         tree_take = self._tree_take
         started_at = runtime.monotonic()
-        if not self._why_longer():
+        if not self._why_longer():  # at preflight, the shadows still seemed to fit
             tree_take.notes.append(GROWN)
         try:
             self._upload.store_until_shadows_fit(
@@ -406,7 +431,8 @@ class TakeParticipant(Participant):
 
     def _pause_over(self) -> PauseEndResult:
         tree_take = self._tree_take
-        self.stopped_since, self._pause_end = None, runtime.monotonic()
+        self.stopped_since = None
+        self._pause_end = runtime.monotonic()
         self.report.pause_seconds = None if self._request.stop else round(tree_take.times.went, 6)
         self.report.times = tree_take.times.to_json()
         return {"times": self.report.times, "notes": list(map(str, tree_take.notes))}
@@ -435,6 +461,7 @@ class TakeParticipant(Participant):
         report.stats = writer.stats
         report.extra_memory_bytes = tree_take.extra_memory_bytes
         self._note_time()
+
         findings = self._connections.unmatched_findings() + tree_take.notes[reported_notes:]
         result: PagesResult = {
             "manifest": manifest.digest,
@@ -455,8 +482,10 @@ class TakeParticipant(Participant):
             result["outline"] = self._connections.outline(self._upload.metadata)
         if group:
             result["sample"] = group.sample.hex()
-        if self._context.behind is None:
-            result["unmarked_after"], result["packs_exist"] = writer.unmarked_after(), writer.packs_exist()
+
+        if self._context.behind is None:  # without a cache, all is uploaded by now
+            result["unmarked_after"] = writer.unmarked_after()
+            result["packs_exist"] = writer.packs_exist()
             return result
         cache_backend = self._context.behind()
         if self._request.previous is not None:  # else its locations lack the packs that it reused
@@ -470,10 +499,8 @@ class TakeParticipant(Participant):
 
     def _note_time(self) -> None:
         now = runtime.monotonic()
-        self.report.store_seconds, self.report.durable_seconds = (
-            now - self._pause_end + self._stored_in_pause,
-            now - self._context.begun,
-        )
+        self.report.store_seconds = now - self._pause_end + self._stored_in_pause
+        self.report.durable_seconds = now - self._context.begun
 
     def finish(self, *, durable: bool) -> None:
         """Clean up. With `--stop`, kill the tree if its snapshot is durable, and resume it otherwise."""
@@ -481,30 +508,34 @@ class TakeParticipant(Participant):
             return
         self._note_time()
         tree_take = self._tree_take
-        if self._request.stop and not durable:
+        if not self._request.stop:
+            tree_take.end()
+        elif durable:
+            self._kill_saved_tree(tree_take)
+        else:
             _log.info("the tree runs on despite --stop: its snapshot is not durable, or not restorable")
             tree_take.abort()
-        else:
-            if self._request.stop:
-                _log.info("killing the tree for --stop: its snapshot is durable")
-                if self._record is not None:
-                    mark_saved(self._record)
-                    kill_root(self._record)
-                tree_take.kill()
-                self.report.stopped_job = True
-            tree_take.end()
-            if self._request.stop and self._record is not None and not self._record.standby:
-                wait_for_status(self._record, deadlines.STOP_GRACE)  # or a restore would find it running
         self._close_writer()
+
+    def _kill_saved_tree(self, tree_take: TreeTake) -> None:
+        _log.info("killing the tree for --stop: its snapshot is durable")
+        if self._record is not None:
+            mark_saved(self._record)
+            kill_root(self._record)
+        tree_take.kill()
+        self.report.stopped_job = True
+        tree_take.end()
+        if self._record is not None and not self._record.standby:
+            wait_for_status(self._record, deadlines.STOP_GRACE)  # or a restore would find it running
 
     def undo(self, error: BaseException | None = None) -> None:
         self.stopped_since = None
         self._criu_died |= isinstance(error, CriuDiedError)
         try:
-            if self._node is not None:
-                self.report.times = self._node.times.to_json()
-                self._context.keep_log(self._node.log, error)
-                self._node.abort()
+            if self._tree_operation is not None:
+                self.report.times = self._tree_operation.times.to_json()
+                self._context.keep_log(self._tree_operation.log, error)
+                self._tree_operation.abort()
         finally:
             self._close_writer()
 
@@ -520,8 +551,9 @@ class TakeParticipant(Participant):
     # -- after a failure ----------------------------------------------------------------
 
     def _explain_before_start(self, error: BaseException) -> BaseException:
-        gone = isinstance(error, trees.TreeGoneError | procfs.ProcessGoneError)
-        if isinstance(error, CwError) and gone and self._root_start and self._job_ended():
+        if not isinstance(error, trees.TreeGoneError | procfs.ProcessGoneError):
+            return error
+        if self._root_start and self._job_ended():  # preflight has seen it alive
             return JobEndedError(cause=error.message)
         return error
 
@@ -529,29 +561,35 @@ class TakeParticipant(Participant):
         """Turn the cause of a failed take into an error that also says whether the job still runs. Call this
         after :meth:`undo`, and only for a job that has just this one tree.
         """
-        if self._node is None:  # it was never touched
+        if self._tree_operation is None:  # it was never touched
             return self._explain_before_start(error)
         if isinstance(error, OSError):
             error = SystemFailedError(error)
         if not isinstance(error, CwError):
             cause = f"{type(error).__name__}: {error}"
-            return (
-                JobEndedError(cause=cause)
-                if self._job_ended()
-                else InternalError(what=f"{cause}; the job runs on")
-            )
-        error.evidence += map(str, self._node.notes)
+            if self._job_ended():
+                return JobEndedError(cause=cause)
+            return InternalError(what=f"{cause}; the job runs on")
+
+        error.evidence += map(str, self._tree_operation.notes)
         if self._job_ended():
             criu_died = self._criu_died or isinstance(error, CriuDiedError)
-            if criu_died and not (self._record and killed_on_purpose(self._record)):
+            # criu's death may be what has ended the job, so that error must not be hidden.
+            blames_criu = criu_died and not (self._record and killed_on_purpose(self._record))
+            if blames_criu:
                 error.evidence.append("the job has ended")
                 return error
             return JobEndedError(cause=error.message, evidence=error.evidence)
+
+        # An error stays as it is if its exit code already tells the truth about the job.
         resumed = self.report.pause_seconds is not None
-        if error.exit_code is ExitCode.HARMED or (error.exit_code is ExitCode.REFUSED and not resumed):
+        if error.exit_code is ExitCode.HARMED:
             return error
-        if error.exit_code is ExitCode.ABORTED and not (resumed or self._request.stop):
-            return error
+        if not resumed:
+            if error.exit_code is ExitCode.REFUSED:
+                return error
+            if error.exit_code is ExitCode.ABORTED and not self._request.stop:
+                return error
         error_class = SnapshotLostError if resumed else TakeAbortedError
         return error_class(cause=error.message, evidence=error.evidence, fix=error.fix or "take again.")
 

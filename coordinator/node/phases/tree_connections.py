@@ -1,4 +1,8 @@
-"""What a tree reports about its TCP connections in a take on several nodes (docs/internals/tcp.md)."""
+"""What a tree reports about its TCP connections in a take on several nodes (docs/internals/tcp.md).
+
+Instead of a list, each tree sends a *digest*: counters in which the two ends of a connection cancel out. The
+coordinator adds the digests up. A connection whose counters balance is *matched*: its peer is in the job.
+"""
 
 from __future__ import annotations
 
@@ -14,8 +18,8 @@ from cw_snapshot.snapshot.network.tcp import digests
 
 
 class TreeConnections:
-    """Keeps a tree's connections on its node, except those that may lead out of the job. Call the methods in
-    their order.
+    """Finds those of a tree's connections that may lead out of the job. Only they are sent to the
+    coordinator. Call the methods in their order.
     """
 
     def __init__(self) -> None:
@@ -48,9 +52,13 @@ class TreeConnections:
 
     def outline(self, metadata: Mapping[str, Any]) -> TreeOutline:
         """Return the outline of the tree that was stored with this metadata."""
-        own = set(self._dumped)
-        inner = {end for end in own if end[::-1] in own or digests.is_matched(end, self.unbalanced)}
-        return outline_of(metadata, inner)
+        own_ends = set(self._dumped)
+        within_job = {
+            (local, remote)
+            for local, remote in own_ends
+            if (remote, local) in own_ends or digests.is_matched((local, remote), self.unbalanced)
+        }
+        return outline_of(metadata, within_job)
 
 
 def _with_real_peers(

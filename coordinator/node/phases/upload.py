@@ -59,7 +59,7 @@ def _budgets() -> dict[str, int]:
     """Return the bytes that the upload buffers of all concurrent takes may use together. There is one entry
     for each memory cgroup that limits this process, and one with the key `machine`.
     """
-    *groups, _ = cgroups.memory_of([os.getpid()])
+    *groups, _machine = cgroups.memory_of([os.getpid()])
     in_groups = {group.place: max(group.headroom // _MEMORY_PARTS, _LEAST_IN_GROUP) for group in groups}
     return in_groups | {"machine": max(procfs.meminfo()["MemAvailable"] // _MEMORY_PARTS, _LEAST_MEMORY)}
 
@@ -83,8 +83,8 @@ def share_memory(settings: Settings) -> tuple[Settings, ReadAheadLimits]:
     again. The writer first gets its minimum, and the rest is split evenly.
     """
     memory = settings.limit_memory or default_memory()
-    kept = max(0, memory - _LEAST_MEMORY) // 2
-    return replace(settings, limit_memory=memory - kept), ReadAheadLimits(kept=kept)
+    reader_memory = max(0, memory - _LEAST_MEMORY) // 2
+    return replace(settings, limit_memory=memory - reader_memory), ReadAheadLimits(kept=reader_memory)
 
 
 def tree_writer(
@@ -126,15 +126,16 @@ def store_space_findings(settings: Settings, predicted: Prediction) -> list[Find
     if settings.repository is None:
         return []
     try:
-        room = free_bytes(Path(settings.repository))
+        free_space = free_bytes(Path(settings.repository))
     except OSError as error:  # remote or missing; opening it reports that
         log_dropped(error)
         return []
-    known = predicted.stored_bytes
-    needed = predicted.stored_most_bytes if known is None else known
-    if room is None or room >= needed:
+    estimate = predicted.stored_bytes
+    needed = predicted.stored_most_bytes if estimate is None else estimate
+    if free_space is None or free_space >= needed:
         return []
-    evidence = f"{room >> 20} MiB free, {'at most' if known is None else 'about'} {needed >> 20} MiB to store"
+    qualifier = "at most" if estimate is None else "about"
+    evidence = f"{free_space >> 20} MiB free, {qualifier} {needed >> 20} MiB to store"
     fix = "free space in the repository's file system, or take into another repository"
     return [
         Finding("store-room", Severity.WARNING, "the snapshot may not fit into the repository", evidence, fix)
@@ -147,8 +148,8 @@ class TreeUpload:
     :param tree: number of the tree among those of the job.
     """
 
-    def __init__(self, node: TreeTake, writer: ParallelWriter, threads: int, tree: int) -> None:
-        self._node = node
+    def __init__(self, tree_take: TreeTake, writer: ParallelWriter, threads: int, tree: int) -> None:
+        self._tree_take = tree_take
         self._writer = writer
         self._tree = tree
         self._pool = runtime.thread_pool(threads, "read", initializer=yield_to_job)
@@ -168,12 +169,15 @@ class TreeUpload:
         :raises ShadowsDoNotFitError: the deadline has passed.
         """
         with self._explained(), normal_priority():
-            self._add(self._node.page_streams())
-            while (held := self._node.held_bytes()) is not None and not budget.fits(held):
+            self._add(self._tree_take.page_streams())
+            while True:
+                held_bytes = self._tree_take.held_bytes()
+                if held_bytes is None or budget.fits(held_bytes):
+                    break
                 for read in filter(Future.done, self._reads):
-                    read.result()
+                    read.result()  # raises if it has failed
                 if runtime.monotonic() > deadline:
-                    evidence = [f"{held >> 20} of {self.total >> 20} MiB were still to be read"]
+                    evidence = [f"{held_bytes >> 20} of {self.total >> 20} MiB were still to be read"]
                     raise ShadowsDoNotFitError(evidence=evidence)
                 runtime.sleep(deadlines.POLL.total_seconds())
 
@@ -181,18 +185,19 @@ class TreeUpload:
         """Store the tree's remaining pages and files, and then its manifest. Return the manifest's digest and
         size, which the commit lists.
         """
-        with self._explained(), normal_priority() if self._node.stopped else background_session():
-            self._add(self._node.streams())
+        # A job that runs again gets the processors first.
+        with self._explained(), normal_priority() if self._tree_take.stopped else background_session():
+            self._add(self._tree_take.streams())
             try:
                 for read in self._reads:
                     read.result()
             except BaseException:
                 self.close()
                 raise
-            metadata = self._node.metadata()
-            fault = find_problem(metadata)
-            if fault:  # now, while the job runs, and not at its restore
-                raise RuntimeError(f"a restore would refuse this snapshot: {fault}")
+            metadata = self._tree_take.metadata()
+            problem = find_problem(metadata)
+            if problem:  # now, while the job runs, and not at its restore
+                raise RuntimeError(f"a restore would refuse this snapshot: {problem}")
             self.metadata = metadata
             return self._writer.finish(metadata)
 
@@ -207,20 +212,24 @@ class TreeUpload:
         self.total += sum(sizes)
         self._writer.expect((stream.name, stream.source) for stream in streams)
         add = self._writer.add_stream
-        for one, begin in zip(streams, read_offsets(sizes, self._tree), strict=True):
-            self._reads.append(self._pool.submit(add, one.name, one.source, one.lane, one.size, begin=begin))
+        for stream, begin in zip(streams, read_offsets(sizes, self._tree), strict=True):
+            self._reads.append(
+                self._pool.submit(add, stream.name, stream.source, stream.lane, stream.size, begin=begin)
+            )
 
     @contextmanager
     def _explained(self) -> Iterator[None]:
+        """Replace an error of the block by its root cause, if that is known."""
         try:
             yield
         except (CwError, OSError) as error:
-            cause = self._node.shadow_loss_cause(error)
+            cause = self._tree_take.shadow_loss_cause(error)
             if cause:
                 raise cause from error
             # The stream that we waited for need not be the one that failed, whose error names the fix.
-            if isinstance(error, StoppedError) and isinstance(first := error.__cause__, Exception):
-                raise first from first.__cause__
+            first_error = error.__cause__
+            if isinstance(error, StoppedError) and isinstance(first_error, Exception):
+                raise first_error from first_error.__cause__
             raise
 
 
@@ -237,7 +246,8 @@ def read_offsets(sizes: Sequence[int], tree: int) -> list[float]:
     """
     largest = max(sizes, default=0)
     ranks = [index for index, size in enumerate(sizes) if size and 2 * size >= largest]
-    found = [0.0] * len(sizes)
+    offsets = [0.0] * len(sizes)
     for number, index in enumerate(ranks, tree * len(ranks)):
-        found[index] = int(f"{number:b}"[::-1], 2) / (1 << number.bit_length())
-    return found
+        # Mirror the number's bits at the binary point: 110 becomes 0.011 (the van der Corput sequence).
+        offsets[index] = int(f"{number:b}"[::-1], 2) / (1 << number.bit_length())
+    return offsets

@@ -111,7 +111,7 @@ class Work(GpuTakeParticipant):
     def _preflight(self) -> dict[str, Any]:
         limits = deadlines.take_limits(deadlines.DeadlineInputs(1, 0), timedelta(seconds=60), stop=False)
         name = f"gpus-{self._root}"
-        self._node = Take(tree.find(self._root), criu=find_criu(), name=name, limits=limits)
+        self._tree_operation = Take(tree.find(self._root), criu=find_criu(), name=name, limits=limits)
         return {"record": None}
 
     def _pages(self) -> dict[str, Any]:

@@ -106,12 +106,12 @@ def strike(victim: str, work: Any) -> bool:
                 os.kill(int(victim.partition("=")[2]), signal.SIGKILL)
             case "cut-data":
                 subprocess.run(["nft", _CUT], check=True)
-            case "all" if not hasattr(work, "_node"):
+            case "all" if not hasattr(work, "_tree_operation"):
                 kill_every("cw-guard")
                 os.kill(_AGENT, signal.SIGKILL)
                 os.kill(os.getpid(), signal.SIGKILL)
             case "all":
-                os.kill(work._node._guard._process.pid, signal.SIGKILL)
+                os.kill(work._tree_operation._guard._process.pid, signal.SIGKILL)
                 os.kill(_AGENT, signal.SIGKILL)
                 os.kill(os.getpid(), signal.SIGKILL)
             case "worker":
@@ -123,12 +123,12 @@ def strike(victim: str, work: Any) -> bool:
             case "agent-hang":
                 stop_wholly(_AGENT)
             case "guard":
-                os.kill(work._node._guard._process.pid, signal.SIGKILL)
+                os.kill(work._tree_operation._guard._process.pid, signal.SIGKILL)
             case "criu" if type(work).__name__ == "TakeParticipant":
-                node: Any = work._node
+                node: Any = work._tree_operation
                 os.killpg(node._session.pid, signal.SIGKILL)
             case "criu":
-                launched = work._node.launched
+                launched = work._tree_operation.launched
                 os.kill(host_pid(launched.init, launched.command), signal.SIGKILL)
             case "cut":
                 subprocess.run(["ip", "link", "set", MANAGEMENT, "down"], check=True)

@@ -39,13 +39,14 @@ class ArrivalContainer:
         self._standbys = StandbyRegistry(state_dir)
         self._job = job
         self._identity = (key, owner)
-        self._waiting = found = self.require_waiting()
-        self.target = container_requirements.target_for(required, found.placeholder)
-        self.limits = ContainerLimits(found.placeholder.pid)
+        self._waiting = self.require_waiting()
+        placeholder = self._waiting.placeholder
+        self.target = container_requirements.target_for(required, placeholder)
+        self.limits = ContainerLimits(placeholder.pid)
         self.limits.require(required["charged_bytes"], required["threads"])
 
     def require_waiting(self) -> TargetContainer:
-        """Return the container if its standby waits. One that has got a notice lives on, but does not.
+        """Return the container if its standby waits. After a notice, a standby lives on but no longer waits.
 
         :raises StandbyGoneError: it does not wait.
         """

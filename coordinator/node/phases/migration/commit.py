@@ -3,6 +3,8 @@
 In the phase YIELD, each node prepares: its tree stays paused until the outcome, commit or abort, is known,
 and a file holds all that is needed to apply either outcome. That file outlives the worker. Whoever holds the
 tree's lock applies the outcome, and every step may be repeated.
+
+The outcome WENT means committed, and ENDED means aborted. One destination, the *decider*, records it first.
 """
 
 from __future__ import annotations
@@ -57,6 +59,7 @@ class PreparedRecord:
     tree: int
     role: str
     parked: dict[str, Any]
+    """The `PausedTree`, as JSON."""
     routes: dict[str, Any]
     """The tree's `RouteChanges`. A source has only the `resets` of its `SourceInput`."""
     decider: dict[str, str]
@@ -85,6 +88,7 @@ class PreparedState:
         self._decisions = DecisionLog(state_dir)
         self._state_dir = state_dir
         numbered_store = tree_store(state_dir, record.tree)
+        # A job of one container (`alone`) has its record among the node's own jobs.
         self._store = JobStore(state_dir) if record.container.get("alone") else numbered_store
         self._path = numbered_store.folder(record.job) / PREPARED_FILE
         self._standby = record.container.get("standby", "")
@@ -128,7 +132,7 @@ class PreparedState:
         aborts a migration that is not yet committed.
         """
         operation = self.record.operation
-        if self._decisions.key(operation):
+        if self._decisions.key(operation):  # only the decider has the key
             return self._decisions.write(operation, MigrationOutcome.ENDED)
         recorded_outcome = self._decisions.outcome(operation)
         return recorded_outcome or DecidingNode(**self.record.decider).ask_outcome(
@@ -148,6 +152,7 @@ class PreparedState:
         return not self._path.exists()
 
     def apply(self, outcome: MigrationOutcome) -> None:
+        """Do all steps of a commit or an abort on this node."""
         _log.info(
             "migration %s has the outcome %s; this tree is %s", self.record.operation, outcome, self._role
         )
@@ -202,10 +207,12 @@ class PreparedState:
                 mark_arrived(self._store.find(self.record.job).record)
 
     def go(self) -> None:
+        """Resume the tree, unless it is the source's copy."""
         if self._role is not MigrationRole.SOURCE:
             self._resume(moved=True)
 
     def complete(self) -> None:
+        """End the source's copy of the tree, and make the committed migration's changes permanent."""
         if self._role is MigrationRole.SOURCE:
             if self.record.routes.get("resets"):
                 with dropping(CwError):  # the source must end in any case

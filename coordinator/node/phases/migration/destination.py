@@ -58,7 +58,7 @@ class DestinationParticipant(MigrationParticipant):
         }
 
     def _hand_over(self) -> None:
-        self._footprint.unlink(missing_ok=True)  # the prepared record lists them
+        self._footprint.unlink(missing_ok=True)  # from now on, the prepared record has that list
         self._prepared.release_gpus = self._target.gpus.release
         if self._arrival:
             self._arrival.require_waiting()
@@ -70,6 +70,7 @@ class DestinationParticipant(MigrationParticipant):
 
     @property
     def _footprint(self) -> Path:
+        """The file that lists what the rebuild has created, so that it can be removed if we die."""
         return self._context.store.folder(self._request.job) / FOOTPRINT_FILE
 
     def _pre_copy(self) -> JsonObject:
@@ -82,24 +83,34 @@ class DestinationParticipant(MigrationParticipant):
         if refused_findings:
             raise MigrationRefusedError(refused_findings)
         if request.plan_only:
+            # A plan only measures the link, and discards what arrives.
             self._stream = PageStreamReceiver(request.link_host, lambda _: None, lambda _: None)
         else:
             self._part = self._tree = self._new_target(addresses)
             self._stream = PageStreamReceiver(request.link_host, self._tree.receive, self._tree.fail)
+
         port = self._source["port"]
-        ports = self._source.get("ports", {})
-        paths = self._source.get("paths", {}).items()
-        more = [PagePath(host, ports[host], own, deadlines.DIAL / 4) for host, own in paths if host in ports]
-        for one in {port, *(path.port for path in more)}:
-            old_addresses.exempt_port(one)
+        more_paths = self._more_paths()
+        for source_port in {port, *(path.port for path in more_paths)}:
+            old_addresses.exempt_port(source_port)
         common_cores = min(cores(), self._source.get("cores", 1))
-        self._stream.connect(port, request.link_key, deadlines.DIAL, more, common_cores)
+        self._stream.connect(port, request.link_key, deadlines.DIAL, more_paths, common_cores)
+
         if self._tree is not None:
             self._tree.gpus.prepare(self._source.get("gpu_processes", 0))
             self._tree.pre_copy()
             if request.gpu:  # the pause begins before OPEN
                 self._tree.open()
         return {"notes": self._stream.notes}
+
+    def _more_paths(self) -> list[PagePath]:
+        """Return the further addresses at which the source serves pages, each with our address to use."""
+        ports = self._source.get("ports", {})
+        return [
+            PagePath(source_host, ports[source_host], own_host, deadlines.DIAL / 4)
+            for source_host, own_host in self._source.get("paths", {}).items()
+            if source_host in ports
+        ]
 
     def _check(self, addresses: AddressMap) -> None:
         request = self._request
@@ -155,8 +166,11 @@ class DestinationParticipant(MigrationParticipant):
     def _rebuild(self) -> None:
         assert self._rerouting is not None
         try:
-            self._target.rebuild(lambda made: write_json(self._footprint, made.to_json(), durable=False))
+            self._target.rebuild(
+                lambda footprint: write_json(self._footprint, footprint.to_json(), durable=False)
+            )
         except (CwError, OSError) as error:
+            # A container that has hit a limit or has ended explains the failure better than the error does.
             if self._arrival:
                 cause = self._arrival.limits.failure_cause()
                 if cause:
@@ -208,15 +222,16 @@ class DestinationParticipant(MigrationParticipant):
         """Return where the earlier addresses of a job of one container lead, for the restore of its next
         snapshot. The record of a job of several containers has that itself.
         """
-        if not (
-            self._container.get("alone") and self._arrival and self._arrival.target.container.own_network
-        ):
+        has_own_network = self._arrival and self._arrival.target.container.own_network
+        if not (self._container.get("alone") and has_own_network):
             return {}
         assert self._request.addresses is not None
-        new = self._request.addresses.own
-        before = self._source["record"].get("former_addresses", {})
-        leads = {**{address: new.get(to, to) for address, to in before.items()}, **new}
-        return {address: to for address, to in leads.items() if address not in new.values()}
+        moves = self._request.addresses.own
+        earlier_moves = self._source["record"].get("former_addresses", {})
+        # What has led to the source now leads here. An address that the job has got back is no former one.
+        all_moves = {old: moves.get(new, new) for old, new in earlier_moves.items()}
+        all_moves.update(moves)
+        return {old: new for old, new in all_moves.items() if old not in moves.values()}
 
     def _end(self) -> None:
         if (

@@ -1,4 +1,4 @@
-"""Resuming the GPUs and NCCL communicators of the side that a migration's outcome lets live."""
+"""Resume a tree's GPUs and NCCL communicators: at the destination after a commit, else at the source."""
 
 from __future__ import annotations
 
@@ -64,10 +64,11 @@ def resume_ranks(paused: PausedTree, moved: GpuRecord | None) -> None:
     """
     tree = living_tree(paused)
     ranks = NcclRanks(member.pid for member in (tree.living if tree else ()))
-    for status in ranks.try_send("renew") if moved else ():
-        if moved and status["state"] == "down":  # a repetition finds it further on
-            with dropping(CwError):  # it then fails to come up, and says why
-                NcclRanks([status["pid"]]).readdress(moved["own"], moved["peers"], {})
+    if moved:
+        for status in ranks.try_send("renew"):
+            if status["state"] == "down":  # if this step is repeated, the rank may be coming up already
+                with dropping(CwError):  # the rank then fails to come up, and says why
+                    NcclRanks([status["pid"]]).readdress(moved["own"], moved["peers"], {})
     ranks.try_send("resume")
 
 

@@ -53,6 +53,7 @@ from cw_snapshot.snapshot.network.routes import TreeRoutes
 from cw_snapshot.snapshot.network.translation import old_addresses
 
 PhaseHandlers = dict[Phase, PhaseHandler]
+_DECIDER_TRIES = 5
 
 
 class MigrationTooSlowError(CwError):
@@ -120,8 +121,9 @@ class MigrationParticipant(Participant):
         """Return the tree if this node has the copy that runs, or is going to run again."""
         role = self._request.role
         if self._state is None:
-            before = role is not MigrationRole.DESTINATION
-            return trees.find(self._store.running(self._request.job).root_pid) if before else None
+            if role is MigrationRole.DESTINATION:
+                return None
+            return trees.find(self._store.running(self._request.job).root_pid)
         moved = self._decisions.outcome(self._request.operation) is MigrationOutcome.WENT
         discarded_role = MigrationRole.SOURCE if moved else MigrationRole.DESTINATION
         return None if role is discarded_role else living_tree(self._state.tree)
@@ -154,6 +156,7 @@ class MigrationParticipant(Participant):
 
     def receive_input(self, data: PreCopyInput | CutInput | RebuildInput | SourceInput) -> None:
         self._container |= cast(ContainerMigrationInfo, data.get("container", {}))
+        # The inputs carry no tag, so each is known by a key that only it has.
         if "routes" in data:
             self._rerouting = data
         elif "most_gpu_bytes" in data:
@@ -199,22 +202,25 @@ class MigrationParticipant(Participant):
             self._decisions.open(request.operation, request.decider.key if request.decides else None)
 
     def _reach_decider(self) -> None:
+        """Warn if the node that records the outcome (the decider) does not answer over UDP."""
         request = self._request
         decider = self._request.decider
         old_addresses.exempt_port(int(decider.address.rpartition(":")[2]), "udp")
-        if not any(decider.is_reachable(request.operation, deadlines.OUTCOME_RETRY) for _ in range(5)):
+        tries = range(_DECIDER_TRIES)
+        if not any(decider.is_reachable(request.operation, deadlines.OUTCOME_RETRY) for _ in tries):
             what = "if the `migrate` command dies, the job may stay paused until `cw-snapshot settle`"
             fix = "let nodes reach the agents' port by UDP too"
             evidence = f"no answer from UDP {decider.address}"
             self._findings.append(Finding("verdict-unreachable", Severity.WARNING, what, evidence, fix))
 
     def _begin_pause(self) -> None:
-        gc.disable()  # this process ends soon
+        gc.disable()  # a collection would lengthen the pause, and this process ends soon
         self.stopped_since = self._paused_at = runtime.monotonic()
         too_slow = MigrationTooSlowError(seconds=self.pause_limit, job=self._request.job)
         self._alarm = runtime.start_timer(self.pause_limit, lambda: self._fail_waits(too_slow))
 
     def _cut(self) -> CutResult:
+        """Bring the ranks to a quiesce point. With GPUs, the pause begins here."""
         self._reach_decider()
         self._findings += self._nccl.choose_nics()
         runs_here = self._request.role is not MigrationRole.DESTINATION
@@ -263,23 +269,24 @@ class MigrationParticipant(Participant):
         return self._state
 
     def _prepare(self) -> None:
+        """Write down all that a commit or an abort needs, and take the paused tree over from its guard."""
         request = self._request
         migrating_tree = self._part
         pid = os.getpid()
         assert migrating_tree is not None and self.stopped_since is not None
-        us = {"pid": pid, "starttime": procfs.read_stat(pid).starttime}
+        worker = {"pid": pid, "starttime": procfs.read_stat(pid).starttime}
         record = PreparedRecord(
-            request.operation,
-            request.job,
-            request.tree,
-            request.role,
-            migrating_tree.paused_tree().to_json(),
-            {**self._rerouting["routes"]} if self._rerouting else {"resets": self._resets},
-            asdict(request.decider),
-            us | {"boot": procfs.boot_id(), "space": procfs.own_pid_namespace()},
-            self.stopped_since + self.pause_limit,
-            self._gpu_record(),
-            self._container,
+            operation=request.operation,
+            job=request.job,
+            tree=request.tree,
+            role=request.role,
+            parked=migrating_tree.paused_tree().to_json(),
+            routes={**self._rerouting["routes"]} if self._rerouting else {"resets": self._resets},
+            decider=asdict(request.decider),
+            worker=worker | {"boot": procfs.boot_id(), "space": procfs.own_pid_namespace()},
+            due=self.stopped_since + self.pause_limit,
+            gpu=self._gpu_record(),
+            container=self._container,
         )
         self._state = PreparedState(record, self._settings.state_dir, self._routes)
         # Save first, so that the guard or the watchdog is always responsible for the tree. If we die in
@@ -324,6 +331,7 @@ class MigrationParticipant(Participant):
         self.interrupt("this node gave up")
         self._nccl.stop_renewing()
         self._nccl.note_cause(error)
+        # Each step runs even if an earlier one fails, so that the tree does not stay paused.
         try:
             if self._routes is not None and not self._guard_dismissed:
                 self._routes.cancel()

@@ -50,8 +50,9 @@ class SourceParticipant(MigrationParticipant):
 
     def __init__(self, request: NodeMigrationRequest, context: OperationContext) -> None:
         super().__init__(request, context)
-        own = read_records([request.job], JobStore(context.settings.state_dir).find)
-        if any(view.runs and view.record.standby for view in own) and ordinary_uid() is None:
+        views = read_records([request.job], JobStore(context.settings.state_dir).find)
+        is_single_container = any(view.runs and view.record.standby for view in views)
+        if is_single_container and ordinary_uid() is None:
             self._use_own_store()
         self._record = self._store.running(request.job)
         if self._record.standby:
@@ -62,8 +63,8 @@ class SourceParticipant(MigrationParticipant):
         if mirror_budget(self._record.labels):
             self._locks.enter_context(kept_detached(self._store, self._record, plan_only=request.plan_only))
             detach_ranks(member.pid for member in tree.living)
-        self._job = tree_size.read(tree)
-        size = DeadlineInputs(self._job.processes, self._job.private_bytes, self._job.connections)
+        self._size = tree_size.read(tree)
+        size = DeadlineInputs(self._size.processes, self._size.private_bytes, self._size.connections)
         self._tree = MigrationSource(
             tree,
             criu=find_criu(),
@@ -99,13 +100,13 @@ class SourceParticipant(MigrationParticipant):
         self._gpus.hold()
 
     def _plan(self) -> SourcePlanResult:
-        findings = self._tree.preflight(self._job)
+        findings = self._tree.preflight(self._size)
         gpus = self._tree.gpus
-        self._findings += (
-            self._nccl.filter_findings(findings, plan_only=self._request.plan_only) if gpus else findings
-        )
+        if gpus:
+            findings = self._nccl.filter_findings(findings, plan_only=self._request.plan_only)
+        self._findings += findings
         return {
-            "gpu_processes": gpus.count_gpus(self._job).gpu_processes if gpus else 0,
+            "gpu_processes": gpus.count_gpus(self._size).gpu_processes if gpus else 0,
             "gpu_bytes": gpus.gpu_bytes if gpus else 0,
             "outline": cast(OutlineJson, self._tree.requirements(plan_only=self._request.plan_only)),
             "record": cast(JobRecordJson, asdict(self._record)),
@@ -113,16 +114,18 @@ class SourceParticipant(MigrationParticipant):
             "port": self._stream.port,
             "ports": self._stream.ports,
             "cores": cores(),
-            "processes": self._job.processes,
+            "processes": self._size.processes,
         }
 
     def _pre_copy(self) -> TreeFigures:
+        """Send memory ahead of the pause, and return the figures from which the pause is predicted."""
         self._stream.accept(deadlines.PLAN)  # the destination connects once it has found nothing in the way
         rate = self._stream.probe()
-        private_bytes = self._job.private_bytes
+        private_bytes = self._size.private_bytes
         gpus = self._tree.gpus
         if gpus or self._record.standby:
-            changing_bytes = private_bytes = self._tree.whole_bytes(self._job)
+            # With GPUs or in a container, all private memory counts as changing.
+            changing_bytes = private_bytes = self._tree.whole_bytes(self._size)
             if not self._request.plan_only:
                 self._part = self._tree
                 self._tree.pre_copy(self._stream)
@@ -134,9 +137,8 @@ class SourceParticipant(MigrationParticipant):
             self._part = self._tree
             self._tree.pre_copy(self._stream, self._context.progress)
             changing_bytes = self._tree.changed_bytes()
-        untracked_bytes = (
-            self._job.shared_bytes + self._job.carried_bytes
-        )  # no shadow tells what of these has changed
+        # No shadow tells what has changed in shared memory and carried files, so they count in full.
+        untracked_bytes = self._size.shared_bytes + self._size.carried_bytes
         return {
             "bytes": private_bytes + untracked_bytes,
             "changing_bytes": changing_bytes + untracked_bytes,
@@ -146,7 +148,7 @@ class SourceParticipant(MigrationParticipant):
 
     def _predict_gpus(self) -> TreeFigures:
         gpus = self._gpus
-        take = TakePredictor(self._request.job, self._settings).predict(gpus.count_gpus(self._job))
+        take = TakePredictor(self._request.job, self._settings).predict(gpus.count_gpus(self._size))
         nccl = bool(NcclRanks(member.pid for member in gpus.tree.living).pids)
         pause = predict_gpu_pause(take, gpus.bytes_by_gpu.values(), nccl=nccl)
         return {"gpu_bytes": gpus.gpu_bytes, "gpu_pause": pause}

@@ -32,6 +32,7 @@ class StayingParticipant(MigrationParticipant):
         self._tree = PausedPeer(tree, name=context.name, limits=limits, guard_log=context.guard_log)
         self._own_routes = TreeRoutes(request.job, request.tree, top_process(self._record.root_pid))
         self._former: Mapping[str, str] = {}
+        """Where the job's former addresses lead so far. The coordinator may send only the changes to it."""
 
     def _handlers(self) -> PhaseHandlers:
         return {

@@ -49,13 +49,13 @@ class MigrationWatchdog:
     def __init__(
         self,
         state_dir: Path,
-        renew: Callable[[Sequence[bytes]], Sequence[bytes | None]] = lambda asked: [None] * len(asked),
+        renew: Callable[[Sequence[bytes]], Sequence[bytes | None]] = lambda requests: [None] * len(requests),
     ) -> None:
         self._renew = renew
         self._state_dir = state_dir
         self._decisions = DecisionLog(state_dir)
         self._wake = runtime.new_event()
-        self._said: set[str] = set()
+        self._logged_warnings: set[str] = set()
         self._applying: set[Path] = set()
 
     def start(self, address: str) -> None:
@@ -108,7 +108,8 @@ class MigrationWatchdog:
         """
         stores = tree_stores(self._state_dir).values()
         folders = [store.folder(job) for store in stores for job in store.index.jobs()]
-        return [path for name in names for folder in folders if (path := folder / name).exists()]
+        paths = (folder / name for name in names for folder in folders)
+        return [path for path in paths if path.exists()]
 
     def _answer(self, link: socket.socket) -> None:
         while True:
@@ -120,24 +121,31 @@ class MigrationWatchdog:
         renewals: list[tuple[bytes, Any]] = []
         with dropping(BlockingIOError):
             for count in range(_MOST_DATAGRAMS):
-                question, asker = link.recvfrom(lease_renewals.MAX_BYTES, socket.MSG_DONTWAIT if count else 0)
+                flags = socket.MSG_DONTWAIT if count else 0  # wait only for the first
+                question, asker = link.recvfrom(lease_renewals.MAX_BYTES, flags)
                 if question.startswith(lease_renewals.ASK):
                     renewals.append((question, asker))
                     continue
                 with self._warning_of_errors():
-                    if question == port_probe.PING:
-                        link.sendto(port_probe.PONG, asker)
-                    elif reply := migration_outcome.answer_datagram(
-                        question[: migration_outcome.MAX_BYTES],
-                        self._decisions.key,
-                        lambda op: self._decisions.write(op, MigrationOutcome.ENDED),
-                    ):
+                    reply = self._reply_to(question)
+                    if reply:
                         link.sendto(reply, asker)
+
         grants = self._renew([question for question, _ in renewals])
         for grant, (_, asker) in zip(grants, renewals, strict=True):
             if grant:
                 with self._warning_of_errors():
                     link.sendto(grant, asker)
+
+    def _reply_to(self, question: bytes) -> bytes | None:
+        """Answer a ping, or a question about a migration. Asking aborts one that is not yet committed."""
+        if question == port_probe.PING:
+            return port_probe.PONG
+        return migration_outcome.answer_datagram(
+            question[: migration_outcome.MAX_BYTES],
+            self._decisions.key,
+            lambda operation: self._decisions.write(operation, MigrationOutcome.ENDED),
+        )
 
     @contextmanager
     def _warning_of_errors(self) -> Iterator[None]:
@@ -158,7 +166,10 @@ class MigrationWatchdog:
                 self._warn_once(f"warning: the jobs of this node can't be listed: {error}")
             for path in unfinished:
                 try:
-                    (self._resolve if path.name == PREPARED_FILE else _remove_leftover_files)(path)
+                    if path.name == PREPARED_FILE:
+                        self._resolve(path)
+                    else:
+                        _remove_leftover_files(path)
                 except Exception as error:
                     log_unexpected(error)
                     self._warn_once(f"warning: the migration in {path} can't be finished yet: {error}")
@@ -178,6 +189,7 @@ class MigrationWatchdog:
             )
 
     def _resolve(self, path: Path) -> None:
+        """Finish the migration of a `PreparedRecord`'s file if its worker is dead. Kill an overdue worker."""
         try:
             document = json.loads(path.read_text())
         except FileNotFoundError:
@@ -186,12 +198,13 @@ class MigrationWatchdog:
             log_dropped(error)
             document = None
         if document is None or document["worker"]["boot"] != boot_id():
-            path.unlink()
+            path.unlink()  # the node has rebooted, so the tree is gone
             return
         if process_alive(**document["worker"]):
-            known = self._decisions.outcome(document["operation"])
-            patience = deadlines.DISCARD if known and document["role"] == "source" else deadlines.NETWORK
-            for_gpus = document["gpu"]["seconds"] if known and document.get("gpu") else 0
+            outcome = self._decisions.outcome(document["operation"])
+            # Applying an outcome takes time: a source discards its tree, and GPUs get their memory back.
+            patience = deadlines.DISCARD if outcome and document["role"] == "source" else deadlines.NETWORK
+            for_gpus = document["gpu"]["seconds"] if outcome and document.get("gpu") else 0
             if runtime.monotonic() > document["due"] + patience.total_seconds() + for_gpus:
                 os.kill(document["worker"]["pid"], signal.SIGKILL)  # it may hang; we can do the rest
         elif not document.get("gpu"):
@@ -231,15 +244,17 @@ class MigrationWatchdog:
                     f"job {record.job} stays paused here until {node} says whether {record.operation} was "
                     f"committed. If that node is dead: cw-snapshot settle {record.job} --assume-dead {node}"
                 )
-        if resolved and record and record.gpu:
+        if not resolved:
+            return
+        if record and record.gpu:
             why = "; ".join(kill_if_lost(state.tree, timedelta(seconds=record.gpu["seconds"])))
             if why:
                 self._warn_once(f"job {job} was killed here, after {record.operation}: {why}")
 
     def _warn_once(self, text: str) -> None:
         """Log a warning, unless the same text was logged before."""
-        if text not in self._said:
-            self._said.add(text)
+        if text not in self._logged_warnings:
+            self._logged_warnings.add(text)
             _log.warning("%s", text)
 
 

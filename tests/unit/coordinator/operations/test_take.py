@@ -83,7 +83,7 @@ def failing(
     record: JobRecord | None = None,
 ) -> None:
     def preflight(work: TakeParticipant) -> None:
-        work._node, work._root_start, work._record = node, started, record
+        work._tree_operation, work._root_start, work._record = node, started, record
 
     monkeypatch.setattr(TakeParticipant, "_preflight", preflight)
     take_of(root, tmp_path)

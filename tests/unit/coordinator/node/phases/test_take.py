@@ -29,7 +29,7 @@ def test_how_a_take_ends(
     participant = take.TakeParticipant(
         NodeTakeRequest("job", stop=stop), Mock(settings=Settings(), begun=0.0)
     )
-    participant._node = tree
+    participant._tree_operation = tree
     participant.finish(durable=durable)
     assert [name for name, *_ in tree.method_calls] == steps
     assert participant.report.stopped_job == ("kill" in steps)
