@@ -45,7 +45,7 @@ _TEND_EVERY = timedelta(seconds=2)
 _LIVE_FOR = timedelta(minutes=15)
 """How long slots outlast the job's trees here. Survivors on other nodes wait 9 minutes for a rescue."""
 _TAKEN_FOR = timedelta(hours=1)
-_changing = threading.Lock()
+_folders_lock = threading.Lock()
 _tended: set[Path] = set()
 
 
@@ -53,7 +53,7 @@ def open_mirror(node: str, settings: Settings, question: asked.OpenMirrorQuestio
     """Get ready to hold another node's versions. The same question again changes nothing."""
     state_dir = settings.state_dir
     job = check_name("job id", question["job"])
-    with _changing:
+    with _folders_lock:
         live = folders.live_folder(state_dir, job)
         order: MirrorSettings | None = read_json(live / ORDER) if live else None
         same = order and (order["placement"], order["budget"]) == (question["placement"], question["budget"])
@@ -74,8 +74,10 @@ def open_mirror(node: str, settings: Settings, question: asked.OpenMirrorQuestio
 
 def _capacity(folder: Path) -> int:
     memory = meminfo()["MemTotal"]
-    room = os.statvfs(folder)
-    return min(memory, room.f_blocks * room.f_frsize or memory)  # a tmpfs without a limit has no blocks
+    file_system = os.statvfs(folder)
+    return min(
+        memory, file_system.f_blocks * file_system.f_frsize or memory
+    )  # a tmpfs without a limit has no blocks
 
 
 def set_holder(_node: str, settings: Settings, question: asked.HolderQuestion) -> NoAnswer:
@@ -87,7 +89,7 @@ def set_holder(_node: str, settings: Settings, question: asked.HolderQuestion) -
 
 
 def close_mirror(_node: str, settings: Settings, question: asked.CloseMirrorQuestion) -> NoAnswer:
-    with _changing:
+    with _folders_lock:
         folders.drop_live(settings.state_dir, question["job"])
         if question["for_good"]:
             folders.drop_taken(settings.state_dir, question["job"])
@@ -99,9 +101,9 @@ def _memory_parent(settings: Settings) -> Path:
 
 
 def _listen(port: int) -> socket.socket:
-    both = socket.has_dualstack_ipv6()
+    dual_stack = socket.has_dualstack_ipv6()
     return socket.create_server(
-        ("", port), family=socket.AF_INET6 if both else socket.AF_INET, dualstack_ipv6=both
+        ("", port), family=socket.AF_INET6 if dual_stack else socket.AF_INET, dualstack_ipv6=dual_stack
     )
 
 
@@ -148,7 +150,7 @@ def keep_tending(state_dir: Path) -> None:
                 logging.getLogger(__name__).warning("warning: the mirror's slots can't be checked: %s", error)
             time.sleep(_TEND_EVERY.total_seconds())
 
-    with _changing:
+    with _folders_lock:
         if state_dir not in _tended:
             _tended.add(state_dir)
             threading.Thread(target=run, name="mirrors", daemon=True).start()
@@ -156,15 +158,15 @@ def keep_tending(state_dir: Path) -> None:
 
 def tend(state_dir: Path, now: float) -> None:
     """Start the processes that have died, and delete the slots of jobs that have ended or left this node."""
-    with _changing:
-        memory = folders.memory_folder(state_dir)
-        if not memory:
+    with _folders_lock:
+        memory_folder = folders.memory_folder(state_dir)
+        if not memory_folder:
             return
-        jobs = list(memory.glob("[!.]*"))
-        for folder in jobs:
+        job_folders = list(memory_folder.glob("[!.]*"))
+        for folder in job_folders:
             with suppress(CwError, FileNotFoundError):  # a damaged record; a rescue takes the slots
                 _tend_job(state_dir, folder, now)
-        if not any(folder.exists() for folder in jobs):
+        if not any(folder.exists() for folder in job_folders):
             folders.remove_memory_folder(state_dir)
 
 
@@ -173,19 +175,19 @@ def _tend_job(state_dir: Path, folder: Path, now: float) -> None:
     job = folder.name
     trees = [store.find(job) for store in tree_stores(state_dir).values() if store.knows(job)]
     live = folders.live_folder(state_dir, job)
-    unseen = timedelta(seconds=now - folder.stat().st_mtime)
+    since_last_run = timedelta(seconds=now - folder.stat().st_mtime)
     if any(tree.runs for tree in trees):
         os.utime(folder, (now, now))
         if live:
             (live / _RAN).touch()
-    elif unseen > _TAKEN_FOR:
+    elif since_last_run > _TAKEN_FOR:
         shutil.rmtree(folder)
         return
     elif live:
         # A tree that has failed may yet be rescued from these slots, and so may the node that they hold.
         newest = max(trees, key=lambda tree: tree.record.started, default=None)
         finished = newest and newest.state is JobState.ENDED and not (newest.exit_code or newest.signal)
-        if unseen > _LIVE_FOR or (finished and (live / _RAN).exists()):
+        if since_last_run > _LIVE_FOR or (finished and (live / _RAN).exists()):
             folders.drop_live(state_dir, job)
     if live:
         _revive(state_dir, live)

@@ -38,9 +38,9 @@ def is_damaged(path: Path, stamp: VersionStamp) -> bool:
         # Nor can the job keep us busy with a hole of terabytes: slots are allocated whole.
         allocated = os.fstat(file.fileno()).st_blocks * _BLOCK_BYTES
         checksum = xxhash.xxh3_128()
-        room = memoryview(bytearray(_READ_BYTES))
+        buffer = memoryview(bytearray(_READ_BYTES))
         for _ in range(0, allocated, _READ_BYTES):
-            checksum.update(room[: file.readinto(room)])
+            checksum.update(buffer[: file.readinto(buffer)])
         return bool(file.read(1)) or not head.startswith(checksum.digest(), 2 * STAMP_BYTES)
 
 

@@ -148,6 +148,8 @@ def _drop(state_dir: Path, job: str, pattern: str) -> None:
     folder = job_folder(state_dir, job)
     if folder:
         with suppress(FileNotFoundError), locked(folder):
-            for one in list(folder.glob(pattern)):
+            for slots_folder in list(folder.glob(pattern)):
                 # Renamed first, so that the mirror's process can't add a file meanwhile.
-                shutil.rmtree(one.rename(folder / f"taken-dropped-{one.name}"), ignore_errors=True)
+                shutil.rmtree(
+                    slots_folder.rename(folder / f"taken-dropped-{slots_folder.name}"), ignore_errors=True
+                )

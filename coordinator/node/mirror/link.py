@@ -56,12 +56,12 @@ def _mapped(slots: Sequence[int], size: int, protection: int) -> Iterator[list[m
 
 
 def _expect(connection: EncryptedConnection, *kinds: _MirrorFrame) -> tuple[int, bytes]:
-    kind, data = connection.receive()
+    kind, payload = connection.receive()
     if kind == _MirrorFrame.REFUSED:
-        raise NoRoomForSlotsError(bytes(data).decode(errors="replace"))
+        raise NoRoomForSlotsError(bytes(payload).decode(errors="replace"))
     if kind not in kinds:
         raise ConnectionError(f"a frame of kind {kind} came out of turn")
-    return kind, bytes(data)
+    return kind, bytes(payload)
 
 
 class VersionSender:
@@ -83,8 +83,8 @@ class VersionSender:
         with ExitStack() as opened:
             self._link = opened.enter_context(socket.create_connection(holder, HANDSHAKE.total_seconds()))
             self._connection = EncryptedConnection(self._link, key, _FRAME_BYTES, HANDSHAKE, dialled=True)
-            limit = struct.pack("ll", int(_ANSWER_LIMIT.total_seconds()), 0)
-            self._link.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, limit)
+            timeval = struct.pack("ll", int(_ANSWER_LIMIT.total_seconds()), 0)
+            self._link.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, timeval)
             self._connection.send(_MirrorFrame.PAIR, _PAIR.pack(rank, size))
             _expect(self._connection, _MirrorFrame.GO_ON)
             self._views = opened.enter_context(_mapped(slots, size, mmap.PROT_READ))
@@ -108,8 +108,8 @@ class VersionSender:
         add_checksum(slot, self._views[number], stamp)
         connection.send(_MirrorFrame.OFFER, bytes([number]) + stamp.pack())
         if _expect(connection, _MirrorFrame.GO_ON, _MirrorFrame.HELD)[0] == _MirrorFrame.GO_ON:
-            for at in range(STAMP_BYTES, self._size, _FRAME_BYTES):
-                connection.send(_MirrorFrame.BODY, self._views[number][at : at + _FRAME_BYTES])
+            for offset in range(STAMP_BYTES, self._size, _FRAME_BYTES):
+                connection.send(_MirrorFrame.BODY, self._views[number][offset : offset + _FRAME_BYTES])
             if stamp_of_rank(slot, self._rank) != stamp:
                 raise OSError("a slot was written while it was sent")
             connection.send(_MirrorFrame.END, b"")
@@ -127,12 +127,12 @@ class VersionSender:
         while True:
             if self._link.fileno() in dict(arrivals.poll()):  # a holder never speaks first
                 raise ConnectionError("the connection has ended")
-            announced = b""
+            announcement = b""
             with suppress(ConnectionError):  # the rank has left an answer unread
-                announced = channel.recv(2)
-            if announced not in (b"\0", b"\1"):
+                announcement = channel.recv(2)
+            if announcement not in (b"\0", b"\1"):
                 return
-            stamp = self.send(announced[0])
+            stamp = self.send(announcement[0])
             if stamp:
                 held(stamp)
                 try:
@@ -176,8 +176,8 @@ class VersionHolder:
         if view[:STAMP_BYTES] != stamp:
             self._files.clear(slot)
             connection.send(_MirrorFrame.GO_ON, b"")
-            for at in range(STAMP_BYTES, len(view), _FRAME_BYTES):
-                if connection.receive_into(view[at : at + _FRAME_BYTES]) != _MirrorFrame.BODY:
+            for offset in range(STAMP_BYTES, len(view), _FRAME_BYTES):
+                if connection.receive_into(view[offset : offset + _FRAME_BYTES]) != _MirrorFrame.BODY:
                     raise ConnectionError("a version has ended early")
             _expect(connection, _MirrorFrame.END)
             os.pwrite(slot, stamp, 0)

@@ -31,7 +31,7 @@ from cw_snapshot.same_step.slot import VersionStamp
 
 _TICK = timedelta(seconds=0.25)
 _LONGEST_PAUSE = timedelta(seconds=5)
-_AGE_PARTS = 30
+_AGE_DIVISOR = 30
 """The pause between two searches for ranks is the time since a rank last came or went, divided by this."""
 _RETRY = timedelta(seconds=2)
 
@@ -45,20 +45,22 @@ class NodeMirror:
         self._ranks = JobRanks(state_dir, job)
         self._holder: HolderJson | None = None
         self._lock = threading.Lock()
-        self._served: dict[int, WaitingRank] = {}
-        self._held: set[int] = set()
+        self._served_ranks: dict[int, WaitingRank] = {}
+        self._held_ranks: set[int] = set()
         self._problems: dict[str, str] = {}
         self._channels: set[socket.socket] = set()
-        self._changed = time.monotonic()
+        self._ranks_changed_at = time.monotonic()
 
     def run(self) -> None:
-        searched = 0.0
+        searched_at = 0.0
         while self._files.folder.exists() and folders.memory_folder(self._state_dir):
             self._follow_holder()
-            pause = min((time.monotonic() - self._changed) / _AGE_PARTS, _LONGEST_PAUSE.total_seconds())
-            if self._holder and time.monotonic() - searched >= pause:
+            pause = min(
+                (time.monotonic() - self._ranks_changed_at) / _AGE_DIVISOR, _LONGEST_PAUSE.total_seconds()
+            )
+            if self._holder and time.monotonic() - searched_at >= pause:
                 self._serve_waiting_ranks(self._holder)
-                searched = time.monotonic()
+                searched_at = time.monotonic()
             time.sleep(_TICK.total_seconds())
 
     def _follow_holder(self) -> None:
@@ -66,14 +68,14 @@ class NodeMirror:
         with self._lock:
             if holder != self._holder:
                 self._holder = holder
-                self._held.clear()
+                self._held_ranks.clear()
                 self._publish()
                 for channel in self._channels:
                     channel.shutdown(socket.SHUT_RDWR)
 
     def _serve_waiting_ranks(self, holder: HolderJson) -> None:
-        for rank in self._ranks.waiting({one.pid for one in self._served.copy().values()}):
-            if self._served.setdefault(rank.rank, rank) is rank:
+        for rank in self._ranks.waiting({one.pid for one in self._served_ranks.copy().values()}):
+            if self._served_ranks.setdefault(rank.rank, rank) is rank:
                 threading.Thread(target=self._serve, args=[rank, holder], daemon=True).start()
 
     def _serve(self, rank: WaitingRank, holder: HolderJson) -> None:
@@ -87,24 +89,24 @@ class NodeMirror:
                 self._note(rank.rank, holder, problem)
                 time.sleep(_RETRY.total_seconds())
             else:
-                self._changed = time.monotonic()
+                self._ranks_changed_at = time.monotonic()
         finally:
-            del self._served[rank.rank]
+            del self._served_ranks[rank.rank]
 
     def _link(self, rank: WaitingRank, slots: list[int], holder: HolderJson) -> str:
         """Send a rank's versions until it detaches. Return what has failed, or ""."""
         address = (holder["host"], holder["port"])
         key = bytes.fromhex(holder["key"])
-        ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        our_end, rank_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         try:
             with self._lock:
-                self._channels.add(ours)
+                self._channels.add(our_end)
                 if holder != self._holder:
                     return ""
             with VersionSender(address, key, rank.rank, slots, rank.slot_bytes) as sender:
-                self._attach(rank, [theirs.fileno(), *slots])
-                theirs.close()
-                sender.serve(ours, partial(self._note_held, holder))
+                self._attach(rank, [rank_end.fileno(), *slots])
+                rank_end.close()
+                sender.serve(our_end, partial(self._note_held, holder))
         except NoRoomForSlotsError as error:
             return f"{holder['node']} can't hold the versions of rank {rank.rank}: {error}"
         except OSError as error:
@@ -116,9 +118,9 @@ class NodeMirror:
             return f"rank {rank.rank} has not accepted its slots: {error.message}"
         finally:
             with self._lock:
-                self._channels.discard(ours)
-            ours.close()
-            theirs.close()
+                self._channels.discard(our_end)
+            our_end.close()
+            rank_end.close()
         return ""
 
     def _attach(self, rank: WaitingRank, descriptors: list[int]) -> None:
@@ -128,7 +130,7 @@ class NodeMirror:
             time.sleep(_TICK.total_seconds())
 
     def _note_held(self, holder: HolderJson, stamp: VersionStamp) -> None:
-        if stamp.rank not in self._held:
+        if stamp.rank not in self._held_ranks:
             self._note(stamp.rank, holder, "")
 
     def _note(self, rank: int, holder: HolderJson, problem: str) -> None:
@@ -136,17 +138,19 @@ class NodeMirror:
             if holder != self._holder:
                 return
             if problem:
-                self._held.discard(rank)
+                self._held_ranks.discard(rank)
                 self._problems[str(rank)] = problem
             else:
-                self._held.add(rank)
+                self._held_ranks.add(rank)
                 self._problems.pop(str(rank), None)
             self._publish()
 
     def _publish(self) -> None:
         path = self._files.folder / LINKS
         try:
-            write_json(path, LinkStates(held=sorted(self._held), problems=self._problems), durable=False)
+            write_json(
+                path, LinkStates(held=sorted(self._held_ranks), problems=self._problems), durable=False
+            )
         except OSError:  # no room, and the old file may call a version safe
             path.unlink(missing_ok=True)
 

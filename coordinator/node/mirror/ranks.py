@@ -30,9 +30,9 @@ from cw_snapshot.snapshot.gpu.nccl import plugin_control
 from cw_snapshot.snapshot.kernel import tree as trees
 
 _PATIENCE = timedelta(seconds=5)
-_PINNING = timedelta(minutes=2)
+_PINNING_TIMEOUT = timedelta(minutes=2)
 """How long a rank may take to map and pin its slots, or to give them up."""
-_AT_ONCE = 16
+_DETACH_THREADS = 16
 _MOST_RANKS = 1 << 31
 _MOST_COUNT = 1 << 50
 
@@ -71,12 +71,14 @@ def parse_status(status: Any) -> RankMirrorStatus | None:
     if type(rank) is not int or not 0 <= rank < _MOST_RANKS:
         return None
     with suppress(LookupError, TypeError, ValueError, OverflowError):
-        told = status["mirror"]
-        size, every, again = (int(told[name]) for name in ("slot_bytes", "every", "most_again"))
-        stall = float(told["stall_s"])
-        if all(0 <= count < _MOST_COUNT for count in (size, every, again)) and 0 <= stall < math.inf:
-            problem = str(told["problem"])[:500]
-            return RankMirrorStatus(rank, problem, size, every, again, stall, bool(status.get("obstacle")))
+        mirror = status["mirror"]
+        size, every, most_again = (int(mirror[name]) for name in ("slot_bytes", "every", "most_again"))
+        stall = float(mirror["stall_s"])
+        if all(0 <= count < _MOST_COUNT for count in (size, every, most_again)) and 0 <= stall < math.inf:
+            problem = str(mirror["problem"])[:500]
+            return RankMirrorStatus(
+                rank, problem, size, every, most_again, stall, bool(status.get("obstacle"))
+            )
     return RankMirrorStatus(rank, "its hook has no mirror; the job must keep the variable CWSNAP_MIRROR")
 
 
@@ -87,8 +89,8 @@ def ask_status(pid: int) -> RankMirrorStatus | None:
     return None
 
 
-def _ask(pid: int, do: str, patience: timedelta, descriptors: Sequence[int] = ()) -> dict[str, Any]:
-    line = json.dumps({"do": do})
+def _ask(pid: int, command: str, patience: timedelta, descriptors: Sequence[int] = ()) -> dict[str, Any]:
+    line = json.dumps({"do": command})
     return plugin_control.request(pid, line, patience, kind="step", descriptors=descriptors) or {}
 
 
@@ -97,9 +99,9 @@ def detach_ranks(pids: Iterable[int]) -> None:
 
     def detach(pid: int) -> None:
         with suppress(CwError):
-            _ask(pid, "detach", _PINNING)
+            _ask(pid, "detach", _PINNING_TIMEOUT)
 
-    with ThreadPoolExecutor(_AT_ONCE) as threads:
+    with ThreadPoolExecutor(_DETACH_THREADS) as threads:
         list(threads.map(detach, pids))
 
 
@@ -125,7 +127,7 @@ class JobRanks:
 
         :param attached: processes that need not be asked.
         """
-        found = []
+        waiting_ranks = []
         for tree, store in tree_stores(self._state_dir).items():
             if store.knows(self._job):
                 with suppress(CwError, OSError, TreeInUseError), self._between_operations(store) as pids:
@@ -133,8 +135,8 @@ class JobRanks:
                         self._give_way(store)
                         status = ask_status(pid)
                         if status and status.slot_bytes and not status.has_obstacle:
-                            found.append(WaitingRank(tree, pid, status.rank, status.slot_bytes))
-        return found
+                            waiting_ranks.append(WaitingRank(tree, pid, status.rank, status.slot_bytes))
+        return waiting_ranks
 
     def attach(self, rank: WaitingRank, descriptors: Sequence[int]) -> None:
         """Give a rank its channel and its slots.
@@ -145,15 +147,15 @@ class JobRanks:
         with self._between_operations(tree_stores(self._state_dir)[rank.tree]) as pids:
             if rank.pid not in pids:  # another user's process may have its number by now
                 raise plugin_control.PluginSilentError(pid=rank.pid, why="it has ended")
-            _ask(rank.pid, "mirror", _PINNING, descriptors)
+            _ask(rank.pid, "mirror", _PINNING_TIMEOUT, descriptors)
 
     @contextmanager
     def _between_operations(self, store: JobStore) -> Iterator[set[int]]:
         """Keep an operation from beginning, and yield the tree's processes."""
-        check = check_lock_path(store.lock_path(self._job))
+        check_lock = check_lock_path(store.lock_path(self._job))
         with self._one_at_a_time:
             try:
-                with flocked(check, fcntl.LOCK_EX | fcntl.LOCK_NB, os.O_RDWR | os.O_CREAT):
+                with flocked(check_lock, fcntl.LOCK_EX | fcntl.LOCK_NB, os.O_RDWR | os.O_CREAT):
                     self._give_way(store)
                     yield {member.pid for member in trees.find(store.running(self._job).root_pid).living}
             except BlockingIOError as error:

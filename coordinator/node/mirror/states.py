@@ -26,8 +26,8 @@ _NOT_SET_UP = "its mirror is not set up on this node; `cw-snapshot take` sets it
 def answer(_node: str, settings: Settings, question: MirrorStateQuestion) -> TreeMirrorJson:
     job = question["job"]
     store = user_tree_store(settings.state_dir, question["tree"], ordinary_uid(question.get("who", {})))
-    told = (ask_status(member.pid) for member in trees.find(store.running(job).root_pid).living)
-    return tree_mirror(settings.state_dir, job, {one.rank: one for one in told if one})
+    statuses = (ask_status(member.pid) for member in trees.find(store.running(job).root_pid).living)
+    return tree_mirror(settings.state_dir, job, {status.rank: status for status in statuses if status})
 
 
 def tree_mirror(state_dir: Path, job: str, ranks: Mapping[int, RankMirrorStatus]) -> TreeMirrorJson:
@@ -40,11 +40,11 @@ def tree_mirror(state_dir: Path, job: str, ranks: Mapping[int, RankMirrorStatus]
     return {
         "problem": problem,
         "holder": holder["node"] if holder else "",
-        "slot_bytes": sum(one.slot_bytes for one in ranks.values()),
+        "slot_bytes": sum(status.slot_bytes for status in ranks.values()),
         "used_bytes": used_bytes(live.parent) if live else 0,
-        "every": max((one.every for one in ranks.values()), default=0),
-        "most_again": max((one.most_again for one in ranks.values()), default=0),
-        "stall_s": max((one.stall_s for one in ranks.values()), default=0.0),
+        "every": max((status.every for status in ranks.values()), default=0),
+        "most_again": max((status.most_again for status in ranks.values()), default=0),
+        "stall_s": max((status.stall_s for status in ranks.values()), default=0.0),
     }
 
 
@@ -54,7 +54,7 @@ def _problem(live: Path, ranks: Mapping[int, RankMirrorStatus]) -> str:
     links: LinkStates = read_json(live / LINKS) or LinkStates(held=[], problems={})
     causes = [
         *(links["problems"].get(str(rank)) for rank in ranks),
-        *(f"rank {rank}: {one.problem}" for rank, one in ranks.items() if one.problem),
+        *(f"rank {rank}: {status.problem}" for rank, status in ranks.items() if status.problem),
         *(f"rank {rank}: its holder has no version yet" for rank in ranks if rank not in links["held"]),
     ]
     return next(filter(None, causes), "" if ranks else "no rank has made a step yet, or none answers")

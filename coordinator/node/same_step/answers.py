@@ -28,8 +28,8 @@ from cw_snapshot.same_step import journal
 from cw_snapshot.same_step.plan import RescueReport
 from cw_snapshot.snapshot.kernel import tree as trees
 
-_WRITING = timedelta(minutes=30)
-_STOPPING = timedelta(minutes=1)
+_WRITE_TIMEOUT = timedelta(minutes=30)
+_STOP_TIMEOUT = timedelta(minutes=1)
 _UNDER_WAY = ("skipping", "proving")
 
 
@@ -76,10 +76,10 @@ def status(_node: str, settings: Settings, question: asked.HookQuestion) -> aske
     (ranks, obstacle), lines = _ranks(view), _progress(settings, tree, view)
     answer: asked.HookAnswer = {
         "runs": view.state is JobState.RUNNING,
-        "ranks": [one.rank for one in ranks],
-        "step": min((one.step for one in ranks), default=0),
-        "taken_at": min((one.taken_at for one in ranks), default=0),
-        "last_stop": max((one.last_stop for one in ranks), default=0),
+        "ranks": [rank.rank for rank in ranks],
+        "step": min((rank.step for rank in ranks), default=0),
+        "taken_at": min((rank.taken_at for rank in ranks), default=0),
+        "last_stop": max((rank.last_stop for rank in ranks), default=0),
         "obstacle": obstacle,
         "phases": [line["phase"] for line in lines],
         "first_skipped": max((line["first_skipped"] for line in lines), default=0),
@@ -97,50 +97,50 @@ def status(_node: str, settings: Settings, question: asked.HookQuestion) -> aske
 
 def _add_tolerance(answer: asked.HookAnswer, ranks: list[HookedRank], lines: list[dict[str, Any]]) -> None:
     # An older agent that loads this file after an upgrade has its own `HookedRank`.
-    of_ranks = [getattr(rank, "tolerant", None) for rank in ranks]
+    tolerances = [getattr(rank, "tolerant", None) for rank in ranks]
     if any(line.get("tolerant") for line in lines):  # these outlive the job
         answer["tolerant"] = True
-    elif of_ranks and None not in of_ranks:
-        answer["tolerant"] = any(of_ranks)
+    elif tolerances and None not in tolerances:
+        answer["tolerant"] = any(tolerances)
 
 
 def _add_fingerprints(
     answer: asked.HookAnswer, ranks: list[HookedRank], wanted: asked.FingerprintsWanted
 ) -> None:
     answer["groups"], answer["fingerprints"] = [], {}
-    for one in ranks:
+    for rank in ranks:
         try:
-            told = ask_hook(one.pid, "fingerprints", step=wanted["step"], whole=wanted["whole"])
-            group = str(told["group"])[:64]
-            answer["groups"].append({"rank": one.rank, "mirrors": one.mirrors or 0, "group": group})
+            reply = ask_hook(rank.pid, "fingerprints", step=wanted["step"], whole=wanted["whole"])
+            group = str(reply["group"])[:64]
+            answer["groups"].append({"rank": rank.rank, "mirrors": rank.mirrors or 0, "group": group})
             if wanted["whole"]:
-                names = [str(name)[:200] for name in told["names"]]
-                answer["fingerprints"][group] = {"prints": list(map(int, told["prints"])), "names": names}
+                names = [str(name)[:200] for name in reply["names"]]
+                answer["fingerprints"][group] = {"prints": list(map(int, reply["prints"])), "names": names}
         except (CwError, KeyError, TypeError, ValueError):
-            answer["obstacle"] = f"rank {one.rank} has no record of step {wanted['step']}"
+            answer["obstacle"] = f"rank {rank.rank} has no record of step {wanted['step']}"
 
 
 def rescue(_node: str, settings: Settings, question: asked.RescueQuestion) -> asked.RescueAnswer:
     """Stop the weights of this node's ranks from changing, and keep their journals."""
     job = question["job"]
     answer = asked.RescueAnswer(reports=[], problems=[], kept=[], excerpts=[])
-    for earlier in RescueFolder.all_of(settings.state_dir, job):
-        kept = earlier.plan()
-        if kept:
-            refusal = _earlier_refusal(settings, job, earlier)
-            listed = answer["excerpts"] if "parts" in kept else answer["kept"]
-            listed.append({**kept, "files": earlier.names(), "refusal": refusal})
+    for earlier_rescue in RescueFolder.all_of(settings.state_dir, job):
+        stored_plan = earlier_rescue.plan()
+        if stored_plan:
+            refusal = _earlier_refusal(settings, job, earlier_rescue)
+            plans = answer["excerpts"] if "parts" in stored_plan else answer["kept"]
+            plans.append({**stored_plan, "files": earlier_rescue.names(), "refusal": refusal})
             if not refusal:  # the recovery is about to end that replay, which would then look like a failure
-                earlier.forget_progress()
+                earlier_rescue.forget_progress()
     folder = RescueFolder(settings.state_dir, job, question["number"])
 
-    def one(rank: HookedRank, in_memory: bool) -> None:
+    def rescue_rank(rank: HookedRank, in_memory: bool) -> None:
         try:
             with (
-                folder.writing(f"journal-{rank.rank}", in_memory=in_memory) as own,
-                folder.writing(f"mirror-of-{rank.rank}", in_memory=in_memory) as copy,
+                folder.writing(f"journal-{rank.rank}", in_memory=in_memory) as journal_file,
+                folder.writing(f"mirror-of-{rank.rank}", in_memory=in_memory) as mirror_file,
             ):
-                report = ask_hook(rank.pid, "rescue", [own, copy], _STOPPING)
+                report = ask_hook(rank.pid, "rescue", [journal_file, mirror_file], _STOP_TIMEOUT)
             # The job wrote this. Unchecked, a wrong report would cost the answer of the whole node.
             check(report, RescueReport, "Its report")
             mirrored = int(report["mirrored"]["rank"])
@@ -155,9 +155,9 @@ def rescue(_node: str, settings: Settings, question: asked.RescueQuestion) -> as
         ranks, obstacle = _ranks(_view(settings, job, tree))
         answer["problems"] += [] if ranks else [obstacle]
         # A journal's size is not known beforehand, so the rank allocates its pages.
-        fit = folder.fits_in_memory(2 * journal.MOST_BYTES * len(ranks), [rank.pid for rank in ranks])
+        in_memory = folder.fits_in_memory(2 * journal.MOST_BYTES * len(ranks), [rank.pid for rank in ranks])
         with ThreadPoolExecutor(len(ranks) or 1) as threads:
-            list(threads.map(one, ranks, [fit] * len(ranks)))
+            list(threads.map(rescue_rank, ranks, [in_memory] * len(ranks)))
     answer["versions"] = [slot.stamp for slot in take_away(settings.state_dir, job, question["number"])]
     return answer
 
@@ -184,14 +184,14 @@ def _earlier_refusal(settings: Settings, job: str, folder: RescueFolder) -> str:
 
 def save(_node: str, settings: Settings, question: asked.SaveQuestion) -> asked.FilesAnswer:
     """Put the state after the plan's target into the rescue, as far as this node has it."""
-    kept = question["kept"]
-    folder = RescueFolder(settings.state_dir, question["job"], kept["number"])
+    stored_plan = question["kept"]
+    folder = RescueFolder(settings.state_dir, question["job"], stored_plan["number"])
     damaged = []
-    if kept["plan"].get("mirrored"):
+    if stored_plan["plan"].get("mirrored"):
         damaged = _link_versions(settings, question, folder)
     else:
         _write_tensors(settings, question, folder)
-    folder.keep_plan(kept)
+    folder.keep_plan(stored_plan)
     return {"files": folder.names(), "damaged": damaged}
 
 
@@ -200,18 +200,18 @@ def _link_versions(settings: Settings, question: asked.SaveQuestion, folder: Res
 
     Those of other nodes' ranks let the rescue outlive another death.
     """
-    kept = question["kept"]
+    stored_plan = question["kept"]
     slots = whole_slots(settings.state_dir, question["job"])
-    parts = parts_of(kept, [slot.stamp.rank for slot in slots])
-    planned = []
+    parts = parts_of(stored_plan, [slot.stamp.rank for slot in slots])
+    planned_slots = []
     for slot in slots:
         rank, step, token = slot.stamp
-        if rank in parts and (step, token) == (kept["plan"]["target"], parts[rank].get("token")):
-            planned.append(slot)
-    with ThreadPoolExecutor(len(planned) or 1) as threads:
-        verdicts = list(threads.map(lambda slot: is_damaged(slot.path, slot.stamp), planned))
+        if rank in parts and (step, token) == (stored_plan["plan"]["target"], parts[rank].get("token")):
+            planned_slots.append(slot)
+    with ThreadPoolExecutor(len(planned_slots) or 1) as threads:
+        verdicts = list(threads.map(lambda slot: is_damaged(slot.path, slot.stamp), planned_slots))
     damaged = []
-    for slot, has_changed in zip(planned, verdicts, strict=True):
+    for slot, has_changed in zip(planned_slots, verdicts, strict=True):
         if has_changed:  # the rank then gets its other copy, if that node lives
             damaged.append(slot.stamp.rank)
         else:
@@ -221,22 +221,22 @@ def _link_versions(settings: Settings, question: asked.SaveQuestion, folder: Res
 
 def _write_tensors(settings: Settings, question: asked.SaveQuestion, folder: RescueFolder) -> None:
     """Have one donor of each group on this node write its tensors."""
-    kept = question["kept"]
+    stored_plan = question["kept"]
     ranks = [one for tree in question["trees"] for one in _ranks(_view(settings, question["job"], tree))[0]]
-    parts = parts_of(kept, [one.rank for one in ranks])
+    parts = parts_of(stored_plan, [one.rank for one in ranks])
     donors = {part["group"]: one for one in ranks if (part := parts.get(one.rank)) and part["is_donor"]}
     sizes = {group: _announced_bytes(one) for group, one in donors.items()}
     # Before any writes: the donors of a node write at once, and each would find room for itself alone.
-    has_room = folder.choose_memory(sum(sizes.values()), kept)
+    has_room = folder.choose_memory(sum(sizes.values()), stored_plan)
 
-    def one(group: int) -> None:
+    def write_group(group: int) -> None:
         with folder.writing(
             f"tensors-{group}", sizes[group], in_memory=has_room and sizes[group] > 0
         ) as file:
-            ask_hook(donors[group].pid, "tensors", [file], _WRITING, step=kept["plan"]["target"])
+            ask_hook(donors[group].pid, "tensors", [file], _WRITE_TIMEOUT, step=stored_plan["plan"]["target"])
 
     with ThreadPoolExecutor(len(donors) or 1) as threads:
-        list(threads.map(one, donors))
+        list(threads.map(write_group, donors))
 
 
 def _announced_bytes(rank: HookedRank) -> int:
@@ -265,32 +265,32 @@ def fetch(_node: str, settings: Settings, question: asked.FetchQuestion) -> NoAn
 def replay(_node: str, settings: Settings, question: asked.ReplayQuestion) -> NoAnswer:
     """Give a restored tree's ranks the plan and their files."""
     tree = question["tree"]
-    kept = question["kept"]
+    stored_plan = question["kept"]
     view = _view(settings, question["job"], tree)
-    folder = RescueFolder(settings.state_dir, question["job"], kept["number"])
+    folder = RescueFolder(settings.state_dir, question["job"], stored_plan["number"])
     ranks = _ranks(view)[0]
     present = folder.names()
-    parts = parts_of(kept, [one.rank for one in ranks])
-    if kept["plan"].get("mirrored"):
+    parts = parts_of(stored_plan, [rank.rank for rank in ranks])
+    if stored_plan["plan"].get("mirrored"):
         # The rescue has checked them, but a fetch and a whole restore lie between.
         versions = sorted({f"tensors-{rank.rank}" for rank in ranks}.intersection(present))
         require_undamaged([folder.path / name for name in versions])
-    for one in ranks:
-        part = parts[one.rank]
+    for rank in ranks:
+        part = parts[rank.rank]
         groups = sorted(set(part["sources"])) or [part["group"]]
         names = [
-            (f"journal-{one.rank}" if f"journal-{one.rank}" in present else f"mirror-{one.rank}", "rb"),
-            (f"progress-{tree}-{view.record.incarnation}-{one.rank}", "w+b"),
+            (f"journal-{rank.rank}" if f"journal-{rank.rank}" in present else f"mirror-{rank.rank}", "rb"),
+            (f"progress-{tree}-{view.record.incarnation}-{rank.rank}", "w+b"),
             *((f"tensors-{group}", "rb") for group in groups),
         ]
-        lacking = [name for name, mode in names if mode == "rb" and name not in present]
-        if lacking:
-            raise FileNotFoundError(f"the rescue has lost its file {lacking[0]}")
+        missing = [name for name, mode in names if mode == "rb" and name not in present]
+        if missing:
+            raise FileNotFoundError(f"the rescue has lost its file {missing[0]}")
         order: dict[str, Any] = {"sources": part["sources"], "groups": groups}
-        order["steps"] = [kept["plan"]["start"], kept["plan"]["target"]]
+        order["steps"] = [stored_plan["plan"]["start"], stored_plan["plan"]["target"]]
         with ExitStack() as opened:
             files: list[Any] = [opened.enter_context((folder.path / name).open(mode)) for name, mode in names]
-            ask_hook(one.pid, "replay", files, number=kept["number"], **order)
+            ask_hook(rank.pid, "replay", files, number=stored_plan["number"], **order)
     return {}
 
 

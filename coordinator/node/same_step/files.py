@@ -63,7 +63,9 @@ class RescueFolder:
 
     @classmethod
     def all_of(cls, state_dir: Path, job: str) -> list[RescueFolder]:
-        return [cls(state_dir, job, int(one.name)) for one in rescues_folder(state_dir, job).glob("[0-9]*")]
+        return [
+            cls(state_dir, job, int(folder.name)) for folder in rescues_folder(state_dir, job).glob("[0-9]*")
+        ]
 
     def _create(self) -> None:
         self.path.parents[1].mkdir(mode=0o700, exist_ok=True)
@@ -89,11 +91,11 @@ class RescueFolder:
                 self.require_room(0)
             elif os.fstat(file.fileno()).st_size > 2 * (size + _MOST_UNANNOUNCED_BYTES):
                 raise OSError(errno.EFBIG, f"{name} is far larger than was announced")
-            whole = Path(file.name).with_name(name)
-            whole.unlink(missing_ok=True)
-            whole.hardlink_to(file.name)
+            final_path = Path(file.name).with_name(name)
+            final_path.unlink(missing_ok=True)
+            final_path.hardlink_to(file.name)
             if in_memory:
-                self.link(name, whole)
+                self.link(name, final_path)
 
     def link(self, name: str, file: Path) -> None:
         """Make a whole file in memory part of the rescue, without a copy."""
@@ -110,14 +112,14 @@ class RescueFolder:
         if work_folder.why_unsafe():
             return False
         free_orphaned_memory()
-        used = 0
+        used_bytes = 0
         for file in self.path.parent.glob("*/*"):
             with suppress(FileNotFoundError):
-                used += file.stat().st_size if file.is_symlink() else 0
-        rooms = [group.headroom for group in cgroups.memory_of(pids)]  # the machine's is last
-        tmpfs = free_bytes(work_folder.PARENT)
-        free = min(rooms) if tmpfs is None else min(*rooms, tmpfs)
-        return used + 2 * nbytes <= free and nbytes <= rooms[-1] - restore_bytes
+                used_bytes += file.stat().st_size if file.is_symlink() else 0
+        headrooms = [group.headroom for group in cgroups.memory_of(pids)]  # the machine's is last
+        tmpfs_free = free_bytes(work_folder.PARENT)
+        free = min(headrooms) if tmpfs_free is None else min(*headrooms, tmpfs_free)
+        return used_bytes + 2 * nbytes <= free and nbytes <= headrooms[-1] - restore_bytes
 
     def choose_memory(self, nbytes: int, kept: StoredReplayPlan) -> bool:
         """Return whether files of this total size go to memory, and not to the disk.
@@ -142,19 +144,21 @@ class RescueFolder:
         As for logs, that share is half of what is free beyond the reserve for records. So no job can keep the
         node from recording other jobs.
         """
-        used = 0
+        used_bytes = 0
         for file in self.path.parent.glob("*/*"):
             with suppress(FileNotFoundError):
-                seen = file.lstat()
-                used += seen.st_blocks * 512 // max(seen.st_nlink, 1)
+                status = file.lstat()
+                used_bytes += status.st_blocks * 512 // max(status.st_nlink, 1)
         disk = os.statvfs(self.path.parents[2])
-        share = max(disk.f_bavail * disk.f_frsize + used - disk_reserve.reserve(disk), 0) // 2
-        if used + nbytes > share:
-            raise NoRoomForRescueError(needed_mib=-(-(used + nbytes) >> 20), share_mib=share >> 20)
+        share = max(disk.f_bavail * disk.f_frsize + used_bytes - disk_reserve.reserve(disk), 0) // 2
+        if used_bytes + nbytes > share:
+            raise NoRoomForRescueError(needed_mib=-(-(used_bytes + nbytes) >> 20), share_mib=share >> 20)
 
     def names(self) -> list[str]:
         """Return its journals and tensors. Only these may be opened."""
-        return sorted(one.name for one in self.path.glob("*") if _NAME.fullmatch(one.name) and _is_ours(one))
+        return sorted(
+            file.name for file in self.path.glob("*") if _NAME.fullmatch(file.name) and _is_ours(file)
+        )
 
     def keep_plan(self, kept: StoredReplayPlan) -> None:
         # An older agent would take an excerpt under the old name for a whole plan.
@@ -165,22 +169,22 @@ class RescueFolder:
         """Return the whole plan if this node has it, or else its excerpt."""
         for name in ("plan.json", "excerpt.json"):
             with suppress(OSError, ValueError):
-                kept: StoredReplayPlan = json.loads((self.path / name).read_bytes())
-                return kept
+                stored_plan: StoredReplayPlan = json.loads((self.path / name).read_bytes())
+                return stored_plan
         return None
 
     def progress(self, pattern: str) -> dict[Path, dict[str, Any]]:
         """Return the last line of each progress file whose name matches. A job has written them."""
-        found: dict[Path, dict[str, Any]] = {}
+        lines: dict[Path, dict[str, Any]] = {}
         for path in self.path.glob(f"progress-{pattern}"):
             with (
                 suppress(OSError, ValueError, LookupError, TypeError, RecursionError),
                 path.open("rb") as file,
             ):
-                last = json.loads(file.read(_MOST_PROGRESS_BYTES).splitlines()[-1])
-                found[path] = {key: str(last[key]) for key in ("phase", "why")}
-                found[path]["first_skipped"] = int(last["first_skipped"])
-        return found
+                last_line = json.loads(file.read(_MOST_PROGRESS_BYTES).splitlines()[-1])
+                lines[path] = {key: str(last_line[key]) for key in ("phase", "why")}
+                lines[path]["first_skipped"] = int(last_line["first_skipped"])
+        return lines
 
     def forget_progress(self) -> None:
         for path in self.path.glob("progress-*"):
@@ -215,7 +219,7 @@ def rescue_costs(state_dir: Path, job: str) -> RescueCosts:
 def drop_rescues(state_dir: Path, job: str, older_than: timedelta = timedelta()) -> None:
     """Delete a job's rescues on this node, unless one was written to within `older_than`."""
     with suppress(OSError):
-        times = [one.path.stat().st_mtime for one in RescueFolder.all_of(state_dir, job)]
+        times = [folder.path.stat().st_mtime for folder in RescueFolder.all_of(state_dir, job)]
         if not older_than or time.time() - max(times, default=0) > older_than.total_seconds():
             remove_rescues(state_dir, job)
             drop_taken(state_dir, job)

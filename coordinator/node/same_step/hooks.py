@@ -75,11 +75,11 @@ def find_ranks(pids: Iterable[int], do: str = "status") -> tuple[list[HookedRank
     """Return the ranks among these processes, and why they are not ready for a recovery, if they are not."""
     ranks = []
     problems = []
-    loaded = False
+    has_hook = False
     for pid in pids:
         try:
             answer = ask_hook(pid, do)
-            loaded |= bool(answer)
+            has_hook |= bool(answer)
             if answer.get("rank") is not None:
                 ranks.append(_hooked_rank(pid, answer))
             elif answer.get("obstacle"):
@@ -87,7 +87,7 @@ def find_ranks(pids: Iterable[int], do: str = "status") -> tuple[list[HookedRank
         except (CwError, KeyError, TypeError, ValueError):
             problems.append(f"process {pid} does not answer")
     problems[:0] = [f"rank {one.rank}: {one.obstacle}" for one in ranks if one.obstacle]
-    if not ranks and loaded:
+    if not ranks and has_hook:
         problems.append("no rank has made an optimizer step in a process group of two or more yet")
     elif not ranks:
         problems.append(

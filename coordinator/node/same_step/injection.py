@@ -27,19 +27,19 @@ def with_hooks(
 
     :param mounted: where the job's container sees the folder of :func:`publish_hook`.
     """
-    wanted = {
+    is_wanted = {
         same_step.LABEL: same_step.wants_same_step(labels),
         quiesce.BETWEEN_STEPS_LABEL: quiesce.wants_between_steps(labels),
     }
-    if not any(wanted.values()):
+    if not any(is_wanted.values()):
         return dict(base)
     site = (mounted / _COPY if mounted else _INSTALLED) / "site"
     return {
-        **(_SAME_STEP_DEFAULTS if wanted[same_step.LABEL] else {}),
+        **(_SAME_STEP_DEFAULTS if is_wanted[same_step.LABEL] else {}),
         # A stray variable would have the ranks wait for slots that never come, and lift the ban on shards.
         **{name: value for name, value in base.items() if name != _MIRROR_VARIABLE},
         **({_MIRROR_VARIABLE: "1"} if mirror.mirror_budget(labels) else {}),
-        "CWSNAP_HOOKS": ",".join(name for name, on in wanted.items() if on),
+        "CWSNAP_HOOKS": ",".join(name for name, on in is_wanted.items() if on),
         "PYTHONPATH": ":".join(filter(None, [str(site), base.get("PYTHONPATH")])),
     }
 
@@ -57,14 +57,14 @@ def publish_hook(folder: Path) -> None:
 
 
 def _copy_sources(source: Path, target: Path) -> None:
-    with real_folder(target) as real:  # a container with a writable mount could plant links
-        for one in source.iterdir():
-            if one.suffix == ".py":
-                new = real / f".{one.name}.new"
-                new.unlink(missing_ok=True)
-                with new.open("xb") as file:
-                    file.write(one.read_bytes())
+    with real_folder(target) as real_target:  # a container with a writable mount could plant links
+        for entry in source.iterdir():
+            if entry.suffix == ".py":
+                temporary = real_target / f".{entry.name}.new"
+                temporary.unlink(missing_ok=True)
+                with temporary.open("xb") as file:
+                    file.write(entry.read_bytes())
                     os.fchmod(file.fileno(), 0o644)
-                new.replace(real / one.name)
-            elif any(one.glob("*.py")):
-                _copy_sources(one, real / one.name)
+                temporary.replace(real_target / entry.name)
+            elif any(entry.glob("*.py")):
+                _copy_sources(entry, real_target / entry.name)

@@ -22,8 +22,8 @@ def parts_of(kept: StoredReplayPlan, ranks: Iterable[int]) -> dict[int, RankPlan
     parts: dict[int, RankPlan] = {}
     for rank in (one for one in ranks if 0 <= one < len(plan["groups"])):
         group = plan["groups"][rank]
-        at = bisect_left(plan["donors"], rank)
-        is_donor = plan["donors"][at : at + 1] == [rank]
+        index = bisect_left(plan["donors"], rank)
+        is_donor = plan["donors"][index : index + 1] == [rank]
         parts[rank] = {"group": group, "is_donor": is_donor, "sources": plan["sources"].get(str(group), [])}
         if plan.get("mirrored"):
             parts[rank]["token"] = plan["tokens"][rank]
@@ -34,4 +34,4 @@ def excerpt_of(kept: StoredReplayPlan, ranks: Iterable[int]) -> StoredReplayPlan
     """Return a plan with only some ranks. Whole plans for all nodes would grow with the ranks' square."""
     plan = kept["plan"].copy()
     plan.update({"groups": [], "donors": [], "sources": {}, "tokens": []})
-    return {**kept, "plan": plan, "parts": {str(rank): one for rank, one in parts_of(kept, ranks).items()}}
+    return {**kept, "plan": plan, "parts": {str(rank): part for rank, part in parts_of(kept, ranks).items()}}

@@ -60,7 +60,7 @@ class _CopyLayout:
 
     @property
     def size(self) -> int:
-        return sum(one.end - one.begin for one in self.pieces) + len(self.trailer)
+        return sum(piece.end - piece.begin for piece in self.pieces) + len(self.trailer)
 
 
 def entry_bounds(file: IO[bytes]) -> list[int]:
@@ -81,9 +81,9 @@ def entry_bounds(file: IO[bytes]) -> list[int]:
 
 def offer(folder: RescueFolder, key: bytes) -> int:
     """Serve the folder's files until it is deleted, and return the port."""
-    both = socket.has_dualstack_ipv6()
+    dual_stack = socket.has_dualstack_ipv6()
     listener = socket.create_server(
-        ("", 0), family=socket.AF_INET6 if both else socket.AF_INET, dualstack_ipv6=both
+        ("", 0), family=socket.AF_INET6 if dual_stack else socket.AF_INET, dualstack_ipv6=dual_stack
     )
 
     def send(link: socket.socket) -> None:
@@ -116,13 +116,13 @@ def _answer(connection: EncryptedConnection, folder: RescueFolder) -> None:
         if kind == _BOUNDS:
             connection.send(0, json.dumps(entry_bounds(file), separators=(",", ":")).encode())
             return
-        at, end = _SPAN.unpack_from(request) if kind == _RANGE else (0, size)
+        offset, end = _SPAN.unpack_from(request) if kind == _RANGE else (0, size)
         stamp = read_stamp(file.fileno())
-        file.seek(at)
-        buffer = memoryview(bytearray(min(end - at, _FRAME_BYTES)))
-        while count := file.readinto(buffer[: end - at]):
+        file.seek(offset)
+        buffer = memoryview(bytearray(min(end - offset, _FRAME_BYTES)))
+        while count := file.readinto(buffer[: end - offset]):
             connection.send(0, buffer[:count])
-            at += count
+            offset += count
         # A slot may have no checksum. Only an unchanged stamp shows that nobody has written to it meanwhile.
         if read_stamp(file.fileno()) == stamp:
             connection.send(0, b"")
@@ -130,18 +130,20 @@ def _answer(connection: EncryptedConnection, folder: RescueFolder) -> None:
 
 def divide(bounds: Mapping[Address, Sequence[int]]) -> _CopyLayout:
     """Give each donor a run of entries of about the same size, given their equally many `entry_bounds`."""
-    first = next(iter(bounds.values()))
-    cuts = [bisect_left(first, first[-1] * share // len(bounds)) for share in range(len(bounds) + 1)]
+    first_bounds = next(iter(bounds.values()))
+    cuts = [
+        bisect_left(first_bounds, first_bounds[-1] * share // len(bounds)) for share in range(len(bounds) + 1)
+    ]
     pieces = []
     offsets = []
-    at = 0
-    for (donor, own), (low, high) in zip(bounds.items(), pairwise(cuts), strict=True):
+    copy_offset = 0
+    for (donor, donor_bounds), (low, high) in zip(bounds.items(), pairwise(cuts), strict=True):
         if low < high:
-            pieces.append(_Piece(donor, own[low], own[high], at))
-            offsets += [at + offset - own[low] for offset in own[low:high]]
-            at += own[high] - own[low]
-    listed = json.dumps(offsets).encode()
-    return _CopyLayout(pieces, listed + len(listed).to_bytes(_LENGTH_BYTES, "little"))
+            pieces.append(_Piece(donor, donor_bounds[low], donor_bounds[high], copy_offset))
+            offsets += [copy_offset + offset - donor_bounds[low] for offset in donor_bounds[low:high]]
+            copy_offset += donor_bounds[high] - donor_bounds[low]
+    offsets_json = json.dumps(offsets).encode()
+    return _CopyLayout(pieces, offsets_json + len(offsets_json).to_bytes(_LENGTH_BYTES, "little"))
 
 
 class RescueFetch:
@@ -162,7 +164,7 @@ class RescueFetch:
         try:
             with ExitStack() as files, ThreadPoolExecutor(_STREAMS) as streams:
                 layouts = list(streams.map(lambda name: self._lay_out(name, sources[name]), names))
-                in_memory = self._folder.choose_memory(sum(one.size for one in layouts), kept)
+                in_memory = self._folder.choose_memory(sum(layout.size for layout in layouts), kept)
                 copies = []
                 for name, layout in zip(names, layouts, strict=True):
                     file = files.enter_context(self._folder.writing(name, layout.size, in_memory=in_memory))
@@ -219,6 +221,6 @@ class RescueFetch:
             raise OSError(f"{name} has changed its size on {piece.donor[0]}")
 
 
-def _write_at(file: IO[bytes], data: bytes | memoryview, at: int) -> None:
-    if os.pwrite(file.fileno(), data, at) != len(data):
+def _write_at(file: IO[bytes], data: bytes | memoryview, offset: int) -> None:
+    if os.pwrite(file.fileno(), data, offset) != len(data):
         raise OSError("a file of the rescue was written only in part")
