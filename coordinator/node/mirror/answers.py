@@ -1,4 +1,8 @@
-"""The agent's part in the mirror: it sets up a job's folder, keeps its process running, and deletes both."""
+"""The agent's part in the mirror: it sets up a job's folder, keeps its process running, and deletes both.
+
+A *version* is a rank's state after one step, and a *slot* is a file in memory that holds one. The *holder* is
+the other node that keeps a copy. `live` is the folder of the slots in use (see `folders.py`).
+"""
 
 from __future__ import annotations
 
@@ -27,7 +31,7 @@ from cw_snapshot.coordinator.node.mirror.live_files import (
     MirrorSettings,
     process_runs,
 )
-from cw_snapshot.coordinator.protocol.messages import mirror as asked
+from cw_snapshot.coordinator.protocol.messages import mirror as messages
 from cw_snapshot.coordinator.protocol.messages.topics import NoAnswer
 from cw_snapshot.coordinator.records.directory import make_private_dir, read_json, write_json
 from cw_snapshot.coordinator.records.jobs.local import JobState, check_name, tree_stores
@@ -41,46 +45,54 @@ _PROCESS = ("-I", "-m", "cw_snapshot.coordinator.node.mirror.process")
 _SHARED_MEMORY = Path("/dev/shm")
 _SECRET_VARIABLES = ("CW_SNAPSHOT_", *STORE_VARIABLES)
 _RAN = "ran"
+"""A file that marks a live folder whose job has been seen running."""
 _TEND_EVERY = timedelta(seconds=2)
 _LIVE_FOR = timedelta(minutes=15)
 """How long slots outlast the job's trees here. Survivors on other nodes wait 9 minutes for a rescue."""
 _TAKEN_FOR = timedelta(hours=1)
+"""How long the job's whole folder outlasts its trees, with the slots that rescues have taken."""
 _folders_lock = threading.Lock()
 _tended: set[Path] = set()
 
 
-def open_mirror(node: str, settings: Settings, question: asked.OpenMirrorQuestion) -> asked.OpenMirrorAnswer:
+def open_mirror(
+    node: str, settings: Settings, question: messages.OpenMirrorQuestion
+) -> messages.OpenMirrorAnswer:
     """Get ready to hold another node's versions. The same question again changes nothing."""
     state_dir = settings.state_dir
     job = check_name("job id", question["job"])
     with _folders_lock:
         live = folders.live_folder(state_dir, job)
         order: MirrorSettings | None = read_json(live / ORDER) if live else None
-        same = order and (order["placement"], order["budget"]) == (question["placement"], question["budget"])
-        if not (live and order and same and _revive(state_dir, live)):
+        same_settings = order and (order["placement"], order["budget"]) == (
+            question["placement"],
+            question["budget"],
+        )
+        is_reusable = live and same_settings and _revive(state_dir, live)
+        if not is_reusable:
             folders.drop_live(state_dir, job)
             parent = _memory_parent(settings)
             folders.remove_orphans(node, parent)
             folder = make_private_dir(folders.make_memory_folder(state_dir, node, parent) / job)
             live = make_private_dir(folder / f"live-{secrets.token_hex(8)}")
             with _listen(0) as listener:
-                access = asked.OpenMirrorAnswer(port=listener.getsockname()[1], key=secrets.token_hex(32))
+                access = messages.OpenMirrorAnswer(port=listener.getsockname()[1], key=secrets.token_hex(32))
                 order = {**question, **access}
                 write_json(live / ORDER, order, durable=False)
                 _spawn(state_dir, live, listener)
     keep_tending(state_dir)
+    assert live is not None and order is not None
     return {"port": order["port"], "key": order["key"], "capacity": _capacity(live.parent)}
 
 
 def _capacity(folder: Path) -> int:
     memory = meminfo()["MemTotal"]
     file_system = os.statvfs(folder)
-    return min(
-        memory, file_system.f_blocks * file_system.f_frsize or memory
-    )  # a tmpfs without a limit has no blocks
+    size = file_system.f_blocks * file_system.f_frsize  # 0 for a tmpfs without a limit
+    return min(memory, size) if size else memory
 
 
-def set_holder(_node: str, settings: Settings, question: asked.HolderQuestion) -> NoAnswer:
+def set_holder(_node: str, settings: Settings, question: messages.HolderQuestion) -> NoAnswer:
     old_addresses.exempt_port(question["holder"]["port"])
     live = folders.live_folder(settings.state_dir, question["job"])
     if live:
@@ -88,7 +100,7 @@ def set_holder(_node: str, settings: Settings, question: asked.HolderQuestion) -
     return {}
 
 
-def close_mirror(_node: str, settings: Settings, question: asked.CloseMirrorQuestion) -> NoAnswer:
+def close_mirror(_node: str, settings: Settings, question: messages.CloseMirrorQuestion) -> NoAnswer:
     with _folders_lock:
         folders.drop_live(settings.state_dir, question["job"])
         if question["for_good"]:
@@ -112,9 +124,11 @@ def _revive(state_dir: Path, live: Path) -> bool:
     runs.
     """
     with suppress(OSError):
-        if not process_runs(live) and (order := read_json(live / ORDER)):
-            with _listen(order["port"]) as listener:
-                _spawn(state_dir, live, listener)
+        if not process_runs(live):
+            order = read_json(live / ORDER)
+            if order:
+                with _listen(order["port"]) as listener:
+                    _spawn(state_dir, live, listener)
         return process_runs(live)
     return False
 
@@ -122,6 +136,7 @@ def _revive(state_dir: Path, live: Path) -> bool:
 def _spawn(state_dir: Path, live: Path, listener: socket.socket) -> None:
     (live / LINKS).unlink(missing_ok=True)
     with ExitStack() as opened:
+        # The process inherits this lock, by which `process_runs` knows that it lives.
         lock = os.open(live, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         opened.callback(os.close, lock)
         fcntl.flock(lock, fcntl.LOCK_EX)
@@ -171,7 +186,10 @@ def tend(state_dir: Path, now: float) -> None:
 
 
 def _tend_job(state_dir: Path, folder: Path, now: float) -> None:
-    """The folder's time of modification says when the job was last seen running, or was last rescued."""
+    """Revive or delete one job's mirror.
+
+    The folder's time of modification says when the job was last seen running, or was last rescued.
+    """
     job = folder.name
     trees = [store.find(job) for store in tree_stores(state_dir).values() if store.knows(job)]
     live = folders.live_folder(state_dir, job)
@@ -186,8 +204,12 @@ def _tend_job(state_dir: Path, folder: Path, now: float) -> None:
     elif live:
         # A tree that has failed may yet be rescued from these slots, and so may the node that they hold.
         newest = max(trees, key=lambda tree: tree.record.started, default=None)
-        finished = newest and newest.state is JobState.ENDED and not (newest.exit_code or newest.signal)
-        if since_last_run > _LIVE_FOR or (finished and (live / _RAN).exists()):
+        has_finished = False
+        if newest and newest.state is JobState.ENDED:
+            has_finished = not (newest.exit_code or newest.signal)
+        # Without the mark, the finished tree may be from before this mirror was set up.
+        is_obsolete = since_last_run > _LIVE_FOR or (has_finished and (live / _RAN).exists())
+        if is_obsolete:
             folders.drop_live(state_dir, job)
     if live:
         _revive(state_dir, live)

@@ -1,6 +1,7 @@
-"""The checksum of a version, which lies behind its stamp and travels to the holder with it.
+"""The checksum of a version: of a rank's state after one step, which the mirror keeps in a file (a slot).
 
-The mirror's process computes it, so that it costs the rank's step nothing.
+A slot begins with the stamp that names its version, a copy of that stamp, and the checksum of its body. All
+are sent to the other node. The mirror's process computes the checksum, so it costs the rank's step nothing.
 """
 
 from __future__ import annotations
@@ -15,15 +16,17 @@ import xxhash
 from cw_snapshot.same_step.slot import BODY_OFFSET, STAMP_BYTES, VersionStamp, read_stamp
 
 _READ_BYTES = 1 << 20
-_BLOCK_BYTES = 512
+_BLOCK_BYTES = 512  # the unit of st_blocks
+_STAMP_COPY_OFFSET = STAMP_BYTES
+_CHECKSUM_OFFSET = 2 * STAMP_BYTES
 
 
 def add_checksum(slot: int, content: memoryview, stamp: VersionStamp) -> None:
-    """Give a whole slot its checksum. One that it has stays, since the bytes may have changed since then."""
+    """Write a version's checksum, unless it has one: computing it again would hide damage since then."""
     # The copy of the stamp tells this version's checksum from that of the slot's previous version.
-    if os.pread(slot, STAMP_BYTES, STAMP_BYTES) != stamp.pack():
-        os.pwrite(slot, xxhash.xxh3_128_digest(content[BODY_OFFSET:]), 2 * STAMP_BYTES)
-        os.pwrite(slot, stamp.pack(), STAMP_BYTES)
+    if os.pread(slot, STAMP_BYTES, _STAMP_COPY_OFFSET) != stamp.pack():
+        os.pwrite(slot, xxhash.xxh3_128_digest(content[BODY_OFFSET:]), _CHECKSUM_OFFSET)
+        os.pwrite(slot, stamp.pack(), _STAMP_COPY_OFFSET)
 
 
 def is_damaged(path: Path, stamp: VersionStamp) -> bool:
@@ -33,15 +36,17 @@ def is_damaged(path: Path, stamp: VersionStamp) -> bool:
     # Not mapped: the job can truncate the file, which would end the agent with SIGBUS.
     with path.open("rb", buffering=0) as file:
         head = file.read(BODY_OFFSET)
-        if not head.startswith(stamp.pack(), STAMP_BYTES):
+        if not head.startswith(stamp.pack(), _STAMP_COPY_OFFSET):
             return False
-        # Nor can the job keep us busy with a hole of terabytes: slots are allocated whole.
+        # Read no more than is allocated, or the job could keep us busy with a hole of terabytes.
         allocated = os.fstat(file.fileno()).st_blocks * _BLOCK_BYTES
         checksum = xxhash.xxh3_128()
         buffer = memoryview(bytearray(_READ_BYTES))
         for _ in range(0, allocated, _READ_BYTES):
             checksum.update(buffer[: file.readinto(buffer)])
-        return bool(file.read(1)) or not head.startswith(checksum.digest(), 2 * STAMP_BYTES)
+        if file.read(1):  # the file has a hole, but slots are allocated whole
+            return True
+        return not head.startswith(checksum.digest(), _CHECKSUM_OFFSET)
 
 
 def require_undamaged(versions: Sequence[Path]) -> None:

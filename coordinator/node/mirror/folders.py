@@ -1,5 +1,8 @@
 """Where a node keeps the slots of its jobs, and how a recovery gets them.
 
+A *slot* is a file for one version of a rank's state. It is *whole* if its stamp says that it holds a complete
+version. Each rank has two `own` slots on its node, and two `held` slots on another node.
+
 `mirror` in the state directory is a link to a folder in memory that only root can enter. That has a folder
 for each job, with `live-ID/` for the slots in use, and `taken-*/` for those that rescues have taken.
 """
@@ -23,6 +26,7 @@ from cw_snapshot.same_step.slot import VersionStamp, read_stamp
 SLOT_NAME = re.compile(r"(own|held)-(\d+)-[01]")
 _LINK = "mirror"
 _OWNER = ".owner"
+"""A link from the folder in memory back to the state directory's link to it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,8 +47,9 @@ def memory_folder(state_dir: Path) -> Path | None:
 
 
 def _is_private(folder: Path) -> bool:
-    seen = folder.lstat()
-    return stat.S_ISDIR(seen.st_mode) and seen.st_uid == os.geteuid() and not seen.st_mode & 0o077
+    status = folder.lstat()
+    is_our_folder = stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid()
+    return is_our_folder and not status.st_mode & (stat.S_IRWXG | stat.S_IRWXO)
 
 
 def make_memory_folder(state_dir: Path, node: str, parent: Path) -> Path:
@@ -84,8 +89,10 @@ def remove_if_orphan(folder: Path) -> None:
 def job_folder(state_dir: Path, job: str) -> Path | None:
     """Return the folder with a job's slots, or None if this node has none."""
     memory = memory_folder(state_dir)
-    folder = memory and memory / check_name("job id", job)
-    return folder if folder and folder.is_dir() else None
+    if not memory:
+        return None
+    folder = memory / check_name("job id", job)
+    return folder if folder.is_dir() else None
 
 
 def live_folder(state_dir: Path, job: str) -> Path | None:
@@ -109,16 +116,20 @@ def whole_slots(state_dir: Path, job: str) -> list[WholeSlot]:
     """Return the whole slots of a job on this node: own and held, in use and taken. One in use can change at
     any moment, so a recovery calls :func:`take_away` first.
     """
-    found = []
     folder = job_folder(state_dir, job)
-    for path in sorted(folder.glob("*/*")) if folder else ():
-        name = SLOT_NAME.fullmatch(path.name)
-        if name:
-            with suppress(OSError), path.open("rb", buffering=0) as file:
-                stamp = stamp_of_rank(file.fileno(), int(name[2]))
-                if stamp:
-                    found.append(WholeSlot(path, stamp))
-    return found
+    if not folder:
+        return []
+    slots = []
+    for path in sorted(folder.glob("*/*")):
+        match = SLOT_NAME.fullmatch(path.name)
+        if not match:
+            continue
+        _kind, rank = match.groups()
+        with suppress(OSError), path.open("rb", buffering=0) as file:
+            stamp = stamp_of_rank(file.fileno(), int(rank))
+            if stamp:
+                slots.append(WholeSlot(path, stamp))
+    return slots
 
 
 def take_away(state_dir: Path, job: str, number: int) -> list[WholeSlot]:

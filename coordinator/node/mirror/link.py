@@ -1,5 +1,13 @@
 """Copies versions from a rank's slots to its holder's, over the page link's encrypted connection.
 
+A *slot* is a file with one *version* of a rank's state, which the *stamp* at its start names. The *holder* is
+the node that keeps the copies. The frames of a connection are:
+
+    sender                         holder
+    PAIR   rank, size of a slot    GO_ON, or REFUSED if it has no room       once
+    OFFER  slot number, stamp      GO_ON, or HELD if it has that version     for each version
+    BODY ... END                   HELD                                      after that GO_ON
+
 The cipher reads the sender's slot and writes the holder's, so no byte is copied apart from the two socket
 calls. Neither end needs an agent.
 """
@@ -107,7 +115,8 @@ class VersionSender:
             return None
         add_checksum(slot, self._views[number], stamp)
         connection.send(_MirrorFrame.OFFER, bytes([number]) + stamp.pack())
-        if _expect(connection, _MirrorFrame.GO_ON, _MirrorFrame.HELD)[0] == _MirrorFrame.GO_ON:
+        reply, _ = _expect(connection, _MirrorFrame.GO_ON, _MirrorFrame.HELD)
+        if reply == _MirrorFrame.GO_ON:
             for offset in range(STAMP_BYTES, self._size, _FRAME_BYTES):
                 connection.send(_MirrorFrame.BODY, self._views[number][offset : offset + _FRAME_BYTES])
             if stamp_of_rank(slot, self._rank) != stamp:
@@ -130,6 +139,7 @@ class VersionSender:
             announcement = b""
             with suppress(ConnectionError):  # the rank has left an answer unread
                 announcement = channel.recv(2)
+            # An announcement is one byte, the number of a slot.
             if announcement not in (b"\0", b"\1"):
                 return
             stamp = self.send(announcement[0])
@@ -156,7 +166,8 @@ class VersionHolder:
         connection = EncryptedConnection(link, self._key, _FRAME_BYTES, HANDSHAKE)
         self._acceptor.trust(link)
         with link, suppress(struct.error), ExitStack() as opened:
-            rank, size = _PAIR.unpack(_expect(connection, _MirrorFrame.PAIR)[1])
+            _, pair = _expect(connection, _MirrorFrame.PAIR)
+            rank, size = _PAIR.unpack(pair)
             opened.enter_context(self._only_writer(rank, link))
             try:
                 slots = opened.enter_context(self._files.pair("held", rank, size))
@@ -166,10 +177,13 @@ class VersionHolder:
             views = opened.enter_context(_mapped(slots, size, mmap.PROT_READ | mmap.PROT_WRITE))
             connection.send(_MirrorFrame.GO_ON, b"")
             while True:
-                offer = _expect(connection, _MirrorFrame.OFFER)[1]
-                if len(offer) != 1 + STAMP_BYTES or offer[0] > 1:
+                _, offer = _expect(connection, _MirrorFrame.OFFER)
+                if len(offer) != 1 + STAMP_BYTES:
                     return
-                self._receive(connection, slots[offer[0]], views[offer[0]], offer[1:])
+                slot_number = offer[0]
+                if slot_number > 1:
+                    return
+                self._receive(connection, slots[slot_number], views[slot_number], stamp=offer[1:])
 
     def _receive(self, connection: EncryptedConnection, slot: int, view: memoryview, stamp: bytes) -> None:
         # A rank announces its versions again after each take. Sending one again would clear the only copy.
@@ -180,16 +194,16 @@ class VersionHolder:
                 if connection.receive_into(view[offset : offset + _FRAME_BYTES]) != _MirrorFrame.BODY:
                     raise ConnectionError("a version has ended early")
             _expect(connection, _MirrorFrame.END)
-            os.pwrite(slot, stamp, 0)
+            os.pwrite(slot, stamp, 0)  # last, because the stamp says that the slot is whole
         connection.send(_MirrorFrame.HELD, b"")
 
     @contextmanager
     def _only_writer(self, rank: int, link: socket.socket) -> Iterator[None]:
         """End an earlier connection for this rank, whose sender may have died unnoticed, and wait for it."""
         with self._changed:
-            while earlier := self._writers.get(rank):
+            while rank in self._writers:
                 with suppress(OSError):
-                    earlier.shutdown(socket.SHUT_RDWR)
+                    self._writers[rank].shutdown(socket.SHUT_RDWR)
                 self._changed.wait()
             self._writers[rank] = link
         try:

@@ -2,6 +2,9 @@
 
     python -I -m cw_snapshot.coordinator.node.mirror.process STATE_DIR FOLDER LISTENER
 
+It gives each rank two files in memory (slots) for versions of its state, and copies those versions to another
+node (the holder). It is also the holder for a third node's ranks.
+
 It is not the agent, because it maps files that the job can truncate, and so may die of SIGBUS. It outlives
 the agent, and imports everything at the top, because an upgrade may replace the files while it runs.
 """
@@ -64,6 +67,7 @@ class NodeMirror:
             time.sleep(_TICK.total_seconds())
 
     def _follow_holder(self) -> None:
+        """If the agent has named a new holder, end the ranks' channels, so that they are linked anew."""
         holder = read_json(self._files.folder / HOLDER)
         with self._lock:
             if holder != self._holder:
@@ -74,8 +78,10 @@ class NodeMirror:
                     channel.shutdown(socket.SHUT_RDWR)
 
     def _serve_waiting_ranks(self, holder: HolderJson) -> None:
-        for rank in self._ranks.waiting({one.pid for one in self._served_ranks.copy().values()}):
-            if self._served_ranks.setdefault(rank.rank, rank) is rank:
+        served_pids = {rank.pid for rank in self._served_ranks.copy().values()}
+        for rank in self._ranks.waiting(served_pids):
+            if rank.rank not in self._served_ranks:
+                self._served_ranks[rank.rank] = rank
                 threading.Thread(target=self._serve, args=[rank, holder], daemon=True).start()
 
     def _serve(self, rank: WaitingRank, holder: HolderJson) -> None:
@@ -134,6 +140,7 @@ class NodeMirror:
             self._note(stamp.rank, holder, "")
 
     def _note(self, rank: int, holder: HolderJson, problem: str) -> None:
+        """Publish a rank's problem; or, if that is empty, that the holder has a version of the rank."""
         with self._lock:
             if holder != self._holder:
                 return

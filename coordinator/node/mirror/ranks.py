@@ -66,7 +66,7 @@ class RankMirrorStatus:
 
 
 def parse_status(status: Any) -> RankMirrorStatus | None:
-    """Read a hook's status, which may be anything. Return None unless it is that of a rank."""
+    """Parse the status from a process's same-step hook; None unless it is a rank's. The job can forge it."""
     rank = status.get("rank")
     if type(rank) is not int or not 0 <= rank < _MOST_RANKS:
         return None
@@ -109,7 +109,9 @@ def kept_detached(
     store: JobStore, record: JobRecord | None, *, plan_only: bool
 ) -> AbstractContextManager[None]:
     """Keep a tree's ranks from being attached during a plan, which does not hold the tree's lock."""
-    if not (plan_only and record and mirror_budget(record.labels)):
+    if not plan_only:
+        return nullcontext()
+    if not record or not mirror_budget(record.labels):
         return nullcontext()
     return flocked(check_lock_path(store.lock_path(record.id)), fcntl.LOCK_SH, os.O_RDWR | os.O_CREAT)
 
@@ -134,7 +136,9 @@ class JobRanks:
                     for pid in pids - attached:
                         self._give_way(store)
                         status = ask_status(pid)
-                        if status and status.slot_bytes and not status.has_obstacle:
+                        if status is None:
+                            continue
+                        if status.slot_bytes and not status.has_obstacle:
                             waiting_ranks.append(WaitingRank(tree, pid, status.rank, status.slot_bytes))
         return waiting_ranks
 
@@ -162,6 +166,7 @@ class JobRanks:
                 raise TreeInUseError from error
 
     def _give_way(self, store: JobStore) -> None:
+        """Raise TreeInUseError if an operation holds the tree, or it waits for a migration's outcome."""
         lock = store.lock_path(self._job)
         if lock_is_held(lock) or lock.with_name(PREPARED_FILE).exists():
             raise TreeInUseError

@@ -1,4 +1,7 @@
-"""Allocates the slots of one job on one node, within the job's budget and the node's free memory."""
+"""Allocates the slots of one job on one node, within the job's budget and the node's free memory.
+
+A slot is a file in memory that holds one version of a rank's state (docs/internals/mirror.md).
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ class NoRoomForSlotsError(OSError):
 
 
 def mib_text(nbytes: int) -> str:
-    return f"{-(-nbytes >> 20)} MiB"
+    return f"{-(-nbytes >> 20)} MiB"  # rounded up
 
 
 class SlotFiles:
@@ -81,8 +84,8 @@ class SlotFiles:
             path.unlink(missing_ok=True)
             self._sizes.pop(path.name, None)
 
-    def _require_room(self, more: int) -> None:
-        needed = sum(self._sizes.values()) + more
+    def _require_room(self, new_bytes: int) -> None:
+        needed = sum(self._sizes.values()) + new_bytes
         if needed > self._budget:
             raise NoRoomForSlotsError(
                 f"the slots need at least {mib_text(needed)}, and the budget is {mib_text(self._budget)}; "
@@ -94,16 +97,17 @@ class SlotFiles:
             )
         memory = procfs.meminfo()
         spare = max(memory["MemAvailable"] - memory["MemTotal"] // _RESERVE_PARTS, 0)
-        if more > spare:
+        if new_bytes > spare:
             raise NoRoomForSlotsError(
-                f"two slots need {mib_text(more)}, and the node can spare {mib_text(spare)}; "
+                f"two slots need {mib_text(new_bytes)}, and the node can spare {mib_text(spare)}; "
                 "free memory there"
             )
-        room = os.statvfs(self.folder)
-        if room.f_blocks and more > room.f_bavail * room.f_frsize:
+        tmpfs = os.statvfs(self.folder)
+        # A tmpfs without a limit has no blocks.
+        if tmpfs.f_blocks and new_bytes > tmpfs.f_bavail * tmpfs.f_frsize:
             raise NoRoomForSlotsError(
-                f"two slots need {mib_text(more)}, and the file system of {self.folder.parents[1]} has "
-                f"{mib_text(room.f_bavail * room.f_frsize)} free; enlarge it, or set the agent's cache_dir "
+                f"two slots need {mib_text(new_bytes)}, and the file system of {self.folder.parents[1]} has "
+                f"{mib_text(tmpfs.f_bavail * tmpfs.f_frsize)} free; enlarge it, or set the agent's cache_dir "
                 "to a larger tmpfs"
             )
 
@@ -113,7 +117,7 @@ class SlotFiles:
         :raises FileNotFoundError: the slots were taken away or dropped.
         """
         with folders.locked(self.folder.parent):
-            self.folder.stat()
+            self.folder.stat()  # raises if a rescue has renamed the folder, and now needs the version
             os.pwrite(descriptor, NO_STAMP, 0)
 
 

@@ -52,9 +52,16 @@ def _problem(live: Path, ranks: Mapping[int, RankMirrorStatus]) -> str:
     if not process_runs(live):
         return f"the mirror's process has ended, and is not back yet; see {live / LOG}"
     links: LinkStates = read_json(live / LINKS) or LinkStates(held=[], problems={})
-    causes = [
-        *(links["problems"].get(str(rank)) for rank in ranks),
-        *(f"rank {rank}: {status.problem}" for rank, status in ranks.items() if status.problem),
-        *(f"rank {rank}: its holder has no version yet" for rank in ranks if rank not in links["held"]),
-    ]
-    return next(filter(None, causes), "" if ranks else "no rank has made a step yet, or none answers")
+    if not ranks:
+        return "no rank has made a step yet, or none answers"
+    for rank in ranks:
+        link_problem = links["problems"].get(str(rank))
+        if link_problem:
+            return link_problem
+    for rank, status in ranks.items():
+        if status.problem:
+            return f"rank {rank}: {status.problem}"
+    for rank in ranks:
+        if rank not in links["held"]:
+            return f"rank {rank}: its holder has no version yet"
+    return ""

@@ -1,4 +1,10 @@
-"""An agent's answers to the questions of a same-step recovery."""
+"""An agent's answers to the questions of a same-step recovery (docs/internals/same-step.md).
+
+After a node's death, a *rescue* saves what the surviving ranks have: their *journals* of the steps since the
+snapshot, and the newest tensors. One rank of each group of replicas, the *donor*, writes those. The job is
+then restored, and in a *replay* it skips to the step of the death and installs the tensors. The *hook* is our
+code in each rank, which does this on request.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +22,7 @@ from cw_snapshot.coordinator.node.same_step import transfer
 from cw_snapshot.coordinator.node.same_step.files import RescueFolder, drop_rescues, rescue_costs
 from cw_snapshot.coordinator.node.same_step.hooks import HookedRank, ask_hook, find_ranks
 from cw_snapshot.coordinator.node.same_step.plan_excerpts import parts_of
-from cw_snapshot.coordinator.protocol.messages import same_step as asked
+from cw_snapshot.coordinator.protocol.messages import same_step as messages
 from cw_snapshot.coordinator.protocol.messages.checks import check
 from cw_snapshot.coordinator.protocol.messages.topics import JobQuestion, NoAnswer
 from cw_snapshot.coordinator.records.jobs import rollback_marks
@@ -40,6 +46,7 @@ def _view(settings: Settings, job: str, tree: int, uid: int | None = None) -> Jo
 
 
 def _ranks(view: JobView) -> tuple[list[HookedRank], str]:
+    """Return a tree's ranks, and what stands in the way of a same-step recovery, or ""."""
     with suppress(trees.TreeGoneError):
         if view.state is JobState.RUNNING:
             return find_ranks(member.pid for member in trees.find(view.record.root_pid).living)
@@ -47,20 +54,23 @@ def _ranks(view: JobView) -> tuple[list[HookedRank], str]:
 
 
 def _refusal(lines: list[dict[str, Any]], view: JobView | None) -> str:
+    """Return why a replay has failed, or "", from the last progress line of each rank."""
     why = next((line["why"] for line in lines if line["phase"] == "refused"), "")
     if why:
         return str(why)[:500]
-    failed = view and view.state is JobState.ENDED and (view.exit_code or view.signal)
-    return (
-        "the job has failed in the replay, while it skipped to the step of the death"
-        if failed and any(one["phase"] in _UNDER_WAY for one in lines)
-        else ""
-    )
+    if not view or view.state is not JobState.ENDED:
+        return ""
+    has_failed = view.exit_code or view.signal
+    if has_failed and any(line["phase"] in _UNDER_WAY for line in lines):
+        return "the job has failed in the replay, while it skipped to the step of the death"
+    return ""
 
 
 def _progress(settings: Settings, tree: int, view: JobView) -> list[dict[str, Any]]:
-    folders = RescueFolder.all_of(settings.state_dir, view.record.id)
-    return [line for one in folders for line in one.progress(f"{tree}-{view.record.incarnation}-*").values()]
+    lines: list[dict[str, Any]] = []
+    for folder in RescueFolder.all_of(settings.state_dir, view.record.id):
+        lines.extend(folder.progress(f"{tree}-{view.record.incarnation}-*").values())
+    return lines
 
 
 def replay_refusal(settings: Settings, job: str, tree: int) -> str:
@@ -69,12 +79,13 @@ def replay_refusal(settings: Settings, job: str, tree: int) -> str:
     return _refusal(_progress(settings, tree, view), view)
 
 
-def status(_node: str, settings: Settings, question: asked.HookQuestion) -> asked.HookAnswer:
+def status(_node: str, settings: Settings, question: messages.HookQuestion) -> messages.HookAnswer:
     job = question["job"]
     tree = question["tree"]
     view = _view(settings, job, tree, ordinary_uid(question.get("who", {})))
-    (ranks, obstacle), lines = _ranks(view), _progress(settings, tree, view)
-    answer: asked.HookAnswer = {
+    ranks, obstacle = _ranks(view)
+    lines = _progress(settings, tree, view)
+    answer: messages.HookAnswer = {
         "runs": view.state is JobState.RUNNING,
         "ranks": [rank.rank for rank in ranks],
         "step": min((rank.step for rank in ranks), default=0),
@@ -85,17 +96,17 @@ def status(_node: str, settings: Settings, question: asked.HookQuestion) -> aske
         "first_skipped": max((line["first_skipped"] for line in lines), default=0),
         "refusal": _refusal(lines, view),
     }
-    if ranks and all(one.mirrors is not None for one in ranks):
-        answer["why_last_stop"] = max(ranks, key=lambda one: one.last_stop).why_last_stop
-        answer["doubt"] = max(one.doubt for one in ranks)
-        answer["journal_from"] = max(one.journal_from for one in ranks)
+    if ranks and all(rank.mirrors is not None for rank in ranks):  # older hooks don't report the following
+        answer["why_last_stop"] = max(ranks, key=lambda rank: rank.last_stop).why_last_stop
+        answer["doubt"] = max(rank.doubt for rank in ranks)
+        answer["journal_from"] = max(rank.journal_from for rank in ranks)
         if "fingerprints" in question and not obstacle:
             _add_fingerprints(answer, ranks, question["fingerprints"])
     _add_tolerance(answer, ranks, lines)
     return answer
 
 
-def _add_tolerance(answer: asked.HookAnswer, ranks: list[HookedRank], lines: list[dict[str, Any]]) -> None:
+def _add_tolerance(answer: messages.HookAnswer, ranks: list[HookedRank], lines: list[dict[str, Any]]) -> None:
     # An older agent that loads this file after an upgrade has its own `HookedRank`.
     tolerances = [getattr(rank, "tolerant", None) for rank in ranks]
     if any(line.get("tolerant") for line in lines):  # these outlive the job
@@ -105,9 +116,10 @@ def _add_tolerance(answer: asked.HookAnswer, ranks: list[HookedRank], lines: lis
 
 
 def _add_fingerprints(
-    answer: asked.HookAnswer, ranks: list[HookedRank], wanted: asked.FingerprintsWanted
+    answer: messages.HookAnswer, ranks: list[HookedRank], wanted: messages.FingerprintsWanted
 ) -> None:
-    answer["groups"], answer["fingerprints"] = [], {}
+    answer["groups"] = []
+    answer["fingerprints"] = {}
     for rank in ranks:
         try:
             reply = ask_hook(rank.pid, "fingerprints", step=wanted["step"], whole=wanted["whole"])
@@ -120,10 +132,10 @@ def _add_fingerprints(
             answer["obstacle"] = f"rank {rank.rank} has no record of step {wanted['step']}"
 
 
-def rescue(_node: str, settings: Settings, question: asked.RescueQuestion) -> asked.RescueAnswer:
+def rescue(_node: str, settings: Settings, question: messages.RescueQuestion) -> messages.RescueAnswer:
     """Stop the weights of this node's ranks from changing, and keep their journals."""
     job = question["job"]
-    answer = asked.RescueAnswer(reports=[], problems=[], kept=[], excerpts=[])
+    answer = messages.RescueAnswer(reports=[], problems=[], kept=[], excerpts=[])
     for earlier_rescue in RescueFolder.all_of(settings.state_dir, job):
         stored_plan = earlier_rescue.plan()
         if stored_plan:
@@ -153,7 +165,8 @@ def rescue(_node: str, settings: Settings, question: asked.RescueQuestion) -> as
 
     for tree in question["trees"]:
         ranks, obstacle = _ranks(_view(settings, job, tree))
-        answer["problems"] += [] if ranks else [obstacle]
+        if not ranks:
+            answer["problems"].append(obstacle)
         # A journal's size is not known beforehand, so the rank allocates its pages.
         in_memory = folder.fits_in_memory(2 * journal.MOST_BYTES * len(ranks), [rank.pid for rank in ranks])
         with ThreadPoolExecutor(len(ranks) or 1) as threads:
@@ -163,6 +176,7 @@ def rescue(_node: str, settings: Settings, question: asked.RescueQuestion) -> as
 
 
 def _digest_fingerprints(report: RescueReport) -> None:
+    """Replace each step's list of fingerprints by one hash of it, which makes the report smaller."""
     for summary in (report["own"], report["mirrored"]):
         summary["fingerprints"] = [
             (step, [int.from_bytes(hashlib.blake2b(repr(prints).encode(), digest_size=16).digest())])
@@ -175,14 +189,15 @@ def _earlier_refusal(settings: Settings, job: str, folder: RescueFolder) -> str:
     for path, line in folder.progress("*").items():
         view = None
         with suppress(CwError):
-            view = _view(settings, job, int(path.name.split("-")[1]))
+            tree = int(path.name.split("-")[1])  # progress-TREE-INCARNATION-RANK
+            view = _view(settings, job, tree)
         why = _refusal([line], view)
         if why:
             return why
     return ""
 
 
-def save(_node: str, settings: Settings, question: asked.SaveQuestion) -> asked.FilesAnswer:
+def save(_node: str, settings: Settings, question: messages.SaveQuestion) -> messages.FilesAnswer:
     """Put the state after the plan's target into the rescue, as far as this node has it."""
     stored_plan = question["kept"]
     folder = RescueFolder(settings.state_dir, question["job"], stored_plan["number"])
@@ -195,10 +210,10 @@ def save(_node: str, settings: Settings, question: asked.SaveQuestion) -> asked.
     return {"files": folder.names(), "damaged": damaged}
 
 
-def _link_versions(settings: Settings, question: asked.SaveQuestion, folder: RescueFolder) -> list[int]:
-    """Link the plan's versions, and return the ranks whose version here is damaged.
+def _link_versions(settings: Settings, question: messages.SaveQuestion, folder: RescueFolder) -> list[int]:
+    """Link the mirror's copies of the target step into the rescue. Return the ranks whose copy is damaged.
 
-    Those of other nodes' ranks let the rescue outlive another death.
+    The copies of other nodes' ranks are linked too, so that the rescue outlives another death.
     """
     stored_plan = question["kept"]
     slots = whole_slots(settings.state_dir, question["job"])
@@ -219,20 +234,27 @@ def _link_versions(settings: Settings, question: asked.SaveQuestion, folder: Res
     return damaged
 
 
-def _write_tensors(settings: Settings, question: asked.SaveQuestion, folder: RescueFolder) -> None:
+def _write_tensors(settings: Settings, question: messages.SaveQuestion, folder: RescueFolder) -> None:
     """Have one donor of each group on this node write its tensors."""
     stored_plan = question["kept"]
-    ranks = [one for tree in question["trees"] for one in _ranks(_view(settings, question["job"], tree))[0]]
-    parts = parts_of(stored_plan, [one.rank for one in ranks])
-    donors = {part["group"]: one for one in ranks if (part := parts.get(one.rank)) and part["is_donor"]}
-    sizes = {group: _announced_bytes(one) for group, one in donors.items()}
+    ranks: list[HookedRank] = []
+    for tree in question["trees"]:
+        tree_ranks, _ = _ranks(_view(settings, question["job"], tree))
+        ranks += tree_ranks
+    parts = parts_of(stored_plan, [rank.rank for rank in ranks])
+    donors = {}
+    for rank in ranks:
+        part = parts.get(rank.rank)
+        if part and part["is_donor"]:
+            donors[part["group"]] = rank
+
+    sizes = {group: _announced_bytes(donor) for group, donor in donors.items()}
     # Before any writes: the donors of a node write at once, and each would find room for itself alone.
     has_room = folder.choose_memory(sum(sizes.values()), stored_plan)
 
     def write_group(group: int) -> None:
-        with folder.writing(
-            f"tensors-{group}", sizes[group], in_memory=has_room and sizes[group] > 0
-        ) as file:
+        in_memory = has_room and sizes[group] > 0
+        with folder.writing(f"tensors-{group}", sizes[group], in_memory=in_memory) as file:
             ask_hook(donors[group].pid, "tensors", [file], _WRITE_TIMEOUT, step=stored_plan["plan"]["target"])
 
     with ThreadPoolExecutor(len(donors) or 1) as threads:
@@ -245,12 +267,12 @@ def _announced_bytes(rank: HookedRank) -> int:
     return max(size, 0) if isinstance(size, int) else 0
 
 
-def offer(_node: str, settings: Settings, question: asked.OfferQuestion) -> asked.OfferAnswer:
+def offer(_node: str, settings: Settings, question: messages.OfferQuestion) -> messages.OfferAnswer:
     folder = RescueFolder(settings.state_dir, question["job"], question["number"])
     return {"port": transfer.offer(folder, bytes.fromhex(question["key"]))}
 
 
-def fetch(_node: str, settings: Settings, question: asked.FetchQuestion) -> NoAnswer:
+def fetch(_node: str, settings: Settings, question: messages.FetchQuestion) -> NoAnswer:
     folder = RescueFolder(settings.state_dir, question["job"], question["number"])
     folder.keep_plan(question["kept"])
     others = question.get("other_sources", {})
@@ -262,13 +284,13 @@ def fetch(_node: str, settings: Settings, question: asked.FetchQuestion) -> NoAn
     return {}
 
 
-def replay(_node: str, settings: Settings, question: asked.ReplayQuestion) -> NoAnswer:
+def replay(_node: str, settings: Settings, question: messages.ReplayQuestion) -> NoAnswer:
     """Give a restored tree's ranks the plan and their files."""
     tree = question["tree"]
     stored_plan = question["kept"]
     view = _view(settings, question["job"], tree)
     folder = RescueFolder(settings.state_dir, question["job"], stored_plan["number"])
-    ranks = _ranks(view)[0]
+    ranks, _ = _ranks(view)
     present = folder.names()
     parts = parts_of(stored_plan, [rank.rank for rank in ranks])
     if stored_plan["plan"].get("mirrored"):
@@ -278,8 +300,11 @@ def replay(_node: str, settings: Settings, question: asked.ReplayQuestion) -> No
     for rank in ranks:
         part = parts[rank.rank]
         groups = sorted(set(part["sources"])) or [part["group"]]
+        journal_name = f"journal-{rank.rank}"
+        if journal_name not in present:  # use the copy that another rank has kept
+            journal_name = f"mirror-{rank.rank}"
         names = [
-            (f"journal-{rank.rank}" if f"journal-{rank.rank}" in present else f"mirror-{rank.rank}", "rb"),
+            (journal_name, "rb"),
             (f"progress-{tree}-{view.record.incarnation}-{rank.rank}", "w+b"),
             *((f"tensors-{group}", "rb") for group in groups),
         ]
@@ -294,27 +319,27 @@ def replay(_node: str, settings: Settings, question: asked.ReplayQuestion) -> No
     return {}
 
 
-def outcome(_node: str, settings: Settings, question: JobQuestion) -> asked.ReplayOutcomeAnswer:
+def outcome(_node: str, settings: Settings, question: JobQuestion) -> messages.ReplayOutcomeAnswer:
     report = replay_outcome(settings.state_dir, question["job"])
     if not hasattr(rollback_marks, "replay_traffic"):  # an agent of 56b7c01c has loaded its own module
         return {"report": report}
     return {"report": report, "traffic": rollback_marks.replay_traffic(settings.state_dir, question["job"])}
 
 
-def drop(_node: str, settings: Settings, question: JobQuestion) -> asked.RescueCosts:
+def drop(_node: str, settings: Settings, question: JobQuestion) -> messages.RescueCosts:
     costs = rescue_costs(settings.state_dir, question["job"])
     drop_rescues(settings.state_dir, question["job"])
     return costs
 
 
 HANDLERS = {
-    asked.STATUS: status,
-    asked.RESCUE: rescue,
-    asked.SAVE: save,
-    asked.OFFER: offer,
-    asked.FETCH: fetch,
-    asked.REPLAY: replay,
-    asked.OUTCOME: outcome,
-    asked.DROP: drop,
+    messages.STATUS: status,
+    messages.RESCUE: rescue,
+    messages.SAVE: save,
+    messages.OFFER: offer,
+    messages.FETCH: fetch,
+    messages.REPLAY: replay,
+    messages.OUTCOME: outcome,
+    messages.DROP: drop,
 }
 """For a running agent of 56b7c01c, which loads this file after an upgrade. Today's uses node/topics.py."""

@@ -1,5 +1,7 @@
 """The folder in which a node keeps one rescue of a job. It outlives the ranks and the `recover` command.
 
+A rescue is what a same-step recovery saves from the surviving ranks (docs/internals/same-step.md).
+
 Journals and tensors are the job's pickles: root only copies them. They are in memory if that has room, and
 else on the state directory's disk. A file has its name only once it is whole.
 """
@@ -79,9 +81,8 @@ class RescueFolder:
             before minutes of writing, and the pages do not count against the memory limit of the job.
         """
         self._create()
-        with tempfile.NamedTemporaryFile(
-            dir=make_memory_folder(self.path) if in_memory else self.path
-        ) as file:
+        folder = make_memory_folder(self.path) if in_memory else self.path
+        with tempfile.NamedTemporaryFile(dir=folder) as file:
             if size:
                 os.posix_fallocate(file.fileno(), 0, size)
             yield file
@@ -115,18 +116,21 @@ class RescueFolder:
         used_bytes = 0
         for file in self.path.parent.glob("*/*"):
             with suppress(FileNotFoundError):
-                used_bytes += file.stat().st_size if file.is_symlink() else 0
+                if file.is_symlink():  # it leads to a file in memory
+                    used_bytes += file.stat().st_size
         headrooms = [group.headroom for group in cgroups.memory_of(pids)]  # the machine's is last
         tmpfs_free = free_bytes(work_folder.PARENT)
         free = min(headrooms) if tmpfs_free is None else min(*headrooms, tmpfs_free)
-        return used_bytes + 2 * nbytes <= free and nbytes <= headrooms[-1] - restore_bytes
+        within_half = used_bytes + 2 * nbytes <= free  # half of what would be free without any rescue
+        leaves_room_for_restore = nbytes <= headrooms[-1] - restore_bytes
+        return within_half and leaves_room_for_restore
 
-    def choose_memory(self, nbytes: int, kept: StoredReplayPlan) -> bool:
+    def choose_memory(self, nbytes: int, stored_plan: StoredReplayPlan) -> bool:
         """Return whether files of this total size go to memory, and not to the disk.
 
         :raises NoRoomForRescueError: neither has room.
         """
-        if not nbytes or self.fits_in_memory(nbytes, [os.getpid()], kept.get("restore_bytes", 0)):
+        if not nbytes or self.fits_in_memory(nbytes, [os.getpid()], stored_plan.get("restore_bytes", 0)):
             return True
         self.require_room(nbytes)
         self._create()
@@ -148,8 +152,10 @@ class RescueFolder:
         for file in self.path.parent.glob("*/*"):
             with suppress(FileNotFoundError):
                 status = file.lstat()
+                # A file has two links at the end of `writing`, and must count only once.
                 used_bytes += status.st_blocks * 512 // max(status.st_nlink, 1)
-        disk = os.statvfs(self.path.parents[2])
+        state_dir = self.path.parents[2]
+        disk = os.statvfs(state_dir)
         share = max(disk.f_bavail * disk.f_frsize + used_bytes - disk_reserve.reserve(disk), 0) // 2
         if used_bytes + nbytes > share:
             raise NoRoomForRescueError(needed_mib=-(-(used_bytes + nbytes) >> 20), share_mib=share >> 20)
@@ -160,10 +166,10 @@ class RescueFolder:
             file.name for file in self.path.glob("*") if _NAME.fullmatch(file.name) and _is_ours(file)
         )
 
-    def keep_plan(self, kept: StoredReplayPlan) -> None:
+    def keep_plan(self, stored_plan: StoredReplayPlan) -> None:
         # An older agent would take an excerpt under the old name for a whole plan.
-        with self.writing("excerpt.json" if "parts" in kept else "plan.json") as file:
-            file.write(json.dumps(kept).encode())
+        with self.writing("excerpt.json" if "parts" in stored_plan else "plan.json") as file:
+            file.write(json.dumps(stored_plan).encode())
 
     def plan(self) -> StoredReplayPlan | None:
         """Return the whole plan if this node has it, or else its excerpt."""
@@ -196,8 +202,11 @@ def _is_ours(file: Path) -> bool:
     make a file at the path that a link names.
     """
     try:
-        target = file.readlink() if file.is_symlink() else None
-        return not target or all(one.lstat().st_uid in (0, os.geteuid()) for one in (target, *target.parents))
+        if not file.is_symlink():
+            return True
+        target = file.readlink()
+        # The owner of any folder on the way could replace the file.
+        return all(path.lstat().st_uid in (0, os.geteuid()) for path in (target, *target.parents))
     except OSError:
         return False
 

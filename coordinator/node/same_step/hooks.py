@@ -86,7 +86,8 @@ def find_ranks(pids: Iterable[int], do: str = "status") -> tuple[list[HookedRank
                 problems.append(str(answer["obstacle"]))
         except (CwError, KeyError, TypeError, ValueError):
             problems.append(f"process {pid} does not answer")
-    problems[:0] = [f"rank {one.rank}: {one.obstacle}" for one in ranks if one.obstacle]
+    rank_obstacles = [f"rank {rank.rank}: {rank.obstacle}" for rank in ranks if rank.obstacle]
+    problems = rank_obstacles + problems  # only the first is reported
     if not ranks and has_hook:
         problems.append("no rank has made an optimizer step in a process group of two or more yet")
     elif not ranks:
@@ -104,15 +105,11 @@ def before_take(pids: Iterable[int], *, plan_only: bool) -> list[Finding]:
         "try again when `cw-snapshot recover` has ended. If no `recover` is running, "
         "run `cw-snapshot recover`"
     )
-    return [
-        Finding(
-            REPLAY_CODE,
-            Severity.REFUSAL,
-            "the job's replay is not proven yet: the steps after a same-step recovery must first "
-            "match the original run",
-            f"rank {one.rank} is {one.replay}",
-            fix,
-        )
-        for one in ranks
-        if one.replay
-    ][:1]
+    what = (
+        "the job's replay is not proven yet: the steps after a same-step recovery must first "
+        "match the original run"
+    )
+    for rank in ranks:
+        if rank.replay:
+            return [Finding(REPLAY_CODE, Severity.REFUSAL, what, f"rank {rank.rank} is {rank.replay}", fix)]
+    return []

@@ -33,15 +33,20 @@ def with_hooks(
     }
     if not any(is_wanted.values()):
         return dict(base)
-    site = (mounted / _COPY if mounted else _INSTALLED) / "site"
-    return {
-        **(_SAME_STEP_DEFAULTS if is_wanted[same_step.LABEL] else {}),
-        # A stray variable would have the ranks wait for slots that never come, and lift the ban on shards.
-        **{name: value for name, value in base.items() if name != _MIRROR_VARIABLE},
-        **({_MIRROR_VARIABLE: "1"} if mirror.mirror_budget(labels) else {}),
-        "CWSNAP_HOOKS": ",".join(name for name, on in is_wanted.items() if on),
-        "PYTHONPATH": ":".join(filter(None, [str(site), base.get("PYTHONPATH")])),
-    }
+
+    environment = dict(_SAME_STEP_DEFAULTS) if is_wanted[same_step.LABEL] else {}
+    environment.update(base)
+    # Only the labels may turn the mirror on. A stray variable would have the ranks wait for slots that never
+    # come, and accept sharded state that nothing protects.
+    environment.pop(_MIRROR_VARIABLE, None)
+    if mirror.mirror_budget(labels):
+        environment[_MIRROR_VARIABLE] = "1"
+    environment["CWSNAP_HOOKS"] = ",".join(hook for hook in is_wanted if is_wanted[hook])
+
+    hook_folder = mounted / _COPY if mounted else _INSTALLED
+    python_path = [str(hook_folder / "site"), base.get("PYTHONPATH")]
+    environment["PYTHONPATH"] = ":".join(filter(None, python_path))
+    return environment
 
 
 def zone_variables(labels: Mapping[str, str], zone: str) -> dict[str, str]:

@@ -14,13 +14,15 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.protocol.messages.same_step import RankPlan, StoredReplayPlan
 
 
-def parts_of(kept: StoredReplayPlan, ranks: Iterable[int]) -> dict[int, RankPlan]:
+def parts_of(stored_plan: StoredReplayPlan, ranks: Iterable[int]) -> dict[int, RankPlan]:
     """Return what a plan or an excerpt says about these ranks. Those that it does not know are left out."""
-    if "parts" in kept:
-        return {rank: kept["parts"][str(rank)] for rank in ranks if str(rank) in kept["parts"]}
-    plan = kept["plan"]
+    if "parts" in stored_plan:
+        return {rank: stored_plan["parts"][str(rank)] for rank in ranks if str(rank) in stored_plan["parts"]}
+    plan = stored_plan["plan"]
     parts: dict[int, RankPlan] = {}
-    for rank in (one for one in ranks if 0 <= one < len(plan["groups"])):
+    for rank in ranks:
+        if not 0 <= rank < len(plan["groups"]):
+            continue
         group = plan["groups"][rank]
         index = bisect_left(plan["donors"], rank)
         is_donor = plan["donors"][index : index + 1] == [rank]
@@ -30,8 +32,12 @@ def parts_of(kept: StoredReplayPlan, ranks: Iterable[int]) -> dict[int, RankPlan
     return parts
 
 
-def excerpt_of(kept: StoredReplayPlan, ranks: Iterable[int]) -> StoredReplayPlan:
-    """Return a plan with only some ranks. Whole plans for all nodes would grow with the ranks' square."""
-    plan = kept["plan"].copy()
+def excerpt_of(stored_plan: StoredReplayPlan, ranks: Iterable[int]) -> StoredReplayPlan:
+    """Return a plan with only some ranks. Sending each node the whole plan would cost ranks times nodes."""
+    plan = stored_plan["plan"].copy()
     plan.update({"groups": [], "donors": [], "sources": {}, "tokens": []})
-    return {**kept, "plan": plan, "parts": {str(rank): part for rank, part in parts_of(kept, ranks).items()}}
+    return {
+        **stored_plan,
+        "plan": plan,
+        "parts": {str(rank): part for rank, part in parts_of(stored_plan, ranks).items()},
+    }

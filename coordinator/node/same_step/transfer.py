@@ -4,8 +4,9 @@ The connection is the page link's. The cache's server can't serve: it sends file
 files are not encrypted.
 
 A file of tensors is a row of self-contained entries, then their offsets as JSON, then the length of that JSON
-in 8 bytes (same_step/rescue.py). The files of two donors have the same entries, but not the same bytes. So
-each donor sends a run of whole entries, and the receiver writes new offsets. No agent reads an entry.
+in 8 bytes (same_step/rescue.py). A *donor* is a node that has the file. The files of two donors have the same
+entries, but not the same bytes. So each donor sends a run of whole entries, and the receiver writes new
+offsets. No agent reads an entry.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ Address = tuple[str, int]
 
 @dataclass(frozen=True, slots=True)
 class _Piece:
-    """The bytes from `begin` to `end` of a donor's file, which go to the offset `at` of the copy."""
+    """The bytes from `begin` to `end` of a donor's file, which go to the offset `at` of our copy."""
 
     donor: Address
     begin: int
@@ -70,12 +71,17 @@ def entry_bounds(file: IO[bytes]) -> list[int]:
     with suppress(OSError, ValueError, RecursionError):
         end = file.seek(-_LENGTH_BYTES, os.SEEK_END)
         length = int.from_bytes(file.read(_LENGTH_BYTES), "little")
-        if length <= min(end, _FRAME_BYTES // 2):
-            file.seek(end - length)
-            offsets = json.loads(file.read(length))
-            if isinstance(offsets, list) and offsets[:1] == [0] and all(type(one) is int for one in offsets):
-                bounds = [*offsets, end - length]
-                return bounds if all(a < b for a, b in pairwise(bounds)) else []
+        if length > min(end, _FRAME_BYTES // 2):  # the offsets must lie in the file, and fit into one frame
+            return []
+        file.seek(end - length)
+        offsets = json.loads(file.read(length))
+        if not isinstance(offsets, list) or offsets[:1] != [0]:
+            return []
+        if any(type(offset) is not int for offset in offsets):
+            return []
+        bounds = [*offsets, end - length]
+        if all(earlier < later for earlier, later in pairwise(bounds)):
+            return bounds
     return []
 
 
@@ -98,7 +104,8 @@ def offer(folder: RescueFolder, key: bytes) -> int:
         with suppress(OSError):
             listener.shutdown(socket.SHUT_RDWR)
 
-    acceptor, port = Acceptor(listener, send, HANDSHAKE), int(listener.getsockname()[1])
+    acceptor = Acceptor(listener, send, HANDSHAKE)
+    port = int(listener.getsockname()[1])
     acceptor.start()
     threading.Thread(target=stop_with_folder, name="rescue", daemon=True).start()
     return port
@@ -107,8 +114,9 @@ def offer(folder: RescueFolder, key: bytes) -> int:
 def _answer(connection: EncryptedConnection, folder: RescueFolder) -> None:
     """Send the file's size; then its bounds, or else its bytes and an empty frame."""
     kind, request = connection.receive()
-    name = bytes(request[_SPAN.size if kind == _RANGE else 0 :]).decode()
-    if name not in folder.names():
+    name_offset = _SPAN.size if kind == _RANGE else 0
+    name = bytes(request[name_offset:]).decode()
+    if name not in folder.names():  # so that no name can lead out of the rescue
         return
     with (folder.path / name).open("rb", buffering=0) as file:
         size = os.fstat(file.fileno()).st_size
@@ -131,9 +139,9 @@ def _answer(connection: EncryptedConnection, folder: RescueFolder) -> None:
 def divide(bounds: Mapping[Address, Sequence[int]]) -> _CopyLayout:
     """Give each donor a run of entries of about the same size, given their equally many `entry_bounds`."""
     first_bounds = next(iter(bounds.values()))
-    cuts = [
-        bisect_left(first_bounds, first_bounds[-1] * share // len(bounds)) for share in range(len(bounds) + 1)
-    ]
+    # The cuts are numbers of entries. The first donor's sizes stand for those of all.
+    total_bytes = first_bounds[-1]
+    cuts = [bisect_left(first_bounds, total_bytes * share // len(bounds)) for share in range(len(bounds) + 1)]
     pieces = []
     offsets = []
     copy_offset = 0
@@ -154,7 +162,7 @@ class RescueFetch:
         self._key = key
         self._received: list[int] = []
 
-    def fetch(self, sources: Mapping[str, Sequence[Address]], kept: StoredReplayPlan) -> None:
+    def fetch(self, sources: Mapping[str, Sequence[Address]], stored_plan: StoredReplayPlan) -> None:
         """Get those files that the folder lacks, each from its donors.
 
         :raises OSError: a file has not arrived whole.
@@ -164,7 +172,7 @@ class RescueFetch:
         try:
             with ExitStack() as files, ThreadPoolExecutor(_STREAMS) as streams:
                 layouts = list(streams.map(lambda name: self._lay_out(name, sources[name]), names))
-                in_memory = self._folder.choose_memory(sum(layout.size for layout in layouts), kept)
+                in_memory = self._folder.choose_memory(sum(layout.size for layout in layouts), stored_plan)
                 copies = []
                 for name, layout in zip(names, layouts, strict=True):
                     file = files.enter_context(self._folder.writing(name, layout.size, in_memory=in_memory))
@@ -181,9 +189,9 @@ class RescueFetch:
             yield EncryptedConnection(link, self._key, _FRAME_BYTES, HANDSHAKE, dialled=True)
 
     def _receive(self, connection: EncryptedConnection) -> memoryview:
-        data = connection.receive()[1]
-        self._received.append(len(data))
-        return data
+        _, payload = connection.receive()
+        self._received.append(len(payload))
+        return payload
 
     def _lay_out(self, name: str, donors: Sequence[Address]) -> _CopyLayout:
         """Ask the donors about their files. Those that don't answer are left out, unless none does."""
@@ -195,29 +203,35 @@ class RescueFetch:
                     divisible = len(donors) > 1 and connection.peer_revision > 0
                     connection.send(_BOUNDS if connection.peer_revision else _WHOLE, name.encode())
                     sizes[donor] = int(bytes(self._receive(connection)))
-                    if divisible and (found := json.loads(bytes(self._receive(connection)))):
-                        bounds[donor] = found
+                    donor_bounds = json.loads(bytes(self._receive(connection))) if divisible else []
+                    if donor_bounds:
+                        bounds[donor] = donor_bounds
             except OSError:
                 if not sizes and donor == donors[-1]:
                     raise
-        if len({len(one) for one in bounds.values()}) == 1:
+
+        # The donors can share the work only if their files have equally many entries.
+        entry_counts = {len(offsets) for offsets in bounds.values()}
+        if len(entry_counts) == 1:
             return divide(bounds)
         donor, size = next(iter(sizes.items()))
         return _CopyLayout([_Piece(donor, 0, size, 0)])
 
     def _copy(self, name: str, piece: _Piece, file: IO[bytes]) -> None:
-        at = piece.at
+        offset = piece.at
         end = piece.at + piece.end - piece.begin
         with self._connect(piece.donor) as connection:
             if connection.peer_revision:
                 connection.send(_RANGE, _SPAN.pack(piece.begin, piece.end) + name.encode())
             else:
                 connection.send(_WHOLE, name.encode())
-            self._receive(connection)
-            while (data := self._receive(connection)) and at + len(data) <= end:
-                _write_at(file, data, at)
-                at += len(data)
-        if data or at != end:
+            self._receive(connection)  # the file's size, which we know
+            frame = self._receive(connection)
+            while frame and offset + len(frame) <= end:
+                _write_at(file, frame, offset)
+                offset += len(frame)
+                frame = self._receive(connection)
+        if frame or offset != end:  # the donor has sent too much, or too little
             raise OSError(f"{name} has changed its size on {piece.donor[0]}")
 
 
