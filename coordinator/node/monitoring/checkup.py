@@ -60,34 +60,34 @@ def reload_in_background(identity: TlsIdentity) -> None:
 
 
 def _follow(identity: TlsIdentity) -> None:
-    used = identity.current()
+    current = identity.current()
     while True:
         time.sleep(RELOAD_INTERVAL.total_seconds())
         try:
-            before, used = used, identity.current()
+            previous, current = current, identity.current()
         except Exception as error:  # a later file may be good
             log_unexpected(error)
             warn_once(f"no coordinator can connect: {error}")
             continue
-        if used is not before:
+        if current is not previous:
             logging.getLogger(__name__).warning(
                 "reloaded the certificates: valid until %s; trusted authorities: %d",
-                f"{used.certificate.not_valid_after_utc:%Y-%m-%d}",
-                len(used.authorities),
+                f"{current.certificate.not_valid_after_utc:%Y-%m-%d}",
+                len(current.authorities),
             )
 
 
 def certificates_json(identity: TlsIdentity) -> CertificatesJson:
     """Reload an identity's files, and describe those in use."""
-    used = identity.current()
+    current = identity.current()
     not_loaded = ""
     try:
         identity.check_successor()
     except CwError as error:
         not_loaded = error.message
     return {
-        "expires": used.certificate.not_valid_after_utc.timestamp(),
-        "authority_expires": used.authority.not_valid_after_utc.timestamp(),
+        "expires": current.certificate.not_valid_after_utc.timestamp(),
+        "authority_expires": current.authority.not_valid_after_utc.timestamp(),
         "not_loaded": not_loaded,
     }
 
@@ -98,13 +98,15 @@ def checkup(_node: str, _settings: Settings, question: CheckupQuestion) -> Check
     port = 0
     if question["listen"]:
         host = address.rpartition(":")[0].strip("[]") or None
-        family, *_, own = socket.getaddrinfo(host, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0]
+        family, *_, bind_address = socket.getaddrinfo(
+            host, 0, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )[0]
         # Nothing is accepted or read: the kernel completes the handshakes.
-        listener = socket.create_server(own, family=family, dualstack_ipv6=host == "::")
+        listener = socket.create_server(bind_address, family=family, dualstack_ipv6=host == "::")
         port = listener.getsockname()[1]
-        closing = threading.Timer(question["listen"], listener.close)
-        closing.daemon = True
-        closing.start()
+        close_timer = threading.Timer(question["listen"], listener.close)
+        close_timer.daemon = True
+        close_timer.start()
     return {"time": time.time(), "certificates": certificates, "port": port}
 
 
@@ -115,8 +117,8 @@ def ports(_node: str, _settings: Settings, question: PortsQuestion) -> PortsAnsw
         tcp = {peer["node"]: pool.submit(_connects, peer, seconds) for peer in peers if peer["port"]}
         udp = {peer["node"]: pool.submit(_answers_ping, peer, seconds) for peer in peers}
     return {
-        "tcp": [node for node, passed in tcp.items() if not passed.result()],
-        "udp": [node for node, passed in udp.items() if not passed.result()],
+        "tcp": [node for node, probe in tcp.items() if not probe.result()],
+        "udp": [node for node, probe in udp.items() if not probe.result()],
     }
 
 

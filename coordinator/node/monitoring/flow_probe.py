@@ -34,8 +34,8 @@ _QUEUES = (1, 2)
 are from linux/tcp.h.
 """
 _FIRST_SEQUENCE = 1000
-_BYTES = 4096
-_WINDOW = struct.pack("5I", _FIRST_SEQUENCE, _BYTES, _BYTES, _BYTES, _FIRST_SEQUENCE)
+_WINDOW_BYTES = 4096
+_WINDOW = struct.pack("5I", _FIRST_SEQUENCE, _WINDOW_BYTES, _WINDOW_BYTES, _WINDOW_BYTES, _FIRST_SEQUENCE)
 """A `struct tcp_repair_window`. Without it the window is closed, and the first byte waits for a probe."""
 
 
@@ -70,7 +70,7 @@ def echo(_node: str, _settings: Settings, question: FlowEchoQuestion) -> FlowEch
         end.close()
         return {"problem": str(error)}
     end.settimeout(float(question["seconds"]))
-    threading.Thread(target=_serve, args=(end,), daemon=True).start()
+    threading.Thread(target=_echo_bytes, args=(end,), daemon=True).start()
     return {"problem": ""}
 
 
@@ -88,19 +88,19 @@ def in_container(node: str, settings: Settings, question: ContainerFlowQuestion)
             return {"problem": f"the container on {node} no longer waits", "stopped": ""}
     else:
         pid = tree_store(settings.state_dir, question["tree"]).running(job).root_pid
-    with ExitStack() as held:
+    with ExitStack() as cleanup:
         try:
             with netns.network_of(pid):
                 family = socket.AF_INET6 if ":" in question["own"][0] else socket.AF_INET
-                end = held.enter_context(socket.socket(family))
+                end = cleanup.enter_context(socket.socket(family))
             establish(end, question["own"], question["peer"])
         except OSError as error:
             return {"problem": f"node {node}: {error}", "stopped": ""}
         if question["sends"]:
             return {"problem": "", "stopped": _why_unacknowledged(end)}
         end.settimeout(deadlines.FLOW_HELD.total_seconds())
-        threading.Thread(target=_serve, args=(end,), daemon=True).start()
-        held.pop_all()
+        threading.Thread(target=_echo_bytes, args=(end,), daemon=True).start()
+        cleanup.pop_all()
     return {"problem": "", "stopped": ""}
 
 
@@ -116,16 +116,16 @@ def _why_unacknowledged(end: socket.socket) -> str:
         return str(error.strerror)
     for _ in range(deadlines.FLOW_ACK // deadlines.POLL):
         unacknowledged = any(fcntl.ioctl(end, termios.TIOCOUTQ, bytes(4)))  # SIOCOUTQ in tcp(7)
-        number = end.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-        if number:
-            return os.strerror(number)
+        error_number = end.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        if error_number:
+            return os.strerror(error_number)
         if not unacknowledged:
             return ""
         time.sleep(deadlines.POLL.total_seconds())
     return f"no acknowledgement in {deadlines.FLOW_ACK.total_seconds():g} s"
 
 
-def _serve(end: socket.socket) -> None:
+def _echo_bytes(end: socket.socket) -> None:
     with end, suppress(OSError):
         while byte := end.recv(1):
             end.sendall(byte)

@@ -59,7 +59,7 @@ class NvmlProcess:
 
     def __init__(self) -> None:
         self._reader: tuple[subprocess.Popen[bytes], socket.socket] | None = None
-        self._heard = b""
+        self._received = b""
         self.asked: float | None = None
         """When the NVML process was sent the request for a reading that it has not answered yet."""
 
@@ -78,30 +78,33 @@ class NvmlProcess:
 
     def _exchange(self, stay: float, limit: timedelta) -> dict[str, Any]:
         if self._reader is None:
-            ours, theirs = socket.socketpair()
-            with theirs:
-                words = [sys.executable, "-I", "-S", health_nvml.__file__]
-                self._reader = subprocess.Popen(words, stdin=theirs.fileno(), stdout=theirs.fileno()), ours
-        line = self._reader[1]
-        line.settimeout(limit.total_seconds())
+            our_end, child_end = socket.socketpair()
+            with child_end:
+                command = [sys.executable, "-I", "-S", health_nvml.__file__]
+                self._reader = (
+                    subprocess.Popen(command, stdin=child_end.fileno(), stdout=child_end.fileno()),
+                    our_end,
+                )
+        connection = self._reader[1]
+        connection.settimeout(limit.total_seconds())
         if self.asked is None:
-            line.sendall(f"{stay}\n".encode())
+            connection.sendall(f"{stay}\n".encode())
             self.asked = time.monotonic()
-        while not self._heard.endswith(b"\n") and (more := line.recv(1 << 16)):
-            self._heard += more
-        heard = self._heard
-        self._heard = b""
+        while not self._received.endswith(b"\n") and (more := connection.recv(1 << 16)):
+            self._received += more
+        reply = self._received
+        self._received = b""
         self.asked = None
-        return dict(json.loads(heard))
+        return dict(json.loads(reply))
 
     def close(self) -> None:
         if self._reader is not None:
-            process, line = self._reader
-            line.close()
+            process, connection = self._reader
+            connection.close()
             process.kill()
             threading.Thread(target=process.wait, daemon=True).start()  # even its exit can hang
         self._reader = None
-        self._heard = b""
+        self._received = b""
         self.asked = None
 
 
@@ -116,31 +119,31 @@ class SensorHistory:
         """Since when each NIC is down; None while it is up. Only NICs that were once up are listed, since
         unused ports are always down.
         """
-        self._heat: dict[int, deque[int]] = defaultdict(lambda: deque([0], _HEAT_READINGS))
+        self._temperatures: dict[int, deque[int]] = defaultdict(lambda: deque([0], _HEAT_READINGS))
         self._xids: dict[int, dict[int, float]] = defaultdict(dict)
 
-    def nic(self, read: nic_counters.NicCounters, now: float, window: float) -> NicHealthJson:
-        if read.up:
-            self._down_since[read.name] = None
-        elif self._down_since.get(read.name, now) is None:
-            self._down_since[read.name] = now
-        since = self._down_since.get(read.name)
+    def nic(self, counters: nic_counters.NicCounters, now: float, window: float) -> NicHealthJson:
+        if counters.up:
+            self._down_since[counters.name] = None
+        elif self._down_since.get(counters.name, now) is None:
+            self._down_since[counters.name] = now
+        since = self._down_since.get(counters.name)
         return {
-            "name": read.name,
-            "flaps": self._counters[read.name, "losses"].growth(read.losses, now, window),
-            "errors": self._counters[read.name, "errors"].growth(read.errors, now, window),
+            "name": counters.name,
+            "flaps": self._counters[counters.name, "losses"].growth(counters.losses, now, window),
+            "errors": self._counters[counters.name, "errors"].growth(counters.errors, now, window),
             "down_for": None if since is None else now - since,
         }
 
-    def gpu(self, read: GpuHealthJson, now: float, window: float) -> GpuHealthJson:
-        index = read["index"]
-        found = read.copy()
-        if "ecc_errors" in read:
-            found["ecc_errors"] = self._counters[index, "ecc"].growth(read["ecc_errors"], now, window)
-        self._heat[index].append(read.get("temperature", 0))
-        self._xids[index] |= dict.fromkeys(read["xids"], now)
-        xids = sorted(xid for xid, at in self._xids[index].items() if at >= now - _HISTORY_SECONDS)
-        return {**found, "temperature": min(self._heat[index]), "xids": xids}
+    def gpu(self, reading: GpuHealthJson, now: float, window: float) -> GpuHealthJson:
+        index = reading["index"]
+        health = reading.copy()
+        if "ecc_errors" in reading:
+            health["ecc_errors"] = self._counters[index, "ecc"].growth(reading["ecc_errors"], now, window)
+        self._temperatures[index].append(reading.get("temperature", 0))
+        self._xids[index] |= dict.fromkeys(reading["xids"], now)
+        xids = sorted(xid for xid, seen_at in self._xids[index].items() if seen_at >= now - _HISTORY_SECONDS)
+        return {**health, "temperature": min(self._temperatures[index]), "xids": xids}
 
 
 class NodeSensors:
@@ -154,37 +157,37 @@ class NodeSensors:
         self._lock = threading.Lock()
 
     def read(self, kinds: Iterable[str], window: float, stay: float) -> HealthAnswer:
-        found: HealthAnswer = {"problems": []}
+        health: HealthAnswer = {"problems": []}
         if not self._lock.acquire(timeout=self.limit.total_seconds()):
             return {"problems": ["its sensors are busy"], "complete": False}
         try:
             if "nic" in kinds:
-                self._nics(found, window)
+                self._read_nics(health, window)
             if "gpu" in kinds:
-                self._gpus(found, window, stay)
+                self._read_gpus(health, window, stay)
         finally:
             self._lock.release()
-        return found
+        return health
 
-    def _nics(self, found: HealthAnswer, window: float) -> None:
+    def _read_nics(self, health: HealthAnswer, window: float) -> None:
         try:
             nics = [*nic_counters.interfaces(self.limit, self._nic_names), *nic_counters.rdma_ports()]
         except (OSError, ValueError, subprocess.SubprocessError) as error:
-            found["problems"].append(f"its NICs can't be read: {error}")
-            found["complete"] = False
+            health["problems"].append(f"its NICs can't be read: {error}")
+            health["complete"] = False
         else:
             self._nic_names = {nic.name for nic in nics}
-            found["nics"] = [self._history.nic(nic, time.monotonic(), window) for nic in nics]
+            health["nics"] = [self._history.nic(nic, time.monotonic(), window) for nic in nics]
 
-    def _gpus(self, found: HealthAnswer, window: float, stay: float) -> None:
+    def _read_gpus(self, health: HealthAnswer, window: float, stay: float) -> None:
         answer = self.driver.read(stay, self.limit)
         now = time.monotonic()
         if answer is None:
-            found |= {"driver_silent_for": now - (self.driver.asked or now), "complete": False}
+            health |= {"driver_silent_for": now - (self.driver.asked or now), "complete": False}
         elif answer["problem"]:
-            found["problems"].append(answer["problem"])
+            health["problems"].append(answer["problem"])
         else:
-            found["gpus"] = [self._history.gpu(gpu, now, window) for gpu in answer["gpus"]]
+            health["gpus"] = [self._history.gpu(gpu, now, window) for gpu in answer["gpus"]]
 
 
 _SENSORS = NodeSensors()

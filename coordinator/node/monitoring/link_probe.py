@@ -68,20 +68,20 @@ def nic_facts(_node: str, _settings: Settings, _question: NoAnswer) -> NicFactsA
     """Answer the coordinator's question `probe-nics`: the same NICs, with what should be alike on
     all nodes.
     """
-    found: list[NicFactsJson] = []
+    facts: list[NicFactsJson] = []
     for nic, mtu in _nics_with_mtus():
         texts = _ethtool(nic["name"], _ETHTOOL_GDRVINFO, _DRIVER)
         driver, version, firmware = (text.partition(b"\0")[0].decode(errors="replace") for text in texts)
-        found.append({**nic, "mtu": mtu, "driver": f"{driver} {version}".strip(), "firmware": firmware})
-    return {"nics": found}
+        facts.append({**nic, "mtu": mtu, "driver": f"{driver} {version}".strip(), "firmware": firmware})
+    return {"nics": facts}
 
 
 def _nics_with_mtus() -> Iterator[tuple[NicJson, int]]:
-    shown = subprocess.run([tool("ip"), "-json", "address"], capture_output=True, check=True, timeout=10)
-    for link in json.loads(shown.stdout.decode(errors="replace")):
-        usable = [one for one in link.get("addr_info", []) if one.get("scope") == "global"]
-        if usable and "LOOPBACK" not in link["flags"]:
-            best = min(usable, key=lambda one: (one["family"] != "inet", one["prefixlen"]))
+    ip_command = subprocess.run([tool("ip"), "-json", "address"], capture_output=True, check=True, timeout=10)
+    for link in json.loads(ip_command.stdout.decode(errors="replace")):
+        global_addresses = [entry for entry in link.get("addr_info", []) if entry.get("scope") == "global"]
+        if global_addresses and "LOOPBACK" not in link["flags"]:
+            best = min(global_addresses, key=lambda one: (one["family"] != "inet", one["prefixlen"]))
             name = link["ifname"]
             address = f"{best['local']}/{best['prefixlen']}"
             carrier = "LOWER_UP" in link["flags"]
@@ -114,7 +114,7 @@ def listen(_node: str, _settings: Settings, question: LinkListenQuestion) -> Lin
     listeners = []
     for nic, address in question["nics"].items():
         try:
-            listener = _bound(nic, address)
+            listener = _bound_socket(nic, address)
         except OSError as error:
             errors[nic] = error.strerror
             continue
@@ -145,19 +145,19 @@ def _close(key: str) -> None:
                 listener.shutdown(socket.SHUT_RDWR)  # wakes its thread, which closes it
 
 
-def _bound(nic: str, address: str) -> socket.socket:
-    made = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
+def _bound_socket(nic: str, address: str) -> socket.socket:
+    endpoint = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
     try:
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, nic.encode())
+        endpoint.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, nic.encode())
         # Closing discards what is unsent, which would disturb the next round.
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        endpoint.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         with suppress(OSError):  # BBR would hide lost packets
-            made.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"cubic")
-        made.bind((address, 0))
+            endpoint.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"cubic")
+        endpoint.bind((address, 0))
     except OSError:
-        made.close()
+        endpoint.close()
         raise
-    return made
+    return endpoint
 
 
 def _serve(listener: socket.socket, key: str, patience: float) -> None:
@@ -170,7 +170,7 @@ def _serve(listener: socket.socket, key: str, patience: float) -> None:
             with peer:
                 block = bytes(_BLOCK_BYTES)
                 while True:
-                    _until(peer, deadline).send(block)
+                    _with_deadline(peer, deadline).send(block)
 
     acceptor = Acceptor(listener, send, timedelta(seconds=patience))
     acceptor.start()
@@ -180,22 +180,22 @@ def _proof(key: str, nonce: bytes) -> bytes:
     return hmac.digest(key.encode(), b"cwsnap link test\0" + nonce, "sha256")
 
 
-def _until(peer: socket.socket, deadline: float) -> socket.socket:
-    left = deadline - time.monotonic()
-    if left <= 0:
+def _with_deadline(peer: socket.socket, deadline: float) -> socket.socket:
+    seconds_left = deadline - time.monotonic()
+    if seconds_left <= 0:
         raise TimeoutError
-    peer.settimeout(left)
+    peer.settimeout(seconds_left)
     return peer
 
 
 def _read(peer: socket.socket, count: int, deadline: float) -> bytes:
-    data = b""
-    while len(data) < count:
-        more = _until(peer, deadline).recv(count - len(data))
-        if not more:
+    received = b""
+    while len(received) < count:
+        chunk = _with_deadline(peer, deadline).recv(count - len(received))
+        if not chunk:
             raise ConnectionResetError(0, "closed by the peer")
-        data += more
-    return data
+        received += chunk
+    return received
 
 
 def measure(_node: str, _settings: Settings, question: LinkMeasureQuestion) -> LinkMeasureAnswer:
@@ -208,18 +208,18 @@ def measure(_node: str, _settings: Settings, question: LinkMeasureQuestion) -> L
 
 def _receive(path: PathJson, question: LinkMeasureQuestion) -> PathResultJson:
     deadline = time.monotonic() + question["patience"] - question["seconds"]
-    silence = "no answer"
+    timeout_reason = "no answer"
     try:
-        with _bound(path["nic"], path["address"]) as peer:
-            _until(peer, deadline).connect((path["peer"], path["port"]))
+        with _bound_socket(path["nic"], path["address"]) as peer:
+            _with_deadline(peer, deadline).connect((path["peer"], path["port"]))
             peer.sendall(_proof(question["key"], _read(peer, _NONCE_BYTES, deadline)))
-            silence = "only small packets arrive; compare the MTUs"
+            timeout_reason = "only small packets arrive; compare the MTUs"
             count = len(_read(peer, 1, deadline))
             buffer, end = bytearray(_BLOCK_BYTES), time.monotonic() + question["seconds"]
             with suppress(TimeoutError):
                 # MSG_TRUNC discards without copying (tcp(7)).
-                while more := _until(peer, end).recv_into(buffer, 0, socket.MSG_TRUNC):
-                    count += more
+                while chunk_bytes := _with_deadline(peer, end).recv_into(buffer, 0, socket.MSG_TRUNC):
+                    count += chunk_bytes
     except OSError as error:
-        return {"rate": 0, "error": error.strerror or silence}
+        return {"rate": 0, "error": error.strerror or timeout_reason}
     return {"rate": count / question["seconds"], "error": ""}

@@ -16,8 +16,8 @@ def answer(_node: str, settings: Settings, question: LogsQuestion) -> LogsAnswer
     Errors of all operations are included, because a defect in a background thread belongs to none. So only
     root may ask.
     """
-    most = min(question["bytes"], MOST_BYTES)
+    most_bytes = min(question["bytes"], MOST_BYTES)
     return {
-        "errors": files.ERRORS.newest(settings.state_dir, most),
-        "related": files.EVERYTHING.newest(settings.state_dir, most, tuple(question["naming"])),
+        "errors": files.ERRORS.newest(settings.state_dir, most_bytes),
+        "related": files.EVERYTHING.newest(settings.state_dir, most_bytes, tuple(question["naming"])),
     }

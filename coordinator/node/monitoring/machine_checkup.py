@@ -35,12 +35,12 @@ def answer(_node: str, _settings: Settings, question: MachineChecksQuestion) -> 
     command = [sys.executable, "-I", "-c", _PROGRAM]
     seconds = question["seconds"]
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             command, stdin=subprocess.DEVNULL, capture_output=True, timeout=seconds, check=False
         )
     except subprocess.TimeoutExpired:
         raise MachineChecksError(why=f"the checks take longer than {seconds:g} s") from None
-    if done.returncode:
-        last = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-        raise MachineChecksError(why=last or f"status {done.returncode}")
-    return {"findings": json.loads(done.stdout.splitlines()[-1])}
+    if process.returncode:
+        last_line = process.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+        raise MachineChecksError(why=last_line or f"status {process.returncode}")
+    return {"findings": json.loads(process.stdout.splitlines()[-1])}

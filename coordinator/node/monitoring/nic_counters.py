@@ -33,13 +33,13 @@ def interfaces(limit: timedelta, before: Collection[str] = ()) -> Iterator[NicCo
         systemd-networkd and NetworkManager then remove their addresses.
     :raises OSError, subprocess.SubprocessError: ip failed.
     """
-    words = [tool("ip"), "-json", "-details", "-statistics", "-statistics", "address"]
-    done = subprocess.run(words, capture_output=True, check=True, timeout=limit.total_seconds())
-    for link in json.loads(done.stdout.decode(errors="replace")):
+    command = [tool("ip"), "-json", "-details", "-statistics", "-statistics", "address"]
+    process = subprocess.run(command, capture_output=True, check=True, timeout=limit.total_seconds())
+    for link in json.loads(process.stdout.decode(errors="replace")):
         kind = link.get("linkinfo", {}).get("info_kind")
-        addressed = any(address.get("scope") == "global" for address in link.get("addr_info", ()))
+        has_address = any(address.get("scope") == "global" for address in link.get("addr_info", ()))
         up = "LOWER_UP" in link["flags"]
-        used = (addressed and kind != "bridge") or (kind is None and "master" in link)
+        used = (has_address and kind != "bridge") or (kind is None and "master" in link)
         used = used or (link["ifname"] in before and not up)
         if used and "UP" in link["flags"] and (stats := link.get("stats64")):
             losses = (stats["tx"].get("carrier_changes", 0) + (not up)) // 2

@@ -58,11 +58,11 @@ def look(state_dir: Path, nic: str, disable: bool | None = None) -> NicUseAnswer
     rails = disabled_nics.rails()
     interfaces = {name for _, name in socket.if_nameindex()}
     plugins = _plugins(jobs)
-    known = {*rails, *interfaces, *disabled_nics.marked()}
-    known |= {one["nic"] for stats in plugins.values() if _is_rdma(stats) for one in stats["nics"]}
-    nic = nic if nic in known else nic.removesuffix(":1")
-    if nic not in known:
-        raise NicUnknownError(nic=nic, nics=", ".join(sorted(known - {"lo"})))
+    known_names = {*rails, *interfaces, *disabled_nics.marked()}
+    known_names |= {one["nic"] for stats in plugins.values() if _is_rdma(stats) for one in stats["nics"]}
+    nic = nic if nic in known_names else nic.removesuffix(":1")
+    if nic not in known_names:
+        raise NicUnknownError(nic=nic, nics=", ".join(sorted(known_names - {"lo"})))
     # One port has two names, and maintenance interrupts both kinds of traffic.
     names = next(([rail, *its] for rail, its in rails.items() if nic in (rail, *its)), [nic])
     if disable is not None:
@@ -76,8 +76,8 @@ def look(state_dir: Path, nic: str, disable: bool | None = None) -> NicUseAnswer
         for pid, stats in plugins.items()
         if (user := _plugin_user(pid, jobs.get(pid), stats, names if _shares_names(pid, stats) else ()))
     ]
-    others = (jobs.keys() | plugins.keys()) - {user["pid"] for user in users}
-    users += _other_users({pid: jobs.get(pid) for pid in sorted(others)}, plugins, names)
+    other_pids = (jobs.keys() | plugins.keys()) - {user["pid"] for user in users}
+    users += _other_users({pid: jobs.get(pid) for pid in sorted(other_pids)}, plugins, names)
     return {"names": names, "users": users, "disabled": sorted(disabled_nics.marked())}
 
 
@@ -87,19 +87,19 @@ def _running(state_dir: Path) -> Iterator[JobRecord]:
 
 
 def _jobs_by_pid(state_dir: Path) -> dict[int, str]:
-    found: dict[int, str] = {}
+    jobs: dict[int, str] = {}
     for record in _running(state_dir):
         with suppress(CwError):  # it has just ended
-            found |= {member.pid: record.id for member in tree.find(record.root_pid).living}
-    return found
+            jobs |= {member.pid: record.id for member in tree.find(record.root_pid).living}
+    return jobs
 
 
 def _plugins(jobs: Collection[int]) -> dict[int, dict[str, Any]]:
     """Return the statistics of each plugin on this node, by pid. Its job need not be one of ours."""
     pids = sorted({*jobs, *plugin_control.processes_here()})
     with ThreadPoolExecutor(_ASKED_AT_ONCE) as pool:  # each that is stopped takes seconds
-        found = zip(pids, pool.map(nic_usage.stats_of, pids), strict=True)
-    return {pid: stats for pid, stats in found if stats is not None}
+        replies = zip(pids, pool.map(nic_usage.stats_of, pids), strict=True)
+    return {pid: stats for pid, stats in replies if stats is not None}
 
 
 def _is_rdma(stats: Mapping[str, Any]) -> bool:
@@ -136,35 +136,39 @@ def _other_users(
 ) -> Iterator[NicUserJson]:
     """Yield the processes that use the NIC without our plugin. A shared connection counts once."""
     addresses = {address for name, its in netns.addresses().items() if name in names for address in its}
-    ports = {stats.get("port") for stats in plugins.values()}  # peers keep dialing these, and are refused
+    plugin_ports = {
+        stats.get("port") for stats in plugins.values()
+    }  # peers keep dialing these, and are refused
     sockets = {
         f"socket:[{one.inode}]"
         for one in socket_peers.tcp_connections(threading.get_native_id())
-        if one.local[0] in addresses and one.remote[0] != one.local[0] and one.local[1] not in ports
+        if one.local[0] in addresses and one.remote[0] != one.local[0] and one.local[1] not in plugin_ports
     }
     devices = tuple(disabled_nics.device_files(names))
-    ours = {pid for pid, stats in plugins.items() if _is_rdma(stats)}  # their forks have copies
+    rdma_plugin_pids = {pid for pid, stats in plugins.items() if _is_rdma(stats)}  # their forks have copies
     for pid, job in jobs.items():
         with suppress(CwError, OSError):
-            held = {one.target for one in procfs.descriptors(pid)}
-            has_device = any(target.endswith(devices) for target in held)  # a container has another root
-            if has_device and ours.isdisjoint([pid, *procfs.ancestors(pid)]):
+            open_files = {descriptor.target for descriptor in procfs.descriptors(pid)}
+            has_device = any(
+                target.endswith(devices) for target in open_files
+            )  # a container has another root
+            if has_device and rdma_plugin_pids.isdisjoint([pid, *procfs.ancestors(pid)]):
                 yield NicUserJson(job=job, pid=pid, cause="other-rdma", count=0)
-            elif count := len(held & sockets):
+            elif count := len(open_files & sockets):
                 yield NicUserJson(job=job, pid=pid, cause="other-tcp", count=count)
-            sockets -= held
+            sockets -= open_files
 
 
 def copy_to_containers(state_dir: Path) -> None:
     """Give the node's marks of RDMA ports to the jobs that have a network namespace of their own."""
-    wanted = disabled_nics.marked() - {name for _, name in socket.if_nameindex()}
+    marked_ports = disabled_nics.marked() - {name for _, name in socket.if_nameindex()}
     for record in _running(state_dir):
         if _in_our_network(record.root_pid):
             continue
         with suppress(procfs.ProcessGoneError), netns.network_of(record.root_pid):
-            for name in wanted ^ disabled_nics.marked():
+            for name in marked_ports ^ disabled_nics.marked():
                 with suppress(disabled_nics.NicMarkError):  # its plugin is then reported as unaware
-                    disabled_nics.mark(name, disabled=name in wanted)
+                    disabled_nics.mark(name, disabled=name in marked_ports)
 
 
 def keep_copying(state_dir: Path) -> None:
@@ -173,17 +177,17 @@ def keep_copying(state_dir: Path) -> None:
     """
 
     def run() -> None:
-        needed = False
-        said = ""
+        has_seen_mark = False
+        last_warning = ""
         while True:
             time.sleep(deadlines.NIC_MARKS.total_seconds())
             try:
-                needed = needed or bool(disabled_nics.marked())
-                if needed:
+                has_seen_mark = has_seen_mark or bool(disabled_nics.marked())
+                if has_seen_mark:
                     copy_to_containers(state_dir)
             except Exception as error:
                 log_unexpected(error)
-                if said != (said := str(error)):
+                if last_warning != (last_warning := str(error)):
                     _log.warning("warning: containers can't be told of disabled NICs: %s", error)
 
     threading.Thread(target=run, name="nic-marks", daemon=True).start()

@@ -35,23 +35,23 @@ def of_processes(root: int) -> list[dict[str, Any]]:
     """Ask each process below `root` that uses our NCCL net plugin for its statistics. Returns for each its
     pid, its rank (or None), and either the plugin's `stats` reply or, under `silent`, why there was none.
     """
-    found = []
+    processes = []
     deadline = time.monotonic() + _TREE_SECONDS
-    room = _TREE_BYTES
+    bytes_left = _TREE_BYTES
     for member in tree.find(root).members:
-        about: dict[str, Any] = {"pid": member.pid, "rank": rank_of(member.pid)}
-        if room < 0 or time.monotonic() > deadline:
+        identity: dict[str, Any] = {"pid": member.pid, "rank": rank_of(member.pid)}
+        if bytes_left < 0 or time.monotonic() > deadline:
             why = (
                 f"Processes from {member.pid} on were not asked: "
                 "earlier processes took too long or sent too much"
             )
-            found.append(about | _silent(why))
+            processes.append(identity | _silent(why))
             break
         answer = stats_of(member.pid)
         if answer is not None:
-            room -= len(json.dumps(answer))
-            found.append(about | answer)
-    return found
+            bytes_left -= len(json.dumps(answer))
+            processes.append(identity | answer)
+    return processes
 
 
 def stats_of(pid: int) -> dict[str, Any] | None:
@@ -81,7 +81,7 @@ def checked_shape(value: Any, shape: Any) -> Any:
     if isinstance(shape, dict) and isinstance(value, dict):
         return {key: checked_shape(value.get(key), inner) for key, inner in shape.items()}
     if isinstance(shape, list) and isinstance(value, list):
-        return [checked_shape(item, shape[0]) for item in value]
+        return [checked_shape(element, shape[0]) for element in value]
     if shape is bool:
         return value is True
     if shape is str and isinstance(value, str):
@@ -146,20 +146,20 @@ def uses(node: str, process: Mapping[str, Any]) -> list[NicUse]:
         for lane in comm["lanes"]:
             if lane["nic"]:
                 lanes.setdefault(lane["nic"], []).append((comm["role"], lane))
-    return [_use(node, process, nic, found) for nic, found in lanes.items()]
+    return [_use(node, process, nic, nic_lanes) for nic, nic_lanes in lanes.items()]
 
 
 def _use(
     node: str, process: Mapping[str, Any], nic: str, lanes: list[tuple[str, Mapping[str, Any]]]
 ) -> NicUse:
     def total(key: str, role: str = "") -> int:
-        return sum(lane[key] for its, lane in lanes if role in ("", its))
+        return sum(lane[key] for lane_role, lane in lanes if role in ("", lane_role))
 
     events = [lane for _, lane in lanes if lane["last_event_s"] >= 0]
     # Among events in the same second, a failure is more informative than a success.
     last = min(events, key=lambda x: (x["last_event_s"], x["last_event"] == "connected"), default=None)
     # Older agents pass on only the fields that they know.
-    disabled = any(one["nic"] == nic and one.get("disabled") for one in process["nics"])
+    disabled = any(entry["nic"] == nic and entry.get("disabled") for entry in process["nics"])
     states = {lane["state"] for _, lane in lanes}
     state = next((one for one in ("up", "standby") if one in states), "down" if states else "unused")
     homes = [comm["lanes"] for comm in process["communicators"] if comm.get("home") == nic]

@@ -42,9 +42,9 @@ def of_processes(root: int, seconds: float) -> WaitsAnswer:
 
     If one of them gives no valid reply, the result holds only the reason (docs/internals/stragglers.md).
     """
-    found: list[ProcessWaits] = []
+    processes: list[ProcessWaits] = []
     deadline = time.monotonic() + _TREE_SECONDS
-    room = _TREE_BYTES
+    bytes_left = _TREE_BYTES
     for member in tree.find(root).members:
         try:
             replies = _ask(member.pid, seconds)
@@ -54,24 +54,24 @@ def of_processes(root: int, seconds: float) -> WaitsAnswer:
             return {"silent": f"process {member.pid} does not answer; it may be stopped"}
         except ValueError:
             return {"silent": f"what process {member.pid} sent is not a plugin's reply"}
-        room -= len(json.dumps(replies))
-        if room < 0 or time.monotonic() > deadline:
+        bytes_left -= len(json.dumps(replies))
+        if bytes_left < 0 or time.monotonic() > deadline:
             return {"silent": "the processes took too long or sent too much"}
         if replies:
-            found.append({"pid": member.pid, "rank": rank_of(member.pid), **replies})
-    return {"processes": found}
+            processes.append({"pid": member.pid, "rank": rank_of(member.pid), **replies})
+    return {"processes": processes}
 
 
 def _ask(pid: int, seconds: float) -> PluginWaits:
     # A restored or migrated process remembers waits from another node. Its start time is that of its arrival.
     started = procfs.read_stat(pid).starttime / os.sysconf("SC_CLK_TCK")
     seconds = max(0.0, min(seconds, time.clock_gettime(time.CLOCK_BOOTTIME) - started))
-    found: PluginWaits = {}
+    waits: PluginWaits = {}
     for kind, shape in _REPLIES.items():
         try:
             reply = plugin_control.request(pid, f"waits {int(seconds * 1000)}", kind=kind)
         except plugin_control.PluginRefusedError:
             continue  # the net plugin of an older release
         if reply is not None:
-            found |= checked_shape(reply, shape)
-    return found
+            waits |= checked_shape(reply, shape)
+    return waits

@@ -157,8 +157,8 @@ def _find(question: ProbeRunQuestion) -> _OpenRun:
 def resume_always_on(settings: Settings) -> None:
     """Go on with the run that was always on before this agent started."""
     try:
-        kept = read_json(settings.state_dir / ALWAYS_ON_FILE)
-        arguments = _runs.setdefault(ALWAYS_ON, _OpenRun()), kept["plan"], kept["ports"]
+        saved = read_json(settings.state_dir / ALWAYS_ON_FILE)
+        arguments = _runs.setdefault(ALWAYS_ON, _OpenRun()), saved["plan"], saved["ports"]
     except (CwError, LookupError, TypeError) as error:
         _log.warning("%s can't be used, so this node does not probe: %s", ALWAYS_ON_FILE, error)
     else:

@@ -91,42 +91,46 @@ def _family(address: str) -> _Family:
 
 
 def _bound(nic: str, address: str, port: int, options: Sequence[tuple[int, int, int]]) -> socket.socket:
-    with ExitStack() as failed:
-        made = failed.enter_context(socket.socket(_family(address).family, socket.SOCK_DGRAM))
-        made.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, nic.encode())
+    with ExitStack() as on_failure:
+        endpoint = on_failure.enter_context(socket.socket(_family(address).family, socket.SOCK_DGRAM))
+        endpoint.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, nic.encode())
         # A NIC that has lost its address is probed all the same, and so found dead.
         for option in (*options, (socket.IPPROTO_IP, _IP_FREEBIND, 1)):
-            made.setsockopt(*option)
-        made.bind((address.partition("/")[0], port))
-        failed.pop_all()
-    return made
+            endpoint.setsockopt(*option)
+        endpoint.bind((address.partition("/")[0], port))
+        on_failure.pop_all()
+    return endpoint
 
 
 def open_receiver(nic: str, address: str, port: int = 0) -> socket.socket:
     """Return the socket on which all probes to a NIC arrive."""
-    kind = _family(address)
-    stamps = (socket.SOL_SOCKET, _SO_TIMESTAMPING, _RX_SOFTWARE | _SOFTWARE)
-    room = (socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER)
-    made = _bound(nic, address, port, [stamps, room, (kind.level, kind.receive_ttl, 1)])
+    family = _family(address)
+    timestamps = (socket.SOL_SOCKET, _SO_TIMESTAMPING, _RX_SOFTWARE | _SOFTWARE)
+    buffer_size = (socket.SOL_SOCKET, socket.SO_RCVBUF, _RECEIVE_BUFFER)
+    receiver = _bound(nic, address, port, [timestamps, buffer_size, (family.level, family.receive_ttl, 1)])
     with suppress(PermissionError):
-        made.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER)
-    return made
+        receiver.setsockopt(socket.SOL_SOCKET, _SO_RCVBUFFORCE, _RECEIVE_BUFFER)
+    return receiver
 
 
 def _open_sender(nic: str, address: str, dscp: int) -> socket.socket:
     """Return a flow's socket. Its port, which the kernel chooses, decides the route."""
-    kind = _family(address)
-    options = {kind.ttl: TTL, kind.receive_errors: 1, kind.traffic_class: dscp << 2}
-    options[kind.mtu_discovery] = _PMTUDISC_PROBE
-    stamps = (socket.SOL_SOCKET, _SO_TIMESTAMPING, _SOFTWARE | _TSONLY)
-    return _bound(nic, address, 0, [stamps, *((kind.level, *option) for option in options.items())])
+    family = _family(address)
+    options = {family.ttl: TTL, family.receive_errors: 1, family.traffic_class: dscp << 2}
+    options[family.mtu_discovery] = _PMTUDISC_PROBE
+    timestamps = (socket.SOL_SOCKET, _SO_TIMESTAMPING, _SOFTWARE | _TSONLY)
+    return _bound(nic, address, 0, [timestamps, *((family.level, *option) for option in options.items())])
 
 
 def _flow_setup(sender: socket.socket, flow: FlowJson) -> bytes:
-    kind = _family(flow["address"])
-    address = socket.inet_pton(kind.family, flow["address"])
-    peer = struct.pack("<H", kind.family) + flow["port"].to_bytes(2) + bytes(4 * (kind is _IPV6)) + address
-    return struct.pack("<iII28s", sender.fileno(), flow["id"], min(flow["mtu"], 0xFFFF) - kind.headers, peer)
+    family = _family(flow["address"])
+    address = socket.inet_pton(family.family, flow["address"])
+    peer = (
+        struct.pack("<H", family.family) + flow["port"].to_bytes(2) + bytes(4 * (family is _IPV6)) + address
+    )
+    return struct.pack(
+        "<iII28s", sender.fileno(), flow["id"], min(flow["mtu"], 0xFFFF) - family.headers, peer
+    )
 
 
 class Prober:

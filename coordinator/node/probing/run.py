@@ -72,7 +72,7 @@ class NodeProbeRun:
         now = time.monotonic()
         self._flows = [flow for nic in plan["nics"] for flow in nic["flows"]]
         self._counters = [
-            ArrivalCounter({f["id"] ^ 1: f["peer"] for f in nic["flows"]}) for nic in plan["nics"]
+            ArrivalCounter({flow["id"] ^ 1: flow["peer"] for flow in nic["flows"]}) for nic in plan["nics"]
         ]
         self._receivers = {
             flow["id"] ^ 1: (counter, flow["node"])
@@ -107,15 +107,15 @@ class NodeProbeRun:
             interfaces = self._interfaces()
             # After a driver's reload, the sockets are bound to a NIC that no longer exists.
             while self._interfaces().items() <= interfaces.items():
-                quiet, traces = self._requests(time.monotonic())
-                if traces != quiet:
-                    self._ask(traces)
+                without_traces, with_traces = self._requests(time.monotonic())
+                if with_traces != without_traces:
+                    self._ask(with_traces)
                     time.sleep(_TRACE_STEP)
-                self._ask(quiet, answers=True)
-                if traces == quiet:
+                self._ask(without_traces, answers=True)
+                if with_traces == without_traces:
                     early = time.monotonic() - self._begun < _EARLY_SECONDS
                     with self._changed:
-                        hurried = early or any(one.urgent for one in self._tracers)
+                        hurried = early or any(tracer.urgent for tracer in self._tracers)
                     self._wake.wait(_EARLY_STEP if hurried else _STEP)
                     self._wake.clear()
         self._prober.close()
@@ -124,11 +124,11 @@ class NodeProbeRun:
             self._changed.notify_all()
 
     def _interfaces(self) -> dict[str, int]:
-        found = {}
+        indexes = {}
         for nic in self._plan["nics"]:
             with suppress(OSError):
-                found[nic["name"]] = socket.if_nametoindex(nic["name"])
-        return found
+                indexes[nic["name"]] = socket.if_nametoindex(nic["name"])
+        return indexes
 
     def stop(self) -> None:
         self._prober.kill()
@@ -141,33 +141,33 @@ class NodeProbeRun:
         """
         with self._changed:
             self._retrace(set(question["retrace"]))
-            asked = time.monotonic()
+            asked_at = time.monotonic()
             self._wake.set()
-            self._changed.wait_for(lambda: self._ended or self._reported_at >= asked, _PATIENCE)
-            if self._reported_at < asked:
+            self._changed.wait_for(lambda: self._ended or self._reported_at >= asked_at, _PATIENCE)
+            if self._reported_at < asked_at:
                 raise NotProbingError(why="its cw-prober does not answer")
             seconds = question["seconds"]
             tracers = self._tracers
-            since = self._begun if seconds is None else max(self._begun, asked - seconds)
+            since = self._begun if seconds is None else max(self._begun, asked_at - seconds)
             ages = [
-                -1 if one.varying or not one.hops else max(0, int(1e3 * (asked - one.settled_at)))
-                for one in tracers
+                -1 if tracer.varying or not tracer.hops else max(0, int(1e3 * (asked_at - tracer.settled_at)))
+                for tracer in tracers
             ]
             columns = {"id": [flow["id"] for flow in self._flows], "epoch": [self._prober.epoch] * len(ages)}
-            columns |= {"sent": self._sent, "age": ages, "revision": [one.revision for one in tracers]}
+            columns |= {"sent": self._sent, "age": ages, "revision": [tracer.revision for tracer in tracers]}
             plan = hashlib.sha256(self._plan["key"].encode()).hexdigest()[:16]
             answer = ProbeReadAnswer(
-                plan=plan, seconds=asked - since, nics=[], flows=columns, addresses=[], routes=[], lines=[]
+                plan=plan, seconds=asked_at - since, nics=[], flows=columns, addresses=[], routes=[], lines=[]
             )
-            theirs = question["ages"]
-            if theirs is not None:
+            opposite_ages = question["ages"]
+            if opposite_ages is not None:
                 self._heard_at |= {
-                    flow["node"]: asked
-                    for flow, age in zip(self._flows, theirs, strict=True)
+                    flow["node"]: asked_at
+                    for flow, age in zip(self._flows, opposite_ages, strict=True)
                     if age != ABSENT
                 }
-                columns["recent"] = self._counted(ages, since, asked)[0]
-                columns |= dict(zip(COUNTS, self._counted(theirs, since, asked)[1:], strict=True))
+                columns["recent"] = self._counted(ages, since, asked_at)[0]
+                columns |= dict(zip(COUNTS, self._counted(opposite_ages, since, asked_at)[1:], strict=True))
                 self._add_details(answer)
             return answer
 
@@ -183,9 +183,9 @@ class NodeProbeRun:
         return columns
 
     def _retrace(self, ids: Collection[int]) -> None:
-        chosen = [at for at, flow in enumerate(self._flows) if flow["id"] in ids]
-        for at in chosen:
-            self._tracers[at].begin_pass(self._incoming[at].hops, urgent=True)
+        indexes = [index for index, flow in enumerate(self._flows) if flow["id"] in ids]
+        for index in indexes:
+            self._tracers[index].begin_pass(self._incoming[index].hops, urgent=True)
         self._wake.set()
         if (
             self._reported_at - self._begun < _PATIENCE
@@ -193,9 +193,11 @@ class NodeProbeRun:
             self._changed.wait_for(
                 lambda: self._reported_at - self._begun > _FIRST_PASS + _TRACE_STEP + _EARLY_STEP, _PATIENCE
             )
-            self._changed.wait_for(lambda: not any(one.untried for one in self._tracers), _PATIENCE)
+            self._changed.wait_for(lambda: not any(tracer.untried for tracer in self._tracers), _PATIENCE)
         else:  # a router that has used up its answers has another within this time
-            self._changed.wait_for(lambda: not any(self._tracers[at].urgent for at in chosen), _PATIENCE)
+            self._changed.wait_for(
+                lambda: not any(self._tracers[index].urgent for index in indexes), _PATIENCE
+            )
 
     def _requests(self, now: float) -> tuple[bytes, bytes]:
         """Return the prober's next request without traces, and with them."""
@@ -204,12 +206,14 @@ class NodeProbeRun:
                 self._next_pass = now + (_PASS_ALWAYS_ON if self._plan["run"] == ALWAYS_ON else _PASS_IN_TEST)
                 for tracer, opposite in zip(self._tracers, self._incoming, strict=True):
                     tracer.begin_pass(opposite.hops)
-            quiet = bytes(MUTE * (now - self._heard_at[f["node"]] > SILENT_PEER_SECONDS) for f in self._flows)
-            muted = iter(quiet)
+            without_traces = bytes(
+                MUTE * (now - self._heard_at[flow["node"]] > SILENT_PEER_SECONDS) for flow in self._flows
+            )
+            muted = iter(without_traces)
             ttls: list[int] = []
             for nic in self._nic_tracers:
                 ttls += nic.next_ttls(now, list(islice(muted, len(nic.flows))))
-            return quiet, bytes(mute or ttl for mute, ttl in zip(quiet, ttls, strict=True))
+            return without_traces, bytes(mute or ttl for mute, ttl in zip(without_traces, ttls, strict=True))
 
     def _ask(self, request: bytes, *, answers: bool = False) -> None:
         now = time.monotonic()
@@ -228,14 +232,14 @@ class NodeProbeRun:
 
     def _count(self, report: ProberReport, now: float) -> None:
         skipped = set()
-        for at, counter in enumerate(self._counters):
-            if report.drops[at] != self._drops[at]:
-                self._full_at[at] = time.monotonic()  # the answer may have taken long
+        for index, counter in enumerate(self._counters):
+            if report.drops[index] != self._drops[index]:
+                self._full_at[index] = time.monotonic()  # the answer may have taken long
             # What a full socket has kept is not counted: it takes a while to read, and a gap follows it.
-            if self._reported_at < self._full_at[at] + _DRAINING_SECONDS:
+            if self._reported_at < self._full_at[index] + _DRAINING_SECONDS:
                 counter.forget_numbers()
                 skipped.add(counter)
-                self._disturbed_at[at] = now
+                self._disturbed_at[index] = now
         self._sent = report.sent
         self._drops = report.drops
         for arrival in report.arrivals:
@@ -254,8 +258,8 @@ class NodeProbeRun:
     def _add_details(self, answer: ProbeReadAnswer) -> None:
         nics = self._plan["nics"]
         tracers = self._tracers
-        for nic, counter, disturbed in zip(nics, self._counters, self._disturbed_at, strict=True):
-            steady = self._reported_at - disturbed > _STEADY_SECONDS
+        for nic, counter, disturbed_at in zip(nics, self._counters, self._disturbed_at, strict=True):
+            steady = self._reported_at - disturbed_at > _STEADY_SECONDS
             number = nic["number"]
             name = nic["name"]
             address = nic["address"]
@@ -274,8 +278,8 @@ class NodeProbeRun:
         answer["flows"] |= {
             "nic": [nic["number"] for nic in nics for _ in nic["flows"]],
             "peer": [flow["peer"] for flow in self._flows],
-            "varying": [int(one.varying) for one in tracers],
-            "assumed": [int(one.assumed) for one in tracers],
+            "varying": [int(tracer.varying) for tracer in tracers],
+            "assumed": [int(tracer.assumed) for tracer in tracers],
             "their_epoch": [flow.epoch for flow in self._incoming],
             "highest": [flow.highest for flow in self._incoming],
             "hops": [flow.hops for flow in self._incoming],
@@ -284,6 +288,6 @@ class NodeProbeRun:
         for hops in (tracer.route for tracer in tracers):
             ttls = range(1, max(hops, default=0) + 1)
             answer["routes"].append(
-                [addresses.setdefault(hops[n], len(addresses)) if n in hops else -1 for n in ttls]
+                [addresses.setdefault(hops[ttl], len(addresses)) if ttl in hops else -1 for ttl in ttls]
             )
         answer["addresses"] = list(addresses)

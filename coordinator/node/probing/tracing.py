@@ -95,7 +95,7 @@ class FlowTracer:
     @property
     def untried(self) -> bool:
         """Whether the pass still has a hop to ask for that has not been silent."""
-        questions = (one for ttl, one in self._open_questions() if ttl > 1 or not self.assumed)
+        questions = (question for ttl, question in self._open_questions() if ttl > 1 or not self.assumed)
         return bool(self._asked) or any(not question.tries for question in questions)
 
     @property
@@ -105,7 +105,9 @@ class FlowTracer:
 
     def _open_questions(self) -> Iterator[tuple[int, _Question]]:
         # A route is of use only up to its first gap, so an answer from beyond the gap would be wasted.
-        return ((ttl, one) for ttl, one in self._questions.items() if ttl == 1 or ttl - 1 in self.hops)
+        return (
+            (ttl, question) for ttl, question in self._questions.items() if ttl == 1 or ttl - 1 in self.hops
+        )
 
     def wishes(self, now: float) -> Iterator[tuple[_Need, float, int]]:
         """Yield for each hop that is due why it is needed, when it was last asked for, and its TTL."""
@@ -197,16 +199,19 @@ class NicTracer:
         self._credited_at = now
         self._asked = [0] * len(self.flows)
         wishes = (
-            (*wish, at) for at, flow in enumerate(self.flows) if not muted[at] for wish in flow.wishes(now)
+            (*wish, index)
+            for index, flow in enumerate(self.flows)
+            if not muted[index]
+            for wish in flow.wishes(now)
         )
-        for need, _, ttl, at in sorted(wishes):
-            if self._asked[at] or self._credit[ttl] < 1 or self._must_wait(need, ttl, now):
+        for need, _, ttl, index in sorted(wishes):
+            if self._asked[index] or self._credit[ttl] < 1 or self._must_wait(need, ttl, now):
                 continue
             if ttl == 1 and 1 in self._asked and self._shares_first_hop():
                 continue
             self._credit[ttl] -= 1
-            self._asked[at] = ttl
-            self.flows[at].ask(ttl, now)
+            self._asked[index] = ttl
+            self.flows[index].ask(ttl, now)
         return list(self._asked)
 
     def _must_wait(self, need: _Need, ttl: int, now: float) -> bool:
@@ -216,27 +221,27 @@ class NicTracer:
 
     def note(self, addresses: Sequence[str | None], now: float) -> None:
         """Take each flow's answer to the last traces."""
-        left = set()
+        abandoned_hops = set()
         first_hop = None
         for flow, ttl, address in zip(self.flows, self._asked, addresses, strict=True):
-            before = flow.hops.get(ttl)
+            previous_address = flow.hops.get(ttl)
             flow.note(address, now)
             if not ttl or address is None:
                 continue
             self._credit[ttl] += 1
-            if before is None:
+            if previous_address is None:
                 self._learned_at[ttl] = now
-            elif before != address:
-                left.add((ttl, before))
+            elif previous_address != address:
+                abandoned_hops.add((ttl, previous_address))
             else:
                 self._confirmed_at[ttl] = now
             if ttl == 1:
                 first_hop = address
                 self._first_hops.append(address)
         # Routes change for many flows at once, and a router may take a minute to answer for all of them.
-        for ttl, address in left:
-            for flow, asked, answer in zip(self.flows, self._asked, addresses, strict=True):
-                if (asked, answer) != (ttl, address):
+        for ttl, address in abandoned_hops:
+            for flow, asked_ttl, answer in zip(self.flows, self._asked, addresses, strict=True):
+                if (asked_ttl, answer) != (ttl, address):
                     flow.doubt(ttl, address)
         if first_hop and self._shares_first_hop():
             for flow in self.flows:
