@@ -63,8 +63,9 @@ def _follow(identity: TlsIdentity) -> None:
     current = identity.current()
     while True:
         time.sleep(RELOAD_INTERVAL.total_seconds())
+        previous = current
         try:
-            previous, current = current, identity.current()
+            current = identity.current()
         except Exception as error:  # a later file may be good
             log_unexpected(error)
             warn_once(f"no coordinator can connect: {error}")
@@ -93,6 +94,7 @@ def certificates_json(identity: TlsIdentity) -> CertificatesJson:
 
 
 def checkup(_node: str, _settings: Settings, question: CheckupQuestion) -> CheckupAnswer:
+    """Return this node's time and certificates. Open a TCP port for `listen` seconds, for others to test."""
     identity, address = _served
     certificates = certificates_json(identity)
     port = 0
@@ -111,6 +113,7 @@ def checkup(_node: str, _settings: Settings, question: CheckupQuestion) -> Check
 
 
 def ports(_node: str, _settings: Settings, question: PortsQuestion) -> PortsAnswer:
+    """Return the peers that this node can't reach, by TCP and by UDP."""
     peers = question["peers"]
     seconds = question["seconds"]
     with ThreadPoolExecutor(2 * len(peers) or 1) as pool:

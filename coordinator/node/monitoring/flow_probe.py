@@ -75,15 +75,16 @@ def echo(_node: str, _settings: Settings, question: FlowEchoQuestion) -> FlowEch
 
 
 def in_container(node: str, settings: Settings, question: ContainerFlowQuestion) -> ContainerFlowAnswer:
-    """Answer the coordinator's question `container-flow`. No process enters the container.
+    """Answer the question `container-flow`: open one end of such a connection in a container's network, and
+    either send a byte or echo. No process enters the container.
 
     :raises CwError: the tree does not run here.
     """
     job = question["job"]
     key = question["standby"]
     if key:
-        waiting = (one.target for one in StandbyRegistry(settings.state_dir).waiting(job))
-        pid = next((one.placeholder.pid for one in waiting if one.key == key), 0)
+        targets = (standby.target for standby in StandbyRegistry(settings.state_dir).waiting(job))
+        pid = next((target.placeholder.pid for target in targets if target.key == key), 0)
         if not pid:
             return {"problem": f"the container on {node} no longer waits", "stopped": ""}
     else:
@@ -100,7 +101,7 @@ def in_container(node: str, settings: Settings, question: ContainerFlowQuestion)
             return {"problem": "", "stopped": _why_unacknowledged(end)}
         end.settimeout(deadlines.FLOW_HELD.total_seconds())
         threading.Thread(target=_echo_bytes, args=(end,), daemon=True).start()
-        cleanup.pop_all()
+        cleanup.pop_all()  # the thread closes the socket
     return {"problem": "", "stopped": ""}
 
 

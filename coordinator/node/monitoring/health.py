@@ -31,6 +31,7 @@ _HISTORY_SECONDS = 3600.0
 _SENSOR_TIMEOUT = timedelta(seconds=3)
 """How long the agent waits for a reading of the GPUs, or of the NICs, before it answers without it."""
 _HEAT_READINGS = 3
+"""A GPU's temperature is the lowest of so many readings, so that one spike does not count."""
 
 
 class CounterHistory:
@@ -39,13 +40,16 @@ class CounterHistory:
     def __init__(self) -> None:
         self._last: tuple[float, int] | None = None
         self._steps: deque[tuple[float, int]] = deque()
+        """For each increase, oldest first: the time of the reading before it, and its size."""
 
     def growth(self, value: int, now: float, window: float) -> int:
         """Record a counter's current value, and return how much it grew between readings that both lie within
         the last `window` seconds. A counter that was reset counts as not having grown.
         """
-        if self._last is not None and value > self._last[1]:
-            self._steps.append((self._last[0], value - self._last[1]))
+        if self._last is not None:
+            last_time, last_value = self._last
+            if value > last_value:
+                self._steps.append((last_time, value - last_value))
         self._last = now, value
         while self._steps and self._steps[0][0] < now - _HISTORY_SECONDS:
             self._steps.popleft()
@@ -66,8 +70,10 @@ class NvmlProcess:
     def read(self, stay: float, limit: timedelta) -> dict[str, Any] | None:
         """Ask the child process for the GPUs' health, and return its reply; None if that has not come within
         `limit`.
+
+        :param stay: the seconds for which the child then waits for another request, before it exits.
         """
-        for _ in range(2):  # it may have left since the last request
+        for _ in range(2):  # the child may have exited since the last request
             try:
                 return self._exchange(stay, limit)
             except TimeoutError:
@@ -81,17 +87,18 @@ class NvmlProcess:
             our_end, child_end = socket.socketpair()
             with child_end:
                 command = [sys.executable, "-I", "-S", health_nvml.__file__]
-                self._reader = (
-                    subprocess.Popen(command, stdin=child_end.fileno(), stdout=child_end.fileno()),
-                    our_end,
-                )
-        connection = self._reader[1]
+                process = subprocess.Popen(command, stdin=child_end.fileno(), stdout=child_end.fileno())
+                self._reader = process, our_end
+        _, connection = self._reader
         connection.settimeout(limit.total_seconds())
         if self.asked is None:
             connection.sendall(f"{stay}\n".encode())
             self.asked = time.monotonic()
-        while not self._received.endswith(b"\n") and (more := connection.recv(1 << 16)):
-            self._received += more
+        while not self._received.endswith(b"\n"):
+            chunk = connection.recv(1 << 16)
+            if not chunk:
+                break
+            self._received += chunk
         reply = self._received
         self._received = b""
         self.asked = None
@@ -125,7 +132,7 @@ class SensorHistory:
     def nic(self, counters: nic_counters.NicCounters, now: float, window: float) -> NicHealthJson:
         if counters.up:
             self._down_since[counters.name] = None
-        elif self._down_since.get(counters.name, now) is None:
+        elif counters.name in self._down_since and self._down_since[counters.name] is None:
             self._down_since[counters.name] = now
         since = self._down_since.get(counters.name)
         return {

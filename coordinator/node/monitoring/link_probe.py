@@ -56,7 +56,10 @@ _SPEED = struct.Struct("12xH14xH14x")
 """The layout that unpacks the low and high 16 bits of a NIC's link speed from struct ethtool_cmd
 (linux/ethtool.h).
 """
+_SPEED_UNKNOWN_HIGH = 0xFFFF
+_IFREQ = struct.Struct("16sP16x")  # the NIC's name, and a pointer to the command
 _tests: dict[str, tuple[threading.Timer, list[socket.socket]]] = {}
+"""By the key of each running test: the timer that ends it, and its listeners."""
 
 
 def nics(_node: str, _settings: Settings, _question: LinkTestQuestion) -> NicsAnswer:
@@ -81,7 +84,8 @@ def _nics_with_mtus() -> Iterator[tuple[NicJson, int]]:
     for link in json.loads(ip_command.stdout.decode(errors="replace")):
         global_addresses = [entry for entry in link.get("addr_info", []) if entry.get("scope") == "global"]
         if global_addresses and "LOOPBACK" not in link["flags"]:
-            best = min(global_addresses, key=lambda one: (one["family"] != "inet", one["prefixlen"]))
+            # Prefer IPv4, and then the largest network.
+            best = min(global_addresses, key=lambda entry: (entry["family"] != "inet", entry["prefixlen"]))
             name = link["ifname"]
             address = f"{best['local']}/{best['prefixlen']}"
             carrier = "LOWER_UP" in link["flags"]
@@ -93,14 +97,14 @@ def _speed(nic: str) -> int:
     another network namespace.
     """
     low, high = _ethtool(nic, _ETHTOOL_GSET, _SPEED)
-    return 0 if high == 0xFFFF else int(high << 16 | low)
+    return 0 if high == _SPEED_UNKNOWN_HIGH else int(high << 16 | low)
 
 
 def _ethtool(nic: str, number: int, layout: struct.Struct) -> tuple[Any, ...]:
     """Return the driver's answer to an ethtool command; zeros if it has none."""
     command = ctypes.create_string_buffer(struct.pack("I", number), layout.size)
     with suppress(OSError), socket.socket() as handle:
-        fcntl.ioctl(handle, _SIOCETHTOOL, struct.pack("16sP16x", nic.encode(), ctypes.addressof(command)))
+        fcntl.ioctl(handle, _SIOCETHTOOL, _IFREQ.pack(nic.encode(), ctypes.addressof(command)))
     return layout.unpack(command.raw)
 
 
@@ -215,7 +219,8 @@ def _receive(path: PathJson, question: LinkMeasureQuestion) -> PathResultJson:
             peer.sendall(_proof(question["key"], _read(peer, _NONCE_BYTES, deadline)))
             timeout_reason = "only small packets arrive; compare the MTUs"
             count = len(_read(peer, 1, deadline))
-            buffer, end = bytearray(_BLOCK_BYTES), time.monotonic() + question["seconds"]
+            buffer = bytearray(_BLOCK_BYTES)
+            end = time.monotonic() + question["seconds"]
             with suppress(TimeoutError):
                 # MSG_TRUNC discards without copying (tcp(7)).
                 while chunk_bytes := _with_deadline(peer, end).recv_into(buffer, 0, socket.MSG_TRUNC):

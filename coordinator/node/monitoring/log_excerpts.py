@@ -7,7 +7,7 @@ from cw_snapshot.coordinator.host.logs import files
 from cw_snapshot.coordinator.protocol.messages.checkup import LogsAnswer, LogsQuestion
 
 MOST_BYTES = 512 << 10
-"""Of each file. Escaped as JSON, both still fit into gRPC's largest message, 4 MiB."""
+"""The most to return of each of the two logs. As JSON, both still fit into gRPC's largest message, 4 MiB."""
 
 
 def answer(_node: str, settings: Settings, question: LogsQuestion) -> LogsAnswer:

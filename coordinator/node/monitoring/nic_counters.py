@@ -39,10 +39,17 @@ def interfaces(limit: timedelta, before: Collection[str] = ()) -> Iterator[NicCo
         kind = link.get("linkinfo", {}).get("info_kind")
         has_address = any(address.get("scope") == "global" for address in link.get("addr_info", ()))
         up = "LOWER_UP" in link["flags"]
-        used = (has_address and kind != "bridge") or (kind is None and "master" in link)
-        used = used or (link["ifname"] in before and not up)
-        if used and "UP" in link["flags"] and (stats := link.get("stats64")):
-            losses = (stats["tx"].get("carrier_changes", 0) + (not up)) // 2
+        carries_own_traffic = has_address and kind != "bridge"
+        is_physical_port = kind is None and "master" in link
+        has_lost_carrier = link["ifname"] in before and not up
+        is_used = carries_own_traffic or is_physical_port or has_lost_carrier
+        if not is_used or "UP" not in link["flags"]:
+            continue
+        stats = link.get("stats64")
+        if stats:
+            # A loss and its end are two changes. A loss that still lasts has made only one so far.
+            changes = stats["tx"].get("carrier_changes", 0)
+            losses = (changes if up else changes + 1) // 2
             yield NicCounters(link["ifname"], up, losses, stats["rx"]["errors"] + stats["tx"]["errors"])
 
 

@@ -1,4 +1,7 @@
-"""Take a NIC of this node out of use or give it back, and find the processes that still use it."""
+"""Take a NIC of this node out of use or give it back, and find the processes that still use it.
+
+A NIC is disabled by a *mark*, which our NCCL net plugin obeys. A *rail* is an RDMA port.
+"""
 
 from __future__ import annotations
 
@@ -59,26 +62,39 @@ def look(state_dir: Path, nic: str, disable: bool | None = None) -> NicUseAnswer
     interfaces = {name for _, name in socket.if_nameindex()}
     plugins = _plugins(jobs)
     known_names = {*rails, *interfaces, *disabled_nics.marked()}
-    known_names |= {one["nic"] for stats in plugins.values() if _is_rdma(stats) for one in stats["nics"]}
-    nic = nic if nic in known_names else nic.removesuffix(":1")
+    for stats in plugins.values():
+        if _is_rdma(stats):
+            known_names.update(plugin_nic["nic"] for plugin_nic in stats["nics"])
+    if nic not in known_names:
+        nic = nic.removesuffix(":1")  # the first port of an RDMA device goes by the device's name
     if nic not in known_names:
         raise NicUnknownError(nic=nic, nics=", ".join(sorted(known_names - {"lo"})))
-    # One port has two names, and maintenance interrupts both kinds of traffic.
-    names = next(([rail, *its] for rail, its in rails.items() if nic in (rail, *its)), [nic])
+
+    names = _names_of_port(nic, rails)
     if disable is not None:
         for name in names:
             disabled_nics.mark(name, disabled=disable)
         copy_to_containers(state_dir)
         if not disable:
             return {"names": names, "users": [], "disabled": sorted(disabled_nics.marked())}
-    users = [
-        user
-        for pid, stats in plugins.items()
-        if (user := _plugin_user(pid, jobs.get(pid), stats, names if _shares_names(pid, stats) else ()))
-    ]
+
+    users = []
+    for pid, stats in plugins.items():
+        names_in_plugin = names if _shares_names(pid, stats) else ()
+        user = _plugin_user(pid, jobs.get(pid), stats, names_in_plugin)
+        if user:
+            users.append(user)
     other_pids = (jobs.keys() | plugins.keys()) - {user["pid"] for user in users}
     users += _other_users({pid: jobs.get(pid) for pid in sorted(other_pids)}, plugins, names)
     return {"names": names, "users": users, "disabled": sorted(disabled_nics.marked())}
+
+
+def _names_of_port(nic: str, rails: Mapping[str, Collection[str]]) -> list[str]:
+    """Return a port's names as a rail and as an interface. Maintenance interrupts both kinds of traffic."""
+    for rail, interfaces in rails.items():
+        if nic == rail or nic in interfaces:
+            return [rail, *interfaces]
+    return [nic]
 
 
 def _running(state_dir: Path) -> Iterator[JobRecord]:
@@ -120,6 +136,7 @@ def _shares_names(pid: int, stats: Mapping[str, Any]) -> bool:
 def _plugin_user(
     pid: int, job: str | None, stats: Mapping[str, Any], names: Collection[str]
 ) -> NicUserJson | None:
+    """Return why a process's plugin may still use the NIC with these names; None if it does not."""
     if "silent" in stats:
         return NicUserJson(job=job, pid=pid, cause="silent", count=0)
     uses = [use for use in nic_usage.uses("", {**stats, "pid": pid, "rank": None}) if use.nic in names]
@@ -135,26 +152,32 @@ def _other_users(
     jobs: Mapping[int, str | None], plugins: Mapping[int, Mapping[str, Any]], names: Collection[str]
 ) -> Iterator[NicUserJson]:
     """Yield the processes that use the NIC without our plugin. A shared connection counts once."""
-    addresses = {address for name, its in netns.addresses().items() if name in names for address in its}
-    plugin_ports = {
-        stats.get("port") for stats in plugins.values()
-    }  # peers keep dialing these, and are refused
-    sockets = {
-        f"socket:[{one.inode}]"
-        for one in socket_peers.tcp_connections(threading.get_native_id())
-        if one.local[0] in addresses and one.remote[0] != one.local[0] and one.local[1] not in plugin_ports
-    }
+    addresses: set[str] = set()
+    for name, interface_addresses in netns.addresses().items():
+        if name in names:
+            addresses.update(interface_addresses)
+    # Connections to these ports don't count: peers keep dialing them, and are refused.
+    plugin_ports = {stats.get("port") for stats in plugins.values()}
+    sockets = set()
+    for connection in socket_peers.tcp_connections(threading.get_native_id()):
+        local_host, local_port = connection.local
+        remote_host, _ = connection.remote
+        crosses_nic = local_host in addresses and remote_host != local_host
+        if crosses_nic and local_port not in plugin_ports:
+            sockets.add(f"socket:[{connection.inode}]")
+
     devices = tuple(disabled_nics.device_files(names))
-    rdma_plugin_pids = {pid for pid, stats in plugins.items() if _is_rdma(stats)}  # their forks have copies
+    # Forks of these processes have copies of the plugin's device descriptors, and don't count either.
+    rdma_plugin_pids = {pid for pid, stats in plugins.items() if _is_rdma(stats)}
     for pid, job in jobs.items():
         with suppress(CwError, OSError):
             open_files = {descriptor.target for descriptor in procfs.descriptors(pid)}
-            has_device = any(
-                target.endswith(devices) for target in open_files
-            )  # a container has another root
+            # Only the end of a path is compared, because a container has another root.
+            has_device = any(target.endswith(devices) for target in open_files)
+            count = len(open_files & sockets)
             if has_device and rdma_plugin_pids.isdisjoint([pid, *procfs.ancestors(pid)]):
                 yield NicUserJson(job=job, pid=pid, cause="other-rdma", count=0)
-            elif count := len(open_files & sockets):
+            elif count:
                 yield NicUserJson(job=job, pid=pid, cause="other-tcp", count=count)
             sockets -= open_files
 
@@ -187,7 +210,8 @@ def keep_copying(state_dir: Path) -> None:
                     copy_to_containers(state_dir)
             except Exception as error:
                 log_unexpected(error)
-                if last_warning != (last_warning := str(error)):
+                if str(error) != last_warning:
+                    last_warning = str(error)
                     _log.warning("warning: containers can't be told of disabled NICs: %s", error)
 
     threading.Thread(target=run, name="nic-marks", daemon=True).start()

@@ -1,4 +1,7 @@
-"""Report how a job's ranks use their NICs, from the statistics of their net plugins."""
+"""Report how a job's ranks use their NICs, from the statistics of their net plugins.
+
+A *lane* is one of a communicator's connections, over one NIC. A *rail* is an RDMA port.
+"""
 
 from __future__ import annotations
 
@@ -76,7 +79,7 @@ def checked_shape(value: Any, shape: Any) -> Any:
 
     :raises ValueError: a field is missing or of another type.
     """
-    if isinstance(shape, str | int):
+    if isinstance(shape, str | int):  # a default
         return shape if value is None else checked_shape(value, type(shape))
     if isinstance(shape, dict) and isinstance(value, dict):
         return {key: checked_shape(value.get(key), inner) for key, inner in shape.items()}
@@ -86,7 +89,8 @@ def checked_shape(value: Any, shape: Any) -> Any:
         return value is True
     if shape is str and isinstance(value, str):
         return value[:_LONGEST_TEXT]
-    if shape is int and isinstance(value, int) and -1 <= value < 1 << 64:
+    is_counter = isinstance(value, int) and -1 <= value < 1 << 64
+    if shape is int and is_counter:
         return value
     raise ValueError(shape)
 
@@ -95,7 +99,9 @@ def rank_of(pid: int) -> int | None:
     """Return the variable RANK that a process started with, or None."""
     with suppress(OSError, ValueError):
         words = Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
-        return next((int(word[5:]) for word in words if word.startswith(b"RANK=")), None)
+        for word in words:
+            if word.startswith(b"RANK="):
+                return int(word.removeprefix(b"RANK="))
     return None
 
 
@@ -149,20 +155,33 @@ def uses(node: str, process: Mapping[str, Any]) -> list[NicUse]:
     return [_use(node, process, nic, nic_lanes) for nic, nic_lanes in lanes.items()]
 
 
+def _best_state(lane_states: set[str]) -> str:
+    for state in ("up", "standby"):
+        if state in lane_states:
+            return state
+    return "down" if lane_states else "unused"
+
+
 def _use(
     node: str, process: Mapping[str, Any], nic: str, lanes: list[tuple[str, Mapping[str, Any]]]
 ) -> NicUse:
+    """Sum up a process's lanes on one NIC. Each lane comes with its communicator's role: send or receive."""
+
+    def is_up_here(comm: Mapping[str, Any]) -> bool:
+        return any(lane["nic"] == nic and lane["state"] == "up" for lane in comm["lanes"])
+
     def total(key: str, role: str = "") -> int:
         return sum(lane[key] for lane_role, lane in lanes if role in ("", lane_role))
 
     events = [lane for _, lane in lanes if lane["last_event_s"] >= 0]
     # Among events in the same second, a failure is more informative than a success.
-    last = min(events, key=lambda x: (x["last_event_s"], x["last_event"] == "connected"), default=None)
+    last = min(
+        events, key=lambda lane: (lane["last_event_s"], lane["last_event"] == "connected"), default=None
+    )
     # Older agents pass on only the fields that they know.
     disabled = any(entry["nic"] == nic and entry.get("disabled") for entry in process["nics"])
-    states = {lane["state"] for _, lane in lanes}
-    state = next((one for one in ("up", "standby") if one in states), "down" if states else "unused")
-    homes = [comm["lanes"] for comm in process["communicators"] if comm.get("home") == nic]
+    state = _best_state({lane["state"] for _, lane in lanes})
+    home_comms = [comm for comm in process["communicators"] if comm.get("home") == nic]
     return NicUse(
         node=node,
         rank=process["rank"],
@@ -178,8 +197,8 @@ def _use(
         last_event_s=last["last_event_s"] if last else -1,
         transport=process.get("transport", "tcp"),
         state="disabled" if disabled else state,
-        home=len(homes),
-        away=sum(all(lane["nic"] != nic or lane["state"] != "up" for lane in its) for its in homes),
+        home=len(home_comms),
+        away=sum(not is_up_here(comm) for comm in home_comms),
         switches=sum(lane.get("switches", 0) for _, lane in lanes),
     )
 
@@ -190,10 +209,13 @@ def rates(
     """Return each process's traffic on each NIC between two readings, sent plus received, in bytes per
     second. The keys are (node, pid, NIC).
     """
-    known = {(use.node, use.pid, use.nic): use.sent + use.received for use in before}
-    found = {}
+    bytes_before = {(use.node, use.pid, use.nic): use.sent + use.received for use in before}
+    bytes_per_second = {}
     for use in now:
         key = (use.node, use.pid, use.nic)
-        # Less than before: a communicator was closed, and its bytes went with it.
-        found[key] = max(0, use.sent + use.received - known.get(key, 0)) / seconds if key in known else 0.0
-    return found
+        if key in bytes_before:
+            # The total can fall: when a communicator is closed, its bytes go with it.
+            bytes_per_second[key] = max(0, use.sent + use.received - bytes_before[key]) / seconds
+        else:
+            bytes_per_second[key] = 0.0
+    return bytes_per_second

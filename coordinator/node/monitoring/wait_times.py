@@ -24,6 +24,7 @@ _LANE = {"id": str, "role": str, "nic": str} | dict.fromkeys(
     ("samples", "span_us", "waited_us", "rate", "chunk_us"), int
 )
 _REPLIES = {"profiler": {"communicators": [_COMMUNICATOR]}, "net": {"lanes": [_LANE]}}
+"""The form of each plugin's reply, as a template for `checked_shape`."""
 _TREE_SECONDS = 8
 _TREE_BYTES = 3 << 20
 

@@ -177,7 +177,8 @@ def _keep(run: _OpenRun, plan: ProbeStartQuestion, ports: dict[str, int]) -> Non
                 run.probing = None
                 run.problem = "its cw-prober has ended"
                 while run.receivers:  # a NIC may have been replaced
-                    run.receivers.popitem()[1].close()
+                    _, receiver = run.receivers.popitem()
+                    receiver.close()
         if run.closed.wait(_RESTART_SECONDS):
             return
 

@@ -1,5 +1,7 @@
 """Counting the probes that arrive at one NIC: which were lost, and which were late. Pure.
 
+A *flow* is a numbered series of probes from one socket. Its *epoch* changes when its sender restarts.
+
 Nothing here needs the sender's clock to agree with ours. A probe is late if it took much longer than the
 fastest ones from the same NIC within two seconds.
 
@@ -38,9 +40,13 @@ class EnvelopeLine(NamedTuple):
 
     @classmethod
     def below(cls, hull: Sequence[Sample]) -> EnvelopeLine:
-        middle = (hull[0][0] + hull[-1][0]) // 2
-        right = next((at for at, (time, _) in enumerate(hull) if time > middle), 0)
-        (t0, d0), (t1, d1) = hull[right - 1], hull[right]
+        """Return the line through that edge of a lower convex hull which spans the middle of its time."""
+        first_time, _ = hull[0]
+        last_time, _ = hull[-1]
+        middle = (first_time + last_time) // 2
+        right = next((index for index, (time, _) in enumerate(hull) if time > middle), 0)
+        t0, d0 = hull[right - 1]
+        t1, d1 = hull[right]
         slope = (d1 - d0) / (t1 - t0) if t1 != t0 else 0.0
         return cls(middle, d0 + round(slope * (middle - t0)), slope)
 
@@ -49,10 +55,12 @@ class EnvelopeLine(NamedTuple):
 
 
 def lower_hull(samples: Iterable[Sample]) -> list[Sample]:
+    """Return the lower convex hull of the samples, in the order of time (Andrew's monotone chain)."""
     hull: list[Sample] = []
     for time, delay in sorted(samples):
         while len(hull) > 1:
             (t0, d0), (t1, d1) = hull[-2:]
+            # The last point stays if it lies below the line from its predecessor to the new point.
             if (d1 - d0) * (time - t0) < (delay - d0) * (t1 - t0):
                 break
             hull.pop()
@@ -67,30 +75,35 @@ class IncomingFlow:
     peer: int
     epoch: int = 0
     highest: int = 0
-    """0 while a gap before the next probe would not be the network's fault."""
+    """The highest probe number so far; 0 while a gap before the next one would not be the network's fault."""
     received_at: int = 0
     hops: int = -1
     expected: int = 0
     lost: int = 0
     lost_full: int = 0
+    """How many of the lost probes had the full size of the MTU."""
     timed: int = 0
+    """How many probes were judged as either late or in time."""
     late: int = 0
 
 
 @dataclass(slots=True)
 class _PeerDelays:
+    """The delays of the probes from one NIC. They are collected, and then judged, in blocks of time."""
+
     epoch: int
     block: list[tuple[int, int, IncomingFlow]] = field(default_factory=list)
     hulls: deque[list[Sample]] = field(default_factory=lambda: deque(maxlen=_LINE_BLOCKS))
 
     def add(self, time: int, delay: int, flow: IncomingFlow) -> None:
         self.block.append((time, delay, flow))
-        if time - self.block[0][0] < _BLOCK_NANOSECONDS:
+        block_start, _, _ = self.block[0]
+        if time - block_start < _BLOCK_NANOSECONDS:
             return
         block = self.block
         self.block = []
-        if len(block) >= _LEAST_SAMPLES and time - block[0][0] < 2 * _BLOCK_NANOSECONDS:
-            self.hulls.append(lower_hull(sample[:2] for sample in block))
+        if len(block) >= _LEAST_SAMPLES and time - block_start < 2 * _BLOCK_NANOSECONDS:
+            self.hulls.append(lower_hull((time, delay) for time, delay, _ in block))
             line = EnvelopeLine.below(self.hulls[-1])
             for time, delay, flow in block:
                 flow.timed += 1
@@ -113,19 +126,21 @@ class ArrivalCounter:
         if arrival.epoch != flow.epoch:
             flow.epoch = arrival.epoch
             flow.highest = 0
-        if arrival.number <= flow.highest:
+        if arrival.number <= flow.highest:  # a duplicate, or overtaken and counted as lost
             return
         if not flow.highest:
             flow.highest = arrival.number - 1
             flow.received_at = 0
         lost = arrival.number - 1 - flow.highest
         if lost:
-            shift = arrival.flow // 2  # as in prober.c
             flow.lost += lost
-            flow.lost_full += (arrival.number - 1 + shift) // FULL_EVERY - (
-                flow.highest + shift
-            ) // FULL_EVERY
+            # A probe has the full size if its number plus `shift` is a multiple of FULL_EVERY (prober.c).
+            shift = arrival.flow // 2
+            full_before_gap = (flow.highest + shift) // FULL_EVERY
+            full_after_gap = (arrival.number - 1 + shift) // FULL_EVERY
+            flow.lost_full += full_after_gap - full_before_gap
         elif flow.received_at and arrival.previous_sent:
+            # Each probe says when its predecessor was sent, so it is the predecessor that is timed.
             delays = self._delays.get(flow.peer)
             if delays is None or delays.epoch != arrival.epoch:  # the sender may have another clock now
                 delays = self._delays[flow.peer] = _PeerDelays(arrival.epoch)

@@ -21,6 +21,7 @@ TTL = 64
 MUTE = 255
 """In a request: send nothing on this flow."""
 FULL_EVERY = 8
+"""One probe in so many has the full size of the MTU."""
 
 _RECEIVE_BUFFER = 4 << 20
 _SO_RCVBUFFORCE = 33
@@ -33,12 +34,18 @@ _SOFTWARE = 1 << 4
 _TSONLY = 1 << 11
 _PMTUDISC_PROBE = 3
 """Never fragment, and ignore what routers say of the path's MTU: a link with a small one must lose probes."""
-_FLOW_REPORT = struct.Struct("<II16s")
-_ARRIVAL = struct.Struct("<IIIIqq")
+_IFREQ_FLAGS = struct.Struct("16sH22x")  # name, flags
+
+# The structs of prober.c.
+_SETUP = struct.Struct("<IIII")  # after the key: epoch, NICs, flows, probes per tick
+_NIC_SETUP = struct.Struct("<iIII")  # receiving socket, first flow, count of flows, next flow
+_FLOW_SETUP = struct.Struct("<iII28s")  # sending socket, id, size of a full probe, the peer's sockaddr
+_FLOW_REPORT = struct.Struct("<II16s")  # probes sent, TTL of the last answered trace, who has answered it
+_ARRIVAL = struct.Struct("<IIIIqq")  # the fields of ReceivedProbe
 
 
 class _Family(NamedTuple):
-    """The numbers of linux/in.h or linux/in6.h."""
+    """An IP version's socket options (linux/in.h, linux/in6.h), and the bytes of its IP and UDP `headers`."""
 
     family: int
     level: int
@@ -50,8 +57,26 @@ class _Family(NamedTuple):
     mtu_discovery: int
 
 
-_IPV4 = _Family(socket.AF_INET, socket.IPPROTO_IP, 28, 2, 12, 11, 1, 10)
-_IPV6 = _Family(socket.AF_INET6, socket.IPPROTO_IPV6, 48, 16, 51, 25, 67, 23)
+_IPV4 = _Family(
+    socket.AF_INET,
+    socket.IPPROTO_IP,
+    headers=28,
+    ttl=2,
+    receive_ttl=12,
+    receive_errors=11,
+    traffic_class=1,
+    mtu_discovery=10,
+)
+_IPV6 = _Family(
+    socket.AF_INET6,
+    socket.IPPROTO_IPV6,
+    headers=48,
+    ttl=16,
+    receive_ttl=51,
+    receive_errors=25,
+    traffic_class=67,
+    mtu_discovery=23,
+)
 
 
 class ReceivedProbe(NamedTuple):
@@ -81,8 +106,9 @@ class ProberReport(NamedTuple):
 def has_carrier(nic: str) -> bool:
     """Return whether the NIC exists, is up and has a link."""
     with suppress(OSError), socket.socket() as handle:
-        answer = fcntl.ioctl(handle, _SIOCGIFFLAGS, struct.pack("16s24x", nic.encode()))
-        return bool(struct.unpack_from("H", answer, 16)[0] & _IFF_RUNNING)
+        answer = fcntl.ioctl(handle, _SIOCGIFFLAGS, _IFREQ_FLAGS.pack(nic.encode(), 0))
+        _, flags = _IFREQ_FLAGS.unpack(answer)
+        return bool(flags & _IFF_RUNNING)
     return False
 
 
@@ -116,21 +142,23 @@ def open_receiver(nic: str, address: str, port: int = 0) -> socket.socket:
 def _open_sender(nic: str, address: str, dscp: int) -> socket.socket:
     """Return a flow's socket. Its port, which the kernel chooses, decides the route."""
     family = _family(address)
-    options = {family.ttl: TTL, family.receive_errors: 1, family.traffic_class: dscp << 2}
-    options[family.mtu_discovery] = _PMTUDISC_PROBE
-    timestamps = (socket.SOL_SOCKET, _SO_TIMESTAMPING, _SOFTWARE | _TSONLY)
-    return _bound(nic, address, 0, [timestamps, *((family.level, *option) for option in options.items())])
+    options = [
+        (socket.SOL_SOCKET, _SO_TIMESTAMPING, _SOFTWARE | _TSONLY),
+        (family.level, family.ttl, TTL),
+        (family.level, family.receive_errors, 1),
+        (family.level, family.traffic_class, dscp << 2),  # the two lowest bits are ECN's
+        (family.level, family.mtu_discovery, _PMTUDISC_PROBE),
+    ]
+    return _bound(nic, address, 0, options)
 
 
 def _flow_setup(sender: socket.socket, flow: FlowJson) -> bytes:
     family = _family(flow["address"])
     address = socket.inet_pton(family.family, flow["address"])
-    peer = (
-        struct.pack("<H", family.family) + flow["port"].to_bytes(2) + bytes(4 * (family is _IPV6)) + address
-    )
-    return struct.pack(
-        "<iII28s", sender.fileno(), flow["id"], min(flow["mtu"], 0xFFFF) - family.headers, peer
-    )
+    flow_info = bytes(4) if family is _IPV6 else b""  # only a sockaddr_in6 has this field
+    sockaddr = struct.pack("<H", family.family) + flow["port"].to_bytes(2) + flow_info + address
+    full_size = min(flow["mtu"], 0xFFFF) - family.headers
+    return _FLOW_SETUP.pack(sender.fileno(), flow["id"], full_size, sockaddr)
 
 
 class Prober:
@@ -145,7 +173,7 @@ class Prober:
         descriptors = [receiver.fileno() for receiver in receivers]
         with ExitStack() as senders:
             for nic, receiver in zip(plan["nics"], receivers, strict=True):
-                nics.append(struct.pack("<iIII", receiver.fileno(), len(flows), len(nic["flows"]), 0))
+                nics.append(_NIC_SETUP.pack(receiver.fileno(), len(flows), len(nic["flows"]), 0))
                 for flow in nic["flows"]:
                     sender = senders.enter_context(_open_sender(nic["name"], nic["address"], plan["dscp"]))
                     flows.append(_flow_setup(sender, flow))
@@ -157,7 +185,8 @@ class Prober:
         self._nics = len(nics)
         self._flows = len(flows)
         self._traced: dict[int, int] = {}
-        counts = struct.pack("<IIII", self.epoch, self._nics, self._flows, plan["per_tick"])
+        """The TTLs that the last request has traced, by the flow's position."""
+        counts = _SETUP.pack(self.epoch, self._nics, self._flows, plan["per_tick"])
         self._write(b"".join([bytes.fromhex(plan["key"]), counts, *nics, *flows]))
 
     def ask(self, request: bytes) -> ProberReport:
@@ -170,9 +199,14 @@ class Prober:
         flows = list(_FLOW_REPORT.iter_unpack(self._read(self._flows * _FLOW_REPORT.size)))
         drops = struct.unpack(f"<{self._nics}I", self._read(4 * self._nics))
         arrivals = list(map(ReceivedProbe._make, _ARRIVAL.iter_unpack(self._read(count * _ARRIVAL.size))))
-        traced = {at: IPv6Address(flows[at][2]) for at, ttl in self._traced.items() if flows[at][1] == ttl}
-        self._traced = {at: ttl for at, ttl in enumerate(request) if 0 < ttl < MUTE}
-        hops = {at: str(hop.ipv4_mapped or hop) for at, hop in traced.items()}
+
+        hops = {}
+        for position, traced_ttl in self._traced.items():
+            _, answered_ttl, packed_address = flows[position]
+            if answered_ttl == traced_ttl:
+                hop = IPv6Address(packed_address)
+                hops[position] = str(hop.ipv4_mapped or hop)
+        self._traced = {position: ttl for position, ttl in enumerate(request) if 0 < ttl < MUTE}
         return ProberReport([sent for sent, _, _ in flows], hops, list(drops), arrivals)
 
     def kill(self) -> None:

@@ -1,5 +1,9 @@
 """One node's part in a run of probes: a thread that asks cw-prober, counts, traces, and keeps a short
 history.
+
+A *flow* is a series of probes from one of our NICs to a peer's. Its *opposite* flow comes back, and has the
+same id with the lowest bit flipped. A flow's *age* is the milliseconds for which its route has been known and
+unchanged; -1 if it has no such route. See docs/internals/probes.md.
 """
 
 from __future__ import annotations
@@ -41,7 +45,9 @@ _STEP = 1.0
 _TRACE_STEP = 0.05
 _EARLY_SECONDS = 30.0
 _EARLY_STEP = 0.25
-_FIRST_PASS, _PASS_IN_TEST, _PASS_ALWAYS_ON = 0.2, 15.0, 60.0
+_FIRST_PASS = 0.2
+_PASS_IN_TEST = 15.0
+_PASS_ALWAYS_ON = 60.0
 """Seconds before a pass of traces. The first waits for the opposite flows, which tell how long routes are."""
 _DRAINING_SECONDS = 0.5
 _STEADY_SECONDS = 2.0
@@ -79,6 +85,7 @@ class NodeProbeRun:
             for nic, counter in zip(plan["nics"], self._counters, strict=True)
             for flow in nic["flows"]
         }
+        """By the id of an incoming flow: its counter, and the node that sends it."""
         self._incoming = [flow for counter in self._counters for flow in counter.flows.values()]
         self._nic_tracers = [NicTracer(len(nic["flows"])) for nic in plan["nics"]]
         self._tracers = [tracer for nic in self._nic_tracers for tracer in nic.flows]
@@ -86,8 +93,9 @@ class NodeProbeRun:
         self._drops = [0] * len(receivers)
         self._disturbed_at = [now] * len(receivers)
         self._full_at = [-math.inf] * len(receivers)
+        """For each NIC, when its socket was last found to have dropped packets."""
         self._heard_at = {flow["node"]: now for flow in self._flows}
-        self._begun = now
+        self._started_at = now
         self._early = [(now, self._totals())]
         """The totals of the first seconds, in which routes become known. A whole run is counted from one of
         them.
@@ -113,7 +121,7 @@ class NodeProbeRun:
                     time.sleep(_TRACE_STEP)
                 self._ask(without_traces, answers=True)
                 if with_traces == without_traces:
-                    early = time.monotonic() - self._begun < _EARLY_SECONDS
+                    early = time.monotonic() - self._started_at < _EARLY_SECONDS
                     with self._changed:
                         hurried = early or any(tracer.urgent for tracer in self._tracers)
                     self._wake.wait(_EARLY_STEP if hurried else _STEP)
@@ -124,6 +132,7 @@ class NodeProbeRun:
             self._changed.notify_all()
 
     def _interfaces(self) -> dict[str, int]:
+        """Return the kernel's index of each of the plan's NICs that exists."""
         indexes = {}
         for nic in self._plan["nics"]:
             with suppress(OSError):
@@ -148,7 +157,7 @@ class NodeProbeRun:
                 raise NotProbingError(why="its cw-prober does not answer")
             seconds = question["seconds"]
             tracers = self._tracers
-            since = self._begun if seconds is None else max(self._begun, asked_at - seconds)
+            since = self._started_at if seconds is None else max(self._started_at, asked_at - seconds)
             ages = [
                 -1 if tracer.varying or not tracer.hops else max(0, int(1e3 * (asked_at - tracer.settled_at)))
                 for tracer in tracers
@@ -166,32 +175,36 @@ class NodeProbeRun:
                     for flow, age in zip(self._flows, opposite_ages, strict=True)
                     if age != ABSENT
                 }
-                columns["recent"] = self._counted(ages, since, asked_at)[0]
-                columns |= dict(zip(COUNTS, self._counted(opposite_ages, since, asked_at)[1:], strict=True))
+                # What we sent is counted for our routes' ages, and what arrived for those of the senders.
+                columns["recent"], *_ = self._counted(ages, since, asked_at)
+                _, *arrival_columns = self._counted(opposite_ages, since, asked_at)
+                columns |= dict(zip(COUNTS, arrival_columns, strict=True))
                 self._add_details(answer)
             return answer
 
     def _counted(self, ages: Sequence[int], since: float, now: float) -> list[list[int]]:
-        """Return the columns of `_totals`, each flow from `since` on or for its age."""
+        """Return by how much each column of `_totals` has grown after `since`, or within a flow's age."""
         totals = self._totals()
-        kept = sorted([*self._early, *self._history, (math.inf, totals)], key=itemgetter(0))
-        starts = [since if age < 0 else max(since, now - age / 1e3) for age in ages]
-        before = [
-            kept[bisect_left(kept, start, key=itemgetter(0))][1][row] for row, start in enumerate(starts)
-        ]
+        samples = sorted([*self._early, *self._history, (math.inf, totals)], key=itemgetter(0))
+        before = []
+        for row, age in enumerate(ages):
+            start = since if age < 0 else max(since, now - age / 1e3)
+            _, totals_at_start = samples[bisect_left(samples, start, key=itemgetter(0))]
+            before.append(totals_at_start[row])
         columns: list[list[int]] = (totals - np.array(before)).T.tolist()
         return columns
 
     def _retrace(self, ids: Collection[int]) -> None:
+        """Trace the flows with these ids again, and wait a short time for the answers."""
         indexes = [index for index, flow in enumerate(self._flows) if flow["id"] in ids]
         for index in indexes:
             self._tracers[index].begin_pass(self._incoming[index].hops, urgent=True)
         self._wake.set()
-        if (
-            self._reported_at - self._begun < _PATIENCE
-        ):  # without its first traces, the fabric would seem to have no routes
+        if self._reported_at - self._started_at < _PATIENCE:
+            # The run has just begun. Without its first traces, the fabric would seem to have no routes.
             self._changed.wait_for(
-                lambda: self._reported_at - self._begun > _FIRST_PASS + _TRACE_STEP + _EARLY_STEP, _PATIENCE
+                lambda: self._reported_at - self._started_at > _FIRST_PASS + _TRACE_STEP + _EARLY_STEP,
+                _PATIENCE,
             )
             self._changed.wait_for(lambda: not any(tracer.untried for tracer in self._tracers), _PATIENCE)
         else:  # a router that has used up its answers has another within this time
@@ -206,9 +219,8 @@ class NodeProbeRun:
                 self._next_pass = now + (_PASS_ALWAYS_ON if self._plan["run"] == ALWAYS_ON else _PASS_IN_TEST)
                 for tracer, opposite in zip(self._tracers, self._incoming, strict=True):
                     tracer.begin_pass(opposite.hops)
-            without_traces = bytes(
-                MUTE * (now - self._heard_at[flow["node"]] > SILENT_PEER_SECONDS) for flow in self._flows
-            )
+            silences = (now - self._heard_at[flow["node"]] for flow in self._flows)
+            without_traces = bytes(MUTE if silence > SILENT_PEER_SECONDS else 0 for silence in silences)
             muted = iter(without_traces)
             ttls: list[int] = []
             for nic in self._nic_tracers:
@@ -216,16 +228,21 @@ class NodeProbeRun:
             return without_traces, bytes(mute or ttl for mute, ttl in zip(without_traces, ttls, strict=True))
 
     def _ask(self, request: bytes, *, answers: bool = False) -> None:
+        """Send the prober a request, and count its report. With `answers`, pass its hops to the tracers."""
         now = time.monotonic()
         report = self._prober.ask(request)
         with self._changed:
             self._count(report, now)
-            addresses = map(report.hops.get, range(len(self._flows)))
-            for nic in self._nic_tracers if answers else ():
-                nic.note(list(islice(addresses, len(nic.flows))), now)
-            if now - self._begun < _EARLY_SECONDS and now - self._early[-1][0] >= _EARLY_STEP:
+            if answers:
+                addresses = (report.hops.get(index) for index in range(len(self._flows)))
+                for nic in self._nic_tracers:
+                    nic.note(list(islice(addresses, len(nic.flows))), now)
+
+            last_early_at, _ = self._early[-1]
+            if now - self._started_at < _EARLY_SECONDS and now - last_early_at >= _EARLY_STEP:
                 self._early.append((now, self._totals()))
-            if now - self._history[-1][0] >= _STEP:
+            last_sample_at, _ = self._history[-1]
+            if now - last_sample_at >= _STEP:
                 self._history.append((now, self._totals()))
             self._reported_at = now
             self._changed.notify_all()
@@ -284,10 +301,14 @@ class NodeProbeRun:
             "highest": [flow.highest for flow in self._incoming],
             "hops": [flow.hops for flow in self._incoming],
         }
+
+        # A route lists its hops as indexes into one table of addresses, with -1 for an unknown hop.
         addresses: dict[str, int] = {}
-        for hops in (tracer.route for tracer in tracers):
-            ttls = range(1, max(hops, default=0) + 1)
-            answer["routes"].append(
-                [addresses.setdefault(hops[ttl], len(addresses)) if ttl in hops else -1 for ttl in ttls]
-            )
+        for tracer in tracers:
+            hops = tracer.route
+            route = []
+            for ttl in range(1, max(hops, default=0) + 1):
+                index = addresses.setdefault(hops[ttl], len(addresses)) if ttl in hops else -1
+                route.append(index)
+            answer["routes"].append(route)
         answer["addresses"] = list(addresses)

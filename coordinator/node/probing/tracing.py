@@ -1,5 +1,8 @@
 """Deciding which hop of a flow to ask for next, and remembering the answers. Pure.
 
+As in traceroute, a *trace* is a probe with a small TTL, which the router at that hop answers. A *pass* asks
+for all hops of a flow, which is the series of probes from one socket.
+
 Switches answer only so many traces a second, and none beyond a dead link. So a silent hop is asked again at
 growing intervals, and meanwhile keeps its last answer. Linux answers each host once a second, after a burst
 of 6. So the flows of a NIC share those answers, and the traces that matter most go first.
@@ -71,6 +74,7 @@ class FlowTracer:
     """Whether only other flows of the NIC have answered for the first hop."""
     _questions: dict[int, _Question] = field(default_factory=dict)
     _asked: int = 0
+    """The TTL of the trace that is under way; 0 if there is none."""
     _changes: int = 0
     _asked_at: dict[int, float] = field(default_factory=dict)
     _doubted: set[int] = field(default_factory=set)
@@ -125,7 +129,9 @@ class FlowTracer:
 
     def doubt(self, ttl: int, address: str) -> None:
         """Withhold this hop, if the flow has it, until the hop answers again."""
-        if self.hops.get(ttl) == address and ttl not in self._doubted and not self.varying:
+        if self.varying or ttl in self._doubted:
+            return
+        if self.hops.get(ttl) == address:
             self._doubted.add(ttl)
             self._questions.setdefault(ttl, _Question(1))
 
@@ -133,7 +139,8 @@ class FlowTracer:
         """Take the answer to the last trace, or None if there is none."""
         ttl = self._asked
         self._asked = 0
-        if ttl == 1 and address is not None and ttl in self._questions:
+        first_hop_answered = ttl == 1 and address is not None
+        if first_hop_answered and ttl in self._questions:
             self.assumed = False
         self._learn(ttl, address, now)
 
@@ -157,21 +164,24 @@ class FlowTracer:
         if address is None:
             question.due = now + min(_LONGEST_RETRY, _FIRST_RETRY * 2**question.tries)
             question.tries += 1
-        elif self.hops.get(ttl, address) == address:
+        elif ttl not in self.hops or self.hops[ttl] == address:
             question.answers -= 1
             question.urgent = False
             self._doubted.discard(ttl)
             if ttl not in self.hops:
-                self.hops[ttl], self.settled_at = address, max(self.settled_at, now)
+                self.hops[ttl] = address
+                self.settled_at = max(self.settled_at, now)
                 self.revision += 1
         else:
+            # Another router has answered, so the route has changed. Forget the other hops, and ask anew.
             length = max(*self.hops, *self._questions)
             self.hops = {ttl: address}
             self.settled_at = now + _COUNTED_LATER
             self._doubted.clear()
-            self.revision, self._changes = self.revision + 1, self._changes + 1
+            self.revision += 1
+            self._changes += 1
             self.varying = self.varying or self._changes >= _VARYING
-            self._ask_for(0 if self._changes >= _VARYING else length, 2)
+            self._ask_for(0 if self._changes >= _VARYING else length, answers=2)
             return
         if not question.answers or question.tries == _TRIES:
             del self._questions[ttl]
@@ -187,6 +197,7 @@ class NicTracer:
         self.flows = [FlowTracer() for _ in range(flows)]
         self._asked = [0] * flows
         self._credit: dict[int, float] = defaultdict(lambda: _BURST)
+        """By TTL, how many more traces may stay unanswered: a token bucket."""
         self._credited_at = 0.0
         self._learned_at: dict[int, float] = defaultdict(lambda: -math.inf)
         self._confirmed_at: dict[int, float] = defaultdict(lambda: -math.inf)
@@ -198,16 +209,19 @@ class NicTracer:
             self._credit[ttl] = min(_BURST, credit + _SILENT_PER_SECOND * (now - self._credited_at))
         self._credited_at = now
         self._asked = [0] * len(self.flows)
-        wishes = (
-            (*wish, index)
-            for index, flow in enumerate(self.flows)
-            if not muted[index]
-            for wish in flow.wishes(now)
-        )
+
+        wishes: list[tuple[_Need, float, int, int]] = []
+        for index, flow in enumerate(self.flows):
+            if not muted[index]:
+                wishes.extend((*wish, index) for wish in flow.wishes(now))
+
         for need, _, ttl, index in sorted(wishes):
-            if self._asked[index] or self._credit[ttl] < 1 or self._must_wait(need, ttl, now):
+            if self._asked[index]:  # a flow sends one trace at a time
                 continue
-            if ttl == 1 and 1 in self._asked and self._shares_first_hop():
+            if self._credit[ttl] < 1 or self._must_wait(need, ttl, now):
+                continue
+            repeats_first_hop = ttl == 1 and 1 in self._asked
+            if repeats_first_hop and self._shares_first_hop():  # one answer then serves all flows
                 continue
             self._credit[ttl] -= 1
             self._asked[index] = ttl
