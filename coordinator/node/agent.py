@@ -95,7 +95,7 @@ it acts.
 """
 _WATCH_INTERVAL = timedelta(seconds=0.25)
 """How often an agent looks at the record of a tree that a policy runner watches."""
-_USERS_GRACE, _USERS_TAIL = timedelta(minutes=1), 64 << 20
+_USERS_GRACE, _USERS_TAIL_BYTES = timedelta(minutes=1), 64 << 20
 """Limits for users other than root: the longest wait of `stop` before SIGKILL, and the most bytes that `logs
 --tail` searches. Their calls must not occupy an agent's thread for long.
 """
@@ -168,7 +168,7 @@ class Agent:
         self._host = ""
         self._port: int | None = None
         self._sweeper = RedirectSweeper(settings.state_dir, self._sweep_addresses)
-        self._forgetting = runtime.new_lock()
+        self._tables_lock = runtime.new_lock()
         self.moves = MigrationWatchdog(settings.state_dir, witness_of(node, settings.state_dir).renew)
 
     def start_services(self, address: str) -> None:
@@ -240,7 +240,7 @@ class Agent:
         job = request.job
         fence = self._raise_fence(job, request.epoch)
         stores = [(None, JobStore(state_dir)), *tree_stores(state_dir).items()] if job else []
-        runs = [tree for tree, store in stores if store.knows(job) and store.find(job).runs]
+        trees_here = [tree for tree, store in stores if store.knows(job) and store.find(job).runs]
         return wire.NodeFacts(
             protocol=service.PROTOCOL,
             version=version("cw-snapshot"),
@@ -253,10 +253,10 @@ class Agent:
             ],
             newest_epoch=self._epochs.newest_of_trees(request.job),
             fence=fence,
-            running_trees=[tree for tree in runs if tree is not None],
+            running_trees=[tree for tree in trees_here if tree is not None],
             restores=self._restores(request.job),
-            running_jobs=sorted({*running_jobs(state_dir), *([job] if runs else [])}),
-            standbys=[json.dumps(asdict(one)) for one in self._standbys.waiting(request.job)],
+            running_jobs=sorted({*running_jobs(state_dir), *([job] if trees_here else [])}),
+            standbys=[json.dumps(asdict(standby)) for standby in self._standbys.waiting(request.job)],
         )
 
     def _raise_fence(self, job: str, epoch: int) -> int:
@@ -276,7 +276,7 @@ class Agent:
         self._refuse_if_fenced(request.job, request.epoch)
         with callers_limits():
             inherited = InheritedSettings.from_wire(request.inherited).with_network_limits()
-        wanted = StartRequest(
+        start_request = StartRequest(
             job=request.job,
             command=list(request.command),
             labels=dict(request.labels),
@@ -287,9 +287,9 @@ class Agent:
             inherited=inherited,
         )
         self.forget_old_addresses()
-        place = TreePosition(request.node_rank, request.nnodes, request.incarnation)
+        position = TreePosition(request.node_rank, request.nnodes, request.incarnation)
         store = self._store(request.node_rank)
-        record = start_tree(store, wanted, request.environment, place)
+        record = start_tree(store, start_request, request.environment, position)
         try:  # a newer command may just have been told that no tree runs here
             self._refuse_if_fenced(request.job, request.epoch, raising=False)
         except OldEpochError:
@@ -309,15 +309,18 @@ class Agent:
         """Send a tree's state now, whenever it changes, and after each `service.WATCH_REPEAT`, until the
         caller hangs up.
         """
-        sent = None
-        due = 0.0
+        last_sent = None
+        repeat_at = 0.0
         try:
             CALLER.set(caller := self.authenticate("watch", context))
             with self.calls.counting("watch", caller):
                 while context.is_active():
                     facts = self.job(request)
-                    if facts != sent or runtime.monotonic() >= due:
-                        sent, due = facts, runtime.monotonic() + service.WATCH_REPEAT.total_seconds()
+                    if facts != last_sent or runtime.monotonic() >= repeat_at:
+                        last_sent, repeat_at = (
+                            facts,
+                            runtime.monotonic() + service.WATCH_REPEAT.total_seconds(),
+                        )
                         yield facts
                     runtime.sleep(_WATCH_INTERVAL.total_seconds())
         except Exception as error:
@@ -333,7 +336,7 @@ class Agent:
 
     def log(self, request: wire.LogQuery) -> wire.LogBlock:
         tail = request.tail_lines if request.HasField("tail_lines") else None
-        reach = _USERS_TAIL if _user() else 0
+        reach = _USERS_TAIL_BYTES if _user() else 0
         block = read_log(self._store(request.tree), request.job, request.offset, tail, reach)
         return wire.LogBlock(data=block.data, offset=block.offset, ended=block.ended, path=block.path)
 
@@ -385,7 +388,7 @@ class Agent:
         """Delete the nftables tables that redirect the old addresses of restored jobs that have ended here,
         because they affect the whole node's traffic.
         """
-        with self._forgetting:  # a restore begins here too, so its table can't appear after our check
+        with self._tables_lock:  # a restore begins here too, so its table can't appear after our check
             for job in old_addresses.jobs_with_tables():
                 # A job that is just being restored has a table before it has a record.
                 if not any(begin.job == job for begin in self._under_way) and not self._running_trees(job):
@@ -443,25 +446,25 @@ class Agent:
         if begin.HasField("restore") and (uid := caller_context.ordinary_uid(caller)) is not None:
             check_job_limit(self._settings, of_uid(uid), begin.job)
         self.forget_old_addresses()
-        tree = f"{begin.job}/{begin.tree}"
+        epoch_key = f"{begin.job}/{begin.tree}"
         if not service.is_plan(begin):
             self._refuse_if_fenced(begin.job, begin.epoch, raising=not begin.HasField("take"))
-        if not service.is_plan(begin) and not self._epochs.begin(tree, begin.epoch):
-            seen = self._epochs.newest(tree)
-            raise OldEpochError(epoch=begin.epoch, job=begin.job, seen=seen)
+        if not service.is_plan(begin) and not self._epochs.begin(epoch_key, begin.epoch):
+            newest_epoch = self._epochs.newest(epoch_key)
+            raise OldEpochError(epoch=begin.epoch, job=begin.job, seen=newest_epoch)
 
     def _operate(
         self, messages: Iterator[wire.ToNode], context: grpc.ServicerContext, slot: ExitStack
     ) -> Iterator[wire.FromNode]:
         try:
             caller = self.authenticate("operate", context)
-            first = next(messages)
+            first_message = next(messages)
         except (StopIteration, grpc.RpcError):  # the caller has gone before its first message
             return
         except Exception as error:
             _fail_call(context, error)
             return
-        begin = first.begin
+        begin = first_message.begin
         set_thread_operation(begin.operation)
         try:
             self._admit(begin, caller, slot)
@@ -475,25 +478,25 @@ class Agent:
         if begin.take.group.trees[:1] == [begin.tree]:
             begin.take.group.host = self._host  # the name that others dial may mean another address here
         self._under_way.append(begin)
-        record = self._settings.state_dir / "operations" / f"{begin.operation}.{begin.tree}"
-        ours, theirs = socket.socketpair()
-        frames = FramedSocket(ours)
-        with theirs:
-            worker = self.workers.start(theirs, backend_modules(begin.repository))
+        operation_folder = self._settings.state_dir / "operations" / f"{begin.operation}.{begin.tree}"
+        agent_end, worker_end = socket.socketpair()
+        frames = FramedSocket(agent_end)
+        with worker_end:
+            worker = self.workers.start(worker_end, backend_modules(begin.repository))
         frames.send(wire.ToNode(reply=json.dumps(caller)))
-        frames.send(first)
+        frames.send(first_message)
         forwarding = runtime.start_thread(_forward, messages, frames, name="forward")
-        said_no = False
+        voted_no = False
         may_commit = False
         try:
             while (message := frames.receive(wire.FromNode())) is not None:
-                said_no |= message.HasField("vote") and not message.vote.yes
+                voted_no |= message.HasField("vote") and not message.vote.yes
                 may_commit |= message.vote.yes and message.vote.phase == Phase.YIELD
                 yield message
             frames.end()
             status = worker.wait()
             if status:
-                raise WorkerDiedError(how=_exit_text(status), log=record)
+                raise WorkerDiedError(how=_exit_text(status), log=operation_folder)
         except WorkerDiedError as error:
             _fail_call(context, error)
         finally:
@@ -509,7 +512,7 @@ class Agent:
             self.moves.wake()
             if not begin.HasField("take"):  # it may have made a table anew
                 self._exempt_agent_port()
-        if said_no:
+        if voted_no:
             forwarding.join()
 
 

@@ -97,14 +97,14 @@ def _expire(entry: CacheEntry, state_dir: Path, now: float) -> None:
         return
     stores = [JobStore(state_dir), *tree_stores(state_dir).values()]  # the first has jobs of one container
     trees = [store.find(entry.job) for store in stores if store.knows(entry.job)]
-    unseen = timedelta(seconds=now - (entry.folder / PIN).stat().st_mtime)
+    since_last_run = timedelta(seconds=now - (entry.folder / PIN).stat().st_mtime)
     finished = all(tree.state is JobState.ENDED and not (tree.exit_code or tree.signal) for tree in trees)
     if any(tree.runs for tree in trees):
         os.utime(entry.folder / PIN, (now, now))
         (entry.folder / IDLE).unlink(missing_ok=True)
-    elif unseen > _GONE_AFTER:
+    elif since_last_run > _GONE_AFTER:
         entry.remove()
-    elif trees and PARTNER not in entry.flags and (finished or unseen > _IDLE_AFTER):
+    elif trees and PARTNER not in entry.flags and (finished or since_last_run > _IDLE_AFTER):
         entry.set_flag(IDLE)
 
 
@@ -167,27 +167,29 @@ def _fill(node: str, settings: Settings, question: CacheFill) -> None:
     """
     cache = NodeCache.of(node, settings)
     entry = cache.entry(question["job"], question["shelf"])
-    where = CacheLocations(**question["where"])
-    with entry.in_use(), closing(NearestFirstBackend(question["store"], where, node, cache)) as source:
-        wanted = source.cached_objects()
-        present = entry.objects()
-        if sum({**present, **wanted}.values()) > cache.limit:
+    locations = CacheLocations(**question["where"])
+    with entry.in_use(), closing(NearestFirstBackend(question["store"], locations, node, cache)) as source:
+        needed_sizes = source.cached_objects()
+        present_sizes = entry.objects()
+        if sum({**present_sizes, **needed_sizes}.values()) > cache.limit:
             raise CacheFullError(limit=cache.limit >> 20)
         missing = {
             name: size
-            for name, size in wanted.items()
-            if present.get(name) != size and not entry.link_existing(name, size)
+            for name, size in needed_sizes.items()
+            if present_sizes.get(name) != size and not entry.link_existing(name, size)
         }
         fetchers = min(max(settings.threads, _LEAST_FETCHERS), _MOST_FETCHERS)
         with ThreadPoolExecutor(fetchers, "cache-fill") as pool:
             list(pool.map(partial(copy_object, source, entry, threading.local()), missing, missing.values()))
 
 
-def copy_object(source: Backend, entry: CacheEntry, kept: threading.local, name: str, size: int) -> None:
-    """Copy one object into `entry`, through a buffer that each thread keeps in `kept`."""
-    if len(getattr(kept, "buffer", ())) <= size:
-        kept.buffer = np.empty(max(size, WHOLE_PACK), np.uint8).data
-    entry.put(name, source.get_range_into(name, 0, kept.buffer[:size]))
+def copy_object(
+    source: Backend, entry: CacheEntry, per_thread: threading.local, name: str, size: int
+) -> None:
+    """Copy one object into `entry`, through a buffer that each thread keeps in `per_thread`."""
+    if len(getattr(per_thread, "buffer", ())) <= size:
+        per_thread.buffer = np.empty(max(size, WHOLE_PACK), np.uint8).data
+    entry.put(name, source.get_range_into(name, 0, per_thread.buffer[:size]))
 
 
 def _pin(node: str, settings: Settings, question: CachePinning) -> None:
@@ -196,11 +198,11 @@ def _pin(node: str, settings: Settings, question: CachePinning) -> None:
     """
     entry = NodeCache.of(node, settings).entry(question["job"], question["shelf"])
     with entry.in_use():
-        present = entry.objects()
+        present_sizes = entry.objects()
         pin = CachePin.from_json(question["pin"])
         shares = pin.shares.values() if pin else ()
-        missing = set(question["names"]) - present.keys()
-        missing |= {listing_of(share) for share in shares if not is_complete(entry, share, present)}
+        missing = set(question["names"]) - present_sizes.keys()
+        missing |= {listing_of(share) for share in shares if not is_complete(entry, share, present_sizes)}
         if missing:
             raise ObjectMissingError(name=min(missing), store="the cache")
         if question["partner"]:

@@ -64,10 +64,10 @@ def refuse_sandbox(peer: SocketPeer) -> None:
     for kind, name in (("mnt", "mount"), ("net", "network")):
         if _differs(peer, f"ns/{kind}"):
             raise CallerRefusedError(why=f"has a {name} namespace of its own, which the job would leave")
-    theirs = procfs.status(peer.pid)
-    ours = procfs.status(os.getpid())
+    caller_status = procfs.status(peer.pid)
+    agent_status = procfs.status(os.getpid())
     for field in ("NoNewPrivs", "Seccomp", "Seccomp_filters"):
-        if int(theirs.get(field, 0)) > int(ours.get(field, 0)):
+        if int(caller_status.get(field, 0)) > int(agent_status.get(field, 0)):
             raise CallerRefusedError(why=f"is in a sandbox ({field}), which the job would leave")
     peer.confirm()
 
@@ -76,14 +76,14 @@ def join_cgroups(peer: SocketPeer) -> None:
     """Move this process into all cgroups of the user's process that called the agent, so that the user's
     limits apply to it, as they would under `sudo`.
     """
-    theirs = Path(f"/proc/{peer.pid}/cgroup").read_text()
+    caller_cgroups = Path(f"/proc/{peer.pid}/cgroup").read_text()
     peer.confirm()
-    mounted = cgroups.hierarchies(Path("/proc/self/mountinfo").read_text())
-    ours = Path("/proc/self/cgroup")
-    for line in set(theirs.split("\n")) - set(ours.read_text().split("\n")):
-        for folder in cgroups.group_folders(line.split(":")[1].split(",")[0], mounted, line)[:1]:
+    hierarchies = cgroups.hierarchies(Path("/proc/self/mountinfo").read_text())
+    own_cgroup_file = Path("/proc/self/cgroup")
+    for line in set(caller_cgroups.split("\n")) - set(own_cgroup_file.read_text().split("\n")):
+        for folder in cgroups.group_folders(line.split(":")[1].split(",")[0], hierarchies, line)[:1]:
             (folder / "cgroup.procs").write_text("0")
-    if ours.read_text() != theirs:
+    if own_cgroup_file.read_text() != caller_cgroups:
         raise CallerRefusedError(why="is in a control group that the agent can't enter")
 
 
@@ -91,6 +91,6 @@ def caller_context_of(peer: SocketPeer, folder: int, environment: Mapping[str, s
     """Return what a job inherits from the user's process that asked the agent to run it: working directory,
     environment, groups, resource limits and priorities.
     """
-    found = inherited.of_process(peer.pid)
+    inherited_settings = inherited.of_process(peer.pid)
     peer.confirm()
-    return CallerContext(peer.pid, folder, environment, found, peer.gid, peer.groups)
+    return CallerContext(peer.pid, folder, environment, inherited_settings, peer.gid, peer.groups)

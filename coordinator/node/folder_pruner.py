@@ -34,9 +34,9 @@ class FolderPruneFailedError(CwError):
 
 def answer(node: str, _settings: Settings, question: FolderPruneQuestion) -> FolderPruneAnswer:
     """Prune the folder, and return once that is done."""
-    words = [sys.executable, "-I", "-m", __name__, node]
-    ended = subprocess.run(
-        words,
+    command = [sys.executable, "-I", "-m", __name__, node]
+    process = subprocess.run(
+        command,
         input=json.dumps(question),
         stdout=subprocess.PIPE,
         text=True,
@@ -44,13 +44,13 @@ def answer(node: str, _settings: Settings, question: FolderPruneQuestion) -> Fol
         check=False,
         env={**os.environ, **log_variables()},
     )
-    if ended.returncode == 0:
-        result: FolderPruneAnswer = json.loads(ended.stdout)
-        return result
-    if ended.returncode > 0 and ended.stdout:
-        raise remote_errors.from_text(ended.stdout, node)
-    why = f"its process ended with status {ended.returncode}"
-    if ended.returncode == -signal.SIGALRM:
+    if process.returncode == 0:
+        prune_answer: FolderPruneAnswer = json.loads(process.stdout)
+        return prune_answer
+    if process.returncode > 0 and process.stdout:
+        raise remote_errors.from_text(process.stdout, node)
+    why = f"its process ended with status {process.returncode}"
+    if process.returncode == -signal.SIGALRM:
         why = f"it was not done after {question['seconds']:.0f} s"
     raise FolderPruneFailedError(node=node, folder=question["folder"], why=why)
 
@@ -79,12 +79,12 @@ def _prune(node: str, question: FolderPruneQuestion) -> FolderPruneAnswer:
         folders=(folder,),
         ignored=frozenset(SnapshotRef(job, snapshot) for job, snapshot in question["ignored"]),
     )
-    result = prune(repository, options)
+    report = prune(repository, options)
     return {
-        "counts": {name: getattr(result, name) for name in COUNTS},
-        "interrupted": result.interrupted,
-        "full": remote_errors.to_text(result.full) if result.full else None,
-        "problems": [remote_errors.to_text(problem) for problem in result.problems],
+        "counts": {name: getattr(report, name) for name in COUNTS},
+        "interrupted": report.interrupted,
+        "full": remote_errors.to_text(report.full) if report.full else None,
+        "problems": [remote_errors.to_text(problem) for problem in report.problems],
     }
 
 

@@ -22,10 +22,10 @@ _NO_PERMISSION = 4
 _DRIVER_NOT_LOADED = 9
 _FUNCTION_NOT_FOUND = 13
 _GPU_IS_LOST = 15
-_CORRECTED = 0
-_VOLATILE = 0
-_DIE = 0
-_SLOWDOWN = 1
+_ECC_CORRECTED = 0
+_ECC_VOLATILE = 0
+_SENSOR_ON_DIE = 0
+_SLOWDOWN_THRESHOLD = 1
 _XID_EVENT = 8
 _SLOWDOWN_MARGIN, _RECOVERY_ACTION = 194, 230
 """NVML's field ids for the temperature margin at which a GPU throttles itself, and for the action that a
@@ -108,62 +108,62 @@ class _Nvml:
         ]
 
     def _gpu(self, index: int) -> dict[str, Any]:
-        found: dict[str, Any] = {"index": index}
+        reading: dict[str, Any] = {"index": index}
         errors = c_uint64()
         pending = c_uint()
         failed = c_uint()
         if self._ask(index, "GetRemappedRows", *map(byref, (c_uint(), c_uint(), pending, failed))):
-            found |= {"remap_pending": bool(pending), "remap_failed": bool(failed)}
-        if self._ask(index, "GetTotalEccErrors", _CORRECTED, _VOLATILE, byref(errors)):
-            found["ecc_errors"] = errors.value
+            reading |= {"remap_pending": bool(pending), "remap_failed": bool(failed)}
+        if self._ask(index, "GetTotalEccErrors", _ECC_CORRECTED, _ECC_VOLATILE, byref(errors)):
+            reading["ecc_errors"] = errors.value
         temperature = self._temperature(index)
         if temperature is None:
-            found["no_temperature"] = True
+            reading["no_temperature"] = True
         else:
-            found |= {"temperature": temperature, "slowdown": self._slowdown(index, temperature)}
-        found["action"] = self._field(index, _RECOVERY_ACTION) or 0
-        return {**found, "lost": index in self._lost}
+            reading |= {"temperature": temperature, "slowdown": self._slowdown(index, temperature)}
+        reading["action"] = self._field(index, _RECOVERY_ACTION) or 0
+        return {**reading, "lost": index in self._lost}
 
     def _temperature(self, index: int) -> int | None:
-        number = c_uint()
-        if self._ask(index, "GetTemperature", _DIE, byref(number)):  # deprecated since CUDA 13
-            return number.value
-        return self._versioned(index, "GetTemperatureV", _DIE)
+        celsius = c_uint()
+        if self._ask(index, "GetTemperature", _SENSOR_ON_DIE, byref(celsius)):  # deprecated since CUDA 13
+            return celsius.value
+        return self._versioned(index, "GetTemperatureV", _SENSOR_ON_DIE)
 
     def _slowdown(self, index: int, temperature: int) -> int:
         """Return the temperature in °C at which a GPU throttles itself; 0 if unknown. For NVIDIA's Ada
         generation and later it is computed, since NVML reports only how many degrees the GPU is below its
         limit.
         """
-        number = c_uint()
-        if self._ask(index, "GetTemperatureThreshold", _SLOWDOWN, byref(number)) and number:
-            return number.value
+        celsius = c_uint()
+        if self._ask(index, "GetTemperatureThreshold", _SLOWDOWN_THRESHOLD, byref(celsius)) and celsius:
+            return celsius.value
         margin = self._versioned(index, "GetMarginTemperature")
-        least = self._field(index, _SLOWDOWN_MARGIN)
-        return 0 if margin is None or least is None else temperature + margin - least
+        slowdown_margin = self._field(index, _SLOWDOWN_MARGIN)
+        return 0 if margin is None or slowdown_margin is None else temperature + margin - slowdown_margin
 
-    def _field(self, index: int, number: int) -> int | None:
-        field = _Field(number)
-        known = self._ask(index, "GetFieldValues", 1, byref(field)) and field.status == 0
-        return int(field.value) if known else None
+    def _field(self, index: int, field_id: int) -> int | None:
+        field = _Field(field_id)
+        is_valid = self._ask(index, "GetFieldValues", 1, byref(field)) and field.status == 0
+        return int(field.value) if is_valid else None
 
-    def _versioned(self, index: int, name: str, *given: int) -> int | None:
+    def _versioned(self, index: int, name: str, *inputs: int) -> int | None:
         """Call an NVML function on one GPU, and return the int that it reports, or None if it fails. The
         function must take a struct of ints: the struct's size and version (NVML_STRUCT_VERSION, version 1),
         the inputs `given`, and one output.
         """
-        words = (c_int * (len(given) + 2))(0, *given)
+        words = (c_int * (len(inputs) + 2))(0, *inputs)
         words[0] = ctypes.sizeof(words) | 1 << 24
         return int(words[-1]) if self._ask(index, name, words) else None
 
 
 def main() -> None:
     nvml = _Nvml()
-    until = 0.0
+    exit_at = 0.0
     while request := os.read(0, 64):
-        until = max(until, time.monotonic() + float(request))
+        exit_at = max(exit_at, time.monotonic() + float(request))
         print(json.dumps({"gpus": nvml.read(), "problem": nvml.problem}), flush=True)
-        if nvml.problem or not select.select([0], [], [], max(0.0, until - time.monotonic()))[0]:
+        if nvml.problem or not select.select([0], [], [], max(0.0, exit_at - time.monotonic()))[0]:
             return
 
 

@@ -46,7 +46,7 @@ _TIMER_ABSTIME = 1
 _SIGEV_SIGNAL = 0
 _ROUNDS_A_TERM = 10
 _LONGEST_ROUND = 1.0
-_FIRST_ROUNDS = 0.1
+_FIRST_GRANT_INTERVAL = 0.1
 _RESOLVE_SECONDS = 10
 _LEAD_SHARE = 1 / 40
 _LONGEST_LEAD = 0.25
@@ -55,7 +55,7 @@ _DEADLINE = struct.Struct("d")
 _libc = ctypes.CDLL("librt.so.1", use_errno=True)  # has timer_create before glibc 2.34, and leads to libc
 
 
-def _call(name: str, *arguments: Any) -> None:
+def _call_libc(name: str, *arguments: Any) -> None:
     if getattr(_libc, name)(*(ctypes.c_long(a) if isinstance(a, int) else a for a in arguments)) == -1:
         raise OSError(f"{name}: {os.strerror(ctypes.get_errno())}")
 
@@ -66,11 +66,11 @@ class _KillTimer:
     def __init__(self) -> None:
         self._timer = ctypes.c_void_p()
         event = struct.pack("Pii48x", 0, signal.SIGKILL, _SIGEV_SIGNAL)
-        _call("timer_create", time.CLOCK_BOOTTIME, event, ctypes.byref(self._timer))
+        _call_libc("timer_create", time.CLOCK_BOOTTIME, event, ctypes.byref(self._timer))
 
     def set(self, deadline: float) -> None:
         when = struct.pack("4l", 0, 0, *divmod(int(deadline * 1e9), 10**9))
-        _call("timer_settime", self._timer, _TIMER_ABSTIME, when, None)
+        _call_libc("timer_settime", self._timer, _TIMER_ABSTIME, when, None)
 
 
 class _LeaseRenewer:
@@ -79,7 +79,7 @@ class _LeaseRenewer:
         self._mark = mark
         self._request = Renewal(lease.job, lease.serial, os.urandom(8).hex(), tree, node, "", 0)
         self._links: dict[str, tuple[socket.socket, Any]] = {}
-        self._due = 0.0
+        self._next_request_at = 0.0
         self.granted: dict[str, float] = {}
         for witness in lease.witnesses:
             threading.Thread(target=self._resolve, args=(witness,), daemon=True).start()
@@ -105,13 +105,15 @@ class _LeaseRenewer:
         """
         lease = self._lease
         links = dict(self._links)
-        if now() >= self._due:
-            self._due = now() + interval
+        if now() >= self._next_request_at:
+            self._next_request_at = now() + interval
             for witness, (link, address) in links.items():
                 request = self._request._replace(witness=witness, sent=now())
                 with suppress(OSError):
                     link.sendto(request.signed(lease_renewals.ASK, lease.key), address)
-        _readable([wake, *(link.fileno() for link, _ in links.values())], min(self._due, until) - now())
+        _readable(
+            [wake, *(link.fileno() for link, _ in links.values())], min(self._next_request_at, until) - now()
+        )
         for link, _ in links.values():
             with suppress(OSError):
                 grant = lease_renewals.verify_renewal(
@@ -135,9 +137,9 @@ def _has_ended(init: int) -> bool:
     """
     pid, status = os.waitpid(init, os.WNOHANG)
     if pid and os.WIFSTOPPED(status):
-        passed = 0 if os.WSTOPSIG(status) == signal.SIGSTOP else os.WSTOPSIG(status)
+        signal_to_deliver = 0 if os.WSTOPSIG(status) == signal.SIGSTOP else os.WSTOPSIG(status)
         with suppress(OSError):
-            _call("ptrace", _PTRACE_CONT, init, 0, passed)
+            _call_libc("ptrace", _PTRACE_CONT, init, 0, signal_to_deliver)
         return False
     return bool(pid)
 
@@ -147,10 +149,10 @@ def _detach(init: int) -> None:
     detached.
     """
     with suppress(OSError):  # it has ended too
-        _call("ptrace", _PTRACE_INTERRUPT, init, 0, 0)
+        _call_libc("ptrace", _PTRACE_INTERRUPT, init, 0, 0)
         status = os.waitpid(init, 0)[1]
         stopped_by_signal = os.WIFSTOPPED(status) and not status >> 16  # the upper bits name a ptrace event
-        _call("ptrace", _PTRACE_DETACH, init, 0, os.WSTOPSIG(status) if stopped_by_signal else 0)
+        _call_libc("ptrace", _PTRACE_DETACH, init, 0, os.WSTOPSIG(status) if stopped_by_signal else 0)
 
 
 def _reply(text: str) -> None:
@@ -164,54 +166,60 @@ def _reply(text: str) -> None:
     os.dup2(null, 2)
 
 
-def _guard(lease: Lease, task: dict[str, Any], shared: mmap.mmap) -> None:
+def _guard(lease: Lease, request: dict[str, Any], shared_deadline: mmap.mmap) -> None:
     """Run the lease guard: get the witnesses' first grant, attach to the tree's cw-init with ptrace so that
     the tree dies with this process, and keep renewing the lease. Return when the tree has ended, or if the
     grant or the attach failed. Die when the lease runs out.
     """
-    renewer = _LeaseRenewer(lease, task["tree"], task["node"], task["mark"])
+    renewer = _LeaseRenewer(lease, request["tree"], request["node"], request["mark"])
     kill_timer = _KillTimer()
-    init = task["init"]
-    pidfd = task["pidfd"]
-    give_up = now() + task["patience"]
+    init = request["init"]
+    pidfd = request["pidfd"]
+    give_up_at = now() + request["patience"]
     while True:
-        deadline = renewer.step(_FIRST_ROUNDS, pidfd, give_up)
+        deadline = renewer.step(_FIRST_GRANT_INTERVAL, pidfd, give_up_at)
         if _readable([pidfd]):
             return _reply("the tree has ended")
         if deadline > now() + lease.term / 2:
             break
-        if now() > give_up:
-            silent = [f"{w} (UDP {at})" for w, at in lease.witnesses.items() if w not in renewer.granted]
+        if now() > give_up_at:
+            silent = [
+                f"{witness} (UDP {address})"
+                for witness, address in lease.witnesses.items()
+                if witness not in renewer.granted
+            ]
             return _reply(f"no grant from {', '.join(silent) or 'a majority of the witnesses in time'}")
     kill_timer.set(deadline)
     try:
-        _call("ptrace", _PTRACE_SEIZE, init, 0, _PTRACE_O_EXITKILL)
+        _call_libc("ptrace", _PTRACE_SEIZE, init, 0, _PTRACE_O_EXITKILL)
     except OSError as error:
         return _reply(f"cw-init (pid {init}) can't be traced: {error}")
-    shared[:] = _DEADLINE.pack(deadline)
+    shared_deadline[:] = _DEADLINE.pack(deadline)
     _reply("ready")
     lead = min(lease.term * _LEAD_SHARE, _LONGEST_LEAD)
     while not _has_ended(init):
         if _readable([pidfd]):
-            shared[:] = _DEADLINE.pack(0)  # the lease has not ended this tree
+            shared_deadline[:] = _DEADLINE.pack(0)  # the lease has not ended this tree
             return _detach(init)
         deadline = renewer.step(min(lease.term / _ROUNDS_A_TERM, _LONGEST_ROUND), pidfd, deadline - lead)
         kill_timer.set(deadline)
-        shared[:] = _DEADLINE.pack(deadline)
+        shared_deadline[:] = _DEADLINE.pack(deadline)
         if now() >= deadline - lead and not _readable([pidfd]):
-            shared[:] = _DEADLINE.pack(now())  # the job's log then blames the lease, and not the guard
+            shared_deadline[:] = _DEADLINE.pack(
+                now()
+            )  # the job's log then blames the lease, and not the guard
             abortive_close.prepare([init, *abortive_close.descendants(init)])
             os.kill(os.getpid(), signal.SIGKILL)
     return None
 
 
-def _log_guard_death(lease: Lease, task: dict[str, Any], shared: mmap.mmap) -> None:
+def _log_guard_death(lease: Lease, request: dict[str, Any], shared_deadline: mmap.mmap) -> None:
     """Wait for the lease guard, a child of this process. If its death killed the tree, write the reason to
     the job's log, which the guard can't do itself after SIGKILL.
     """
     _reply("")
     status = os.waitstatus_to_exitcode(os.wait()[1])
-    (deadline,) = _DEADLINE.unpack(shared)
+    (deadline,) = _DEADLINE.unpack(shared_deadline)
     if not (status and deadline):
         return
     if now() >= deadline:
@@ -219,24 +227,24 @@ def _log_guard_death(lease: Lease, task: dict[str, Any], shared: mmap.mmap) -> N
         why = f"its lease ran out: for {lease.term:g} s, no majority of {witnesses} renewed it"
     else:
         why = f"the guard of its lease died ({f'signal {-status}' if status < 0 else f'status {status}'})"
-    line = f"cw-snapshot: tree {task['tree']} of job {lease.job} was killed on {task['node']}: {why}\n"
-    os.write(task["log"], line.encode())
+    line = f"cw-snapshot: tree {request['tree']} of job {lease.job} was killed on {request['node']}: {why}\n"
+    os.write(request["log"], line.encode())
 
 
 def main() -> None:
-    task = json.load(sys.stdin)
-    lease = Lease(**task["lease"])
+    request = json.load(sys.stdin)
+    lease = Lease(**request["lease"])
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
         signal.signal(number, signal.SIG_IGN)  # a scheduler's notice must leave the job its grace time
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-    _call("prctl", _PR_SET_NAME, b"cw-lease", 0, 0, 0)
+    _call_libc("prctl", _PR_SET_NAME, b"cw-lease", 0, 0, 0)
     with suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, 0, -20)
     with suppress(OSError):
         os.write(os.open("/proc/self/oom_score_adj", os.O_WRONLY), b"-1000")
     if not os.fork():  # so that our caller has no child to wait for
-        shared = mmap.mmap(-1, _DEADLINE.size)
-        (_log_guard_death if os.fork() else _guard)(lease, task, shared)
+        shared_deadline = mmap.mmap(-1, _DEADLINE.size)
+        (_log_guard_death if os.fork() else _guard)(lease, request, shared_deadline)
     os._exit(0)
 
 

@@ -67,14 +67,18 @@ class LeaseGuardProcess:
 
         self._job = lease["job"]
         self._tree = tree
-        traced = lookup.namespace_init(init)
-        if traced is None:
+        traced_pid = lookup.namespace_init(init)
+        if traced_pid is None:
             raise NotGuardedError(tree=tree, job=self._job, why="the tree has no pid namespace of its own")
-        request = {"lease": lease, "node": node, "tree": tree, "init": traced}
+        request = {"lease": lease, "node": node, "tree": tree, "init": traced_pid}
         # Not in the job's record: snapshots and `ps` would show the key.
-        kept = {"lease": lease, "init": [init, procfs.read_stat(init).starttime], "traced": traced}
-        write_json(store.folder(self._job) / _FILE, kept, durable=False)
-        with ExitStack() as stack, os.fdopen(os.memfd_create("lease"), "w+") as given:
+        lease_record = {
+            "lease": lease,
+            "init": [init, procfs.read_stat(init).starttime],
+            "traced": traced_pid,
+        }
+        write_json(store.folder(self._job) / _FILE, lease_record, durable=False)
+        with ExitStack() as stack, os.fdopen(os.memfd_create("lease"), "w+") as request_file:
             fds = {"pidfd": os.pidfd_open(init), "log": _open_log(log)}
             for fd in fds.values():
                 stack.callback(os.close, fd)
@@ -82,13 +86,13 @@ class LeaseGuardProcess:
                 request
                 | fds
                 | {"patience": FIRST_GRANT_TIMEOUT.total_seconds(), "mark": old_addresses.EXEMPT},
-                given,
+                request_file,
             )
-            given.seek(0)
+            request_file.seek(0)
             self._process = subprocess.Popen(
                 [sys.executable, *_GUARD],
                 env={**os.environ, **log_variables()},
-                stdin=given,
+                stdin=request_file,
                 stdout=subprocess.PIPE,
                 stderr=subprocess.STDOUT,
                 pass_fds=list(fds.values()),
@@ -113,28 +117,33 @@ def _watched_pid(record: JobRecord) -> int:
 
 
 def _open_log(log: Path) -> int:
-    with suppress(OSError, CwError), trusted_paths.open_path(log) as held:
-        return os.open(held.path, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK)
+    with suppress(OSError, CwError), trusted_paths.open_path(log) as log_file:
+        return os.open(log_file.path, os.O_WRONLY | os.O_APPEND | os.O_NONBLOCK)
     return os.open(os.devnull, os.O_WRONLY)
 
 
 def lease_of(store: JobStore, record: JobRecord) -> LeaseJson | None:
     """Return the lease under which a running tree is guarded, or None."""
-    kept = read_json(store.folder(record.id) / _FILE)
-    if not kept:
+    lease_record = read_json(store.folder(record.id) / _FILE)
+    if not lease_record:
         return None
-    watched = _watched_pid(record)
-    if kept["init"] != [watched, procfs.read_stat(watched).starttime]:
+    watched_pid = _watched_pid(record)
+    if lease_record["init"] != [watched_pid, procfs.read_stat(watched_pid).starttime]:
         return None
-    is_traced = procfs.status(kept.get("traced", watched))["TracerPid"] != "0"
-    return kept["lease"] if is_traced else None
+    is_traced = procfs.status(lease_record.get("traced", watched_pid))["TracerPid"] != "0"
+    return lease_record["lease"] if is_traced else None
 
 
 def _store_of(settings: Settings, job: str, tree: int) -> JobStore:
     """Return the folder of a tree's record. A job of one container has it among the single-node jobs."""
-    single = JobStore(settings.state_dir)
-    if tree == 0 and single.knows(job) and (view := single.find(job)).runs and view.record.standby:
-        return single
+    single_node_store = JobStore(settings.state_dir)
+    if (
+        tree == 0
+        and single_node_store.knows(job)
+        and (view := single_node_store.find(job)).runs
+        and view.record.standby
+    ):
+        return single_node_store
     return tree_store(settings.state_dir, tree)
 
 
@@ -157,14 +166,14 @@ def guard(node: str, settings: Settings, question: GuardQuestion) -> NoAnswer:
                 raise BusyError(
                     job=job, evidence=["the job's tree on this node waits for the outcome of a migration"]
                 )
-            held = lease_of(store, record)
-            if held is None:
+            current_lease = lease_of(store, record)
+            if current_lease is None:
                 for port in {int(at.rpartition(":")[2]) for at in lease["witnesses"].values()}:
                     old_addresses.exempt_port(
                         port, "udp"
                     )  # tables of older versions don't know the guard's mark
                 LeaseGuardProcess(lease, node, store, tree, _watched_pid(record), Path(record.log)).confirm()
-            elif held["serial"] != lease["serial"]:
+            elif current_lease["serial"] != lease["serial"]:
                 raise NotGuardedError(tree=tree, job=job, why="the tree already runs under another lease")
         except (CwError, ProcessLookupError):
             if not (question["new"] and store.find(job).state is JobState.ENDED):

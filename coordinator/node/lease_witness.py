@@ -66,7 +66,7 @@ class LeaseWitness:
         self._folder = state_dir / "leases"
         self._lock = runtime.new_lock()
         self._jobs: dict[str, _WitnessedJob] = {}
-        self._swept = lease_renewals.now()
+        self._swept_at = lease_renewals.now()
         self._warned: set[str] = set()
         for path in self._folder.glob("*.json"):
             try:
@@ -84,9 +84,11 @@ class LeaseWitness:
         with self._lock:
             requests = [self._verify(datagram) for datagram in datagrams]
             states: dict[str, LeaseState] = {}
-            for asked in filter(None, requests):
-                state = states.get(asked.job, self._jobs[asked.job].book)
-                states[asked.job] = state.grant(asked.serial, asked.guard, asked.tree, asked.node) or state
+            for request in filter(None, requests):
+                state = states.get(request.job, self._jobs[request.job].book)
+                states[request.job] = (
+                    state.grant(request.serial, request.guard, request.tree, request.node) or state
+                )
             for name, state in states.items():
                 try:
                     self._save(name, self._jobs[name], state)
@@ -98,23 +100,23 @@ class LeaseWitness:
                             name,
                             error,
                         )
-            grants = [self._grant(asked) if asked else None for asked in requests]
+            grants = [self._grant(request) if request else None for request in requests]
             self._sweep()
             return grants
 
     def _verify(self, datagram: bytes) -> Renewal | None:
-        asked = lease_renewals.verify_renewal(datagram, lease_renewals.ASK, self._key)
-        return asked if asked and asked.witness == self._node else None
+        request = lease_renewals.verify_renewal(datagram, lease_renewals.ASK, self._key)
+        return request if request and request.witness == self._node else None
 
-    def _grant(self, asked: Renewal) -> bytes | None:
+    def _grant(self, request: Renewal) -> bytes | None:
         """Return the grant of a request, if the state that is on disk allows it without a change."""
-        job = self._jobs[asked.job]
-        if job.book.grant(asked.serial, asked.guard, asked.tree, asked.node) is not job.book:
+        job = self._jobs[request.job]
+        if job.book.grant(request.serial, request.guard, request.tree, request.node) is not job.book:
             return None
-        if asked.sent <= job.sent.get(asked.guard, 0):  # a replay is no sign of life
+        if request.sent <= job.sent.get(request.guard, 0):  # a replay is no sign of life
             return None
-        job.granted[asked.guard], job.sent[asked.guard] = lease_renewals.now(), asked.sent
-        return asked.signed(lease_renewals.GRANT, job.book.leases[-1].key)
+        job.granted[request.guard], job.sent[request.guard] = lease_renewals.now(), request.sent
+        return request.signed(lease_renewals.GRANT, job.book.leases[-1].key)
 
     def answer(self, question: LeaseQuestion) -> LeaseAnswer:
         """Return this witness's state of a job's leases, after making the change that the coordinator asks
@@ -134,8 +136,10 @@ class LeaseWitness:
             elif "withdraw" in question:
                 state = state.withdraw(question["withdraw"])
             elif "void" in question and state.leases:
-                meant = question["void"] == ANY_LEASE or question["void"] >= state.leases[-1].serial
-                state = replace(state, void=state.void or meant)
+                covers_newest_lease = (
+                    question["void"] == ANY_LEASE or question["void"] >= state.leases[-1].serial
+                )
+                state = replace(state, void=state.void or covers_newest_lease)
             self._save(name, job, state)
             # Before `silence`, on which `WitnessReply.renewed` relies.
             ages = [
@@ -149,7 +153,9 @@ class LeaseWitness:
             now = lease_renewals.now()
             jobs = {name: self._jobs[name] for name in names if name in self._jobs}
             return {
-                name: renewals_json(job.book, {guard: now - at for guard, at in job.granted.items()})
+                name: renewals_json(
+                    job.book, {guard: now - granted_at for guard, granted_at in job.granted.items()}
+                )
                 for name, job in jobs.items()
                 if job.book.leases
             }
@@ -186,26 +192,26 @@ class LeaseWitness:
         """Delete this witness's lease state of jobs that have not renewed for a week. A job that still renews
         is kept even if the system clock jumps.
         """
-        if lease_renewals.now() - self._swept < 2 * LONGEST_TERM:
+        if lease_renewals.now() - self._swept_at < 2 * LONGEST_TERM:
             return
-        before = self._swept
-        self._swept = lease_renewals.now()
+        previous_sweep = self._swept_at
+        self._swept_at = lease_renewals.now()
         for name, job in list(self._jobs.items()):
             with dropping(OSError):
-                if any(at > before for at in (*job.granted.values(), *job.admitted.values())):
+                if any(at > previous_sweep for at in (*job.granted.values(), *job.admitted.values())):
                     os.utime(self._path(name))
                 elif runtime.time() - self._path(name).stat().st_mtime > _FORGET_SECONDS:
                     self._path(name).unlink()
                     del self._jobs[name]
 
 
-def renewals_json(book: LeaseState, renewed: Mapping[str, float]) -> RenewalsJson:
+def renewals_json(state: LeaseState, renewed: Mapping[str, float]) -> RenewalsJson:
     """Return the newest lease of a book that has one.
 
     :param renewed: by guard, the seconds since a renewal that the witness has seen.
     """
-    lease = book.leases[-1]
-    silence = {str(tree): round(seconds, 2) for tree, seconds in book.by_tree(lease, renewed).items()}
+    lease = state.leases[-1]
+    silence = {str(tree): round(seconds, 2) for tree, seconds in state.by_tree(lease, renewed).items()}
     return RenewalsJson(
         incarnation=lease.incarnation, started=lease.started, witnesses=list(lease.witnesses), silence=silence
     )

@@ -114,10 +114,10 @@ def _groups(connection: socket.socket) -> tuple[int, ...]:
     """
     groups = (ctypes.c_uint32 * os.sysconf("SC_NGROUPS_MAX"))()
     size = ctypes.c_uint32(ctypes.sizeof(groups))
-    failed = LIBC.getsockopt(
+    status = LIBC.getsockopt(
         connection.fileno(), socket.SOL_SOCKET, _SO_PEERGROUPS, groups, ctypes.byref(size)
     )
-    check(failed, "SO_PEERGROUPS")
+    check(status, "SO_PEERGROUPS")
     return tuple(groups[: size.value // ctypes.sizeof(ctypes.c_uint32)])
 
 
@@ -127,13 +127,13 @@ def _still_has_pid(connection: socket.socket, pid: int) -> bool:
     except OSError as error:
         if error.errno != errno.ENOPROTOOPT:
             raise
-        with ThreadPoolExecutor(1) as aside:
-            other_end = f"socket:[{aside.submit(_other_end, connection).result()}]"
-        return any(held.target == other_end for held in procfs.descriptors(pid))
+        with ThreadPoolExecutor(1) as thread:
+            other_end = f"socket:[{thread.submit(_other_end, connection).result()}]"
+        return any(descriptor.target == other_end for descriptor in procfs.descriptors(pid))
     try:
-        ended = select.poll()
-        ended.register(pidfd, select.POLLIN)
-        return not ended.poll(0)
+        exit_poll = select.poll()
+        exit_poll.register(pidfd, select.POLLIN)
+        return not exit_poll.poll(0)
     finally:
         os.close(pidfd)
 
@@ -144,11 +144,11 @@ def _other_end(connection: socket.socket) -> int:
     This leaves the thread in the caller's network namespace, to which both ends belong (net/unix/af_unix.c,
     unix_stream_connect).
     """
-    space = fcntl.ioctl(connection, _SIOCGSKNS)
+    namespace_fd = fcntl.ioctl(connection, _SIOCGSKNS)
     try:
-        setns(space)
+        setns(namespace_fd)
     finally:
-        os.close(space)
+        os.close(namespace_fd)
     sock_diag = 4
     by_family = 20
     request = 1
@@ -191,18 +191,20 @@ def listen(path: Path) -> socket.socket:
 
 def _listen(path: Path) -> socket.socket:
     with trusted_paths.open_path(path.parent, make=0o755) as folder:
-        who = other_writers(folder.stat)
-        if who:
-            raise UntrustedPathError(path=path.parent, why=f"{who} can write it")
+        writers = other_writers(folder.stat)
+        if writers:
+            raise UntrustedPathError(path=path.parent, why=f"{writers} can write it")
         check_parents(path.parent)
-        name = folder.path / path.name
-        lock = os.open(f"{name}.lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)  # kept until we end
+        socket_path = folder.path / path.name
+        lock = os.open(
+            f"{socket_path}.lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600
+        )  # kept until we end
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        if name.is_socket():
-            name.unlink()
+        if socket_path.is_socket():
+            socket_path.unlink()
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        listener.bind(str(name))
-        name.chmod(0o666)
+        listener.bind(str(socket_path))
+        socket_path.chmod(0o666)
     listener.listen(128)
     return listener
 

@@ -58,8 +58,8 @@ class ForkedWorker:
         with self._waiting:
             if self._ticket.fileno() >= 0:
                 with self._ticket:
-                    while told := self._ticket.recv(_MESSAGE_BYTES):
-                        self._status = int(told)
+                    while status_text := self._ticket.recv(_MESSAGE_BYTES):
+                        self._status = int(status_text)
         return self._status
 
 
@@ -100,10 +100,10 @@ class WorkerLauncher:
                 with suppress(OSError), self._lock:  # the next operation tries again, and reports
                     if not (is_busy() or self._closed.is_set()):
                         # A spawner of an older release forks all the same, and that worker ends at once.
-                        nobody, unused = socket.socketpair()
-                        nobody.close()
-                        with unused:
-                            self._request("load", unused)
+                        closed_end, dead_connection = socket.socketpair()
+                        closed_end.close()
+                        with dead_connection:
+                            self._request("load", dead_connection)
 
         threading.Thread(target=check, name="spawner-check", daemon=True).start()
 
@@ -141,25 +141,27 @@ class WorkerLauncher:
         """Have a spawner that is up to date answer a request. Return the worker, if it has forked one."""
         request = " ".join([verb, *self._needs]).encode()
         for _attempt in range(2):  # the first spawner may be dead or out of date
-            ticket, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-            word = pid = b""
+            ticket, spawner_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+            reply = pid = b""
             with suppress(OSError):
-                with theirs:
-                    socket.send_fds(self._spawner(), [request], [connection.fileno(), theirs.fileno()])
-                word, _, pid = ticket.recv(_MESSAGE_BYTES).partition(b" ")
-            if word == b"pid" and verb == "fork":
+                with spawner_end:
+                    socket.send_fds(self._spawner(), [request], [connection.fileno(), spawner_end.fileno()])
+                reply, _, pid = ticket.recv(_MESSAGE_BYTES).partition(b" ")
+            if reply == b"pid" and verb == "fork":
                 return ForkedWorker(int(pid), ticket)
             ticket.close()
-            if word:
+            if reply:
                 break
             self._dismiss()
         return None
 
     def _spawner(self) -> socket.socket:
         if self._requests is None:
-            self._requests, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-            with theirs:
-                process = self._run(theirs, SPAWNER, self._node, str(theirs.fileno()), str(time.time_ns()))
+            self._requests, spawner_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+            with spawner_end:
+                process = self._run(
+                    spawner_end, SPAWNER, self._node, str(spawner_end.fileno()), str(time.time_ns())
+                )
             threading.Thread(target=process.wait, name="spawner", daemon=True).start()
         return self._requests
 
@@ -214,9 +216,9 @@ def serve(arguments: Sequence[str], main: Callable[[Sequence[str]], int], module
     """
     _, node, fd, started = arguments
     comm = _rename(COMM)
-    code = _LoadedModules(int(started))
+    loaded_modules = _LoadedModules(int(started))
     with socket.socket(fileno=int(fd)) as requests:
-        forked = _fork_on_request(requests, code) if code.load(modules) else None
+        forked = _fork_on_request(requests, loaded_modules) if loaded_modules.load(modules) else None
     if forked is None:
         return 0
     connection, ticket = forked
@@ -232,7 +234,7 @@ def serve(arguments: Sequence[str], main: Callable[[Sequence[str]], int], module
     return status
 
 
-def _fork_on_request(requests: socket.socket, code: _LoadedModules) -> tuple[int, int] | None:
+def _fork_on_request(requests: socket.socket, loaded_modules: _LoadedModules) -> tuple[int, int] | None:
     """Fork a worker for each request of the agent. In a worker, return its two sockets: one for messages, one
     for its pid and exit status. In the parent, return None when it should exit.
     """
@@ -240,16 +242,16 @@ def _fork_on_request(requests: socket.socket, code: _LoadedModules) -> tuple[int
     events = select.poll()
     events.register(requests, select.POLLIN)
     while True:
-        ready = events.poll()[0][0]
-        if ready in workers:
-            pid, ticket = workers.pop(ready)
+        ready_fd = events.poll()[0][0]
+        if ready_fd in workers:
+            pid, ticket = workers.pop(ready_fd)
             _write_ticket(ticket, str(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])))
-            events.unregister(ready)
-            os.close(ready)
+            events.unregister(ready_fd)
+            os.close(ready_fd)
             os.close(ticket)
             continue
         request, fds, _, _ = socket.recv_fds(requests, _MESSAGE_BYTES, 2)
-        if not request or not code.load(request.decode().split()[1:]):
+        if not request or not loaded_modules.load(request.decode().split()[1:]):
             return None
         connection, ticket = fds
         if request.startswith(b"load"):
@@ -260,9 +262,9 @@ def _fork_on_request(requests: socket.socket, code: _LoadedModules) -> tuple[int
         gc.freeze()  # or a worker's collections would copy every page
         pid = os.fork()
         if pid == 0:
-            for pidfd, (_, other) in workers.items():
+            for pidfd, (_, other_ticket) in workers.items():
                 os.close(pidfd)
-                os.close(other)
+                os.close(other_ticket)
             for fd in fds:
                 os.set_inheritable(fd, False)
             return connection, ticket

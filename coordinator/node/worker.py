@@ -109,14 +109,14 @@ class OperationWorker:
         self._inbox: runtime.Queue[Incoming] = runtime.new_queue()
         self._replies: runtime.Queue[str] = runtime.new_queue()
         self._error: BaseException | None = None
-        self._no_more = ""
+        self._why_abandoned = ""
         """Why the coordinator will command no more phases: it aborted, or is unreachable. Empty until then.
         Once it is set, a running phase fails at its next progress report.
         """
         self._inputs: dict[Phase, str] = {}
         """The JSON that came with the command for a phase, until that phase runs."""
         self._progress_due = 0.0
-        self._others_advanced = 0.0
+        self._others_advanced_at = 0.0
         """When the coordinator last said that other trees make progress."""
         self.broker = WireBroker(self.send)
         self.repeats = UploadRepeats()
@@ -147,15 +147,15 @@ class OperationWorker:
 
         :raises NodeGaveUpError: the phase was abandoned.
         """
-        if self._no_more:
-            raise NodeGaveUpError(why=self._no_more)
+        if self._why_abandoned:
+            raise NodeGaveUpError(why=self._why_abandoned)
         now = runtime.monotonic()
         if now < self._progress_due and not 0 < done == total:
             return
         self._progress_due = now + deadlines.PROGRESS.total_seconds()
-        told = wire.Progress(phase=Phase.PAGES, done_bytes=done, total_bytes=total)
+        progress = wire.Progress(phase=Phase.PAGES, done_bytes=done, total_bytes=total)
         try:
-            self.send(wire.FromNode(progress=told))
+            self.send(wire.FromNode(progress=progress))
         except OSError as error:
             log_dropped(error)
             return  # the reader of this socket learns it too
@@ -169,7 +169,7 @@ class OperationWorker:
         self.send(wire.FromNode(question=json.dumps(question)))
         text = self._replies.get()
         if not text:
-            raise NodeGaveUpError(why=self._no_more)
+            raise NodeGaveUpError(why=self._why_abandoned)
         reply: QuiesceReply = json.loads(text)
         check(reply, QuiesceReply, "The coordinator's reply in the search for a quiesce point")
         return reply
@@ -186,7 +186,7 @@ class OperationWorker:
             elif kind == "claims_port" and self._group:
                 self._group.connect(message.claims_port)
             elif kind == "others_advance":
-                self._others_advanced = runtime.monotonic()
+                self._others_advanced_at = runtime.monotonic()
             elif kind == "command":
                 try:
                     phase = Phase(message.command.phase)
@@ -207,7 +207,7 @@ class OperationWorker:
         self._inbox.put(None)
 
     def _abandon(self, participant: Participant, why: str) -> None:
-        self._no_more = self._no_more or why
+        self._why_abandoned = self._why_abandoned or why
         self.repeats.abandoned = True
         self.broker.disconnect()
         if self._group:
@@ -254,7 +254,7 @@ class OperationWorker:
     def _seconds_left(self, participant: Participant) -> float | None:
         if participant.stopped_since is None:
             return None
-        since = max(participant.stopped_since, self._others_advanced)
+        since = max(participant.stopped_since, self._others_advanced_at)
         return max(0.0, since + participant.pause_limit - runtime.monotonic())
 
     def _react(self, participant: Participant, *reactions: Reaction | None) -> None:
@@ -266,18 +266,18 @@ class OperationWorker:
             if isinstance(reaction, Vote):
                 self._vote(reaction, result)
             elif reaction is not None and reaction.phase in ENDINGS:
-                _log.info("%s: %s", reaction.phase, self._barrier.why or self._no_more)
+                _log.info("%s: %s", reaction.phase, self._barrier.why or self._why_abandoned)
                 try:
                     if reaction.phase is Phase.SETTLE:
                         participant.settle()
                     else:
                         participant.undo(self._error)
                         undone = True
-                except Exception as worse:
-                    log_unexpected(worse)
-                    self._error = worse
+                except Exception as undo_error:
+                    log_unexpected(undo_error)
+                    self._error = undo_error
                     if not pending:  # no later vote would report it
-                        self.refuse(Phase.ABORT, worse)
+                        self.refuse(Phase.ABORT, undo_error)
             elif reaction is not None:
                 why_not = ""
                 self._progress_due = 0.0
@@ -289,7 +289,7 @@ class OperationWorker:
                     why_not = error.message if isinstance(error, CwError) else repr(error)
                 pending = [*self._barrier.done(reaction.phase, why_not), *pending]
         if undone:
-            self._rejoin(participant)
+            self._finish_undo(participant)
 
     def _run_phase(self, participant: Participant, phase: Phase) -> JsonObject:
         _log.info("phase %s begins", phase)
@@ -300,11 +300,11 @@ class OperationWorker:
             participant.receive_input(received)
         return participant.run_phase(phase)
 
-    def _rejoin(self, participant: Participant) -> None:
+    def _finish_undo(self, participant: Participant) -> None:
         try:
             participant.finish_undo()
-        except Exception as worse:
-            self.refuse(Phase.ABORT, worse)
+        except Exception as undo_error:
+            self.refuse(Phase.ABORT, undo_error)
 
     def _vote(self, vote: Vote, result: JsonObject) -> None:
         if vote.yes:
@@ -353,24 +353,26 @@ def participant_of(
     if isinstance(request, NodeTakeRequest) and request.group:
         group = worker.join_group(request.group, request.tree)
         context = replace(context, broker=group, group=group)
-    own = NodeCache.of(worker.node, settings)
+    node_cache = NodeCache.of(worker.node, settings)
     if begin.take.shelf:
-        entry = own.entry(begin.job, begin.take.shelf)
+        entry = node_cache.entry(begin.job, begin.take.shelf)
         uploads = request_limits(context.settings)
-        behind = cache(lambda: WriteBehindBackend(begin.repository, entry, *uploads, worker.repeats))
-        context = replace(context, repository=lambda: Repository.open(behind(), keys), behind=behind)
+        write_behind = cache(lambda: WriteBehindBackend(begin.repository, entry, *uploads, worker.repeats))
+        context = replace(
+            context, repository=lambda: Repository.open(write_behind(), keys), behind=write_behind
+        )
     elif isinstance(request, NodeTakeRequest):
         repeating = cache(lambda: RepeatingBackend(open_backend(begin.repository), worker.repeats.allows))
         context = replace(context, repository=lambda: Repository.open(repeating(), keys))
     elif told := begin.restore.whereabouts:
-        where = CacheLocations(**json.loads(told))
-        open_caches = partial(NearestFirstBackend, begin.repository, where, worker.node, own)
-        near = open_caches()
+        locations = CacheLocations(**json.loads(told))
+        open_caches = partial(NearestFirstBackend, begin.repository, locations, worker.node, node_cache)
+        nearest_first = open_caches()
         context = replace(
             context,
-            repository=partial(Repository.open, near, keys),
+            repository=partial(Repository.open, nearest_first, keys),
             open_caches=open_caches,
-            source_bytes=near.source_bytes,
+            source_bytes=nearest_first.source_bytes,
         )
     return participant_for(request, context)
 
@@ -401,11 +403,11 @@ def tree_lock(begin: wire.Begin, settings: Settings) -> AbstractContextManager[N
         return nullcontext()
     lock = tree_store(settings.state_dir, begin.tree).lock_path(begin.job)
     if lock.with_name(PREPARED_FILE).exists():
-        waits = (
+        why = (
             "the job's tree on this node waits for the outcome of a migration: "
             f"run `cw-snapshot settle {begin.job}`"
         )
-        raise BusyError(job=begin.job, evidence=[waits])
+        raise BusyError(job=begin.job, evidence=[why])
     return job_lock(lock, begin.job)
 
 
@@ -432,13 +434,13 @@ def main(arguments: Sequence[str]) -> int:
     frames = FramedSocket(socket.socket(fileno=int(arguments[0])))
     raise_descriptor_limit()
     ignore_signals()  # it exits cleanly when its agent does
-    first = frames.receive(wire.ToNode())
-    if first is not None and first.reply:  # the agent first says who calls, unless it is an older one
-        act_for(json.loads(first.reply))
-        first = frames.receive(wire.ToNode())
-    if first is None or first.WhichOneof("body") != "begin":
+    message = frames.receive(wire.ToNode())
+    if message is not None and message.reply:  # the agent first says who calls, unless it is an older one
+        act_for(json.loads(message.reply))
+        message = frames.receive(wire.ToNode())
+    if message is None or message.WhichOneof("body") != "begin":
         return 2
-    begin = first.begin
+    begin = message.begin
     set_thread_operation(begin.operation)
     kind = "plan" if service.is_plan(begin) else begin.WhichOneof("kind").replace("move", "migrate")
     phases = from_wire(begin).phases

@@ -59,17 +59,19 @@ class TreeCheck:
         self._give_way()
         if self._is_paused():
             raise _PostponedError
-        found = self._preflight()
+        findings = self._preflight()
         if self._is_paused():  # then the findings may be about that
             raise _PostponedError
         before = running_findings.read_history(self._record)
-        after = after_check(before, found)
+        after = after_check(before, findings)
         # The log first: if an operation comes between the two, a line is repeated instead of lost.
         if after.shown != before.shown:
             from cw_snapshot.coordinator.node.checks.job_log import log_changes
 
             with suppress(TimeoutError):  # nobody reads the container's output
-                self._beside(lambda: log_changes(self._record, before.shown, after.shown), deadlines.STANDBY)
+                self._run_in_thread(
+                    lambda: log_changes(self._record, before.shown, after.shown), deadlines.STANDBY
+                )
         if after != before:
             running_findings.write_history(self._record, after)
         return after.is_settled
@@ -82,7 +84,7 @@ class TreeCheck:
             return take_findings(self._store, self._record.id)
 
         try:
-            return self._beside(findings, deadlines.PLAN)
+            return self._run_in_thread(findings, deadlines.PLAN)
         except (_PostponedError, TreeBusyError, *_GONE):
             raise
         except CwError as error:
@@ -93,24 +95,24 @@ class TreeCheck:
             log_unexpected(error)
             return [not_checked(f"{type(error).__name__}: {error}")]
 
-    def _beside(self, work: Callable[[], _T], limit: timedelta) -> _T:
+    def _run_in_thread(self, work: Callable[[], _T], limit: timedelta) -> _T:
         """Do `work` in another thread, so that this one can give way to an operation at any moment."""
-        result: Future[_T] = Future()
+        future: Future[_T] = Future()
 
         def run() -> None:
             try:
-                result.set_result(work())
+                future.set_result(work())
             except Exception as error:
-                result.set_exception(error)
+                future.set_exception(error)
 
         threading.Thread(target=run, daemon=True).start()
         deadline = time.monotonic() + limit.total_seconds()
-        while not wait([result], deadlines.POLL.total_seconds()).done:
+        while not wait([future], deadlines.POLL.total_seconds()).done:
             self._give_way()
             if time.monotonic() > deadline:
                 raise TimeoutError(f"no result within {limit.total_seconds():g} s")
         self._give_way()
-        return result.result()
+        return future.result()
 
     def _give_way(self) -> None:
         if lock_is_held(self._store.lock_path(self._record.id)):

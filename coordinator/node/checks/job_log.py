@@ -28,20 +28,22 @@ def log_changes(record: JobRecord, before: Sequence[Finding], after: Sequence[Fi
 
     It may block for as long as nobody reads a container's output.
     """
-    lines = [f"job {record.id}: no longer found: {one.what}" for one in before if one not in after]
-    new = running_findings.to_json(one for one in after if one not in before)
+    lines = [
+        f"job {record.id}: no longer found: {finding.what}" for finding in before if finding not in after
+    ]
+    new = running_findings.to_json(finding for finding in after if finding not in before)
     lines += start_findings.warnings(record.id, new)
     # The job chooses parts of a finding, and a log may be shown on somebody else's terminal.
     printable = ("".join(c if c.isprintable() else "?" for c in line) for line in lines)
-    data = [f"cw-snapshot: {line}\n".encode() for line in printable]
+    encoded_lines = [f"cw-snapshot: {line}\n".encode() for line in printable]
     with suppress(OSError, CwError):
         if record.standby:
             pid, _, starttime = record.standby.partition("-")
-            write_to_stderr(int(pid), int(starttime), data)
+            write_to_stderr(int(pid), int(starttime), encoded_lines)
         elif pipe := log_pipe.of_root(record.root_pid):
-            _write_to_init(pipe.init, data)
+            _write_to_init(pipe.init, encoded_lines)
         elif container := lookup.of_pid(record.root_pid):  # restored into a container without a standby
-            write_to_stderr(container.init, procfs.read_stat(container.init).starttime, data)
+            write_to_stderr(container.init, procfs.read_stat(container.init).starttime, encoded_lines)
 
 
 def _write_to_init(init: int, lines: Sequence[bytes]) -> None:
@@ -60,12 +62,15 @@ def write_to_stderr(pid: int, starttime: int, lines: Sequence[bytes]) -> None:
     mode, and with its ids. A socket or a device gets nothing: it could still tell that root is the writer.
     """
     with ExitStack() as opened:
-        own = rights.of_process(pid)
+        process_rights = rights.of_process(pid)
         fd = procfs.copy_descriptor(pid, _STDERR)
         opened.callback(os.close, fd)
         mode = os.fstat(fd).st_mode
         if procfs.is_running(pid, starttime) and (stat.S_ISFIFO(mode) or stat.S_ISREG(mode)):
-            call_as(Credentials(own.uid, own.gid, own.groups), lambda: _write(fd, lines))
+            call_as(
+                Credentials(process_rights.uid, process_rights.gid, process_rights.groups),
+                lambda: _write(fd, lines),
+            )
 
 
 def _write(fd: int, lines: Sequence[bytes]) -> None:

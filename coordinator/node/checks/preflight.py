@@ -30,7 +30,7 @@ class _NoRepository:
 def take_findings(store: JobStore, job: str) -> list[Finding]:
     """Return what the preflight of a take would find now. The job is not stopped, and NCCL not frozen."""
     settings = load_settings(os.environ, {})
-    nothing = _NoRepository()
-    context = OperationContext(settings, store, nothing.open, nothing, lambda _done, _total: None)
+    no_repository = _NoRepository()
+    context = OperationContext(settings, store, no_repository.open, no_repository, lambda _done, _total: None)
     request = NodeTakeRequest(job, gpu=True, plan_only=True, nccl=settings.nccl_timeout)
     return NcclTakeParticipant(request, context).check()

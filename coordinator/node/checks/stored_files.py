@@ -39,8 +39,8 @@ def answer(node: str, settings: Settings, question: StoredFilesQuestion) -> Stor
     except (subprocess.SubprocessError, OSError) as error:
         _log.info("the metadata of tree %d can't be read here: %s", question["tree"], error)
         return {"refused": [], "needs_metadata": True}
-    checked = file_check.answer(node, settings, with_metadata(question, json.loads(metadata)))
-    return {"refused": checked["refused"]}
+    file_answer = file_check.answer(node, settings, with_metadata(question, json.loads(metadata)))
+    return {"refused": file_answer["refused"]}
 
 
 def _read_metadata(question: StoredFilesQuestion) -> Mapping[str, Any]:

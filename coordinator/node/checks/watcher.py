@@ -25,8 +25,8 @@ AGAIN_SOON = 75
 """The exit status of a check that was postponed, or has a finding that the next check must confirm."""
 _CHECK = ("-I", "-m", "cw_snapshot.coordinator.node.checks.check")
 _LONGEST_WAIT = 600.0
-_AGE_PARTS = 3
-_SOON_PARTS = 20
+_AGE_DIVISOR = 3
+_SOON_DIVISOR = 20
 
 
 def next_wait(first: float, age: float, *, soon: bool) -> float:
@@ -35,42 +35,42 @@ def next_wait(first: float, age: float, *, soon: bool) -> float:
     The wait grows with the age, because a job sets up its libraries in its first minutes. That also limits
     how many checks a user can cause by choosing a short `first` wait.
     """
-    usual = min(age / _AGE_PARTS, _LONGEST_WAIT)
-    return max(first, usual / _SOON_PARTS if soon else usual)
+    usual = min(age / _AGE_DIVISOR, _LONGEST_WAIT)
+    return max(first, usual / _SOON_DIVISOR if soon else usual)
 
 
 def _wait_for_exit(pidfds: Sequence[int], seconds: float | None) -> list[int]:
     """Wait until one of these processes has exited, and return those that have."""
-    watched = select.poll()
+    poller = select.poll()
     for pidfd in pidfds:
-        watched.register(pidfd, select.POLLIN)
-    return [pidfd for pidfd, _ in watched.poll(None if seconds is None else seconds * 1000)]
+        poller.register(pidfd, select.POLLIN)
+    return [pidfd for pidfd, _ in poller.poll(None if seconds is None else seconds * 1000)]
 
 
-def _run_check(root: int, words: Sequence[str]) -> int | None:
+def _run_check(root_pidfd: int, words: Sequence[str]) -> int | None:
     """Run one check, and return its exit status; None if the tree has ended meanwhile."""
     check = subprocess.Popen([sys.executable, *_CHECK, *words], start_new_session=True)
     pidfd = os.pidfd_open(check.pid)
     try:
-        ended = _wait_for_exit([root, pidfd], None)
+        exited_pidfds = _wait_for_exit([root_pidfd, pidfd], None)
     finally:
         os.close(pidfd)
         # With its helpers, such as nvidia-smi. Until it is reaped, its pid can't be another group's.
         os.killpg(check.pid, signal.SIGKILL)
-    return None if root in ended else check.wait()
+    return None if root_pidfd in exited_pidfds else check.wait()
 
 
-def _watch(root: int, first: float, words: Sequence[str]) -> None:
-    begun = time.monotonic()
-    wait = first
-    while not _wait_for_exit([root], wait):
+def _watch(root_pidfd: int, first_wait: float, words: Sequence[str]) -> None:
+    started_at = time.monotonic()
+    wait = first_wait
+    while not _wait_for_exit([root_pidfd], wait):
         status = None
         with suppress(OSError):  # no memory or pids are left, or an upgrade is under way
-            status = _run_check(root, words)
-        wait = next_wait(first, time.monotonic() - begun, soon=status == AGAIN_SOON)
+            status = _run_check(root_pidfd, words)
+        wait = next_wait(first_wait, time.monotonic() - started_at, soon=status == AGAIN_SOON)
 
 
-def main(root: str, first: str, folder: str, *words: str) -> None:
+def main(root_pidfd: str, first_wait: str, folder: str, *words: str) -> None:
     try:  # held until the exit, so that a tree has one watcher
         fcntl.flock(os.open(folder, os.O_RDONLY | os.O_DIRECTORY), fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -84,7 +84,7 @@ def main(root: str, first: str, folder: str, *words: str) -> None:
         os.write(os.open("/proc/self/comm", os.O_WRONLY), b"cw-watcher")
         os.setpriority(os.PRIO_PROCESS, 0, 0)  # not that of an urgent restore
     if not os.fork():  # so that our caller has no child to wait for
-        _watch(int(root), float(first), words)
+        _watch(int(root_pidfd), float(first_wait), words)
 
 
 if __name__ == "__main__":

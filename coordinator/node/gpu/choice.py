@@ -22,7 +22,7 @@ _WHY = "gpu/why-"
 """With a feature's name, the label that says why it is on or off."""
 _CHECKED = "gpu/checked-"
 """With an ability's name, the label that has the versions of NCCL with which all nodes have passed it."""
-_WORDS = {
+_FEATURE_TEXTS = {
     KEEP_LABEL: ("recreate NCCL's communicators", "keep NCCL's communicators"),
     BETWEEN_STEPS_LABEL: ("cut at any point of a step", "cut between two steps"),
 }
@@ -60,33 +60,33 @@ def _why_not_passed(node: NodeVerdicts, needs: Collection[str]) -> str:
 
 def _by_verdicts(feature: str, needs: list[GpuAbility], nodes: Mapping[str, NodeVerdicts]) -> dict[str, str]:
     versions = {name: _passed_with(node, needs) for name, node in nodes.items()}
-    lacking = [name for name in nodes if not versions[name]]
-    if lacking:
-        return {_WHY + feature: f"{lacking[0]} {_why_not_passed(nodes[lacking[0]], needs)}"}
-    common = sorted(set.intersection(*versions.values()))
-    if not common:
+    unfit_nodes = [name for name in nodes if not versions[name]]
+    if unfit_nodes:
+        return {_WHY + feature: f"{unfit_nodes[0]} {_why_not_passed(nodes[unfit_nodes[0]], needs)}"}
+    common_versions = sorted(set.intersection(*versions.values()))
+    if not common_versions:
         return {_WHY + feature: "the nodes' verdicts are for different versions of NCCL"}
     labels = {
         feature: "on",
-        _WHY + feature: f"`gpu-check` has passed that, if the job has NCCL {' and '.join(common)}",
+        _WHY + feature: f"`gpu-check` has passed that, if the job has NCCL {' and '.join(common_versions)}",
     }
-    return labels | {_CHECKED + need: ",".join(common) for need in needs}
+    return labels | {_CHECKED + need: ",".join(common_versions) for need in needs}
 
 
 def choose(
     labels: Mapping[str, str], nodes: Mapping[str, NodeVerdicts], trees: int, settings: Settings
 ) -> dict[str, str]:
     """Return the labels to add to those of a job that starts with `--gpu`."""
-    chosen = {}
-    for feature in _WORDS:
+    new_labels = {}
+    for feature in _FEATURE_TEXTS:
         if labels.get(feature) in ("on", "off"):
-            chosen[_WHY + feature] = "the job's option or label says so"
+            new_labels[_WHY + feature] = "the job's option or label says so"
         elif settings.gpu_features is None:
-            chosen |= _by_verdicts(feature, _needs(feature, trees, settings), nodes)
+            new_labels |= _by_verdicts(feature, _needs(feature, trees, settings), nodes)
         else:
-            chosen[_WHY + feature] = "the setting `gpu_features` says so"
-            chosen |= {feature: "on"} if feature in settings.gpu_features else {}
-    return chosen
+            new_labels[_WHY + feature] = "the setting `gpu_features` says so"
+            new_labels |= {feature: "on"} if feature in settings.gpu_features else {}
+    return new_labels
 
 
 def uses_gpus(labels: Mapping[str, str]) -> bool:
@@ -96,7 +96,7 @@ def uses_gpus(labels: Mapping[str, str]) -> bool:
 
 def as_gpu_job(labels: Mapping[str, str]) -> dict[str, str]:
     """Return the labels for a restore of GPU memory. Older releases and `take --pid` record no choice."""
-    return {_WHY + feature: "the job was started so" for feature in _WORDS} | dict(labels)
+    return {_WHY + feature: "the job was started so" for feature in _FEATURE_TEXTS} | dict(labels)
 
 
 def checked_abilities(labels: Mapping[str, str]) -> dict[str, list[str]]:
@@ -111,9 +111,12 @@ def checked_abilities(labels: Mapping[str, str]) -> dict[str, list[str]]:
 def why_unfit(checked: Mapping[str, list[str]], node: NodeVerdicts) -> str:
     """Return why a node can't get a tree of a job with these :func:`checked_abilities`; empty if it can."""
     for ability, versions in checked.items():
-        lacking = sorted(set(versions) - _passed_with(node, [ability]))
-        if lacking:
-            return _why_not_passed(node, [ability]) or f"has no verdict of `gpu-check` for NCCL {lacking[0]}"
+        unchecked_versions = sorted(set(versions) - _passed_with(node, [ability]))
+        if unchecked_versions:
+            return (
+                _why_not_passed(node, [ability])
+                or f"has no verdict of `gpu-check` for NCCL {unchecked_versions[0]}"
+            )
     return ""
 
 
@@ -133,14 +136,14 @@ def to_json(labels: Mapping[str, str]) -> dict[str, Any] | None:
         return None
     return {
         feature.replace("-", "_"): {"on": labels.get(feature) == "on", "why": labels.get(_WHY + feature, "")}
-        for feature in _WORDS
+        for feature in _FEATURE_TEXTS
     }
 
 
 def describe(job: str, labels: Mapping[str, str]) -> list[str]:
     """Return lines that say what was chosen for a job, and why. Features with one reason share a line."""
     by_reason: dict[str, list[str]] = {}
-    for feature, (without, with_it) in _WORDS.items():
+    for feature, (without, with_it) in _FEATURE_TEXTS.items():
         if _WHY + feature in labels:
             what = with_it if labels.get(feature) == "on" else without
             by_reason.setdefault(labels[_WHY + feature], []).append(what)

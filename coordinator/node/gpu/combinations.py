@@ -35,7 +35,7 @@ def _untested(combination: str, fix: str) -> Finding:
     return Finding("gpu-untested", Severity.WARNING, what, combination, fix)
 
 
-def _beside_same_step(tree: GpuTreeFacts) -> list[str]:
+def _untested_with_same_step(tree: GpuTreeFacts) -> list[str]:
     sizes = {comm["size"] for rank in tree.ranks for comm in rank["comms"]}
     uses = {
         "NCCL calls in CUDA graphs": any(GRAPHS in rank["refusals"] for rank in tree.ranks),
@@ -51,18 +51,18 @@ def findings(tree: GpuTreeFacts) -> Iterator[Finding]:
     for version in sorted(nccl_versions(filter(can_keep, tree.ranks)) - {*_KEPT_IN_TESTS, *checked}):
         fix = "run `gpu-check` with the job's --python, store its verdict, and leave the choice to `--gpu`"
         yield _untested(f"kept communicators with NCCL {version}", fix)
-    mirror = mirror_budget(tree.labels)
+    mirror_bytes = mirror_budget(tree.labels)
     if wants_same_step(tree.labels):
-        for used in _beside_same_step(tree):
-            option = "--mirror" if mirror else "--same-step"
-            yield _untested(f"{option} with {used}", "try a recovery on a job that you can afford to lose")
+        for feature in _untested_with_same_step(tree):
+            option = "--mirror" if mirror_bytes else "--same-step"
+            yield _untested(f"{option} with {feature}", "try a recovery on a job that you can afford to lose")
     # The check of free memory counts only what the mirror has taken so far.
-    if 0 < mirror < AUTO_BUDGET and tree.gpu_bytes and mirror + tree.gpu_bytes > tree.host_bytes:
+    if 0 < mirror_bytes < AUTO_BUDGET and tree.gpu_bytes and mirror_bytes + tree.gpu_bytes > tree.host_bytes:
         yield Finding(
             "gpu-mirror-memory",
             Severity.WARNING,
             "the mirror and a take's copy of GPU memory may not both fit into host memory",
-            f"the mirror may use {mirror >> 20} MiB, a take needs {tree.gpu_bytes >> 20} MiB, "
+            f"the mirror may use {mirror_bytes >> 20} MiB, a take needs {tree.gpu_bytes >> 20} MiB, "
             f"and the node has {tree.host_bytes >> 20} MiB",
             "start the job on more nodes, or without --mirror",
         )

@@ -39,13 +39,13 @@ def findings(settings: Settings) -> Iterator[Finding]:
 
 
 def _verdict_findings(settings: Settings) -> Iterator[Finding]:
-    node = holding_here(settings)
-    for verdict in node["verdicts"]:
+    node_verdicts = holding_here(settings)
+    for verdict in node_verdicts["verdicts"]:
         what = f"the stored verdict of {verdict['checked']} for NCCL {verdict['nccl']} has passed: "
         yield Finding("gpu-verdict", Severity.OK, what + (", ".join(verdict["passed"]) or "nothing"))
-    if node["verdicts"]:
+    if node_verdicts["verdicts"]:
         return
-    why = f"{THIS_NODE} {node['why_none']}"
+    why = f"{THIS_NODE} {node_verdicts['why_none']}"
     paths = verdict_files(settings)
     if paths:
         what = "the stored verdict of `gpu-check` does not hold, so new jobs recreate their communicators"

@@ -13,7 +13,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame
 from cw_snapshot.snapshot.gpu import inventory
 
-_SHOWN = 8
+_MOST_EVIDENCE_LINES = 8
 
 
 class NvlinkDomainSplitError(CwError):
@@ -33,10 +33,10 @@ def require_shared_again(before: Sequence[str], nodes: Sequence[str], after: Seq
 
     :raises NvlinkDomainSplitError: two trees of one domain would be in different ones.
     """
-    first_in: dict[str, int] = {}
+    first_tree_of_domain: dict[str, int] = {}
     evidence = []
     for tree, domain in enumerate(before):
-        peer = first_in.setdefault(domain, tree)
+        peer = first_tree_of_domain.setdefault(domain, tree)
         is_shared = nodes[tree] == nodes[peer] or (after[tree] and after[tree] == after[peer])
         if domain and not is_shared:
             places = [
@@ -44,7 +44,7 @@ def require_shared_again(before: Sequence[str], nodes: Sequence[str], after: Seq
             ]
             evidence.append(f"trees {peer} and {tree} shared {domain}; {', and '.join(places)}")
     if evidence:
-        raise NvlinkDomainSplitError(evidence=evidence[:_SHOWN])
+        raise NvlinkDomainSplitError(evidence=evidence[:_MOST_EVIDENCE_LINES])
 
 
 def answer(_node: str, _settings: Settings, _question: NvlinkDomainQuestion) -> NvlinkDomainAnswer:

@@ -64,12 +64,12 @@ def holding_here(settings: Settings, *, any_release: bool = False) -> NodeVerdic
     for path in verdict_files(settings):
         try:
             verdict = _read(path)
-            differs = difference(verdict["machine"], describe_machine(), any_release=any_release)
+            mismatch = difference(verdict["machine"], describe_machine(), any_release=any_release)
         except CwError as error:
             why_none = f"can't use its stored verdict. {error.message}"
             continue
-        if differs:
-            why_none = f"has a verdict for {differs}"
+        if mismatch:
+            why_none = f"has a verdict for {mismatch}"
         else:
             holding.append(verdict)
     return {"verdicts": holding, "why_none": "" if holding else why_none}
@@ -94,12 +94,12 @@ def store(_node: str, settings: Settings, question: StoreVerdictQuestion) -> NoA
     verdict = question["verdict"]
     caller = {"who": question["who"]} if "who" in question else {}
     with audit.action(settings, "store-gpu-verdict", **caller):
-        differs = difference(verdict["machine"], this_machine())
-        if differs:
-            raise VerdictForOtherMachineError(difference=differs)
+        mismatch = difference(verdict["machine"], this_machine())
+        if mismatch:
+            raise VerdictForOtherMachineError(difference=mismatch)
         folder = make_private_dir(settings.state_dir / "gpu-verdicts")
-        machine = hashlib.sha256(json.dumps(verdict["machine"], sort_keys=True).encode()).hexdigest()
-        path = folder / f"nccl-{check_name('version of NCCL', verdict['nccl'])}-{machine[:12]}.json"
+        machine_hash = hashlib.sha256(json.dumps(verdict["machine"], sort_keys=True).encode()).hexdigest()
+        path = folder / f"nccl-{check_name('version of NCCL', verdict['nccl'])}-{machine_hash[:12]}.json"
         with dropping(CwError):  # there is none, or it is damaged
             verdict = _merged(_read(path), verdict)
         write_json(path, _VerdictFile(version=1, verdict=verdict))

@@ -79,16 +79,16 @@ def job_in(container: Container, name: str | None, settings: Settings) -> tuple[
                         what=f"the container is part of job {job}; take that job on rank 0's node"
                     )
                 return job, 0
-    usual = f"{container.namespace}.{container.pod}" if container.pod else container.name
+    default_id = f"{container.namespace}.{container.pod}" if container.pod else container.name
     root = lookup.job_root(container)
     lookup.refuse_exec_sessions(container, root)
-    return name or shorten_id(usual), root
+    return name or shorten_id(default_id), root
 
 
 def _holds(container: Container, record: JobRecord) -> bool:
     try:
-        found = lookup.of_pid(record.root_pid)
+        job_container = lookup.of_pid(record.root_pid)
     except CwError as error:  # it has just ended
         log_dropped(error)
         return False
-    return found is not None and found.init == container.init
+    return job_container is not None and job_container.init == container.init

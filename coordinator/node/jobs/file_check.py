@@ -32,16 +32,16 @@ def answer(_node: str, settings: Settings, question: FileCheckQuestion) -> FileC
         if container is None:
             return {"refused": []}
         root = root_of(pid, container)
-    given = given_streams_in_metadata(metadata, by_pid=False)
+    given_streams = given_streams_in_metadata(metadata, by_pid=False)
     log = question["log"]
     access = OwnerAccess(
-        root, owner_of(metadata, question["user"]), given, Path(log), trust=question["trust"]
+        root, owner_of(metadata, question["user"]), given_streams, Path(log), trust=question["trust"]
     )
     copies = LibraryCopies(store.folder(question["job"]))
     files = RestoredFiles(metadata, access, builds_registry(settings.state_dir), copies)
     refused: list[str] = []
-    for choice in question["files"]:
-        refused = files.lasting_refusals(FilePolicy(choice), log)
+    for policy in question["files"]:
+        refused = files.lasting_refusals(FilePolicy(policy), log)
         if not refused:
             break
     return {"refused": refused[:_MOST_LINES]}

@@ -21,17 +21,17 @@ def answer(_node: str, settings: Settings, question: ListenersQuestion) -> Liste
     """
     job = question["job"]
     tree = question["tree"]
-    held = set[str]()
+    descriptor_targets = set[str]()
     if tree is None:
         for store in tree_stores(settings.state_dir).values():
             wait_for_remaining_processes(store, job)
-        found = tcp_diag.sockets(tcp_diag.TcpState.LISTEN)
+        listeners = tcp_diag.sockets(tcp_diag.TcpState.LISTEN)
     else:
         root = tree_store(settings.state_dir, tree).running(job).root_pid
         for member in trees.find(root).living:
             with dropping(procfs.ProcessGoneError):
-                held.update(one.target for one in procfs.descriptors(member.pid))
+                descriptor_targets.update(descriptor.target for descriptor in procfs.descriptors(member.pid))
         with network_of(root):  # a container may have its own
-            found = tcp_diag.sockets(tcp_diag.TcpState.LISTEN)
-    wanted = (one for one in found if tree is None or f"socket:[{one.inode}]" in held)
+            listeners = tcp_diag.sockets(tcp_diag.TcpState.LISTEN)
+    wanted = (one for one in listeners if tree is None or f"socket:[{one.inode}]" in descriptor_targets)
     return {"listeners": [f"{one.local}:{one.local_port}" for one in wanted]}

@@ -85,20 +85,20 @@ def tail_offset(file: BinaryIO, lines: int, reach: int = 0) -> int:
     if end:
         file.seek(end - 1)
         lines += file.read(1) == b"\n"
-    least = max(0, end - reach) if reach else 0
-    while end > least:
-        begin = max(least, end - _STEP)
+    search_start = max(0, end - reach) if reach else 0
+    while end > search_start:
+        begin = max(search_start, end - _STEP)
         file.seek(begin)
         block = file.read(end - begin)
-        found = block.count(b"\n")
-        if found >= lines:
-            at = len(block)
+        newlines = block.count(b"\n")
+        if newlines >= lines:
+            newline_offset = len(block)
             for _ in range(lines):
-                at = block.rindex(b"\n", 0, at)
-            return begin + at + 1
-        lines -= found
+                newline_offset = block.rindex(b"\n", 0, newline_offset)
+            return begin + newline_offset + 1
+        lines -= newlines
         end = begin
-    return least
+    return search_start
 
 
 @dataclass(slots=True)
@@ -166,24 +166,26 @@ class LinePrefixer:
 
     def __init__(self, names: Iterable[str]) -> None:
         self._width = max(map(len, names), default=0)
-        self._rest: dict[str, bytes] = {}
+        self._partial_lines: dict[str, bytes] = {}
 
     def lines(self, name: str, data: bytes) -> bytes:
         """Add `data` to what was read from the log `name`, and return the lines that are now complete, each
         prefixed with that name.
         """
-        *whole, rest = (self._rest.pop(name, b"") + data).split(b"\n")
+        *whole_lines, rest = (self._partial_lines.pop(name, b"") + data).split(b"\n")
         if len(rest) > BLOCK:  # a job that prints no newline must not fill our memory
-            whole = [*whole, rest]
+            whole_lines = [*whole_lines, rest]
             rest = b""
-        self._rest[name] = rest
-        return b"".join(self._before(name) + line + b"\n" for line in whole)
+        self._partial_lines[name] = rest
+        return b"".join(self._prefix(name) + line + b"\n" for line in whole_lines)
 
     def end(self) -> bytes:
         """Return each log's last line if it had no newline and was therefore held back, prefixed with the
         log's name.
         """
-        return b"".join(self._before(name) + rest + b"\n" for name, rest in self._rest.items() if rest)
+        return b"".join(
+            self._prefix(name) + rest + b"\n" for name, rest in self._partial_lines.items() if rest
+        )
 
-    def _before(self, name: str) -> bytes:
+    def _prefix(self, name: str) -> bytes:
         return f"{name:<{self._width}} | ".encode()

@@ -30,12 +30,18 @@ def answer(node: str, settings: Settings, question: ContainerQuestion) -> Contai
     if not record.standby:
         return {"standby": False, "interfaces": None, "job": None}
     root = record.root_pid
-    job = _alone(record, node) if tree is None else None if tree else ClusterJobStore(state_dir).find(name)
+    job = (
+        _single_container_job(record, node)
+        if tree is None
+        else None
+        if tree
+        else ClusterJobStore(state_dir).find(name)
+    )
     interfaces = target_of(container_of(root), Placeholder(root, 0)).interfaces
     return {"standby": True, "interfaces": interfaces, "job": job.to_migration_json() if job else None}
 
 
-def _alone(record: JobRecord, node: str) -> ClusterJob:
+def _single_container_job(record: JobRecord, node: str) -> ClusterJob:
     return read_typed(Path(record.status).with_name(MIGRATED_RECORD), ClusterJob) or ClusterJob(
         record.id,
         record.incarnation,

@@ -28,5 +28,5 @@ def check_signal(record: JobRecord | None) -> None:
     Call this again in the pause, once the pending signals are saved.
     """
     standby = pid_of(record.standby) if record and record.standby and RUN_LABEL in record.labels else None
-    if standby and any(held.target.startswith(_MARK) for held in procfs.descriptors(standby)):
+    if standby and any(descriptor.target.startswith(_MARK) for descriptor in procfs.descriptors(standby)):
         raise PodTerminatingError()

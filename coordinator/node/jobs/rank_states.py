@@ -15,24 +15,26 @@ from cw_snapshot.snapshot.kernel import tree as trees
 def answer(_node: str, settings: Settings, question: RanksQuestion) -> RanksAnswer:
     """Answer the coordinator's question `ranks`. It changes nothing, not even the ranks' lease."""
     uid = ordinary_uid(question.get("who", {}))
-    alone = question["alone"] and uid is None
+    is_single_container = question["alone"] and uid is None
     store = (
-        JobStore(settings.state_dir) if alone else user_tree_store(settings.state_dir, question["tree"], uid)
+        JobStore(settings.state_dir)
+        if is_single_container
+        else user_tree_store(settings.state_dir, question["tree"], uid)
     )
     view = store.find(question["job"])
     view.require_visible()
     if view.state is not JobState.RUNNING:
-        well = view.state is JobState.ENDED and not (view.exit_code or view.signal)
-        return {"state": "up" if well else "lost", "evidence": [view.describe()]}
+        ended_well = view.state is JobState.ENDED and not (view.exit_code or view.signal)
+        return {"state": "up" if ended_well else "lost", "evidence": [view.describe()]}
     try:
         members = trees.find(view.record.root_pid).living
     except trees.TreeGoneError as error:
         log_dropped(error)
         return {"state": "waiting", "evidence": ["it is ending"]}
     statuses = NcclRanks(member.pid for member in members).try_send("status")
-    left = [status for status in statuses if status["state"] != "running"]
-    evidence = describe_statuses(left)
-    if any(status["state"] == "lost" for status in left):
+    not_running = [status for status in statuses if status["state"] != "running"]
+    evidence = describe_statuses(not_running)
+    if any(status["state"] == "lost" for status in not_running):
         return {"state": "lost", "evidence": evidence}
     if len(statuses) < question["ranks"]:
         evidence.append(f"{len(statuses)} of its {question['ranks']} ranks are left")

@@ -39,7 +39,9 @@ def describe(_node: str, settings: Settings, question: JobQuestion) -> Container
             for tree, view in views.items()
             if view.record.standby and not has_left(view.record)
         ],
-        "waiting": [asdict(one) for one in registry.waiting(job) if registry.stays_with(one.target.key)],
+        "waiting": [
+            asdict(standby) for standby in registry.waiting(job) if registry.stays_with(standby.target.key)
+        ],
         "migrating": any((store.folder(job) / PREPARED_FILE).exists() for store in stores.values()),
         "unused": max((store.free_incarnation(job, 0) for store in stores.values()), default=0),
         "rescuing": registry.is_rescuing(job),
@@ -52,7 +54,7 @@ def describe(_node: str, settings: Settings, question: JobQuestion) -> Container
 
 def _tree(tree: int, view: JobView, registry: StandbyRegistry) -> ContainerTreeJson:
     record = view.record
-    trees = registry.stays_with(view.record.standby)
+    tree_count = registry.stays_with(view.record.standby)
     return {
         "tree": tree,
         "incarnation": job_incarnation(record),
@@ -61,8 +63,8 @@ def _tree(tree: int, view: JobView, registry: StandbyRegistry) -> ContainerTreeJ
         "exit_code": view.exit_code,
         "restored_from": record.restored_from,
         "owner": record.owner,
-        "standby": record.standby if trees else "",
-        "trees": trees,
+        "standby": record.standby if tree_count else "",
+        "trees": tree_count,
         "order": rollback_order(record),
         "slurm_job": record.labels.get(JOB_LABEL, ""),
     }

@@ -9,11 +9,11 @@ from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.storage.backends.schemes import scheme_of
 
 NET_KEY = "CWSNAP_NET_KEY"
-_OF_CLOUDS = {
+_CLOUD_VARIABLES = {
     "gs": ("GOOGLE_APPLICATION_CREDENTIALS",),
     "az": ("AZURE_STORAGE_*", "AZURE_CLIENT_*", "AZURE_FEDERATED_TOKEN_FILE", "AZURE_PASSWORD"),
 }
-_OF_THE_STORE = ("AWS_*", "BOTO_CONFIG", *_OF_CLOUDS["gs"], *_OF_CLOUDS["az"])
+_STORE_VARIABLES = ("AWS_*", "BOTO_CONFIG", *_CLOUD_VARIABLES["gs"], *_CLOUD_VARIABLES["az"])
 """Matches the environment variables in which the stores' libraries find credentials. There are patterns,
 because new releases of those add names.
 """
@@ -31,7 +31,12 @@ def of_other_clouds(repository: str | None) -> list[str]:
     """Return the patterns of Google's and Azure's variables, except for the cloud that `repository` is in.
     They can't open it, and jobs that read their data from those clouds rely on inheriting them.
     """
-    return [name for scheme, names in _OF_CLOUDS.items() if scheme != scheme_of(repository) for name in names]
+    return [
+        name
+        for scheme, names in _CLOUD_VARIABLES.items()
+        if scheme != scheme_of(repository)
+        for name in names
+    ]
 
 
 def withheld(names: Iterable[str], passed: Sequence[str]) -> list[str]:
@@ -39,8 +44,8 @@ def withheld(names: Iterable[str], passed: Sequence[str]) -> list[str]:
 
     :param passed: names or shell patterns of those that the user wants it to have.
     """
-    kept = (*_HARMLESS, *passed)
-    return sorted(name for name in names if _matches(name, _OF_THE_STORE) and not _matches(name, kept))
+    allowed = (*_HARMLESS, *passed)
+    return sorted(name for name in names if _matches(name, _STORE_VARIABLES) and not _matches(name, allowed))
 
 
 def _matches(name: str, patterns: Iterable[str]) -> bool:

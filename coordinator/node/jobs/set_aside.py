@@ -23,10 +23,10 @@ def put_back(
     store: JobStore, job: str, folder: str, command: Sequence[str], user: JobUser | None
 ) -> list[str]:
     """Return a line about each checkpoint."""
-    who = Credentials(user.uid, user.gid, tuple(user.groups)) if user and user.uid else None
-    earlier = [view.record.folder for view in read_records([job], store.find)]
+    credentials = Credentials(user.uid, user.gid, tuple(user.groups)) if user and user.uid else None
+    earlier_folders = [view.record.folder for view in read_records([job], store.find)]
     with dropping(OSError):  # no reason to keep a job from starting
-        return CheckpointMoves(job, [folder, *earlier], command, ROOT, who).put_back()
+        return CheckpointMoves(job, [folder, *earlier_folders], command, ROOT, credentials).put_back()
     return []
 
 

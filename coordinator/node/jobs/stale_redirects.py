@@ -27,7 +27,7 @@ class RedirectSweeper:
         self._state_dir = state_dir
         self._sweep = sweep
         self._lock = runtime.new_lock()
-        self._seen = {"": runtime.monotonic()}
+        self._last_seen = {"": runtime.monotonic()}
         """When each job was last known to be here."""
 
     def start(self) -> None:
@@ -36,26 +36,30 @@ class RedirectSweeper:
     def note(self, job: str) -> None:
         """Note that an operation on a job has ended here. Its tree may have lived for less than a round."""
         with self._lock:
-            self._seen[job] = runtime.monotonic()
+            self._last_seen[job] = runtime.monotonic()
 
     def check(self, now: float) -> None:
         """Sweep if a job has been gone for long enough. After an error, the next call tries again."""
         running = dict.fromkeys(running_jobs(self._state_dir), now)
         with self._lock:
-            self._seen |= running
-            gone = {job: at for job, at in self._seen.items() if now - at > GRACE_SECONDS}
-        if gone:
+            self._last_seen |= running
+            ended_jobs = {
+                job: seen_at for job, seen_at in self._last_seen.items() if now - seen_at > GRACE_SECONDS
+            }
+        if ended_jobs:
             self._sweep()
             with self._lock:
-                self._seen = {job: at for job, at in self._seen.items() if gone.get(job) != at}
+                self._last_seen = {
+                    job: seen_at for job, seen_at in self._last_seen.items() if ended_jobs.get(job) != seen_at
+                }
 
     def _run(self) -> None:
-        said = ""
+        last_warning = ""
         while True:
             runtime.sleep(_ROUND_SECONDS)
             try:
                 self.check(runtime.monotonic())
             except Exception as error:
                 log_unexpected(error)
-                if said != (said := str(error)):
+                if last_warning != (last_warning := str(error)):
                     _log.warning("warning: the redirections of ended jobs can't be removed: %s", error)

@@ -119,9 +119,9 @@ def free_port(folder: Path) -> int:
     Jobs take seconds to start listening. Two that start together get different ports, even with the same name
     in different state directories.
     """
-    first = int.from_bytes(hashlib.sha256(os.fsencode(folder)).digest()[:4], "big") % _PORTS
+    first_offset = int.from_bytes(hashlib.sha256(os.fsencode(folder)).digest()[:4], "big") % _PORTS
     for offset in range(_PORTS):
-        port = _FIRST_PORT + (first + offset) % _PORTS
+        port = _FIRST_PORT + (first_offset + offset) % _PORTS
         with socket.socket() as probe:
             try:
                 probe.bind(("", port))
@@ -146,14 +146,14 @@ def start_job(store: JobStore, request: StartRequest, environment: Mapping[str, 
     :raises StartRefusedError: there are findings, and the request is strict.
     """
     environment = without_store_keys(environment, request.pass_env)
-    job = job_environment(
+    variables = job_environment(
         environment, nnodes=1, node_rank=0, address="127.0.0.1", port=free_port(store.folder(request.job))
     )
     if request.gpu:
-        job |= choice.job_variables(request.job, 0, job, request.labels)
-    found = [*request.findings, *start_checks.on_node(job, gpu=request.gpu)]
+        variables |= choice.job_variables(request.job, 0, variables, request.labels)
+    findings = [*request.findings, *start_checks.on_node(variables, gpu=request.gpu)]
     return start_tree(
-        store, request, job, TreePosition(), to_record(request.job, found, strict=request.strict)
+        store, request, variables, TreePosition(), to_record(request.job, findings, strict=request.strict)
     )
 
 
@@ -199,15 +199,15 @@ def start_tree(
     environment = wall_clock.with_library(environment)
     environment = with_hooks(environment, request.labels)
     user = None if request.user is None else find_user(request.user)
-    around = caller_context.current
-    if around and user:
-        user = replace(user, gid=around.gid, groups=around.groups)
+    caller = caller_context.current
+    if caller and user:
+        user = replace(user, gid=caller.gid, groups=caller.groups)
     # By descriptor: root must not walk a path for a user who can change where it leads.
-    folder = Path(f"/proc/self/fd/{around.folder}") if around else request.folder.absolute()
+    folder = Path(f"/proc/self/fd/{caller.folder}") if caller else request.folder.absolute()
     with job_lock(store.lock_path(request.job), request.job):
-        incarnation, own = store.next_incarnation(request.job, place.incarnation)
-        log = own / "output.log"
-        status = own / "status.json"
+        incarnation, incarnation_folder = store.next_incarnation(request.job, place.incarnation)
+        log = incarnation_folder / "output.log"
+        status = incarnation_folder / "status.json"
         for line in set_aside.put_back(
             store, request.job, str(request.folder.absolute()), request.command, user
         ):
@@ -223,8 +223,8 @@ def start_tree(
                 user=user,
                 allow_io_uring=request.allow_io_uring,
                 until=step_daemon(),
-                inherited=around.inherited if around else request.inherited,
-                untrusted=around is not None,
+                inherited=caller.inherited if caller else request.inherited,
+                untrusted=caller is not None,
             )
         try:
             record = new_record(
@@ -256,8 +256,8 @@ def caller_environment() -> dict[str, str]:
     """Return the environment of the user's `cw-snapshot` command, for a job to inherit, without cw-snapshot's
     own variables.
     """
-    given = caller_context.current.environment if caller_context.current else os.environ
-    kept = {k: v for k, v in given.items() if not k.startswith("CW_SNAPSHOT_")}
-    if "CW_SNAPSHOT_OWN_OPENBLAS" in given:
-        kept.pop("OPENBLAS_NUM_THREADS", None)
-    return kept
+    environment = caller_context.current.environment if caller_context.current else os.environ
+    inherited = {name: value for name, value in environment.items() if not name.startswith("CW_SNAPSHOT_")}
+    if "CW_SNAPSHOT_OWN_OPENBLAS" in environment:
+        inherited.pop("OPENBLAS_NUM_THREADS", None)
+    return inherited

@@ -55,12 +55,14 @@ def of_restore(
     environment = dict(word.partition("=")[::2] for word in words)
     gpu = "libcwnccl.so" in environment.get("LD_PRELOAD", "")
     if request.into:
-        found = in_container(request.into.pid, settings, environment, gpu=gpu, restored=True)
+        findings = in_container(request.into.pid, settings, environment, gpu=gpu, restored=True)
     else:
-        found = on_node(environment, gpu=gpu, restored=True)
+        findings = on_node(environment, gpu=gpu, restored=True)
     sent = request.record.get("start", {})  # an older one says nothing
     strict = settings.strict_start or bool(sent.get("strict"))
-    return to_record(request.job, [*from_record(sent.get("findings", ())), *found, *planned], strict=strict)
+    return to_record(
+        request.job, [*from_record(sent.get("findings", ())), *findings, *planned], strict=strict
+    )
 
 
 def is_trusted_with_root(request: NodeRestoreRequest, settings: Settings) -> bool:
@@ -80,5 +82,5 @@ def answer(_node: str, settings: Settings, question: StartQuestion) -> StartAnsw
 
     :raises StartRefusedError: there are findings, and this node sets `strict_start`.
     """
-    found = on_node(question["environment"], gpu=question["gpu"])
-    return {"findings": to_record(question["job"], found, strict=settings.strict_start)}
+    findings = on_node(question["environment"], gpu=question["gpu"])
+    return {"findings": to_record(question["job"], findings, strict=settings.strict_start)}

@@ -34,19 +34,21 @@ def input_of(fd: int = 0) -> JobInput:
     be opened again, or else nothing.
     """
     try:
-        facts, path = os.fstat(fd), os.readlink(f"/proc/self/fd/{fd}")
-        if stat.S_ISREG(facts.st_mode):
-            return _of_file(fd, facts, Path(path))
+        status, path = os.fstat(fd), os.readlink(f"/proc/self/fd/{fd}")
+        if stat.S_ISREG(status.st_mode):
+            return _of_file(fd, status, Path(path))
         if os.isatty(fd) or path == os.devnull or _has_ended(fd):
             return NO_INPUT
     except OSError as error:  # nobody can read it
         log_dropped(error)
         return NO_INPUT
-    kind = "a pipe" if stat.S_ISFIFO(facts.st_mode) else "a socket" if stat.S_ISSOCK(facts.st_mode) else path
+    kind = (
+        "a pipe" if stat.S_ISFIFO(status.st_mode) else "a socket" if stat.S_ISSOCK(status.st_mode) else path
+    )
     return JobInput(lost=kind)
 
 
-def _of_file(fd: int, facts: os.stat_result, path: Path) -> JobInput:
+def _of_file(fd: int, status: os.stat_result, path: Path) -> JobInput:
     position = os.lseek(fd, 0, os.SEEK_CUR)
     if not os.pread(fd, 1, position):
         return NO_INPUT
@@ -55,14 +57,14 @@ def _of_file(fd: int, facts: os.stat_result, path: Path) -> JobInput:
         # which could not be restored once that file is changed.
         return JobInput(lost=f"the rest of {path}, which another process reads too")
     try:
-        same = os.path.samestat(path.stat(), facts)
+        is_same_file = os.path.samestat(path.stat(), status)
     except OSError as error:
         log_dropped(error)
-        same = False
+        is_same_file = False
     # Kernel pseudo-files have no size and belong to this mount namespace.
     return (
         JobInput(file=path)
-        if same and facts.st_size
+        if is_same_file and status.st_size
         else JobInput(lost=f"{path}, which can't be opened again")
     )
 

@@ -40,9 +40,9 @@ def first_check_seconds(environment: Mapping[str, str], *, gpu: bool = False) ->
     :param gpu: the job is known to use GPUs, whatever its environment says.
     """
     with dropping(KeyError, ValueError):
-        asked = float(environment[FIRST_CHECK_VARIABLE])
-        if not math.isnan(asked):
-            return min(max(asked, _SHORTEST), _LONGEST) if asked > 0 else 0.0
+        seconds = float(environment[FIRST_CHECK_VARIABLE])
+        if not math.isnan(seconds):
+            return min(max(seconds, _SHORTEST), _LONGEST) if seconds > 0 else 0.0
     return _FIRST_CHECK if gpu or "libcwnccl.so" in environment.get("LD_PRELOAD", "") else 0.0
 
 
@@ -64,19 +64,19 @@ def start_watcher(
         if environment is None:
             environment = _environment_of(record.root_pid)
         default = {name: value for name, value in os.environ.items() if name == FIRST_CHECK_VARIABLE}
-        first = first_check_seconds({**default, **environment}, gpu=gpu)
-        if not first:
+        first_wait = first_check_seconds({**default, **environment}, gpu=gpu)
+        if not first_wait:
             return
-        root = os.pidfd_open(record.root_pid)
+        root_pidfd = os.pidfd_open(record.root_pid)
         try:
-            _spawn(root, first, store, record, settings)
+            _spawn(root_pidfd, first_wait, store, record, settings)
         except (OSError, subprocess.SubprocessError) as error:
             failed = (
                 not_checked(f"the process that checks the running job did not start: {type(error).__name__}"),
             )
             running_findings.write_history(record, CheckHistory(failed, failed))
         finally:
-            os.close(root)
+            os.close(root_pidfd)
 
 
 def start_missing_watchers(settings: Settings) -> None:
@@ -101,17 +101,19 @@ def _environment_of(pid: int) -> dict[str, str]:
     return dict(word.partition("=")[::2] for word in words)
 
 
-def _spawn(root: int, first: float, store: JobStore, record: JobRecord, settings: Settings | None) -> None:
-    ours = {name: value for name, value in os.environ.items() if name not in _NOT_PASSED}
-    ours |= settings.to_environment() if settings else log_variables()
-    words = [root, first, Path(record.status).parent, store.state_dir, record.id]
+def _spawn(
+    root_pidfd: int, first_wait: float, store: JobStore, record: JobRecord, settings: Settings | None
+) -> None:
+    environment = {name: value for name, value in os.environ.items() if name not in _NOT_PASSED}
+    environment |= settings.to_environment() if settings else log_variables()
+    arguments = [root_pidfd, first_wait, Path(record.status).parent, store.state_dir, record.id]
     subprocess.run(
-        [sys.executable, *_WATCHER, *map(str, words)],
-        env=without_store_keys(ours, ()) | {"OPENBLAS_NUM_THREADS": "1"},
+        [sys.executable, *_WATCHER, *map(str, arguments)],
+        env=without_store_keys(environment, ()) | {"OPENBLAS_NUM_THREADS": "1"},
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,  # whoever reads our output waits until all its writers have closed it
         stderr=subprocess.DEVNULL,
-        pass_fds=[root],
+        pass_fds=[root_pidfd],
         cwd="/",
         start_new_session=True,
         check=True,

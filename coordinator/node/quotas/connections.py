@@ -88,11 +88,11 @@ def caller_of(pid: int, uid: int) -> str:
     """
     if not pid:
         return "out of sight"
-    maker = creator_of(pid)
-    if maker is not None:
-        return of_uid(maker) if maker else _cgroups(pid)
-    space = procfs.namespace(pid, "pid")
-    return of_uid(uid) if space == procfs.own_pid_namespace() else f"pid namespace {space}"
+    creator_uid = creator_of(pid)
+    if creator_uid is not None:
+        return of_uid(creator_uid) if creator_uid else _cgroups(pid)
+    pid_namespace = procfs.namespace(pid, "pid")
+    return of_uid(uid) if pid_namespace == procfs.own_pid_namespace() else f"pid namespace {pid_namespace}"
 
 
 def _cgroups(pid: int) -> str:
@@ -153,68 +153,70 @@ class ConnectionServer:
             log_dropped(error)
             runtime.sleep(0.1)
             return
-        one = _ClientConnection(client, "")
+        connection = _ClientConnection(client, "")
         limits = self._limits
         try:
             pid, uid, _ = self._identify(client)
-            one.caller = caller_of(pid, uid)
+            connection.caller = caller_of(pid, uid)
             if limits.rate:
-                limits.rate.count(one.caller, runtime.monotonic())
+                limits.rate.count(connection.caller, runtime.monotonic())
             if limits.container and pid:
-                self._acquire(one, limits.container, f"{uid} {procfs.namespace(pid, 'pid')} {_cgroups(pid)}")
-            self._acquire(one, QUEUED, one.caller)
-            self._events.register(client, selectors.EVENT_READ, partial(self._on_readable, one))
+                self._acquire(
+                    connection, limits.container, f"{uid} {procfs.namespace(pid, 'pid')} {_cgroups(pid)}"
+                )
+            self._acquire(connection, QUEUED, connection.caller)
+            self._events.register(client, selectors.EVENT_READ, partial(self._on_readable, connection))
         except LimitError as error:
-            self._close(one, error)
+            self._close(connection, error)
         except (OSError, procfs.ProcessGoneError) as error:
             log_dropped(error)
-            self._close(one)
+            self._close(connection)
         else:
-            self._silent[one] = runtime.monotonic() + REQUEST_SECONDS
+            self._silent[connection] = runtime.monotonic() + REQUEST_SECONDS
 
-    def _on_readable(self, one: _ClientConnection) -> None:
-        self._stop_listening(one)
-        if self._slots.has_room(OPENING, one.caller):
-            self._start(one)
+    def _on_readable(self, connection: _ClientConnection) -> None:
+        self._stop_listening(connection)
+        if self._slots.has_room(OPENING, connection.caller):
+            self._start(connection)
         else:
-            self._ready.append(one)
+            self._ready.append(connection)
 
     def _start_ready(self) -> None:
-        for one in list(self._ready):
-            if self._slots.has_room(OPENING, one.caller):
-                self._ready.remove(one)
-                self._start(one)
+        for connection in list(self._ready):
+            if self._slots.has_room(OPENING, connection.caller):
+                self._ready.remove(connection)
+                self._start(connection)
 
-    def _start(self, one: _ClientConnection) -> None:
-        self._advance(one, OPENING, one.caller)
+    def _start(self, connection: _ClientConnection) -> None:
+        self._advance(connection, OPENING, connection.caller)
         try:
             with ExitStack() as undo:
-                ours, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-                undo.enter_context(ours)
-                with one.client, theirs:
+                agent_end, child_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+                undo.enter_context(agent_end)
+                with connection.client, child_end:
                     process = subprocess.Popen(
-                        [*self._command, str(one.client.fileno())],
-                        env={**self._environment, _CHANNEL: str(theirs.fileno())},
+                        [*self._command, str(connection.client.fileno())],
+                        env={**self._environment, _CHANNEL: str(child_end.fileno())},
                         stdin=subprocess.DEVNULL,
-                        pass_fds=[one.client.fileno(), theirs.fileno()],
+                        pass_fds=[connection.client.fileno(), child_end.fileno()],
                         start_new_session=True,
                     )
                 undo.callback(process.wait)
                 undo.callback(process.kill)
-                ended = os.pidfd_open(process.pid)
-                undo.callback(os.close, ended)
+                pidfd = os.pidfd_open(process.pid)
+                undo.callback(os.close, pidfd)
                 for fd, handle in (
-                    (ours.fileno(), partial(self._on_claim, one, ours)),
-                    (ended, partial(self._on_exit, one, undo_later := ExitStack())),
+                    (agent_end.fileno(), partial(self._on_claim, connection, agent_end)),
+                    (pidfd, partial(self._on_exit, connection, undo_later := ExitStack())),
                 ):
                     self._events.register(fd, selectors.EVENT_READ, handle)
                     undo.callback(self._forget, fd)
                 undo_later.push(undo.pop_all())
         except OSError as error:  # out of descriptors, tasks or memory
             log_dropped(error)
-            self._close(one)
+            self._close(connection)
 
-    def _on_claim(self, one: _ClientConnection, channel: socket.socket) -> None:
+    def _on_claim(self, connection: _ClientConnection, channel: socket.socket) -> None:
         if channel.fileno() < 0:  # its process has ended in the same round
             return
         self._forget(channel.fileno())
@@ -223,37 +225,37 @@ class ConnectionServer:
             refusal = None
             try:
                 if kind in self._limits.kinds:  # a later release may have more
-                    self._advance(one, self._limits.kinds[kind], owner or one.caller)
+                    self._advance(connection, self._limits.kinds[kind], owner or connection.caller)
             except LimitError as error:
                 refusal = error.fields
             channel.send(json.dumps(refusal).encode())
         self._start_ready()
 
-    def _on_exit(self, one: _ClientConnection, resources: ExitStack) -> None:
+    def _on_exit(self, connection: _ClientConnection, resources: ExitStack) -> None:
         resources.close()
-        self._close(one)
+        self._close(connection)
         self._start_ready()
 
-    def _acquire(self, one: _ClientConnection, limit: SlotLimit, owner: str) -> None:
+    def _acquire(self, connection: _ClientConnection, limit: SlotLimit, owner: str) -> None:
         self._slots.acquire(limit, owner)
-        one.held.append((limit, owner))
+        connection.held.append((limit, owner))
 
-    def _advance(self, one: _ClientConnection, limit: SlotLimit, owner: str) -> None:
-        self._acquire(one, limit, owner)
-        self._slots.release(*one.held.pop(-2))
+    def _advance(self, connection: _ClientConnection, limit: SlotLimit, owner: str) -> None:
+        self._acquire(connection, limit, owner)
+        self._slots.release(*connection.held.pop(-2))
 
-    def _stop_listening(self, one: _ClientConnection) -> None:
-        del self._silent[one]
-        self._forget(one.client.fileno())
+    def _stop_listening(self, connection: _ClientConnection) -> None:
+        del self._silent[connection]
+        self._forget(connection.client.fileno())
 
     def _forget(self, fd: int) -> None:
         with dropping(KeyError):
             self._events.unregister(fd)
 
-    def _close(self, one: _ClientConnection, why: LimitError | None = None) -> None:
+    def _close(self, connection: _ClientConnection, why: LimitError | None = None) -> None:
         with dropping(OSError):
             for packet in self._limits.refusal(why) if why else ():
-                one.client.send(packet, socket.MSG_DONTWAIT)
-        one.client.close()
-        while one.held:
-            self._slots.release(*one.held.pop())
+                connection.client.send(packet, socket.MSG_DONTWAIT)
+        connection.client.close()
+        while connection.held:
+            self._slots.release(*connection.held.pop())

@@ -46,8 +46,8 @@ class SlotCounter:
             held = self._held[limit, owner]
             if held >= limit.each:
                 raise LimitError(limit.name, str(limit.each), str(held + 1), limit.fix, retry=Retry.LATER)
-            found = f"{self._totals[limit] + 1} of all owners together, {held + 1} of them yours"
-            raise LimitError(limit.name, str(limit.total), found, limit.fix, retry=Retry.LATER)
+            usage = f"{self._totals[limit] + 1} of all owners together, {held + 1} of them yours"
+            raise LimitError(limit.name, str(limit.total), usage, limit.fix, retry=Retry.LATER)
         self._held[limit, owner] += 1
         self._totals[limit] += 1
 
@@ -78,8 +78,8 @@ class RateLimiter:
         """
         while self._buckets and self._buckets[oldest := next(iter(self._buckets))][1] < now - _MINUTE:
             del self._buckets[oldest]  # it is full again
-        tokens, then = self._buckets.pop(owner, (self._per_minute, now))
-        tokens = min(self._per_minute, tokens + (now - then) * self._per_minute / _MINUTE)
+        tokens, updated_at = self._buckets.pop(owner, (self._per_minute, now))
+        tokens = min(self._per_minute, tokens + (now - updated_at) * self._per_minute / _MINUTE)
         self._buckets[owner] = (tokens - 1 if tokens >= 1 else tokens, now)
         if tokens < 1:
             fix = (
