@@ -1,4 +1,10 @@
-"""The agent: a root daemon that acts for the coordinator on one node."""
+"""The agent: a root daemon that acts for the coordinator on one node.
+
+It answers short calls itself, and starts a worker process for each take, restore or migration.
+
+Commands on a job carry an *epoch*, a number that grows from one command to the next. A job's *fence* is the
+epoch of the newest command that has taken the job over. A slow command with a lower epoch is refused.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +101,8 @@ it acts.
 """
 _WATCH_INTERVAL = timedelta(seconds=0.25)
 """How often an agent looks at the record of a tree that a policy runner watches."""
-_USERS_GRACE, _USERS_TAIL_BYTES = timedelta(minutes=1), 64 << 20
+_USERS_GRACE = timedelta(minutes=1)
+_USERS_TAIL_BYTES = 64 << 20
 """Limits for users other than root: the longest wait of `stop` before SIGKILL, and the most bytes that `logs
 --tail` searches. Their calls must not occupy an agent's thread for long.
 """
@@ -187,7 +194,8 @@ class Agent:
 
             keep_tending(self._settings.state_dir)
         host, _, port = address.rpartition(":")
-        self._host, self._port = host.strip("[]"), int(port)
+        self._host = host.strip("[]")
+        self._port = int(port)
         self._exempt_agent_port()
         if self._settings.cache_size:
             from cw_snapshot.coordinator.node import cache_service
@@ -227,6 +235,7 @@ class Agent:
         set_thread_operation(str(metadata.get(service.OPERATION, "")))
         _log.debug("call %s from %s", call, caller["address"])
         requester = json.loads(metadata.get(service.WHO, "{}"))
+        # The address comes last, so that the caller's metadata can't replace it.
         return {**caller, **requester, "address": caller["address"]}
 
     def describe(self, request: wire.DescribeRequest) -> wire.NodeFacts:
@@ -239,6 +248,7 @@ class Agent:
         state_dir = self._settings.state_dir
         job = request.job
         fence = self._raise_fence(job, request.epoch)
+        # The key None stands for the store of jobs that have no tree numbers, such as those of one container.
         stores = [(None, JobStore(state_dir)), *tree_stores(state_dir).items()] if job else []
         trees_here = [tree for tree, store in stores if store.knows(job) and store.find(job).runs]
         return wire.NodeFacts(
@@ -267,8 +277,14 @@ class Agent:
         return self._fences.newest(job)
 
     def _refuse_if_fenced(self, job: str, epoch: int, *, raising: bool = True) -> None:
-        """Raise OldEpochError for a command whose job another one has taken over. Epoch 0 always passes."""
-        if epoch and (fence := self._raise_fence(job, epoch if raising else 0)) > epoch:
+        """Raise OldEpochError if a newer command has taken the job over. Epoch 0 always passes.
+
+        :param raising: also move the job's fence up to `epoch`.
+        """
+        if not epoch:
+            return
+        fence = self._raise_fence(job, epoch if raising else 0)
+        if fence > epoch:
             raise OldEpochError(epoch=epoch, job=job, seen=fence)
 
     def start(self, request: wire.StartRequest) -> wire.JobFacts:
@@ -312,15 +328,14 @@ class Agent:
         last_sent = None
         repeat_at = 0.0
         try:
-            CALLER.set(caller := self.authenticate("watch", context))
+            caller = self.authenticate("watch", context)
+            CALLER.set(caller)
             with self.calls.counting("watch", caller):
                 while context.is_active():
                     facts = self.job(request)
                     if facts != last_sent or runtime.monotonic() >= repeat_at:
-                        last_sent, repeat_at = (
-                            facts,
-                            runtime.monotonic() + service.WATCH_REPEAT.total_seconds(),
-                        )
+                        last_sent = facts
+                        repeat_at = runtime.monotonic() + service.WATCH_REPEAT.total_seconds()
                         yield facts
                     runtime.sleep(_WATCH_INTERVAL.total_seconds())
         except Exception as error:
@@ -345,12 +360,18 @@ class Agent:
         return wire.LinkFacts(processes=json.dumps(nic_usage.of_processes(record.root_pid)))
 
     def end(self, request: wire.EndRequest) -> wire.JobFacts:
-        grace = min(timedelta(seconds=request.grace_seconds), _USERS_GRACE if _user() else timedelta.max)
+        """Stop a tree, unless it belongs to another incarnation than the request names."""
+        longest_grace = _USERS_GRACE if _user() else timedelta.max
+        grace = min(timedelta(seconds=request.grace_seconds), longest_grace)
         store = self._store(request.tree)
-        found = self.job(wire.JobQuery(job=request.job, tree=request.tree))
-        other = (request.incarnation or request.exact) and found.incarnation != request.incarnation
-        if found.state == wire.JobFacts.UNKNOWN or other:
-            return found
+        facts = self.job(wire.JobQuery(job=request.job, tree=request.tree))
+        if facts.state == wire.JobFacts.UNKNOWN:
+            return facts
+        # Incarnation 0 stands for any incarnation, unless the request is `exact`.
+        names_incarnation = request.incarnation or request.exact
+        if names_incarnation and facts.incarnation != request.incarnation:
+            return facts
+
         self._refuse_if_fenced(request.job, request.epoch)
         with audit.action(self._settings, "stop", job=request.job, nodes=[self._node], who=CALLER.get({})):
             if request.stops_job:
@@ -371,8 +392,10 @@ class Agent:
         return wire.Nothing()
 
     def notice(self, request: wire.JobQuery) -> wire.Nothing:
+        """Pass a preemption notice on to the tree's standby, if it has one."""
         standby = self._store(request.tree).find(request.job).record.standby
-        if standby and (pid := pid_of(standby)):
+        pid = pid_of(standby) if standby else None
+        if pid:
             os.kill(pid, signal.SIGPWR)  # native/standby/standby.c
         return wire.Nothing()
 
@@ -403,11 +426,9 @@ class Agent:
         return [tree for tree, store in stores.items() if self._runs(store, job)]
 
     def _restores(self, job: str) -> set[str]:
-        return {
-            begin.operation
-            for begin in self._under_way
-            if begin.job == job and begin.HasField("restore") and not begin.restore.plan_only
-        }
+        """Return the ids of the operations that are restoring `job` on this node. Plans don't count."""
+        restores = (begin for begin in self._under_way if begin.job == job and begin.HasField("restore"))
+        return {begin.operation for begin in restores if not begin.restore.plan_only}
 
     def _runs(self, store: JobStore, job: str) -> bool:
         try:
@@ -443,13 +464,17 @@ class Agent:
             )
         check_begin(begin)
         slot.enter_context(self.calls.counting("operate", caller))
-        if begin.HasField("restore") and (uid := caller_context.ordinary_uid(caller)) is not None:
-            check_job_limit(self._settings, of_uid(uid), begin.job)
+        if begin.HasField("restore"):
+            uid = caller_context.ordinary_uid(caller)
+            if uid is not None:
+                check_job_limit(self._settings, of_uid(uid), begin.job)
         self.forget_old_addresses()
+
+        if service.is_plan(begin):  # it changes nothing, so its order does not matter
+            return
+        self._refuse_if_fenced(begin.job, begin.epoch, raising=not begin.HasField("take"))
         epoch_key = f"{begin.job}/{begin.tree}"
-        if not service.is_plan(begin):
-            self._refuse_if_fenced(begin.job, begin.epoch, raising=not begin.HasField("take"))
-        if not service.is_plan(begin) and not self._epochs.begin(epoch_key, begin.epoch):
+        if not self._epochs.begin(epoch_key, begin.epoch):
             newest_epoch = self._epochs.newest(epoch_key)
             raise OldEpochError(epoch=begin.epoch, job=begin.job, seen=newest_epoch)
 
@@ -475,7 +500,9 @@ class Agent:
             yield wire.FromNode(vote=wire.Vote(epoch=begin.epoch, phase=Phase.ABORT, yes=False, json=why))
             _drain(messages)
             return
-        if begin.take.group.trees[:1] == [begin.tree]:
+
+        leads_group = begin.take.group.trees[:1] == [begin.tree]
+        if leads_group:
             begin.take.group.host = self._host  # the name that others dial may mean another address here
         self._under_way.append(begin)
         operation_folder = self._settings.state_dir / "operations" / f"{begin.operation}.{begin.tree}"
@@ -486,10 +513,14 @@ class Agent:
         frames.send(wire.ToNode(reply=json.dumps(caller)))
         frames.send(first_message)
         forwarding = runtime.start_thread(_forward, messages, frames, name="forward")
+
         voted_no = False
         may_commit = False
         try:
-            while (message := frames.receive(wire.FromNode())) is not None:
+            while True:
+                message = frames.receive(wire.FromNode())
+                if message is None:
+                    break
                 voted_no |= message.HasField("vote") and not message.vote.yes
                 may_commit |= message.vote.yes and message.vote.phase == Phase.YIELD
                 yield message
@@ -505,18 +536,20 @@ class Agent:
             frames.close()
             self._under_way.remove(begin)
             self._sweeper.note(begin.job)
-            if begin.HasField("move") and not (may_commit or service.is_plan(begin)):
+            is_migration = begin.HasField("move") and not service.is_plan(begin)
+            if is_migration and not may_commit:
                 # A commit needs every node's vote. Others can now learn that, even if the decider dies.
                 with dropping(OSError, CwError):
                     self.moves.settle(begin.operation, MigrationOutcome.ENDED)
             self.moves.wake()
-            if not begin.HasField("take"):  # it may have made a table anew
+            if not begin.HasField("take"):  # a restore or migration may have recreated an nftables table
                 self._exempt_agent_port()
         if voted_no:
             forwarding.join()
 
 
 def _user() -> int | None:
+    """Return the uid of the ordinary user for whom this thread's call is made; None for root."""
     return caller_context.ordinary_uid(CALLER.get({}))
 
 

@@ -1,5 +1,8 @@
 """The agent's side of its cache: it answers the coordinator's questions, and clears out what ended jobs have
 left.
+
+The cache has one *entry* for each take, which messages call a `shelf`. A *pinned* entry is protected from
+eviction (docs/internals/cache.md).
 """
 
 from __future__ import annotations
@@ -51,7 +54,8 @@ from cw_snapshot.storage.errors import ObjectMissingError
 _SWEEP_EVERY = timedelta(minutes=1)
 _IDLE_AFTER = timedelta(hours=1)
 _GONE_AFTER = timedelta(days=1)
-_LEAST_FETCHERS, _MOST_FETCHERS = 4, 16
+_LEAST_FETCHERS = 4
+_MOST_FETCHERS = 16
 """How many objects an agent copies at once: one for each CPU, within these bounds. Each is held in memory."""
 _servers: dict[str, CacheServer] = {}
 
@@ -104,7 +108,9 @@ def _expire(entry: CacheEntry, state_dir: Path, now: float) -> None:
         (entry.folder / IDLE).unlink(missing_ok=True)
     elif since_last_run > _GONE_AFTER:
         entry.remove()
-    elif trees and PARTNER not in entry.flags and (finished or since_last_run > _IDLE_AFTER):
+    elif not trees or PARTNER in entry.flags:
+        return  # the job may be running on other nodes, which this node's records don't show
+    elif finished or since_last_run > _IDLE_AFTER:
         entry.set_flag(IDLE)
 
 
@@ -141,7 +147,8 @@ def _look(node: str, settings: Settings, question: CacheLook) -> CacheAnswer:
 
 
 def _describe(entry: CacheEntry, *, brief: bool) -> CacheEntryJson:
-    pin = CachePin.from_json(document := entry.read_pin())
+    document = entry.read_pin()
+    pin = CachePin.from_json(document)
     objects = entry.objects() if pin or not brief else {}
     shares = pin.shares if pin else {}
     return {
@@ -173,6 +180,7 @@ def _fill(node: str, settings: Settings, question: CacheFill) -> None:
         present_sizes = entry.objects()
         if sum({**present_sizes, **needed_sizes}.values()) > cache.limit:
             raise CacheFullError(limit=cache.limit >> 20)
+        # An object that the cache already has for another take is linked here, and need not be fetched.
         missing = {
             name: size
             for name, size in needed_sizes.items()
@@ -180,7 +188,8 @@ def _fill(node: str, settings: Settings, question: CacheFill) -> None:
         }
         fetchers = min(max(settings.threads, _LEAST_FETCHERS), _MOST_FETCHERS)
         with ThreadPoolExecutor(fetchers, "cache-fill") as pool:
-            list(pool.map(partial(copy_object, source, entry, threading.local()), missing, missing.values()))
+            copy = partial(copy_object, source, entry, threading.local())
+            list(pool.map(copy, missing.keys(), missing.values()))  # list() raises the threads' errors
 
 
 def copy_object(

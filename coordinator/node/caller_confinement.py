@@ -1,5 +1,8 @@
 """Keep a job that an ordinary user starts or restores through the agent from escaping that user's own
 cgroups, resource limits, namespaces and seccomp filters.
+
+The caller is examined through /proc/PID. Each function then calls `peer.confirm()`, because the caller may
+have exited meanwhile, and its pid may be another process's.
 """
 
 from __future__ import annotations
@@ -32,6 +35,7 @@ class CallerRefusedError(CwError):
 
 
 def _differs(peer: SocketPeer, link: str) -> bool:
+    """Return whether a link in /proc/PID, such as a namespace, differs between the caller and the agent."""
     return not Path(f"/proc/{peer.pid}/{link}").samefile(f"/proc/self/{link}")
 
 
@@ -43,7 +47,8 @@ def refuse_non_local_user(peer: SocketPeer) -> None:
     """
     if any(_differs(peer, link) for link in ("ns/user", "ns/pid", "root")):
         raise CallerRefusedError(why="is inside a container or a job")
-    if peer.uid == 0 or set(procfs.status(peer.pid)["Uid"].split()) != {str(peer.uid)}:
+    uids = {str(peer.uid)}  # the real, effective, saved and file system uid must all be this one
+    if peer.uid == 0 or set(procfs.status(peer.pid)["Uid"].split()) != uids:
         raise CallerRefusedError(why="is root, or has several uids")
     peer.confirm()
 
@@ -53,7 +58,8 @@ def refuse_sandbox(peer: SocketPeer) -> None:
 
     :raises CallerRefusedError: a job would not inherit something that restricts the caller.
     """
-    # Entering it is no way out: root would then find its files through mounts that a user may have chosen.
+    # We can't enter the caller's mount namespace instead: root would then find its own files through mounts
+    # that a user may have chosen.
     if _differs(peer, "ns/mnt") and step_daemon(peer.pid):
         raise CallerRefusedError(
             why="has a mount namespace of its own in a Slurm step, such as the private /tmp of "
@@ -81,8 +87,10 @@ def join_cgroups(peer: SocketPeer) -> None:
     hierarchies = cgroups.hierarchies(Path("/proc/self/mountinfo").read_text())
     own_cgroup_file = Path("/proc/self/cgroup")
     for line in set(caller_cgroups.split("\n")) - set(own_cgroup_file.read_text().split("\n")):
-        for folder in cgroups.group_folders(line.split(":")[1].split(",")[0], hierarchies, line)[:1]:
-            (folder / "cgroup.procs").write_text("0")
+        controllers = line.split(":")[1].split(",")  # a line is ID:CONTROLLERS:PATH
+        folders = cgroups.group_folders(controllers[0], hierarchies, line)
+        if folders:
+            (folders[0] / "cgroup.procs").write_text("0")  # 0 stands for the writing process
     if own_cgroup_file.read_text() != caller_cgroups:
         raise CallerRefusedError(why="is in a control group that the agent can't enter")
 

@@ -27,7 +27,9 @@ _ECC_VOLATILE = 0
 _SENSOR_ON_DIE = 0
 _SLOWDOWN_THRESHOLD = 1
 _XID_EVENT = 8
-_SLOWDOWN_MARGIN, _RECOVERY_ACTION = 194, 230
+_STRUCT_VERSION_1 = 1 << 24
+_SLOWDOWN_MARGIN = 194
+_RECOVERY_ACTION = 230
 """NVML's field ids for the temperature margin at which a GPU throttles itself, and for the action that a
 faulty GPU needs: NVML_FI_DEV_TEMPERATURE_SLOWDOWN_TLIMIT and NVML_FI_DEV_GET_GPU_RECOVERY_ACTION.
 """
@@ -72,7 +74,8 @@ class _Nvml:
             return
         self._call("EventSetCreate", byref(self._events))
         for index in range(count.value):
-            self._devices.append(device := c_void_p())
+            device = c_void_p()
+            self._devices.append(device)
             # A GPU that has fallen off the bus often gives NVML_ERROR_UNKNOWN here.
             if self._call("DeviceGetHandleByIndex_v2", index, byref(device)) not in (0, _NO_PERMISSION):
                 self._lost.add(index)
@@ -80,6 +83,7 @@ class _Nvml:
                 self._ask(index, "RegisterEvents", c_uint64(_XID_EVENT), self._events)
 
     def _call(self, name: str, *arguments: Any) -> int:
+        """Call an NVML function, and return its status, which is 0 for success."""
         function = getattr(self._library, f"nvml{name}", None)
         return _FUNCTION_NOT_FOUND if function is None else int(function(*arguments))
 
@@ -112,6 +116,7 @@ class _Nvml:
         errors = c_uint64()
         pending = c_uint()
         failed = c_uint()
+        # The first two outputs are counts of rows, which are not needed.
         if self._ask(index, "GetRemappedRows", *map(byref, (c_uint(), c_uint(), pending, failed))):
             reading |= {"remap_pending": bool(pending), "remap_failed": bool(failed)}
         if self._ask(index, "GetTotalEccErrors", _ECC_CORRECTED, _ECC_VOLATILE, byref(errors)):
@@ -150,10 +155,10 @@ class _Nvml:
     def _versioned(self, index: int, name: str, *inputs: int) -> int | None:
         """Call an NVML function on one GPU, and return the int that it reports, or None if it fails. The
         function must take a struct of ints: the struct's size and version (NVML_STRUCT_VERSION, version 1),
-        the inputs `given`, and one output.
+        the `inputs`, and one output.
         """
         words = (c_int * (len(inputs) + 2))(0, *inputs)
-        words[0] = ctypes.sizeof(words) | 1 << 24
+        words[0] = ctypes.sizeof(words) | _STRUCT_VERSION_1
         return int(words[-1]) if self._ask(index, name, words) else None
 
 
@@ -163,7 +168,10 @@ def main() -> None:
     while request := os.read(0, 64):
         exit_at = max(exit_at, time.monotonic() + float(request))
         print(json.dumps({"gpus": nvml.read(), "problem": nvml.problem}), flush=True)
-        if nvml.problem or not select.select([0], [], [], max(0.0, exit_at - time.monotonic()))[0]:
+        if nvml.problem:
+            return
+        readable, _, _ = select.select([0], [], [], max(0.0, exit_at - time.monotonic()))
+        if not readable:
             return
 
 

@@ -5,9 +5,9 @@ It sends the tree no signal. It traces cw-init with PTRACE_O_EXITKILL, so the ke
 guard dies (ptrace(2)); and a kernel timer sends the guard SIGKILL at the deadline. A timer or F_SETSIG can't
 aim at cw-init itself: the init of a pid namespace ignores their SIGKILL (kernel/signal.c, sig_task_ignored).
 
-A moment before the deadline the guard gives up by itself, and first sees to it that the tree will leave no
-socket. That can't be done later, since a closed socket has no owner. Nor earlier: it changes how the job's
-connections close.
+A moment before the deadline the guard gives up by itself. It first sets the tree's sockets to close with a
+reset, so that none outlives the tree. That can't be done after the tree's end, since a closed socket has no
+owner. It must not be done earlier, since it changes how the job's connections close.
 
 For a tree without a cw-init it traces the container's pid 1, and detaches when the tree ends.
 
@@ -52,11 +52,17 @@ _LEAD_SHARE = 1 / 40
 _LONGEST_LEAD = 0.25
 """How long before the deadline the guard gives up: this share of the term, and at most so many seconds."""
 _DEADLINE = struct.Struct("d")
+"""The lease's deadline, in memory that the guard shares with its parent. It is 0 while no tree is guarded."""
+_SIGEVENT = struct.Struct("Pii48x")  # value, signal, kind of notification
+_ITIMERSPEC = struct.Struct("4l")  # interval and expiry, each in seconds and nanoseconds
 _libc = ctypes.CDLL("librt.so.1", use_errno=True)  # has timer_create before glibc 2.34, and leads to libc
 
 
 def _call_libc(name: str, *arguments: Any) -> None:
-    if getattr(_libc, name)(*(ctypes.c_long(a) if isinstance(a, int) else a for a in arguments)) == -1:
+    c_arguments = [
+        ctypes.c_long(argument) if isinstance(argument, int) else argument for argument in arguments
+    ]
+    if getattr(_libc, name)(*c_arguments) == -1:
         raise OSError(f"{name}: {os.strerror(ctypes.get_errno())}")
 
 
@@ -65,15 +71,21 @@ class _KillTimer:
 
     def __init__(self) -> None:
         self._timer = ctypes.c_void_p()
-        event = struct.pack("Pii48x", 0, signal.SIGKILL, _SIGEV_SIGNAL)
+        event = _SIGEVENT.pack(0, signal.SIGKILL, _SIGEV_SIGNAL)
         _call_libc("timer_create", time.CLOCK_BOOTTIME, event, ctypes.byref(self._timer))
 
     def set(self, deadline: float) -> None:
-        when = struct.pack("4l", 0, 0, *divmod(int(deadline * 1e9), 10**9))
+        seconds, nanoseconds = divmod(int(deadline * 1e9), 10**9)
+        when = _ITIMERSPEC.pack(0, 0, seconds, nanoseconds)
         _call_libc("timer_settime", self._timer, _TIMER_ABSTIME, when, None)
 
 
 class _LeaseRenewer:
+    """Asks the witnesses over UDP to renew one tree's lease.
+
+    :param mark: the SO_MARK that exempts our packets from the redirection of a job's old addresses.
+    """
+
     def __init__(self, lease: Lease, tree: int, node: str, mark: int) -> None:
         self._lease = lease
         self._mark = mark
@@ -81,6 +93,7 @@ class _LeaseRenewer:
         self._links: dict[str, tuple[socket.socket, Any]] = {}
         self._next_request_at = 0.0
         self.granted: dict[str, float] = {}
+        """By witness, when we sent the newest request that it has granted."""
         for witness in lease.witnesses:
             threading.Thread(target=self._resolve, args=(witness,), daemon=True).start()
 
@@ -111,9 +124,9 @@ class _LeaseRenewer:
                 request = self._request._replace(witness=witness, sent=now())
                 with suppress(OSError):
                     link.sendto(request.signed(lease_renewals.ASK, lease.key), address)
-        _readable(
-            [wake, *(link.fileno() for link, _ in links.values())], min(self._next_request_at, until) - now()
-        )
+
+        fds = [wake, *(link.fileno() for link, _ in links.values())]
+        _readable(fds, min(self._next_request_at, until) - now())
         for link, _ in links.values():
             with suppress(OSError):
                 grant = lease_renewals.verify_renewal(
@@ -150,7 +163,7 @@ def _detach(init: int) -> None:
     """
     with suppress(OSError):  # it has ended too
         _call_libc("ptrace", _PTRACE_INTERRUPT, init, 0, 0)
-        status = os.waitpid(init, 0)[1]
+        _, status = os.waitpid(init, 0)
         stopped_by_signal = os.WIFSTOPPED(status) and not status >> 16  # the upper bits name a ptrace event
         _call_libc("ptrace", _PTRACE_DETACH, init, 0, os.WSTOPSIG(status) if stopped_by_signal else 0)
 
@@ -189,6 +202,8 @@ def _guard(lease: Lease, request: dict[str, Any], shared_deadline: mmap.mmap) ->
                 if witness not in renewer.granted
             ]
             return _reply(f"no grant from {', '.join(silent) or 'a majority of the witnesses in time'}")
+
+    # The timer comes first, so that the tree is never traced without a deadline.
     kill_timer.set(deadline)
     try:
         _call_libc("ptrace", _PTRACE_SEIZE, init, 0, _PTRACE_O_EXITKILL)
@@ -196,18 +211,19 @@ def _guard(lease: Lease, request: dict[str, Any], shared_deadline: mmap.mmap) ->
         return _reply(f"cw-init (pid {init}) can't be traced: {error}")
     shared_deadline[:] = _DEADLINE.pack(deadline)
     _reply("ready")
+
+    interval = min(lease.term / _ROUNDS_A_TERM, _LONGEST_ROUND)
     lead = min(lease.term * _LEAD_SHARE, _LONGEST_LEAD)
     while not _has_ended(init):
         if _readable([pidfd]):
             shared_deadline[:] = _DEADLINE.pack(0)  # the lease has not ended this tree
             return _detach(init)
-        deadline = renewer.step(min(lease.term / _ROUNDS_A_TERM, _LONGEST_ROUND), pidfd, deadline - lead)
+        deadline = renewer.step(interval, pidfd, deadline - lead)
         kill_timer.set(deadline)
         shared_deadline[:] = _DEADLINE.pack(deadline)
         if now() >= deadline - lead and not _readable([pidfd]):
-            shared_deadline[:] = _DEADLINE.pack(
-                now()
-            )  # the job's log then blames the lease, and not the guard
+            # The job's log then blames the lease, and not the guard.
+            shared_deadline[:] = _DEADLINE.pack(now())
             abortive_close.prepare([init, *abortive_close.descendants(init)])
             os.kill(os.getpid(), signal.SIGKILL)
     return None
@@ -218,15 +234,17 @@ def _log_guard_death(lease: Lease, request: dict[str, Any], shared_deadline: mma
     the job's log, which the guard can't do itself after SIGKILL.
     """
     _reply("")
-    status = os.waitstatus_to_exitcode(os.wait()[1])
+    _, wait_status = os.wait()
+    status = os.waitstatus_to_exitcode(wait_status)
     (deadline,) = _DEADLINE.unpack(shared_deadline)
-    if not (status and deadline):
+    if not status or not deadline:  # the guard has exited normally, or was not guarding the tree
         return
     if now() >= deadline:
         witnesses = ", ".join(lease.witnesses)
         why = f"its lease ran out: for {lease.term:g} s, no majority of {witnesses} renewed it"
     else:
-        why = f"the guard of its lease died ({f'signal {-status}' if status < 0 else f'status {status}'})"
+        how = f"signal {-status}" if status < 0 else f"status {status}"
+        why = f"the guard of its lease died ({how})"
     line = f"cw-snapshot: tree {request['tree']} of job {lease.job} was killed on {request['node']}: {why}\n"
     os.write(request["log"], line.encode())
 
@@ -238,13 +256,17 @@ def main() -> None:
         signal.signal(number, signal.SIG_IGN)  # a scheduler's notice must leave the job its grace time
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     _call_libc("prctl", _PR_SET_NAME, b"cw-lease", 0, 0, 0)
+    # The tree dies with its guard, so the guard must neither starve nor be chosen by the OOM killer.
     with suppress(OSError):
         os.setpriority(os.PRIO_PROCESS, 0, -20)
     with suppress(OSError):
         os.write(os.open("/proc/self/oom_score_adj", os.O_WRONLY), b"-1000")
     if not os.fork():  # so that our caller has no child to wait for
         shared_deadline = mmap.mmap(-1, _DEADLINE.size)
-        (_log_guard_death if os.fork() else _guard)(lease, request, shared_deadline)
+        if os.fork():
+            _log_guard_death(lease, request, shared_deadline)
+        else:
+            _guard(lease, request, shared_deadline)
     os._exit(0)
 
 

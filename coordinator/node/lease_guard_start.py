@@ -82,12 +82,8 @@ class LeaseGuardProcess:
             fds = {"pidfd": os.pidfd_open(init), "log": _open_log(log)}
             for fd in fds.values():
                 stack.callback(os.close, fd)
-            json.dump(
-                request
-                | fds
-                | {"patience": FIRST_GRANT_TIMEOUT.total_seconds(), "mark": old_addresses.EXEMPT},
-                request_file,
-            )
+            options = {"patience": FIRST_GRANT_TIMEOUT.total_seconds(), "mark": old_addresses.EXEMPT}
+            json.dump(request | fds | options, request_file)
             request_file.seek(0)
             self._process = subprocess.Popen(
                 [sys.executable, *_GUARD],
@@ -105,9 +101,10 @@ class LeaseGuardProcess:
 
         :raises NotGuardedError: it has no guard.
         """
-        said = self._process.communicate()[0].decode(errors="replace").splitlines() or ["its guard died"]
-        if said[-1] != "ready":
-            raise NotGuardedError(tree=self._tree, job=self._job, why=said[-1])
+        output, _ = self._process.communicate()
+        lines = output.decode(errors="replace").splitlines() or ["its guard died"]
+        if lines[-1] != "ready":
+            raise NotGuardedError(tree=self._tree, job=self._job, why=lines[-1])
 
 
 def _watched_pid(record: JobRecord) -> int:
@@ -129,7 +126,7 @@ def lease_of(store: JobStore, record: JobRecord) -> LeaseJson | None:
         return None
     watched_pid = _watched_pid(record)
     if lease_record["init"] != [watched_pid, procfs.read_stat(watched_pid).starttime]:
-        return None
+        return None  # the file is about an earlier tree
     is_traced = procfs.status(lease_record.get("traced", watched_pid))["TracerPid"] != "0"
     return lease_record["lease"] if is_traced else None
 
@@ -137,13 +134,10 @@ def lease_of(store: JobStore, record: JobRecord) -> LeaseJson | None:
 def _store_of(settings: Settings, job: str, tree: int) -> JobStore:
     """Return the folder of a tree's record. A job of one container has it among the single-node jobs."""
     single_node_store = JobStore(settings.state_dir)
-    if (
-        tree == 0
-        and single_node_store.knows(job)
-        and (view := single_node_store.find(job)).runs
-        and view.record.standby
-    ):
-        return single_node_store
+    if tree == 0 and single_node_store.knows(job):
+        view = single_node_store.find(job)
+        if view.runs and view.record.standby:
+            return single_node_store
     return tree_store(settings.state_dir, tree)
 
 
@@ -168,14 +162,15 @@ def guard(node: str, settings: Settings, question: GuardQuestion) -> NoAnswer:
                 )
             current_lease = lease_of(store, record)
             if current_lease is None:
-                for port in {int(at.rpartition(":")[2]) for at in lease["witnesses"].values()}:
-                    old_addresses.exempt_port(
-                        port, "udp"
-                    )  # tables of older versions don't know the guard's mark
+                # The nftables tables of older releases don't know the mark on the guard's packets.
+                witness_ports = {int(address.rpartition(":")[2]) for address in lease["witnesses"].values()}
+                for port in witness_ports:
+                    old_addresses.exempt_port(port, "udp")
                 LeaseGuardProcess(lease, node, store, tree, _watched_pid(record), Path(record.log)).confirm()
             elif current_lease["serial"] != lease["serial"]:
                 raise NotGuardedError(tree=tree, job=job, why="the tree already runs under another lease")
         except (CwError, ProcessLookupError):
+            # A short job may end before its first guard has started. That is no failure.
             if not (question["new"] and store.find(job).state is JobState.ENDED):
                 raise
     return {}

@@ -1,5 +1,8 @@
 """The agent as a witness of leases: it keeps their state on disk, renews them for guards, and answers
 coordinators.
+
+A tree with a lease runs only while a majority of witnesses keeps granting its guard's requests for renewal
+(docs/internals/leases.md). Messages call a job's `LeaseState` its `book`.
 """
 
 from __future__ import annotations
@@ -42,20 +45,24 @@ _FORGET_SECONDS = 7 * 86400
 
 @dataclass(slots=True)
 class _WitnessedJob:
-    book: LeaseState
+    state: LeaseState
     since: float
     """The time (CLOCK_BOOTTIME) at which this witness loaded or created its state of the job's leases. A
     guard that has not renewed since is assumed to have renewed then, because times of renewals are lost when
     the agent restarts.
     """
     admitted: dict[int, float] = field(default_factory=dict)
+    """By a lease's serial number, when a coordinator first asked us to admit it."""
     granted: dict[str, float] = field(default_factory=dict)
+    """By guard, when we last granted it a renewal."""
     sent: dict[str, float] = field(default_factory=dict)
+    """By guard, when it sent that request, by its own clock."""
 
     @property
     def silence(self) -> dict[str, float]:
+        """By guard, the seconds since its last renewal."""
         now = lease_renewals.now()
-        return {guard: now - self.granted.get(guard, self.since) for guard in self.book.holders}
+        return {guard: now - self.granted.get(guard, self.since) for guard in self.state.holders}
 
 
 class LeaseWitness:
@@ -85,10 +92,9 @@ class LeaseWitness:
             requests = [self._verify(datagram) for datagram in datagrams]
             states: dict[str, LeaseState] = {}
             for request in filter(None, requests):
-                state = states.get(request.job, self._jobs[request.job].book)
-                states[request.job] = (
-                    state.grant(request.serial, request.guard, request.tree, request.node) or state
-                )
+                state = states.get(request.job, self._jobs[request.job].state)
+                granting_state = state.grant(request.serial, request.guard, request.tree, request.node)
+                states[request.job] = granting_state or state  # a refusal changes nothing
             for name, state in states.items():
                 try:
                     self._save(name, self._jobs[name], state)
@@ -111,12 +117,13 @@ class LeaseWitness:
     def _grant(self, request: Renewal) -> bytes | None:
         """Return the grant of a request, if the state that is on disk allows it without a change."""
         job = self._jobs[request.job]
-        if job.book.grant(request.serial, request.guard, request.tree, request.node) is not job.book:
+        if job.state.grant(request.serial, request.guard, request.tree, request.node) is not job.state:
             return None
         if request.sent <= job.sent.get(request.guard, 0):  # a replay is no sign of life
             return None
-        job.granted[request.guard], job.sent[request.guard] = lease_renewals.now(), request.sent
-        return request.signed(lease_renewals.GRANT, job.book.leases[-1].key)
+        job.granted[request.guard] = lease_renewals.now()
+        job.sent[request.guard] = request.sent
+        return request.signed(lease_renewals.GRANT, job.state.leases[-1].key)
 
     def answer(self, question: LeaseQuestion) -> LeaseAnswer:
         """Return this witness's state of a job's leases, after making the change that the coordinator asks
@@ -126,7 +133,7 @@ class LeaseWitness:
         with self._lock:
             self._sweep()
             job = self._find(name)
-            state = job.book
+            state = job.state
             if "admit" in question:
                 lease = Lease(**question["admit"])
                 state = state.admit(lease, set(question["gone"]), job.silence) or state
@@ -141,7 +148,7 @@ class LeaseWitness:
                 )
                 state = replace(state, void=state.void or covers_newest_lease)
             self._save(name, job, state)
-            # Before `silence`, on which `WitnessReply.renewed` relies.
+            # The ages are measured before `silence` is. `WitnessReply.renewed` relies on that order.
             ages = [
                 lease_renewals.now() - job.admitted.get(lease.serial, job.since) for lease in state.leases
             ]
@@ -154,14 +161,14 @@ class LeaseWitness:
             jobs = {name: self._jobs[name] for name in names if name in self._jobs}
             return {
                 name: renewals_json(
-                    job.book, {guard: now - granted_at for guard, granted_at in job.granted.items()}
+                    job.state, {guard: now - granted_at for guard, granted_at in job.granted.items()}
                 )
                 for name, job in jobs.items()
-                if job.book.leases
+                if job.state.leases
             }
 
     def _key(self, name: str) -> str | None:
-        lease = self._jobs[name].book.current if name in self._jobs else None
+        lease = self._jobs[name].state.current if name in self._jobs else None
         return lease.key if lease else None
 
     def _path(self, name: str) -> Path:
@@ -173,20 +180,25 @@ class LeaseWitness:
         :raises StateDamagedError: the file can't be read. A witness that has forgotten its grants must not
             answer.
         """
-        if name not in self._jobs and (document := read_json(self._path(name))) is not None:
-            try:
-                if document["schema"] != _SCHEMA:
-                    raise StateDamagedError(path=self._path(name), why=f"its schema is not {_SCHEMA}")
-                self._jobs[name] = _WitnessedJob(lease_state_of(document), lease_renewals.now())
-            except (KeyError, TypeError, AttributeError) as error:
-                raise StateDamagedError(path=self._path(name), why=repr(error)) from error
-        return self._jobs.get(name) or _WitnessedJob(LeaseState(), lease_renewals.now())
+        if name in self._jobs:
+            return self._jobs[name]
+        document = read_json(self._path(name))
+        if document is None:
+            return _WitnessedJob(LeaseState(), lease_renewals.now())  # `_save` keeps it once it changes
+        try:
+            if document["schema"] != _SCHEMA:
+                raise StateDamagedError(path=self._path(name), why=f"its schema is not {_SCHEMA}")
+            self._jobs[name] = _WitnessedJob(lease_state_of(document), lease_renewals.now())
+        except (KeyError, TypeError, AttributeError) as error:
+            raise StateDamagedError(path=self._path(name), why=repr(error)) from error
+        return self._jobs[name]
 
     def _save(self, name: str, job: _WitnessedJob, state: LeaseState) -> None:
-        if state != job.book:
+        if state != job.state:
             make_private_dir(self._folder)
             write_json(self._path(name), {"schema": _SCHEMA, **asdict(state)})
-            job.book, self._jobs[name] = state, job
+            job.state = state
+            self._jobs[name] = job
 
     def _sweep(self) -> None:
         """Delete this witness's lease state of jobs that have not renewed for a week. A job that still renews
@@ -198,7 +210,8 @@ class LeaseWitness:
         self._swept_at = lease_renewals.now()
         for name, job in list(self._jobs.items()):
             with dropping(OSError):
-                if any(at > previous_sweep for at in (*job.granted.values(), *job.admitted.values())):
+                activity_times = (*job.granted.values(), *job.admitted.values())
+                if any(time > previous_sweep for time in activity_times):
                     os.utime(self._path(name))
                 elif runtime.time() - self._path(name).stat().st_mtime > _FORGET_SECONDS:
                     self._path(name).unlink()
@@ -206,7 +219,7 @@ class LeaseWitness:
 
 
 def renewals_json(state: LeaseState, renewed: Mapping[str, float]) -> RenewalsJson:
-    """Return the newest lease of a book that has one.
+    """Describe the newest lease of a state, which must have one, and when its trees last renewed it.
 
     :param renewed: by guard, the seconds since a renewal that the witness has seen.
     """

@@ -41,6 +41,17 @@ Linux 6.5.
 """
 _SIOCGSKNS = 0x894C
 _PR_SET_PDEATHSIG = 1
+# From linux/netlink.h, linux/sock_diag.h and linux/unix_diag.h.
+_NETLINK_SOCK_DIAG = 4
+_SOCK_DIAG_BY_FAMILY = 20
+_NLM_F_REQUEST = 1
+_UDIAG_SHOW_PEER = 4
+_UNIX_DIAG_PEER = 2
+_ALL_STATES = -1
+_NO_COOKIE = -1
+_NETLINK_HEADER = struct.Struct("=IHH8x")  # length, type, flags
+_DIAG_QUERY = struct.Struct("=B3xiIIq")  # family, states, inode, what to show, cookie
+_DIAG_REPLY = struct.Struct("=4xH28xHI")  # the message's type, then its first attribute's type and value
 
 
 class SocketError(CwError):
@@ -122,11 +133,14 @@ def _groups(connection: socket.socket) -> tuple[int, ...]:
 
 
 def _still_has_pid(connection: socket.socket, pid: int) -> bool:
+    """Return whether `pid` still is the process that has connected, and has not been reused."""
     try:
         pidfd = connection.getsockopt(socket.SOL_SOCKET, _SO_PEERPIDFD)
     except OSError as error:
         if error.errno != errno.ENOPROTOOPT:
             raise
+        # Before Linux 6.5, check instead that the process holds the other end of the connection. The lookup
+        # gets its own thread, because it changes the thread's network namespace.
         with ThreadPoolExecutor(1) as thread:
             other_end = f"socket:[{thread.submit(_other_end, connection).result()}]"
         return any(descriptor.target == other_end for descriptor in procfs.descriptors(pid))
@@ -149,16 +163,16 @@ def _other_end(connection: socket.socket) -> int:
         setns(namespace_fd)
     finally:
         os.close(namespace_fd)
-    sock_diag = 4
-    by_family = 20
-    request = 1
-    show_peer = 4
-    peer = 2
-    query = struct.pack("=B3xiIIq", socket.AF_UNIX, -1, os.fstat(connection.fileno()).st_ino, show_peer, -1)
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, sock_diag) as kernel:
-        kernel.send(struct.pack("=IHH8x", 16 + len(query), by_family, request) + query)
-        kind, attribute, inode = struct.unpack_from("=4xH28xHI", kernel.recv(256).ljust(40, b"\0"))
-    return int(inode) if (kind, attribute) == (by_family, peer) else 0
+
+    own_inode = os.fstat(connection.fileno()).st_ino
+    query = _DIAG_QUERY.pack(socket.AF_UNIX, _ALL_STATES, own_inode, _UDIAG_SHOW_PEER, _NO_COOKIE)
+    header = _NETLINK_HEADER.pack(_NETLINK_HEADER.size + len(query), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST)
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, _NETLINK_SOCK_DIAG) as kernel:
+        kernel.send(header + query)
+        reply = kernel.recv(256).ljust(_DIAG_REPLY.size, b"\0")
+    kind, attribute, inode = _DIAG_REPLY.unpack_from(reply)
+    names_peer = kind == _SOCK_DIAG_BY_FAMILY and attribute == _UNIX_DIAG_PEER
+    return int(inode) if names_peer else 0
 
 
 def serve(
@@ -191,15 +205,16 @@ def listen(path: Path) -> socket.socket:
 
 def _listen(path: Path) -> socket.socket:
     with trusted_paths.open_path(path.parent, make=0o755) as folder:
+        # Whoever can write the folder could replace the socket, and pose as the agent.
         writers = other_writers(folder.stat)
         if writers:
             raise UntrustedPathError(path=path.parent, why=f"{writers} can write it")
         check_parents(path.parent)
         socket_path = folder.path / path.name
-        lock = os.open(
-            f"{socket_path}.lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600
-        )  # kept until we end
+        # The lock is held until this process ends.
+        lock = os.open(f"{socket_path}.lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        # We hold the lock, so an existing socket is that of an agent that has ended.
         if socket_path.is_socket():
             socket_path.unlink()
         listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -212,9 +227,8 @@ def _listen(path: Path) -> socket.socket:
 def _accept(
     listener: socket.socket, command: list[str], environment: dict[str, str], limits: SocketLimits
 ) -> None:
-    from cw_snapshot.coordinator.node.quotas.connections import (
-        ConnectionServer,  # clients import this module too
-    )
+    # Late, because clients import this module too.
+    from cw_snapshot.coordinator.node.quotas.connections import ConnectionServer
 
     ConnectionServer(command, environment, limits, credentials).serve(listener)
 
@@ -224,11 +238,12 @@ def die_with(parent: int, death: int) -> None:
     (prctl(2)).
     """
     LIBC.prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(death))
-    if os.getppid() != parent:
+    if os.getppid() != parent:  # it has died before the prctl, so no signal will come
         os._exit(1)
 
 
 if __name__ == "__main__":
+    # The arguments are AGENT_PID SIGNAL MODULE FD, and MODULE is run with the last two as its argv.
     # Here and not between fork and exec, where a process with gRPC's threads must not run Python.
     die_with(int(sys.argv[1]), int(sys.argv[2]))
     forbid_core_dumps()

@@ -30,7 +30,9 @@ def participant_for(request: NodeRequest, context: OperationContext) -> Particip
     from cw_snapshot.coordinator.node.phases.gpu_take import GpuTakeParticipant
     from cw_snapshot.coordinator.node.phases.take import TakeParticipant
 
-    return (GpuTakeParticipant if request.gpu else TakeParticipant)(request, context)
+    if request.gpu:
+        return GpuTakeParticipant(request, context)
+    return TakeParticipant(request, context)
 
 
 def _migration_participant(request: NodeMigrationRequest, context: OperationContext) -> Participant:

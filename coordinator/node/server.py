@@ -38,8 +38,10 @@ class PortTakenError(CwError):
 def _authenticated(agent: Agent, method: Callable[[Any], Any]) -> Callable[[Any, grpc.ServicerContext], Any]:
     def answer(request: Any, context: grpc.ServicerContext) -> Any:
         try:
-            CALLER.set(caller := agent.authenticate(method.__name__, context))
-            with agent.calls.counting(getattr(request, "topic", method.__name__), caller):
+            caller = agent.authenticate(method.__name__, context)
+            CALLER.set(caller)
+            call_name = getattr(request, "topic", method.__name__)  # `Ask` is counted by its topic
+            with agent.calls.counting(call_name, caller):
                 return method(request)
         except Exception as error:
             context.abort(grpc.StatusCode.FAILED_PRECONDITION, remote_errors.to_text(error))
@@ -51,11 +53,12 @@ def listener_options() -> list[tuple[str, int]]:
     """Return the gRPC server's options. They limit handshakes, because anybody can connect, and a connection
     costs a descriptor until its TLS handshake fails.
     """
+    most_descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return [
         *service.KEEPALIVE,
         ("grpc.so_reuseport", 0),
         ("grpc.server_handshake_timeout_ms", int(HANDSHAKE.total_seconds() * 1e3)),
-        ("grpc.max_allowed_incoming_connections", resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2),
+        ("grpc.max_allowed_incoming_connections", most_descriptors // 2),
     ]
 
 

@@ -99,7 +99,8 @@ class WorkerLauncher:
                 delay = every
                 with suppress(OSError), self._lock:  # the next operation tries again, and reports
                     if not (is_busy() or self._closed.is_set()):
-                        # A spawner of an older release forks all the same, and that worker ends at once.
+                        # A spawner of an older release forks even for `load`. That worker finds its
+                        # connection closed, and ends at once.
                         closed_end, dead_connection = socket.socketpair()
                         closed_end.close()
                         with dead_connection:
@@ -183,7 +184,8 @@ class _LoadedModules:
 
     def __init__(self, started: int) -> None:
         self._started = started
-        self._seen: dict[str, tuple[int, int]] = {}
+        self._versions: dict[str, tuple[int, int]] = {}
+        """By path, the inode and ctime that each module's file had when we first looked."""
 
     def load(self, names: Iterable[str]) -> bool:
         """Import the named modules. Return False if the file of any loaded module has changed on disk since
@@ -196,11 +198,16 @@ class _LoadedModules:
             path = getattr(module, "__dict__", {}).get("__file__")
             if not path:
                 continue
-            version = (0, 0)
+            inode = changed_at = 0
             with suppress(OSError):
-                found = os.stat(path)  # noqa: PTH116 - a Path costs more than the call
-                version = (found.st_ino, found.st_ctime_ns)
-            if self._seen.setdefault(path, version) != version or self._started < version[1] < time.time_ns():
+                status = os.stat(path)  # noqa: PTH116 - a Path costs more than the call
+                inode = status.st_ino
+                changed_at = status.st_ctime_ns
+            version = (inode, changed_at)
+            if self._versions.setdefault(path, version) != version:
+                return False
+            # The file may also have been replaced between its import and our first look.
+            if self._started < changed_at < time.time_ns():
                 return False
         return True
 
@@ -221,6 +228,8 @@ def serve(arguments: Sequence[str], main: Callable[[Sequence[str]], int], module
         forked = _fork_on_request(requests, loaded_modules) if loaded_modules.load(modules) else None
     if forked is None:
         return 0
+
+    # Only a worker gets here.
     connection, ticket = forked
     _rename(comm)
     _write_ticket(ticket, f"pid {os.getpid()}")
@@ -229,7 +238,8 @@ def serve(arguments: Sequence[str], main: Callable[[Sequence[str]], int], module
         status = main([str(connection), node])
     finally:
         _write_ticket(ticket, str(status))  # the ticket stays open until the process is gone
-    # Runs once the threads have ended. Unloading the modules would copy the pages shared with the spawner.
+    # This exit comes once the threads have ended. It skips the unloading of the modules, which would copy the
+    # pages that are shared with the spawner.
     atexit.register(os._exit, status)
     return status
 
@@ -242,16 +252,21 @@ def _fork_on_request(requests: socket.socket, loaded_modules: _LoadedModules) ->
     events = select.poll()
     events.register(requests, select.POLLIN)
     while True:
-        ready_fd = events.poll()[0][0]
-        if ready_fd in workers:
+        ready_fd, _ = events.poll()[0]
+        if ready_fd in workers:  # a worker has exited
             pid, ticket = workers.pop(ready_fd)
-            _write_ticket(ticket, str(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])))
+            _, wait_status = os.waitpid(pid, 0)
+            _write_ticket(ticket, str(os.waitstatus_to_exitcode(wait_status)))
             events.unregister(ready_fd)
             os.close(ready_fd)
             os.close(ticket)
             continue
+
         request, fds, _, _ = socket.recv_fds(requests, _MESSAGE_BYTES, 2)
-        if not request or not loaded_modules.load(request.decode().split()[1:]):
+        if not request:  # the agent has closed its end
+            return None
+        module_names = request.decode().split()[1:]
+        if not loaded_modules.load(module_names):  # out of date, so the agent starts a new spawner
             return None
         connection, ticket = fds
         if request.startswith(b"load"):

@@ -27,5 +27,7 @@ def check_folder(path: str) -> None:
 
     :raises UsageError: a folder is given, and its meaning depends on where the agent was started.
     """
-    if path and (not path.startswith("/") or "\0" in path):
+    if not path:
+        return
+    if not path.startswith("/") or "\0" in path:
         raise UsageError(what=f"the folder {path!r} is not an absolute path")

@@ -150,7 +150,8 @@ class OperationWorker:
         if self._why_abandoned:
             raise NodeGaveUpError(why=self._why_abandoned)
         now = runtime.monotonic()
-        if now < self._progress_due and not 0 < done == total:
+        is_complete = total > 0 and done == total
+        if now < self._progress_due and not is_complete:
             return
         self._progress_due = now + deadlines.PROGRESS.total_seconds()
         progress = wire.Progress(phase=Phase.PAGES, done_bytes=done, total_bytes=total)
@@ -179,7 +180,10 @@ class OperationWorker:
         own thread, because a running phase needs some of them, such as the answers to which node stores a
         chunk.
         """
-        while (message := self._frames.receive(wire.ToNode())) is not None:
+        while True:
+            message = self._frames.receive(wire.ToNode())
+            if message is None:
+                break
             kind = message.WhichOneof("body")
             if kind == "claims":
                 self.broker.deliver(message.claims)
@@ -188,17 +192,7 @@ class OperationWorker:
             elif kind == "others_advance":
                 self._others_advanced_at = runtime.monotonic()
             elif kind == "command":
-                try:
-                    phase = Phase(message.command.phase)
-                except ValueError as error:
-                    log_dropped(error)
-                    phase = Phase.ABORT
-                if message.command.epoch == self._barrier.epoch:
-                    if phase in ENDINGS:
-                        self._abandon(participant, "the coordinator gave up")
-                    elif message.command.json:
-                        self._inputs[phase] = message.command.json
-                self._inbox.put(PhaseCommand(message.command.epoch, phase))
+                self._queue_command(participant, message)
             elif kind == "reply":
                 self._replies.put(message.reply)
             elif kind == "finish":
@@ -206,7 +200,22 @@ class OperationWorker:
         self._abandon(participant, _UNREACHABLE)
         self._inbox.put(None)
 
+    def _queue_command(self, participant: Participant, message: wire.ToNode) -> None:
+        command = message.command
+        try:
+            phase = Phase(command.phase)
+        except ValueError as error:  # this release does not know the phase
+            log_dropped(error)
+            phase = Phase.ABORT
+        if command.epoch == self._barrier.epoch:
+            if phase in ENDINGS:  # at once, since the main thread may be waiting within a phase
+                self._abandon(participant, "the coordinator gave up")
+            elif command.json:
+                self._inputs[phase] = command.json
+        self._inbox.put(PhaseCommand(command.epoch, phase))
+
     def _abandon(self, participant: Participant, why: str) -> None:
+        """Wake whatever waits for the coordinator or for other nodes, so that a running phase fails."""
         self._why_abandoned = self._why_abandoned or why
         self.repeats.abandoned = True
         self.broker.disconnect()
@@ -222,7 +231,7 @@ class OperationWorker:
             try:
                 message = self._inbox.get(timeout=self._seconds_left(participant))
             except queue.Empty:
-                if self._seconds_left(participant):
+                if self._seconds_left(participant):  # other trees' progress has extended the limit
                     continue
                 why = (
                     f"the coordinator did not end the pause (no GO) within {participant.pause_limit:g} s: "
@@ -233,10 +242,10 @@ class OperationWorker:
             if isinstance(message, PhaseCommand):
                 participant.aborted |= message == PhaseCommand(self._barrier.epoch, Phase.ABORT)
                 self._react(participant, self._barrier.command(message))
-            elif message is None:
+            elif message is None:  # the connection to the agent has closed
                 if not self._barrier.over:
                     self._react(participant, self._barrier.lose_coordinator(_UNREACHABLE))
-                elif not self._barrier.why:
+                elif not self._barrier.why:  # all phases have succeeded, but we have not heard of a commit
                     participant.finish(durable=False)
                 return
             else:
@@ -252,20 +261,26 @@ class OperationWorker:
         self._vote(Vote(self._barrier.epoch, self._barrier.node, phase, False), {})
 
     def _seconds_left(self, participant: Participant) -> float | None:
+        """Return how much longer the stopped tree may wait for the others; None if it is not waiting."""
         if participant.stopped_since is None:
             return None
         since = max(participant.stopped_since, self._others_advanced_at)
         return max(0.0, since + participant.pause_limit - runtime.monotonic())
 
     def _react(self, participant: Participant, *reactions: Reaction | None) -> None:
+        """Do what the barrier has decided: send a vote, run a phase, or end the operation. After a phase, the
+        barrier decides on further reactions.
+        """
         result: JsonObject = {}
         pending = list(reactions)
         undone = False
         while pending:
             reaction = pending.pop(0)
+            if reaction is None:
+                continue
             if isinstance(reaction, Vote):
                 self._vote(reaction, result)
-            elif reaction is not None and reaction.phase in ENDINGS:
+            elif reaction.phase in ENDINGS:
                 _log.info("%s: %s", reaction.phase, self._barrier.why or self._why_abandoned)
                 try:
                     if reaction.phase is Phase.SETTLE:
@@ -278,7 +293,7 @@ class OperationWorker:
                     self._error = undo_error
                     if not pending:  # no later vote would report it
                         self.refuse(Phase.ABORT, undo_error)
-            elif reaction is not None:
+            else:
                 why_not = ""
                 self._progress_due = 0.0
                 try:
@@ -288,7 +303,7 @@ class OperationWorker:
                     self._error = error
                     why_not = error.message if isinstance(error, CwError) else repr(error)
                 pending = [*self._barrier.done(reaction.phase, why_not), *pending]
-        if undone:
+        if undone:  # only after the vote, from which the other nodes learn that they must undo too
             self._finish_undo(participant)
 
     def _run_phase(self, participant: Participant, phase: Phase) -> JsonObject:
@@ -353,19 +368,20 @@ def participant_of(
     if isinstance(request, NodeTakeRequest) and request.group:
         group = worker.join_group(request.group, request.tree)
         context = replace(context, broker=group, group=group)
+
     node_cache = NodeCache.of(worker.node, settings)
-    if begin.take.shelf:
+    if begin.take.shelf:  # a take into the cache's entry of that name
         entry = node_cache.entry(begin.job, begin.take.shelf)
         uploads = request_limits(context.settings)
         write_behind = cache(lambda: WriteBehindBackend(begin.repository, entry, *uploads, worker.repeats))
         context = replace(
             context, repository=lambda: Repository.open(write_behind(), keys), behind=write_behind
         )
-    elif isinstance(request, NodeTakeRequest):
+    elif isinstance(request, NodeTakeRequest):  # a take straight into the repository
         repeating = cache(lambda: RepeatingBackend(open_backend(begin.repository), worker.repeats.allows))
         context = replace(context, repository=lambda: Repository.open(repeating(), keys))
-    elif told := begin.restore.whereabouts:
-        locations = CacheLocations(**json.loads(told))
+    elif begin.restore.whereabouts:  # a restore from the agents' caches
+        locations = CacheLocations(**json.loads(begin.restore.whereabouts))
         open_caches = partial(NearestFirstBackend, begin.repository, locations, worker.node, node_cache)
         nearest_first = open_caches()
         context = replace(
@@ -431,7 +447,9 @@ def main(arguments: Sequence[str]) -> int:
         ignore_signals()
         _load_criu_messages()
         return spawner.serve(arguments, main, _PARTICIPANT_MODULES)
-    frames = FramedSocket(socket.socket(fileno=int(arguments[0])))
+
+    fd, node, *_ = arguments
+    frames = FramedSocket(socket.socket(fileno=int(fd)))
     raise_descriptor_limit()
     ignore_signals()  # it exits cleanly when its agent does
     message = frames.receive(wire.ToNode())
@@ -444,7 +462,7 @@ def main(arguments: Sequence[str]) -> int:
     set_thread_operation(begin.operation)
     kind = "plan" if service.is_plan(begin) else begin.WhichOneof("kind").replace("move", "migrate")
     phases = from_wire(begin).phases
-    worker = OperationWorker(frames, BarrierParticipant(begin.epoch, arguments[1], phases))
+    worker = OperationWorker(frames, BarrierParticipant(begin.epoch, node, phases))
     try:
         check_begin(begin)
         settings = load_settings(os.environ, {})

@@ -31,7 +31,7 @@ def test_its_owner_takes_it_and_others_are_on_record(engine: Engine, podman: Run
 SMALL_AGENT = """import dataclasses, sys
 from cw_snapshot.cli import main
 from cw_snapshot.coordinator.standby.service import LIMITS
-LIMITS.kinds["begin"] = dataclasses.replace(LIMITS.kinds["begin"], each=1, total=1)
+LIMITS.kinds["begin"] = dataclasses.replace(LIMITS.kinds["begin"], per_owner=1, total=1)
 sys.exit(main.run())"""
 
 

@@ -60,7 +60,7 @@ class TreeCheck:
         if self._is_paused():
             raise _PostponedError
         findings = self._preflight()
-        if self._is_paused():  # then the findings may be about that
+        if self._is_paused():  # the pause may have caused the findings
             raise _PostponedError
         before = running_findings.read_history(self._record)
         after = after_check(before, findings)
@@ -115,6 +115,7 @@ class TreeCheck:
         return future.result()
 
     def _give_way(self) -> None:
+        """Raise if an operation is working on the tree."""
         if lock_is_held(self._store.lock_path(self._record.id)):
             raise _PostponedError
         check_no_overlap(self._tree)  # `take --pid` does not hold the job's lock
@@ -138,7 +139,8 @@ def main(folder: str, job: str) -> None:
     with suppress(OSError):  # we may share the job's memory limit
         Path("/proc/self/oom_score_adj").write_text("1000")
     store = JobStore(Path(folder))
-    # First our lock, then a look at the job's; an operation does the reverse. So one sees the other.
+    # We take the check's lock and then test the job's lock. An operation does the reverse, so at least one of
+    # the two sees the other.
     with flocked(check_lock_path(store.lock_path(job)), fcntl.LOCK_EX, os.O_RDWR | os.O_CREAT):
         status = 1
         try:

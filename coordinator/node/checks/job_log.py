@@ -34,16 +34,24 @@ def log_changes(record: JobRecord, before: Sequence[Finding], after: Sequence[Fi
     new = running_findings.to_json(finding for finding in after if finding not in before)
     lines += start_findings.warnings(record.id, new)
     # The job chooses parts of a finding, and a log may be shown on somebody else's terminal.
-    printable = ("".join(c if c.isprintable() else "?" for c in line) for line in lines)
+    printable = (_printable(line) for line in lines)
     encoded_lines = [f"cw-snapshot: {line}\n".encode() for line in printable]
     with suppress(OSError, CwError):
         if record.standby:
             pid, _, starttime = record.standby.partition("-")
             write_to_stderr(int(pid), int(starttime), encoded_lines)
-        elif pipe := log_pipe.of_root(record.root_pid):
+            return
+        pipe = log_pipe.of_root(record.root_pid)
+        if pipe:
             _write_to_init(pipe.init, encoded_lines)
-        elif container := lookup.of_pid(record.root_pid):  # restored into a container without a standby
+            return
+        container = lookup.of_pid(record.root_pid)
+        if container:  # restored into a container without a standby
             write_to_stderr(container.init, procfs.read_stat(container.init).starttime, encoded_lines)
+
+
+def _printable(line: str) -> str:
+    return "".join(character if character.isprintable() else "?" for character in line)
 
 
 def _write_to_init(init: int, lines: Sequence[bytes]) -> None:
@@ -66,7 +74,9 @@ def write_to_stderr(pid: int, starttime: int, lines: Sequence[bytes]) -> None:
         fd = procfs.copy_descriptor(pid, _STDERR)
         opened.callback(os.close, fd)
         mode = os.fstat(fd).st_mode
-        if procfs.is_running(pid, starttime) and (stat.S_ISFIFO(mode) or stat.S_ISREG(mode)):
+        if not procfs.is_running(pid, starttime):  # the pid may be another process's by now
+            return
+        if stat.S_ISFIFO(mode) or stat.S_ISREG(mode):
             call_as(
                 Credentials(process_rights.uid, process_rights.gid, process_rights.groups),
                 lambda: _write(fd, lines),

@@ -1,7 +1,7 @@
 """Answer whether a tree of a snapshot fits this node's files, without being sent the tree's metadata.
 
-A process of its own reads that from the caches or the repository, which keeps their libraries out of the
-agent. It gets the question on its standard input, because arguments are public.
+A child process reads the metadata from the caches or the repository, which keeps the storage libraries out of
+the agent. It gets the question on its standard input: that may hold a key, and arguments are public.
 """
 
 from __future__ import annotations
@@ -53,7 +53,8 @@ def _read_metadata(question: StoredFilesQuestion) -> Mapping[str, Any]:
     url = question["url"]
     caches = question["caches"]
     keys = [MasterKey(bytes.fromhex(question["key"]))] if question["key"] else []
-    repository = Repository.open(NearestFirstBackend(url, CacheLocations(**caches)) if caches else url, keys)
+    backend = NearestFirstBackend(url, CacheLocations(**caches)) if caches else url
+    repository = Repository.open(backend, keys)
     ref = ManifestRef(question["manifest"], question["size"], metadata=question["metadata_object"])
     return metadata_of_tree(repository, ref)
 
@@ -63,5 +64,5 @@ if __name__ == "__main__":
     set_up_logging("file-check")
     try:
         json.dump(_read_metadata(json.load(sys.stdin)), sys.stdout)
-    except CwError as unread:
-        sys.exit(unread.message)
+    except CwError as error:
+        sys.exit(error.message)

@@ -55,7 +55,8 @@ def _run_check(root_pidfd: int, words: Sequence[str]) -> int | None:
         exited_pidfds = _wait_for_exit([root_pidfd, pidfd], None)
     finally:
         os.close(pidfd)
-        # With its helpers, such as nvidia-smi. Until it is reaped, its pid can't be another group's.
+        # Kill the check with its children, such as nvidia-smi. It is not reaped yet, so its pid can't be the
+        # id of another process group.
         os.killpg(check.pid, signal.SIGKILL)
     return None if root_pidfd in exited_pidfds else check.wait()
 
@@ -82,7 +83,7 @@ def main(root_pidfd: str, first_wait: str, folder: str, *words: str) -> None:
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     with suppress(OSError):
         os.write(os.open("/proc/self/comm", os.O_WRONLY), b"cw-watcher")
-        os.setpriority(os.PRIO_PROCESS, 0, 0)  # not that of an urgent restore
+        os.setpriority(os.PRIO_PROCESS, 0, 0)  # don't keep the priority of an urgent restore
     if not os.fork():  # so that our caller has no child to wait for
         _watch(int(root_pidfd), float(first_wait), words)
 

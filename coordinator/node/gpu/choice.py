@@ -1,5 +1,7 @@
 """Decide what `--gpu` turns on for a job, and keep that in the job's labels. Pure.
 
+A *verdict* is a stored result of `gpu-check`: which abilities a node has passed, with which version of NCCL.
+
 Invariant: a feature that nobody has asked for is on only if each node of the job has a verdict in which all
 that it needs has passed. Labels carry the choice, because every release copies them into snapshots and into
 the records of later incarnations. Users can't give a label with a slash.
@@ -59,6 +61,7 @@ def _why_not_passed(node: NodeVerdicts, needs: Collection[str]) -> str:
 
 
 def _by_verdicts(feature: str, needs: list[GpuAbility], nodes: Mapping[str, NodeVerdicts]) -> dict[str, str]:
+    """Return the labels that turn a feature on if all nodes have passed its needs, or else say why not."""
     versions = {name: _passed_with(node, needs) for name, node in nodes.items()}
     unfit_nodes = [name for name in nodes if not versions[name]]
     if unfit_nodes:
@@ -85,7 +88,8 @@ def choose(
             new_labels |= _by_verdicts(feature, _needs(feature, trees, settings), nodes)
         else:
             new_labels[_WHY + feature] = "the setting `gpu_features` says so"
-            new_labels |= {feature: "on"} if feature in settings.gpu_features else {}
+            if feature in settings.gpu_features:
+                new_labels[feature] = "on"
     return new_labels
 
 

@@ -48,7 +48,8 @@ def _untested_with_same_step(tree: GpuTreeFacts) -> list[str]:
 
 def findings(tree: GpuTreeFacts) -> Iterator[Finding]:
     checked = choice.checked_abilities(tree.labels).get(choice.GpuAbility.KEEP, ())
-    for version in sorted(nccl_versions(filter(can_keep, tree.ranks)) - {*_KEPT_IN_TESTS, *checked}):
+    kept_versions = nccl_versions(filter(can_keep, tree.ranks))
+    for version in sorted(kept_versions - {*_KEPT_IN_TESTS, *checked}):
         fix = "run `gpu-check` with the job's --python, store its verdict, and leave the choice to `--gpu`"
         yield _untested(f"kept communicators with NCCL {version}", fix)
     mirror_bytes = mirror_budget(tree.labels)
@@ -57,7 +58,9 @@ def findings(tree: GpuTreeFacts) -> Iterator[Finding]:
             option = "--mirror" if mirror_bytes else "--same-step"
             yield _untested(f"{option} with {feature}", "try a recovery on a job that you can afford to lose")
     # The check of free memory counts only what the mirror has taken so far.
-    if 0 < mirror_bytes < AUTO_BUDGET and tree.gpu_bytes and mirror_bytes + tree.gpu_bytes > tree.host_bytes:
+    has_fixed_budget = 0 < mirror_bytes < AUTO_BUDGET
+    exceeds_host_memory = tree.gpu_bytes and mirror_bytes + tree.gpu_bytes > tree.host_bytes
+    if has_fixed_budget and exceeds_host_memory:
         yield Finding(
             "gpu-mirror-memory",
             Severity.WARNING,

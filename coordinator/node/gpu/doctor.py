@@ -15,7 +15,7 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import ROOT
 
 
 def findings(settings: Settings) -> Iterator[Finding]:
-    """Yield nothing on a node without NVIDIA's driver."""
+    """Yield the findings about this node's GPUs; none on a node without NVIDIA's driver."""
     if not (inventory.DRIVER.exists() or shutil.which("nvidia-smi")):
         return
     try:

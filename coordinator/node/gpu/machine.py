@@ -1,4 +1,4 @@
-"""Describe this node as a verdict of `gpu-check` binds it, and compare two such descriptions."""
+"""Describe the hardware and software for which a verdict of `gpu-check` holds, and compare two nodes."""
 
 from __future__ import annotations
 
@@ -13,14 +13,17 @@ from cw_snapshot.snapshot.gpu import inventory, rdma
 
 
 def _release() -> str:
-    """Builds from different commits may have one version number."""
+    """Return our version with a hash of our NCCL libraries, since different builds may have one version."""
     libraries = [path for path in (native.nccl_library(), native.net_plugin()) if path.is_file()]
     digest = hashlib.sha256(b"".join(path.read_bytes() for path in libraries))
     return f"{version('cw-snapshot')} ({digest.hexdigest()[:12]})"
 
 
 def this_machine() -> GpuMachine:
-    """:raises NoInventoryError: the driver does not answer."""
+    """Describe this node.
+
+    :raises NoInventoryError: the driver does not answer.
+    """
     return {
         "driver": inventory.driver_version(),
         "gpus": dict(Counter(gpu.name for gpu in inventory.read())),
@@ -37,8 +40,9 @@ def difference(checked: GpuMachine, here: GpuMachine, *, any_release: bool = Fal
     """Return the first way in which a node differs from the one that was checked; empty if it does not."""
     if checked["driver"] != here["driver"]:
         return f"driver {checked['driver']}, not {here['driver']}"
-    # A Slurm step sees only its own GPUs.
-    if not here["gpus"] or Counter(here["gpus"]) - Counter(checked["gpus"]):
+    # Fewer GPUs than were checked are fine, because a Slurm step sees only its own.
+    unchecked_gpus = Counter(here["gpus"]) - Counter(checked["gpus"])
+    if not here["gpus"] or unchecked_gpus:
         return f"the GPUs {counted(checked['gpus'])}, not {counted(here['gpus'])}"
     if checked["nics"] != here["nics"]:
         return f"the RDMA ports {counted(checked['nics'])}, not {counted(here['nics'])}"

@@ -29,7 +29,9 @@ class NvlinkDomainSplitError(CwError):
 
 
 def require_shared_again(before: Sequence[str], nodes: Sequence[str], after: Sequence[str]) -> None:
-    """Compare each tree's old domain with that of its new node. An empty one is shared with no other node.
+    """Compare each tree's old domain (`before`) with the domain (`after`) of its new node (`nodes`).
+
+    All three are indexed by tree. A node whose domain is empty shares it with no other node.
 
     :raises NvlinkDomainSplitError: two trees of one domain would be in different ones.
     """
@@ -37,7 +39,8 @@ def require_shared_again(before: Sequence[str], nodes: Sequence[str], after: Seq
     evidence = []
     for tree, domain in enumerate(before):
         peer = first_tree_of_domain.setdefault(domain, tree)
-        is_shared = nodes[tree] == nodes[peer] or (after[tree] and after[tree] == after[peer])
+        in_same_domain = after[tree] and after[tree] == after[peer]
+        is_shared = nodes[tree] == nodes[peer] or in_same_domain
         if domain and not is_shared:
             places = [
                 f"{nodes[number]} is in {after[number] or 'no known domain'}" for number in (peer, tree)

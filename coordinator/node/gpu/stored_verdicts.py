@@ -76,7 +76,7 @@ def holding_here(settings: Settings, *, any_release: bool = False) -> NodeVerdic
 
 
 def _merged(earlier: GpuVerdict, later: GpuVerdict) -> GpuVerdict:
-    """Return the later verdict, with what only the earlier check has asked: a check may leave out groups."""
+    """Return the later verdict, plus what passed earlier and has not failed since: a check may be partial."""
     passed = sorted({*later["passed"], *earlier["passed"]} - set(later["failed"]))
     not_passed = {ability: why for ability, why in later["not_passed"].items() if ability not in passed}
     return {**later, "passed": passed, "not_passed": not_passed}

@@ -50,11 +50,13 @@ def named_target(text: str) -> TargetContainer:
     """Return the container to restore into, from the value of `restore --into`: a pid, NAMESPACE/POD, or a
     container's name, id or cgroup.
     """
-    if text.isascii() and text.isdigit() and len(text) <= len(str(procfs.pid_max())):
+    is_pid = text.isascii() and text.isdigit() and len(text) <= len(str(procfs.pid_max()))
+    if is_pid:  # a longer number may be a container's id
         pid = int(text)
-        container = container_of(int(text))
+        container = container_of(pid)
     else:
-        container = (lookup.by_pod if text.find("/") > 0 else lookup.by_name)(text)
+        is_pod = text.find("/") > 0  # a cgroup's path begins with its slash
+        container = lookup.by_pod(text) if is_pod else lookup.by_name(text)
         pid = container.init
     return target_of(container, Placeholder(pid, procfs.read_stat(pid).starttime))
 

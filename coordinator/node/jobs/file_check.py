@@ -23,6 +23,7 @@ _MOST_LINES = 16
 
 
 def answer(_node: str, settings: Settings, question: FileCheckQuestion) -> FileCheckAnswer:
+    """Try the question's file policies in turn. If none fits, return why the last one is refused."""
     metadata = {**question["metadata"], "processes": [{"uid": question["uid"]}], "sockets": []}
     store = tree_store(settings.state_dir, question["tree"])
     root: Root = ROOT

@@ -33,5 +33,5 @@ def answer(_node: str, settings: Settings, question: ListenersQuestion) -> Liste
                 descriptor_targets.update(descriptor.target for descriptor in procfs.descriptors(member.pid))
         with network_of(root):  # a container may have its own
             listeners = tcp_diag.sockets(tcp_diag.TcpState.LISTEN)
-    wanted = (one for one in listeners if tree is None or f"socket:[{one.inode}]" in descriptor_targets)
-    return {"listeners": [f"{one.local}:{one.local_port}" for one in wanted]}
+        listeners = [listener for listener in listeners if f"socket:[{listener.inode}]" in descriptor_targets]
+    return {"listeners": [f"{listener.local}:{listener.local_port}" for listener in listeners]}

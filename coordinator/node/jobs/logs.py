@@ -64,7 +64,9 @@ def read_log(store: JobStore, job: str, offset: int, tail: int | None, reach: in
     try:
         with path.open("rb") as file:
             for _ in range(_TRIES):
-                cut, size = truncation.read(path), file.seek(0, os.SEEK_END)
+                # Readers' offsets outlast a truncation. `cut` converts them to file positions, and back.
+                cut = truncation.read(path)
+                size = file.seek(0, os.SEEK_END)
                 begin = cut.position(offset, size) if tail is None else tail_offset(file, tail, reach)
                 data = os.pread(file.fileno(), BLOCK, begin)
                 if truncation.read(path) == cut:
@@ -84,7 +86,8 @@ def tail_offset(file: BinaryIO, lines: int, reach: int = 0) -> int:
         return end
     if end:
         file.seek(end - 1)
-        lines += file.read(1) == b"\n"
+        if file.read(1) == b"\n":  # this newline begins no line, so one more must be found
+            lines += 1
     search_start = max(0, end - reach) if reach else 0
     while end > search_start:
         begin = max(search_start, end - _STEP)

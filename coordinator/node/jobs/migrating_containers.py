@@ -26,17 +26,16 @@ def answer(node: str, settings: Settings, question: ContainerQuestion) -> Contai
     name = question["job"]
     tree = question["tree"]
     state_dir = settings.state_dir
-    record = (JobStore(state_dir) if tree is None else tree_store(state_dir, tree)).running(name)
+    store = JobStore(state_dir) if tree is None else tree_store(state_dir, tree)
+    record = store.running(name)
     if not record.standby:
         return {"standby": False, "interfaces": None, "job": None}
     root = record.root_pid
-    job = (
-        _single_container_job(record, node)
-        if tree is None
-        else None
-        if tree
-        else ClusterJobStore(state_dir).find(name)
-    )
+    job: ClusterJob | None = None
+    if tree is None:
+        job = _single_container_job(record, node)
+    elif tree == 0:  # only the first tree's node reports the record of the whole job
+        job = ClusterJobStore(state_dir).find(name)
     interfaces = target_of(container_of(root), Placeholder(root, 0)).interfaces
     return {"standby": True, "interfaces": interfaces, "job": job.to_migration_json() if job else None}
 

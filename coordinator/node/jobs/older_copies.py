@@ -17,23 +17,24 @@ from cw_snapshot.coordinator.records.owners import owner_of
 def end(node: str, settings: Settings, question: OlderCopiesQuestion) -> OlderCopiesAnswer:
     """Answer the question `end-older-copies`. It may be repeated, and then has the same answer."""
     stores = [JobStore(settings.state_dir), *tree_stores(settings.state_dir).values()]
-    ended = {
-        copy["job"]
-        for copy in question["jobs"]
-        for store in stores
-        if _end_if_older(node, settings, store, copy, question["successor"])
-    }
-    return {"ended": sorted(ended)}
+    ended_jobs = set()
+    for copy in question["jobs"]:
+        for store in stores:
+            if _end_if_older(node, settings, store, copy, question["successor"]):
+                ended_jobs.add(copy["job"])
+    return {"ended": sorted(ended_jobs)}
 
 
 def _end_if_older(node: str, settings: Settings, store: JobStore, copy: OlderCopy, successor: str) -> bool:
-    """Return whether the store's tree is of an older copy that has run beside the newer one."""
+    """End the store's tree if it belongs to the older copy. Return whether it was ended so, now or before."""
     job = copy["job"]
     if not store.knows(job):
         return False
     view = store.find(job)
     # Without a shared store, another owner may use the same id on this node.
-    if owner_of(view.record) != copy["owner"] or view.record.started >= copy["before"]:
+    if owner_of(view.record) != copy["owner"]:
+        return False
+    if view.record.started >= copy["before"]:
         return False
     if not view.runs:
         return replaced_by(view.record) == successor  # our first answer may have been lost

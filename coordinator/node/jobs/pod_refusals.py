@@ -9,7 +9,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.kernel import procfs
 
 _MARK = "/memfd:cw-terminating"
-"""native/standby/pod.c opens it before it delivers the signal."""
+"""The standby (native/standby/pod.c) opens this file before it delivers the stop signal to the job."""
 
 
 class PodTerminatingError(CwError):
@@ -23,10 +23,14 @@ class PodTerminatingError(CwError):
 
 
 def check_signal(record: JobRecord | None) -> None:
-    """Refuse a job that is shutting down. Resumed, it would exit with 0, and its owner would be complete.
+    """Refuse a job that is shutting down. Resumed, it would exit with 0, and so count as complete.
 
     Call this again in the pause, once the pending signals are saved.
     """
-    standby = pid_of(record.standby) if record and record.standby and RUN_LABEL in record.labels else None
+    if not record or not record.standby:
+        return
+    if RUN_LABEL not in record.labels:  # not a wrapped pod
+        return
+    standby = pid_of(record.standby)
     if standby and any(descriptor.target.startswith(_MARK) for descriptor in procfs.descriptors(standby)):
         raise PodTerminatingError()

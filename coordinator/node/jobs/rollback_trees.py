@@ -54,6 +54,7 @@ def describe(_node: str, settings: Settings, question: JobQuestion) -> Container
 
 def _tree(tree: int, view: JobView, registry: StandbyRegistry) -> ContainerTreeJson:
     record = view.record
+    # This is 0 unless the tree's standby stays in its container for a rollback.
     tree_count = registry.stays_with(view.record.standby)
     return {
         "tree": tree,

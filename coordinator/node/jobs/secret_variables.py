@@ -29,14 +29,14 @@ _HARMLESS = (
 
 def of_other_clouds(repository: str | None) -> list[str]:
     """Return the patterns of Google's and Azure's variables, except for the cloud that `repository` is in.
-    They can't open it, and jobs that read their data from those clouds rely on inheriting them.
+
+    Those can't open the repository, and jobs that read their data from such a cloud rely on inheriting them.
     """
-    return [
-        name
-        for scheme, names in _CLOUD_VARIABLES.items()
-        if scheme != scheme_of(repository)
-        for name in names
-    ]
+    patterns: list[str] = []
+    for scheme, names in _CLOUD_VARIABLES.items():
+        if scheme != scheme_of(repository):
+            patterns.extend(names)
+    return patterns
 
 
 def withheld(names: Iterable[str], passed: Sequence[str]) -> list[str]:

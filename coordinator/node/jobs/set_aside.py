@@ -22,7 +22,7 @@ from cw_snapshot.snapshot.runtimes.container import Container
 def put_back(
     store: JobStore, job: str, folder: str, command: Sequence[str], user: JobUser | None
 ) -> list[str]:
-    """Return a line about each checkpoint."""
+    """Put the checkpoints back with the user's rights, and return a line of text about each."""
     credentials = Credentials(user.uid, user.gid, tuple(user.groups)) if user and user.uid else None
     earlier_folders = [view.record.folder for view in read_records([job], store.find)]
     with dropping(OSError):  # no reason to keep a job from starting
@@ -32,7 +32,7 @@ def put_back(
 
 def put_back_in_container(job: str, standby: int, container: Container, command: Sequence[str]) -> list[str]:
     """As :func:`put_back`, in the container of the standby with this pid."""
-    from cw_snapshot.snapshot.containers.namespaces import root_of  # `run` can do without
+    from cw_snapshot.snapshot.containers.namespaces import root_of  # late, because `run` does not need it
 
     with dropping(OSError, CwError):
         root = root_of(standby, container)

@@ -45,4 +45,5 @@ def check_mpi(record: JobRecord | None) -> None:
 
 
 def _wrapper_of(record: JobRecord | None) -> int | None:
+    """Return the pid of our wrapper around an unchanged Slurm task; None for any other kind of job."""
     return pid_of(record.standby) if record and UNCHANGED_LABEL in record.labels else None

@@ -28,7 +28,7 @@ class RedirectSweeper:
         self._sweep = sweep
         self._lock = runtime.new_lock()
         self._last_seen = {"": runtime.monotonic()}
-        """When each job was last known to be here."""
+        """When each job was last known to be here. The entry "" causes the sweep after the agent's start."""
 
     def start(self) -> None:
         runtime.start_thread(self._run, name="redirects")
@@ -49,6 +49,7 @@ class RedirectSweeper:
         if ended_jobs:
             self._sweep()
             with self._lock:
+                # A job that was noted again during the sweep has a newer time, and stays for the next sweep.
                 self._last_seen = {
                     job: seen_at for job, seen_at in self._last_seen.items() if ended_jobs.get(job) != seen_at
                 }
@@ -61,5 +62,6 @@ class RedirectSweeper:
                 self.check(runtime.monotonic())
             except Exception as error:
                 log_unexpected(error)
-                if last_warning != (last_warning := str(error)):
+                if str(error) != last_warning:
+                    last_warning = str(error)
                     _log.warning("warning: the redirections of ended jobs can't be removed: %s", error)

@@ -152,9 +152,8 @@ def start_job(store: JobStore, request: StartRequest, environment: Mapping[str, 
     if request.gpu:
         variables |= choice.job_variables(request.job, 0, variables, request.labels)
     findings = [*request.findings, *start_checks.on_node(variables, gpu=request.gpu)]
-    return start_tree(
-        store, request, variables, TreePosition(), to_record(request.job, findings, strict=request.strict)
-    )
+    recorded_findings = to_record(request.job, findings, strict=request.strict)
+    return start_tree(store, request, variables, TreePosition(), recorded_findings)
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,26 +191,28 @@ def start_tree(
             )
         ranks = [str(request.nproc_per_node), str(place.node_rank), str(place.nnodes)]
         command = [program("cw-ranks"), *ranks, "--", *command]
+
     if request.gpu or WANTS_LIBRARIES in environment:
         environment = with_libraries(environment)
     if request.hide_gap:
         environment = {**environment, wall_clock.VARIABLE: request.hide_gap}
     environment = wall_clock.with_library(environment)
     environment = with_hooks(environment, request.labels)
+
     user = None if request.user is None else find_user(request.user)
-    caller = caller_context.current
+    caller = caller_context.current  # set if the agent runs this for an ordinary user
     if caller and user:
         user = replace(user, gid=caller.gid, groups=caller.groups)
     # By descriptor: root must not walk a path for a user who can change where it leads.
     folder = Path(f"/proc/self/fd/{caller.folder}") if caller else request.folder.absolute()
+
     with job_lock(store.lock_path(request.job), request.job):
         incarnation, incarnation_folder = store.next_incarnation(request.job, place.incarnation)
         log = incarnation_folder / "output.log"
         status = incarnation_folder / "status.json"
-        for line in set_aside.put_back(
-            store, request.job, str(request.folder.absolute()), request.command, user
-        ):
-            _log.warning("note: %s", line)
+        notes = set_aside.put_back(store, request.job, str(request.folder.absolute()), request.command, user)
+        for note in notes:
+            _log.warning("note: %s", note)
         with callers_limits():
             launched = launch_job(
                 command,
@@ -258,6 +259,6 @@ def caller_environment() -> dict[str, str]:
     """
     environment = caller_context.current.environment if caller_context.current else os.environ
     inherited = {name: value for name, value in environment.items() if not name.startswith("CW_SNAPSHOT_")}
-    if "CW_SNAPSHOT_OWN_OPENBLAS" in environment:
+    if "CW_SNAPSHOT_OWN_OPENBLAS" in environment:  # the command has set that limit for itself
         inherited.pop("OPENBLAS_NUM_THREADS", None)
     return inherited

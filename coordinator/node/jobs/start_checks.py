@@ -51,18 +51,19 @@ def of_restore(
     :param planned: the findings of the restore's own plan.
     :raises StartRefusedError: there are findings, and the coordinator or this node sets `strict_start`.
     """
-    words = metadata["processes"][0].get("environment", ())
-    environment = dict(word.partition("=")[::2] for word in words)
+    environment = {}
+    for assignment in metadata["processes"][0].get("environment", ()):
+        name, _, value = assignment.partition("=")
+        environment[name] = value
     gpu = "libcwnccl.so" in environment.get("LD_PRELOAD", "")
     if request.into:
         findings = in_container(request.into.pid, settings, environment, gpu=gpu, restored=True)
     else:
         findings = on_node(environment, gpu=gpu, restored=True)
-    sent = request.record.get("start", {})  # an older one says nothing
-    strict = settings.strict_start or bool(sent.get("strict"))
-    return to_record(
-        request.job, [*from_record(sent.get("findings", ())), *findings, *planned], strict=strict
-    )
+    from_coordinator = request.record.get("start", {})  # an older coordinator sends none
+    strict = settings.strict_start or bool(from_coordinator.get("strict"))
+    job_findings = from_record(from_coordinator.get("findings", ()))
+    return to_record(request.job, [*job_findings, *findings, *planned], strict=strict)
 
 
 def is_trusted_with_root(request: NodeRestoreRequest, settings: Settings) -> bool:

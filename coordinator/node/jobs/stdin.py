@@ -34,18 +34,21 @@ def input_of(fd: int = 0) -> JobInput:
     be opened again, or else nothing.
     """
     try:
-        status, path = os.fstat(fd), os.readlink(f"/proc/self/fd/{fd}")
+        status = os.fstat(fd)
+        path = os.readlink(f"/proc/self/fd/{fd}")
         if stat.S_ISREG(status.st_mode):
             return _of_file(fd, status, Path(path))
-        if os.isatty(fd) or path == os.devnull or _has_ended(fd):
+        nothing_is_lost = os.isatty(fd) or path == os.devnull or _has_ended(fd)
+        if nothing_is_lost:
             return NO_INPUT
     except OSError as error:  # nobody can read it
         log_dropped(error)
         return NO_INPUT
-    kind = (
-        "a pipe" if stat.S_ISFIFO(status.st_mode) else "a socket" if stat.S_ISSOCK(status.st_mode) else path
-    )
-    return JobInput(lost=kind)
+    if stat.S_ISFIFO(status.st_mode):
+        return JobInput(lost="a pipe")
+    if stat.S_ISSOCK(status.st_mode):
+        return JobInput(lost="a socket")
+    return JobInput(lost=path)
 
 
 def _of_file(fd: int, status: os.stat_result, path: Path) -> JobInput:
@@ -62,11 +65,9 @@ def _of_file(fd: int, status: os.stat_result, path: Path) -> JobInput:
         log_dropped(error)
         is_same_file = False
     # Kernel pseudo-files have no size and belong to this mount namespace.
-    return (
-        JobInput(file=path)
-        if is_same_file and status.st_size
-        else JobInput(lost=f"{path}, which can't be opened again")
-    )
+    if is_same_file and status.st_size:
+        return JobInput(file=path)
+    return JobInput(lost=f"{path}, which can't be opened again")
 
 
 def _has_ended(fd: int) -> bool:

@@ -26,7 +26,7 @@ _lock = runtime.new_lock()
 
 
 def answer(_node: str, _settings: Settings, question: TurnQuestion) -> TurnAnswer:
-    """Answer the question `survey-turn`."""
+    """Answer the question `survey-turn`: renew the asking standby's turn, or give it one that has expired."""
     standby = question["standby"]
     with _lock:
         now = runtime.monotonic()

@@ -71,17 +71,16 @@ def start_watcher(
         try:
             _spawn(root_pidfd, first_wait, store, record, settings)
         except (OSError, subprocess.SubprocessError) as error:
-            failed = (
-                not_checked(f"the process that checks the running job did not start: {type(error).__name__}"),
-            )
-            running_findings.write_history(record, CheckHistory(failed, failed))
+            why = f"the process that checks the running job did not start: {type(error).__name__}"
+            findings = (not_checked(why),)
+            running_findings.write_history(record, CheckHistory(findings, findings))
         finally:
             os.close(root_pidfd)
 
 
 def start_missing_watchers(settings: Settings) -> None:
-    """Give each running tree of this node its watcher. That of a job in a container dies with an agent that
-    runs in a container too, and jobs of older releases have none.
+    """Start a watcher for each running tree of this node that has none. If the agent runs in a container, the
+    watchers of jobs in containers die with it. Jobs of older releases never had one.
 
     It works in the background, because reading the environment of a hung job may hang.
     """
@@ -98,7 +97,8 @@ def _start_all(settings: Settings) -> None:
 
 def _environment_of(pid: int) -> dict[str, str]:
     words = os.fsdecode((procfs.PROC / str(pid) / "environ").read_bytes()).split("\0")
-    return dict(word.partition("=")[::2] for word in words)
+    assignments = (word.partition("=") for word in words)
+    return {name: value for name, _, value in assignments}
 
 
 def _spawn(

@@ -12,6 +12,7 @@ from cw_snapshot.coordinator.records.owners import ROOT, of_uid
 
 EACH = 64
 TOTAL = 512
+"""The most concurrent calls of one kind: `EACH` for one owner, and `TOTAL` for all owners together."""
 _KINDS = {"operate": "operations", "end": "stops"}
 _UNLIMITED = {"describe", "job", "settle", "answer", "notice", "lease", "guard"}
 """The names of the calls to an agent that don't count against an owner's limit on concurrent calls: gRPC

@@ -88,6 +88,8 @@ def caller_of(pid: int, uid: int) -> str:
     """
     if not pid:
         return "out of sight"
+    # A process in a user namespace counts for the user who has created that. If root has, the cgroups tell
+    # the containers apart.
     creator_uid = creator_of(pid)
     if creator_uid is not None:
         return of_uid(creator_uid) if creator_uid else _cgroups(pid)
@@ -132,6 +134,7 @@ class ConnectionServer:
         self._silent: dict[_ClientConnection, float] = {}
         """The connections that have sent nothing yet, each with its deadline; the earliest first."""
         self._ready: list[_ClientConnection] = []
+        """The connections that have sent something, and wait for room to be read."""
 
     def serve(self, listener: socket.socket) -> None:
         """Accept connections for ever, and start a process to serve each. These processes are children of the
@@ -140,11 +143,18 @@ class ConnectionServer:
         self._events.register(listener, selectors.EVENT_READ, partial(self._accept, listener))
         while True:
             deadline = next(iter(self._silent.values()), None)
-            for key, _ in self._events.select(None if deadline is None else deadline - runtime.monotonic()):
-                key.data()
-            while self._silent and self._silent[oldest := next(iter(self._silent))] <= runtime.monotonic():
-                self._stop_listening(oldest)
-                self._close(oldest, request_timeout_error())
+            timeout = None if deadline is None else deadline - runtime.monotonic()
+            for key, _ in self._events.select(timeout):
+                key.data()  # the handler that was registered
+            self._close_overdue()
+
+    def _close_overdue(self) -> None:
+        while self._silent:
+            oldest, deadline = next(iter(self._silent.items()))
+            if deadline > runtime.monotonic():
+                return
+            self._stop_listening(oldest)
+            self._close(oldest, request_timeout_error())
 
     def _accept(self, listener: socket.socket) -> None:
         try:
@@ -205,9 +215,12 @@ class ConnectionServer:
                 undo.callback(process.kill)
                 pidfd = os.pidfd_open(process.pid)
                 undo.callback(os.close, pidfd)
+
+                # Once all has worked, the same cleanup is put off until the process exits.
+                undo_later = ExitStack()
                 for fd, handle in (
                     (agent_end.fileno(), partial(self._on_claim, connection, agent_end)),
-                    (pidfd, partial(self._on_exit, connection, undo_later := ExitStack())),
+                    (pidfd, partial(self._on_exit, connection, undo_later)),
                 ):
                     self._events.register(fd, selectors.EVENT_READ, handle)
                     undo.callback(self._forget, fd)
@@ -241,6 +254,7 @@ class ConnectionServer:
         connection.held.append((limit, owner))
 
     def _advance(self, connection: _ClientConnection, limit: SlotLimit, owner: str) -> None:
+        """Move a connection to its next stage: take a slot of `limit`, and release the previous stage's."""
         self._acquire(connection, limit, owner)
         self._slots.release(*connection.held.pop(-2))
 
@@ -253,9 +267,10 @@ class ConnectionServer:
             self._events.unregister(fd)
 
     def _close(self, connection: _ClientConnection, why: LimitError | None = None) -> None:
-        with dropping(OSError):
-            for packet in self._limits.refusal(why) if why else ():
-                connection.client.send(packet, socket.MSG_DONTWAIT)
+        if why:
+            with dropping(OSError):
+                for packet in self._limits.refusal(why):
+                    connection.client.send(packet, socket.MSG_DONTWAIT)
         connection.client.close()
         while connection.held:
             self._slots.release(*connection.held.pop())

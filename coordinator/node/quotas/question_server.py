@@ -16,11 +16,15 @@ from cw_snapshot.errors import CwError
 _log = logging.getLogger(__name__)
 _QUESTION_SECONDS = 2
 _BACKLOG = 1024
-"""All tasks of a step get SIGTERM at once."""
+"""It is large, because all tasks of a Slurm step get SIGTERM, and so ask, at once."""
 
 
 class QuestionServer:
-    """:param who: names the callers in the log."""
+    """Accepts connections on a unix socket, and calls `answer` for each in a new thread.
+
+    :param who: names the callers in the log.
+    :param most_of_user: how many connections one user or container may have at once.
+    """
 
     def __init__(
         self,
@@ -75,4 +79,4 @@ class QuestionServer:
             log_unexpected(error)
         finally:
             with self._counting:
-                self._open -= Counter([user])
+                self._open -= Counter([user])  # this also drops a count of 0

@@ -20,7 +20,7 @@ class SlotLimit:
     """
 
     name: str
-    each: int
+    per_owner: int
     total: int | None = None
     """How many connections or calls of this kind all owners together may have at once; None for no limit."""
     fix: str = "try again when one of these calls has ended."
@@ -35,7 +35,11 @@ class SlotCounter:
 
     def has_room(self, limit: SlotLimit, owner: str) -> bool:
         held = self._held[limit, owner]
-        return not held or (held < limit.each and (limit.total is None or self._totals[limit] < limit.total))
+        if not held:  # so that other owners can't lock this one out
+            return True
+        if held >= limit.per_owner:
+            return False
+        return limit.total is None or self._totals[limit] < limit.total
 
     def acquire(self, limit: SlotLimit, owner: str) -> None:
         """Count one more concurrent connection or call for the owner.
@@ -44,8 +48,10 @@ class SlotCounter:
         """
         if not self.has_room(limit, owner):
             held = self._held[limit, owner]
-            if held >= limit.each:
-                raise LimitError(limit.name, str(limit.each), str(held + 1), limit.fix, retry=Retry.LATER)
+            if held >= limit.per_owner:
+                raise LimitError(
+                    limit.name, str(limit.per_owner), str(held + 1), limit.fix, retry=Retry.LATER
+                )
             usage = f"{self._totals[limit] + 1} of all owners together, {held + 1} of them yours"
             raise LimitError(limit.name, str(limit.total), usage, limit.fix, retry=Retry.LATER)
         self._held[limit, owner] += 1
@@ -71,13 +77,21 @@ class RateLimiter:
         computed. The owner whose last request is oldest comes first.
         """
 
+    def _forget_full_buckets(self, now: float) -> None:
+        """Drop the buckets that were not used for a minute, and so are full again."""
+        while self._buckets:
+            oldest_owner = next(iter(self._buckets))
+            _, updated_at = self._buckets[oldest_owner]
+            if updated_at >= now - _MINUTE:
+                return
+            del self._buckets[oldest_owner]
+
     def count(self, owner: str, now: float) -> None:
         """Count one request of an owner.
 
         :raises LimitError: the owner asks too often. That request does not count.
         """
-        while self._buckets and self._buckets[oldest := next(iter(self._buckets))][1] < now - _MINUTE:
-            del self._buckets[oldest]  # it is full again
+        self._forget_full_buckets(now)
         tokens, updated_at = self._buckets.pop(owner, (self._per_minute, now))
         tokens = min(self._per_minute, tokens + (now - updated_at) * self._per_minute / _MINUTE)
         self._buckets[owner] = (tokens - 1 if tokens >= 1 else tokens, now)

@@ -59,8 +59,8 @@ def test_the_page_has_the_values_of_the_code() -> None:
     slots += [connections.OPENING, connections.QUEUED, service.LIMITS.kinds["begin"]]
     wanted = {
         **{f"size of {one.name}": [one.largest] for one in files},
-        **{one.name: [one.each, one.total] for one in slots},
-        service.CONTAINER.name: [service.CONTAINER.each],
+        **{one.name: [one.per_owner, one.total] for one in slots},
+        service.CONTAINER.name: [service.CONTAINER.per_owner],
         "questions of a user's Slurm tasks on a node": [slurm_service._MOST_OF_USER],
         "pods of a wrapped job": [MOST_PODS],
         "questions of a container to the driver": [MOST_OF_CONTAINER],

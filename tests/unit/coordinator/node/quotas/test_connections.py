@@ -35,9 +35,9 @@ Connect = Callable[[int, object], socket.socket]
 @pytest.fixture
 def connect(lasting: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Connect]:
     """Connects as a uid to a socket with small limits, and sends a request unless it is None."""
-    monkeypatch.setattr(connections, "OPENING", replace(connections.OPENING, each=1, total=1))
-    monkeypatch.setattr(connections, "QUEUED", replace(connections.QUEUED, each=2, total=2))
-    kinds = {kind: replace(limit, each=2, total=2) for kind, limit in LIMITS.kinds.items()}
+    monkeypatch.setattr(connections, "OPENING", replace(connections.OPENING, per_owner=1, total=1))
+    monkeypatch.setattr(connections, "QUEUED", replace(connections.QUEUED, per_owner=2, total=2))
+    kinds = {kind: replace(limit, per_owner=2, total=2) for kind, limit in LIMITS.kinds.items()}
     limits = replace(LIMITS, kinds=kinds, container=SlotLimit("connections of a container", 4))
     uids: list[int] = []
     served = connections.ConnectionServer(
