@@ -108,20 +108,20 @@ class Criu:
             unshare := shutil.which(tool("unshare"))
         ):
             command = [unshare, "--mount-proc", "--", *command]
-        done = subprocess.run(
+        process = subprocess.run(
             command, capture_output=True, text=True, errors="replace", timeout=_CHECK_SECONDS, check=False
         )
-        return done.returncode == 0, (done.stdout + done.stderr).strip()
+        return process.returncode == 0, (process.stdout + process.stderr).strip()
 
 
 def _version(command: list[str]) -> tuple[int, ...] | None:
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             command, capture_output=True, text=True, errors="replace", timeout=_CHECK_SECONDS, check=False
         )
     except (OSError, subprocess.TimeoutExpired):
         return None
-    match = re.search(r"^Version: (\d+(?:\.\d+)*)", done.stdout, re.MULTILINE)
+    match = re.search(r"^Version: (\d+(?:\.\d+)*)", process.stdout, re.MULTILINE)
     return tuple(map(int, match.group(1).split("."))) if match else None
 
 
@@ -133,13 +133,16 @@ def find_pycriu(binary: Path) -> Path | None:
     its generated protobuf modules.
     """
 
-    def under(*prefixes: Path) -> list[Path]:
+    def package_folders(*prefixes: Path) -> list[Path]:
         return [folder for prefix in prefixes for folder in sorted(prefix.glob("lib*/python3*/*-packages"))]
 
-    ours = [folder for folder in map(Path, sys.path) if folder.is_absolute()]
+    on_sys_path = [folder for folder in map(Path, sys.path) if folder.is_absolute()]
     prefix = binary.resolve().parent.parent
-    beside = [*under(prefix), prefix / "lib"]  # installed, or still in the folder where it was built
-    folders = [*beside, *ours, *under(Path("/usr/local"), Path("/usr"))]
+    beside = [
+        *package_folders(prefix),
+        prefix / "lib",
+    ]  # installed, or still in the folder where it was built
+    folders = [*beside, *on_sys_path, *package_folders(Path("/usr/local"), Path("/usr"))]
     return next((f / "pycriu" for f in folders if (f / "pycriu/rpc_pb2.py").is_file()), None)
 
 
@@ -167,7 +170,7 @@ def _on_path() -> Iterator[Criu | str]:
 
 def system_criu() -> Criu | None:
     """Return the first criu on PATH that is new enough and whose pycriu is installed."""
-    return next((found for found in _on_path() if isinstance(found, Criu)), None)
+    return next((candidate for candidate in _on_path() if isinstance(candidate, Criu)), None)
 
 
 def bundled_criu(folder: Path) -> Criu | None:
@@ -202,11 +205,11 @@ def find_criu() -> Criu:
     with suppress(NativePartsMissingError):  # reported where they are needed
         if re.search("[ :]", str(folder := native_dir())):
             raise UnusablePathError(folder=folder)
-    found = usable_criu()
-    if found is None:
+    criu = usable_criu()
+    if criu is None:
         why = list(map(str, _on_path())) or ["no criu on PATH"]
         raise CriuMissingError(evidence=[f"no usable bundle in {bundle_dir()}", *why])
-    return found
+    return criu
 
 
 @cache

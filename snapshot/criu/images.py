@@ -104,24 +104,24 @@ def _read(path: Path) -> bytes:
         raise ImageDamagedError(path=path, why="it is missing") from error
 
 
-def _header_size(data: bytes, path: Path) -> int:
-    if len(data) < _U32.size:
+def _header_size(content: bytes, path: Path) -> int:
+    if len(content) < _U32.size:
         raise ImageDamagedError(path=path, why="it is empty")
-    (magic,) = _U32.unpack_from(data)
+    (magic,) = _U32.unpack_from(content)
     return 2 * _U32.size if magic in (_COMMON_MAGIC, _SERVICE_MAGIC) else _U32.size
 
 
-def _payloads(data: bytes, path: Path) -> Iterator[bytes]:
-    at = _header_size(data, path)
-    while at < len(data):
-        if at + _U32.size > len(data):
+def _payloads(content: bytes, path: Path) -> Iterator[bytes]:
+    offset = _header_size(content, path)
+    while offset < len(content):
+        if offset + _U32.size > len(content):
             raise ImageDamagedError(path=path, why="the file ends inside an entry")
-        (size,) = _U32.unpack_from(data, at)
-        at += _U32.size
-        if at + size > len(data):
+        (size,) = _U32.unpack_from(content, offset)
+        offset += _U32.size
+        if offset + size > len(content):
             raise ImageDamagedError(path=path, why="the file ends inside an entry")
-        yield data[at : at + size]
-        at += size
+        yield content[offset : offset + size]
+        offset += size
 
 
 def load(path: Path, module: str, name: str, *, head: str | None = None) -> list[Any]:
@@ -133,12 +133,12 @@ def load(path: Path, module: str, name: str, *, head: str | None = None) -> list
     return _parse(_read(path), path, module, name, head)
 
 
-def _parse(data: bytes, path: Path, module: str, name: str, head: str | None = None) -> list[Any]:
-    payloads = list(_payloads(data, path))
-    first = message(module, head or name)
-    other = message(module, name)
+def _parse(content: bytes, path: Path, module: str, name: str, head: str | None = None) -> list[Any]:
+    payloads = list(_payloads(content, path))
+    head_type = message(module, head or name)
+    entry_type = message(module, name)
     try:
-        return [*map(first.FromString, payloads[:1]), *map(other.FromString, payloads[1:])]
+        return [*map(head_type.FromString, payloads[:1]), *map(entry_type.FromString, payloads[1:])]
     except Exception as error:  # protobuf's DecodeError has moved between its releases
         raise ImageDamagedError(path=path, why=str(error)) from error
 
@@ -157,11 +157,11 @@ def head(path: Path, module: str, name: str) -> Any:
 
 def replace_head(path: Path, entry: Any) -> None:
     """Replace the first protobuf entry of a criu image file, and keep the bytes that follow that entry."""
-    data = _read(path)
-    begin = _header_size(data, path)
-    end = begin + _U32.size + len(next(_payloads(data, path)))
+    content = _read(path)
+    begin = _header_size(content, path)
+    end = begin + _U32.size + len(next(_payloads(content, path)))
     payload = entry.SerializeToString()
-    path.write_bytes(data[:begin] + _U32.pack(len(payload)) + payload + data[end:])
+    path.write_bytes(content[:begin] + _U32.pack(len(payload)) + payload + content[end:])
 
 
 def is_only_head(path: Path) -> bool:
@@ -173,8 +173,8 @@ def is_only_head(path: Path) -> bool:
 
 def store(path: Path, entries: Sequence[Any]) -> None:
     """Replace the entries of an existing image."""
-    data = path.read_bytes()
-    parts = [data[: _header_size(data, path)]]
+    content = path.read_bytes()
+    parts = [content[: _header_size(content, path)]]
     for entry in entries:
         payload = entry.SerializeToString()
         parts += [_U32.pack(len(payload)), payload]
@@ -236,25 +236,28 @@ def vmas(folder: Path, ns_pid: int) -> list[Vma]:
 
 
 @lru_cache(maxsize=64)
-def _vmas(data: bytes, path: Path) -> list[Vma]:
+def _vmas(content: bytes, path: Path) -> list[Vma]:
     """Parse criu's image of a process's mappings. The result is cached, because the same thousands of
     mappings are needed several times in one pause.
     """
-    (mm,) = _parse(data, path, "mm", "mm_entry")
-    return [Vma(v.start, v.end, v.prot, v.flags, v.status, v.madv, v.shmid) for v in mappings_of(mm)]
+    (mm,) = _parse(content, path, "mm", "mm_entry")
+    return [
+        Vma(vma.start, vma.end, vma.prot, vma.flags, vma.status, vma.madv, vma.shmid)
+        for vma in mappings_of(mm)
+    ]
 
 
 def files_mapped_for_writing(folder: Path) -> set[int]:
     """Return the ids, in criu's files.img, of the files that the job can change through a shared mapping. It
     is fast enough to be called in the pause.
     """
-    found: set[int] = set()
+    file_ids: set[int] = set()
     for path in folder.glob("mm-*.img"):
-        if _OPEN_FOR_WRITING in (data := _read(path)):
-            (mm,) = _parse(data, path, "mm", "mm_entry")
-            shared = (v for v in mm.vmas if v.fdflags and v.status & VMA_FILE_SHARED)
-            found.update(v.shmid for v in shared if not v.status & VMA_MEMFD)
-    return found
+        if _OPEN_FOR_WRITING in (content := _read(path)):
+            (mm,) = _parse(content, path, "mm", "mm_entry")
+            shared = (vma for vma in mm.vmas if vma.fdflags and vma.status & VMA_FILE_SHARED)
+            file_ids.update(vma.shmid for vma in shared if not vma.status & VMA_MEMFD)
+    return file_ids
 
 
 def mappings_of(mm: Any) -> list[Any]:
@@ -278,12 +281,12 @@ class DumpedTask:
 def tasks(folder: Path) -> list[DumpedTask]:
     """Return the dumped tree, parents before children."""
     entries = load(folder / "pstree.img", "pstree", "pstree_entry")
-    found = []
+    dumped_tasks = []
     for entry in entries:
         # criu leaves the id of a zombie's only thread uninitialized (criu/cr-dump.c, dump_zombies).
         threads = tuple(entry.threads) if len(entry.threads) > 1 else (entry.pid,)
-        found.append(DumpedTask(entry.pid, entry.ppid, entry.pgid, entry.sid, threads))
-    return found
+        dumped_tasks.append(DumpedTask(entry.pid, entry.ppid, entry.pgid, entry.sid, threads))
+    return dumped_tasks
 
 
 def has_memory(folder: Path, ns_pid: int) -> bool:
@@ -334,26 +337,26 @@ def holders(folder: Path) -> dict[int, str]:
     """Return, for each open file in criu's images, a text for messages that names the first process and
     descriptor that hold it. The keys are the files' ids in files.img.
     """
-    found: dict[int, str] = {}
+    holder_by_id: dict[int, str] = {}
     for pid in (task.ns_pid for task in tasks(folder) if has_memory(folder, task.ns_pid)):
         (core,) = load(folder / f"core-{pid}.img", "core", "core_entry")
         for entry in descriptors(folder, pid):
-            found.setdefault(entry.id, f"the job's pid {pid} ({core.tc.comm}) fd {entry.fd}")
-    return found
+            holder_by_id.setdefault(entry.id, f"the job's pid {pid} ({core.tc.comm}) fd {entry.fd}")
+    return holder_by_id
 
 
 def _entries_with_data(path: Path, module: str, name: str, size_field: str) -> Iterator[Any]:
     """Yield the entries of an image in which raw bytes follow each entry. A missing image has none."""
-    data = path.read_bytes() if path.exists() else b""
-    at = _header_size(data, path) if data else 0
-    while at + _U32.size <= len(data):
-        end = at + _U32.size + _U32.unpack_from(data, at)[0]
+    content = path.read_bytes() if path.exists() else b""
+    offset = _header_size(content, path) if content else 0
+    while offset + _U32.size <= len(content):
+        end = offset + _U32.size + _U32.unpack_from(content, offset)[0]
         try:
-            entry = message(module, name).FromString(data[at + _U32.size : end])
+            entry = message(module, name).FromString(content[offset + _U32.size : end])
         except Exception as error:  # as in load()
             raise ImageDamagedError(path=path, why=str(error)) from error
         yield entry
-        at = end + getattr(entry, size_field)
+        offset = end + getattr(entry, size_field)
 
 
 def filled_pipes(path: Path) -> Iterator[int]:
@@ -382,7 +385,7 @@ def remapped(folder: Path) -> set[int]:
     path = folder / "remap-fpath.img"
     if not path.exists():
         return set()
-    return {e.orig_id for e in load(path, "remap_file_path", "remap_file_path_entry")}
+    return {entry.orig_id for entry in load(path, "remap_file_path", "remap_file_path_entry")}
 
 
 def run_id(folder: Path) -> str:

@@ -26,7 +26,7 @@ from cw_snapshot.snapshot.criu.binary import bundled_criu
 from cw_snapshot.snapshot.native import loader_in
 
 _SUMS = "SHA256SUMS"
-_WITHIN = ("lib", "cw-snapshot", "criu")
+_CRIU_FOLDER = ("lib", "cw-snapshot", "criu")
 """The path of criu's folder inside a cw-snapshot release archive, below its top folder."""
 _SILENCE_SECONDS = 60
 _BLOCK_BYTES = 1 << 20
@@ -57,13 +57,15 @@ def _is_url(source: str) -> bool:
     return source.startswith(("http://", "https://"))
 
 
-def _shown(source: str) -> str:
+def _for_messages(source: str) -> str:
     """Return a path or URL for messages, without a URL's query, which may be a signature."""
     return source.partition("?")[0] if _is_url(source) else source
 
 
-def _wrong(source: str, why: str, *evidence: str) -> WrongBundleError:
-    return WrongBundleError(source=_shown(source), why=why, machine=os.uname().machine, evidence=evidence)
+def _wrong_bundle(source: str, why: str, *evidence: str) -> WrongBundleError:
+    return WrongBundleError(
+        source=_for_messages(source), why=why, machine=os.uname().machine, evidence=evidence
+    )
 
 
 def _read(source: str, advice: str) -> Iterator[bytes]:
@@ -76,7 +78,7 @@ def _read(source: str, advice: str) -> Iterator[bytes]:
             while block := file.read(_BLOCK_BYTES):
                 yield block
     except (OSError, HTTPException, ValueError) as error:
-        why = f"{_shown(source)} can't be read: {getattr(error, 'strerror', None) or error}"
+        why = f"{_for_messages(source)} can't be read: {getattr(error, 'strerror', None) or error}"
         raise CriuNotInstalledError(why=why, advice=advice) from error
 
 
@@ -104,7 +106,9 @@ def _fetch(source: str, sha256: str | None, copy: BinaryIO) -> None:
         copy.write(block)
     expected = (sha256 or _published_checksum(source)).lower()
     if digest.hexdigest() != expected:
-        raise _wrong(source, "has the wrong checksum", f"expected {expected}", f"found {digest.hexdigest()}")
+        raise _wrong_bundle(
+            source, "has the wrong checksum", f"expected {expected}", f"found {digest.hexdigest()}"
+        )
     copy.seek(0)
 
 
@@ -113,18 +117,18 @@ def _unpack(source: str, copy: BinaryIO, folder: Path) -> None:
         with zstandard.open(copy, "rb") as plain, tarfile.open(fileobj=plain, mode="r|") as archive:
             for member in archive:
                 parts = PurePosixPath(member.name).parts
-                if parts[1:4] != _WITHIN or member.isdir():
+                if parts[1:4] != _CRIU_FOLDER or member.isdir():
                     continue
                 if ".." in parts or not member.isfile() or not (content := archive.extractfile(member)):
-                    raise _wrong(source, "is not a bundle", f"unexpected entry {member.name!r}")
+                    raise _wrong_bundle(source, "is not a bundle", f"unexpected entry {member.name!r}")
                 path = folder.joinpath(*parts[4:])
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.write_bytes(content.read())
                 path.chmod(member.mode & 0o755)
     except (tarfile.TarError, zstandard.ZstdError) as error:
-        raise _wrong(source, "is not a bundle", str(error)) from error
+        raise _wrong_bundle(source, "is not a bundle", str(error)) from error
     if not loader_in(folder).is_file():
-        raise _wrong(source, f"has no criu for {os.uname().machine}")
+        raise _wrong_bundle(source, f"has no criu for {os.uname().machine}")
 
 
 @contextmanager
@@ -133,7 +137,7 @@ def _workspace(folder: Path) -> Iterator[Path]:
     commands wait until the block ends. Files created meanwhile are readable by all users.
     """
     work = folder.with_name(f".{folder.name}.new")
-    mask = os.umask(0o022)
+    old_umask = os.umask(0o022)
     try:
         folder.parent.mkdir(parents=True, exist_ok=True)
         with work.with_suffix(".lock").open("w") as lock:
@@ -145,7 +149,7 @@ def _workspace(folder: Path) -> Iterator[Path]:
             finally:
                 shutil.rmtree(work, ignore_errors=True)
     finally:
-        os.umask(mask)
+        os.umask(old_umask)
 
 
 @contextmanager
@@ -158,8 +162,8 @@ def replacing(folder: Path) -> Iterator[Path]:
     elsewhere = "set CW_SNAPSHOT_CRIU_BUNDLE to a new folder, for this command and all later commands"
     folder = folder.resolve()
     try:
-        ours = (folder / "packages.txt").is_file() and (folder / "criu").is_file()
-        if folder.exists() and os.listdir(folder) and not ours:
+        is_our_bundle = (folder / "packages.txt").is_file() and (folder / "criu").is_file()
+        if folder.exists() and os.listdir(folder) and not is_our_bundle:
             raise CriuNotInstalledError(why=f"{folder} holds other files", advice=elsewhere)
         with _workspace(folder) as work:
             yield work / "new"

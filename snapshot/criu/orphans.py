@@ -23,7 +23,9 @@ def write(folder: Path, tree: Tree) -> None:
     Call it before criu freezes the stopped tree.
     """
     if tree.orphans:
-        (folder / _IMAGE).write_text(" ".join(str(m.ns_pid) for m in (tree.root, *tree.orphans)) + "\n")
+        (folder / _IMAGE).write_text(
+            " ".join(str(member.ns_pid) for member in (tree.root, *tree.orphans)) + "\n"
+        )
 
 
 def read(folder: Path) -> set[int]:
@@ -45,9 +47,11 @@ def adopted_by_root(folder: Path) -> list[int]:
     """
     (root, *others), orphans = images.tasks(folder), read(folder)
     return [
-        t.ns_pid
-        for t in others
-        if t.parent == root.ns_pid != 1 and t.sid not in (root.sid, t.ns_pid) and t.ns_pid not in orphans
+        task.ns_pid
+        for task in others
+        if task.parent == root.ns_pid != 1
+        and task.sid not in (root.sid, task.ns_pid)
+        and task.ns_pid not in orphans
     ]
 
 
@@ -69,5 +73,7 @@ def prepare_restore(folder: Path) -> None:
 def misparented_by_plain_criu(folder: Path) -> list[int]:
     """Return the processes that criu without our library would restore under another parent than they had."""
     (root, *others), orphans = images.tasks(folder), read(folder)
-    siblings = [t.ns_pid for t in others if t.ns_pid in orphans and t.sid in (root.sid, t.ns_pid)]
+    siblings = [
+        task.ns_pid for task in others if task.ns_pid in orphans and task.sid in (root.sid, task.ns_pid)
+    ]
     return siblings + adopted_by_root(folder)

@@ -72,15 +72,15 @@ def _which(program: str) -> str | None:
 
 def _apt_version() -> tuple[int, ...]:
     """Return the version of criu that apt would install, or () if it has none."""
-    found = re.search(r"Candidate: (?:\d+:)?(\d+(?:\.\d+)*)", _run("apt-cache", "policy", "criu"))
-    return tuple(map(int, found[1].split("."))) if found else ()
+    match = re.search(r"Candidate: (?:\d+:)?(\d+(?:\.\d+)*)", _run("apt-cache", "policy", "criu"))
+    return tuple(map(int, match[1].split("."))) if match else ()
 
 
 def _run(*command: str) -> str:
     """Run a package manager's command non-interactively, and return its stdout and stderr together, since
     dpkg explains its failures on stdout.
     """
-    done = subprocess.run(
+    process = subprocess.run(
         command,
         env=os.environ
         | {"DEBIAN_FRONTEND": "noninteractive", "LC_ALL": "C", "PATH": ":".join(search_path())},
@@ -91,8 +91,10 @@ def _run(*command: str) -> str:
         errors="replace",
         check=False,
     )
-    if done.returncode:
-        why = f"`{' '.join(command)}` exited with {done.returncode}"
+    if process.returncode:
+        why = f"`{' '.join(command)}` exited with {process.returncode}"
         advice = f"correct what the package manager reports; or {_OTHER_WAYS}"
-        raise CriuNotInstalledError(why=why, advice=advice, evidence=done.stdout.splitlines()[-_LAST_LINES:])
-    return done.stdout
+        raise CriuNotInstalledError(
+            why=why, advice=advice, evidence=process.stdout.splitlines()[-_LAST_LINES:]
+        )
+    return process.stdout

@@ -115,7 +115,7 @@ class CriuSession:
         self._log = log
         self._rpc = rpc()
         self._death_error = death
-        self._asked = self._ended = False
+        self._awaits_answer = self._ended = False
         self.died = False
         """Whether criu exited without a final response or had to be killed."""
 
@@ -148,7 +148,7 @@ class CriuSession:
 
     def _ask(self, **question: Any) -> None:
         self._send(self._rpc.criu_req(keep_open=True, **question))
-        self._asked = True
+        self._awaits_answer = True
 
     def wait_warm(self, limit: timedelta) -> None:
         """Wait for criu's answer to the check of kernel features that :meth:`warm_up` requested, if it is
@@ -156,9 +156,9 @@ class CriuSession:
 
         :raises CriuFailedError: criu can't work on this kernel.
         """
-        if self._asked:
+        if self._awaits_answer:
             self.finish(limit)
-            self._asked = self._ended = False
+            self._awaits_answer = self._ended = False
 
     def _send(self, message: Any) -> None:
         try:
@@ -234,13 +234,13 @@ class CriuSession:
         """
         if self._ended:
             return
-        no = self._rpc.criu_req(type=self._rpc.NOTIFY, notify_success=False).SerializeToString()
+        refusal = self._rpc.criu_req(type=self._rpc.NOTIFY, notify_success=False).SerializeToString()
         event: CriuCallback | CriuResult | None = None
         while not isinstance(event, CriuResult):
             # If we were interrupted, criu may not have called back yet. It then applies our first answer to
             # its next callback, and may be gone by the time we answer that one.
             with suppress(OSError):
-                self._connection.send(no)
+                self._connection.send(refusal)
             event = self.next("the end", limit)
 
     def failure(self, outcome: CriuResult) -> CriuFailedError:
@@ -285,12 +285,12 @@ def start_criu(
     criu gets only `environment`, none of our variables: it would load configuration files through
     CRIU_CONFIG_FILE and HOME.
     """
-    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    our_end, criu_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     try:
         process = subprocess.Popen(
-            [*command, str(theirs.fileno())],
+            [*command, str(criu_end.fileno())],
             env=dict(environment),
-            pass_fds=[*pass_fds, theirs.fileno()],
+            pass_fds=[*pass_fds, criu_end.fileno()],
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
@@ -298,11 +298,11 @@ def start_criu(
             umask=0o077,
         )
     except BaseException:
-        ours.close()
+        our_end.close()
         raise
     finally:
-        theirs.close()
-    return CriuSession(ours, what=what, log=log, process=process)
+        criu_end.close()
+    return CriuSession(our_end, what=what, log=log, process=process)
 
 
 _HARMLESS = ("Can't setup RLIMIT_NOFILE", "Could not process rule", "Dumping FAILED", "Restoring FAILED")
@@ -320,5 +320,5 @@ def criu_errors(log: Path) -> list[str]:
     except OSError:
         return []
     lines = [line for line in text.splitlines() if "Error (" in line]
-    telling = [line for line in lines if not any(harmless in line for harmless in _HARMLESS)]
-    return [line.split(") ", 1)[-1] if line.startswith("(") else line for line in telling[:_ERROR_LINES]]
+    errors = [line for line in lines if not any(harmless in line for harmless in _HARMLESS)]
+    return [line.split(") ", 1)[-1] if line.startswith("(") else line for line in errors[:_ERROR_LINES]]

@@ -58,10 +58,10 @@ class RestoredArenas:
 
     def check_room(self) -> None:
         """Raise :class:`NoRoomForArenasError` unless they fit into our memory limits."""
-        needed = sum(one["bytes"] for one in self._stored)
-        short = [str(group) for group in cgroups.memory_of([os.getpid()]) if group.headroom < needed]
-        if short:
-            raise NoRoomForArenasError(evidence=[f"{needed >> 20} MiB are needed", *short])
+        needed = sum(record["bytes"] for record in self._stored)
+        full_cgroups = [str(group) for group in cgroups.memory_of([os.getpid()]) if group.headroom < needed]
+        if full_cgroups:
+            raise NoRoomForArenasError(evidence=[f"{needed >> 20} MiB are needed", *full_cgroups])
 
     def pin(self, processes: Sequence[Mapping[str, int]], log: Path, limit: timedelta) -> None:
         """Make the arenas, once, give them pages next to their GPUs, and pin those. From here on no page may
@@ -72,12 +72,14 @@ class RestoredArenas:
         """
         if self._arenas:
             return
-        future = {one["pid"]: FIRST_FUTURE_PID + index for index, one in enumerate(processes)}
-        for one in self._stored:
-            arena = arenas.create(future[one["pid"]], self._pairs.get(one["uuid"], one["uuid"]), 0)
-            arena.size = one["bytes"]
+        future_pids = {process["pid"]: FIRST_FUTURE_PID + index for index, process in enumerate(processes)}
+        for record in self._stored:
+            arena = arenas.create(
+                future_pids[record["pid"]], self._pairs.get(record["uuid"], record["uuid"]), 0
+            )
+            arena.size = record["bytes"]
             self._arenas.append(arena)
-            self.sinks[arenas.stream_name(one["pid"], one["uuid"])] = FileSink(arena.fd, arena.size)
+            self.sinks[arenas.stream_name(record["pid"], record["uuid"])] = FileSink(arena.fd, arena.size)
         self._session = CudaBackend.for_later(len(processes), log, self._arenas)
         try:
             self._session.pin(limit)

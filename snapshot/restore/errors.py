@@ -20,6 +20,6 @@ class RestoreRefusedError(CwError):
 
 def raise_if_refused(findings: Sequence[Finding]) -> None:
     """Raise :class:`RestoreRefusedError` if one of the findings is a refusal."""
-    bad = refusals(findings)
-    if bad:
-        raise RestoreRefusedError(evidence=[str(f) for f in merge_similar(bad)])
+    reasons = refusals(findings)
+    if reasons:
+        raise RestoreRefusedError(evidence=[str(reason) for reason in merge_similar(reasons)])

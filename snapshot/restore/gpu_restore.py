@@ -124,48 +124,56 @@ def check_driver_version(*, other_gpus: bool, arenas: bool = False, kept: bool =
         raise GpuDriverTooOldError(gpus=needs.value, fix=fix, evidence=[why])
 
 
-def _refuse_unfit(before: Sequence[SavedGpu], now: Sequence[GpuDevice], found: Mapping[str, str]) -> None:
+def _refuse_unfit(
+    saved_gpus: Sequence[SavedGpu], gpus_here: Sequence[GpuDevice], pairs: Mapping[str, str]
+) -> None:
     """Check that the GPUs which will get the job's memory are healthy, and have room for it."""
-    busy = [gpu for gpu in before if gpu.needed] or before  # without sizes, any may be the one that it uses
-    targets = {found.get(gpu.uuid, gpu.uuid) for gpu in busy}
-    evidence = [gpu.describe_failure() for gpu in now if gpu.failure and gpu.uuid in targets]
+    busy = [
+        gpu for gpu in saved_gpus if gpu.needed
+    ] or saved_gpus  # without sizes, any may be the one that it uses
+    targets = {pairs.get(gpu.uuid, gpu.uuid) for gpu in busy}
+    evidence = [gpu.describe_failure() for gpu in gpus_here if gpu.failure and gpu.uuid in targets]
     if evidence:
         raise GpusDifferError(evidence=evidence)
-    wanted = {found.get(gpu.uuid, gpu.uuid): gpu.needed for gpu in before}
-    evidence = gpu_inventory.shortfalls(wanted, now)
+    needed_bytes = {pairs.get(gpu.uuid, gpu.uuid): gpu.needed for gpu in saved_gpus}
+    evidence = gpu_inventory.shortfalls(needed_bytes, gpus_here)
     if evidence:
         raise GpusDifferError(evidence=evidence)
 
 
-def _replacements(metadata: Mapping[str, Any], now: Sequence[GpuDevice]) -> dict[str, str]:
+def _replacements(metadata: Mapping[str, Any], gpus_here: Sequence[GpuDevice]) -> dict[str, str]:
     """Return a map from the UUID of each GPU that the job had at the take to the UUID of the GPU that
     replaces it; empty if the job gets the same GPUs.
 
-    :param now: the GPUs that the restored job may open.
+    :param gpus_here: the GPUs that the restored job may open.
     :raises GpusDifferError: they are too few or unhealthy, or lack memory.
     """
-    failures = [gpu.describe_failure() for gpu in now if gpu.failure]
+    failures = [gpu.describe_failure() for gpu in gpus_here if gpu.failure]
     sizes = metadata["gpu"]["bytes"]
-    own = metadata.get("job_gpus")
-    node = [SavedGpu(**gpu, needed=sizes.get(gpu["uuid"], 0)) for gpu in metadata["gpu"]["gpus"]]
-    now = name_unhealthy(node, now)
-    before = guess_job_gpus(node, now) if own is None else [gpu for gpu in node if gpu.uuid in own]
-    found = pair_gpus(before, now)
-    if found is None:
+    job_uuids = metadata.get("job_gpus")
+    old_node_gpus = [SavedGpu(**gpu, needed=sizes.get(gpu["uuid"], 0)) for gpu in metadata["gpu"]["gpus"]]
+    gpus_here = name_unhealthy(old_node_gpus, gpus_here)
+    saved_gpus = (
+        guess_job_gpus(old_node_gpus, gpus_here)
+        if job_uuids is None
+        else [gpu for gpu in old_node_gpus if gpu.uuid in job_uuids]
+    )
+    pairs = pair_gpus(saved_gpus, gpus_here)
+    if pairs is None:
         evidence = [
-            f"the job had: {', '.join(gpu.name for gpu in before)}",
-            f"here the job may open: {', '.join(gpu.name for gpu in now) or 'none'}",
+            f"the job had: {', '.join(gpu.name for gpu in saved_gpus)}",
+            f"here the job may open: {', '.join(gpu.name for gpu in gpus_here) or 'none'}",
             *failures,
         ]
-        if own is None:
-            used = sum(gpu.needed > 0 for gpu in node)
+        if job_uuids is None:
+            used = sum(gpu.needed > 0 for gpu in old_node_gpus)
             evidence.append(
                 "an older release made this snapshot, which lists all GPUs of its node; "
                 f"{used} of those GPUs held the job's memory"
             )
         raise GpusDifferError(evidence=evidence)
-    _refuse_unfit(before, now, found)
-    return found
+    _refuse_unfit(saved_gpus, gpus_here, pairs)
+    return pairs
 
 
 def _choose_gpus(
@@ -180,12 +188,12 @@ def _choose_gpus(
     """
     deadline = time.monotonic() + gpu_inventory.LAG.total_seconds()
     while True:
-        late = time.monotonic() > deadline
-        now = read()
+        is_last_try = time.monotonic() > deadline
+        gpus_here = read()
         try:
-            return now, _replacements(metadata, now)
+            return gpus_here, _replacements(metadata, gpus_here)
         except GpusDifferError:
-            if late or not any(gpu.used for gpu in now):
+            if is_last_try or not any(gpu.used for gpu in gpus_here):
                 raise
         time.sleep(_POLL_SECONDS)
 
@@ -211,7 +219,7 @@ def check_rails(needs: Sequence[rdma.RailRequirement], here: Sequence[rdma.RdmaP
             "the job may fail"
         )
         return [Finding("rdma-unchecked", Severity.WARNING, what, fix="compare `rdma link` on both nodes")]
-    found = []
+    warnings = []
     for need in needs:
         fitting = [p for p in here if p.is_chosen_by(need["hca"]) and p.link in (need["links"] or [p.link])]
         active = sum(port.active for port in fitting)
@@ -224,10 +232,10 @@ def check_rails(needs: Sequence[rdma.RailRequirement], here: Sequence[rdma.RdmaP
             raise RdmaPortsMissingError(evidence=evidence)
         if active < need["active"]:
             what = "fewer RDMA ports have a link than at the take; the job is slower until the links are back"
-            found.append(
+            warnings.append(
                 Finding("rdma-ports-down", Severity.WARNING, what, "; ".join(evidence), "repair the links")
             )
-    return found
+    return warnings
 
 
 def _check_kept_layout(
@@ -237,7 +245,7 @@ def _check_kept_layout(
     gpu = metadata["gpu"]
     if "kept" not in gpu:
         return []
-    used = [one["uuid"] for one in gpu["gpus"] if gpu["bytes"].get(one["uuid"])]
+    used = [saved_gpu["uuid"] for saved_gpu in gpu["gpus"] if gpu["bytes"].get(saved_gpu["uuid"])]
     targets = {uuid: pairs.get(uuid, uuid) for uuid in used}
     differences, warnings = kept_layout.compare(gpu["kept"], targets, metadata.get("rdma_rails", ()), root)
     if differences:
@@ -251,10 +259,10 @@ def check_pci_addresses(
     """Warn if a tree with NCCL gets GPUs in other slots, or may. CUDA goes on to report the old addresses
     (NVIDIA/cuda-checkpoint#48), by which a new communicator looks up its links and NICs.
     """
-    before = dict(zip(metadata.get("job_gpus", ()), metadata.get("pci_addresses", ()), strict=False))
+    old_addresses = dict(zip(metadata.get("job_gpus", ()), metadata.get("pci_addresses", ()), strict=False))
     moved = [
         f"{address or 'an unknown address'} -> {here.get(pairs[uuid], 'an unknown address')}"
-        for uuid, address in before.items()
+        for uuid, address in old_addresses.items()
         if pairs.get(uuid, uuid) != uuid and address != here.get(pairs[uuid])
     ]
     if not moved:
@@ -277,14 +285,18 @@ def check_gpus(
     :param read: a quicker way to read the GPUs that the job may open.
     :raises RestoreRefusedError: something is lacking.
     """
-    now, pairs = _choose_gpus(
+    gpus_here, pairs = _choose_gpus(
         metadata, read or (lambda: gpu_access.may_open([roots.pid_inside(root)], CudaBackend.inventory()))
     )
     gpu = metadata["gpu"]
-    used = {pairs.get(uuid, uuid) for uuid, size in gpu["bytes"].items() if size}
-    divided = [f"{one.uuid} is partitioned (MIG)" for one in now if one.mig and one.uuid in used]
-    if divided:
-        raise GpusDifferError(evidence=divided)
+    target_uuids = {pairs.get(uuid, uuid) for uuid, size in gpu["bytes"].items() if size}
+    partitioned = [
+        f"{device.uuid} is partitioned (MIG)"
+        for device in gpus_here
+        if device.mig and device.uuid in target_uuids
+    ]
+    if partitioned:
+        raise GpusDifferError(evidence=partitioned)
     check_driver_version(other_gpus=bool(pairs), arenas=bool(gpu.get("arenas")), kept="kept" in gpu)
     warnings = []
     rails = metadata.get("rdma_rails")
@@ -299,7 +311,11 @@ def check_gpus(
         warnings.append(
             Finding("gpus", Severity.WARNING, "the job gets other GPUs than it had at the take", evidence)
         )
-    busy = [f"{one.uuid}: {one.used >> 20} MiB" for one in now if one.uuid in used and one.used >= BUSY]
+    busy = [
+        f"{device.uuid}: {device.used >> 20} MiB"
+        for device in gpus_here
+        if device.uuid in target_uuids and device.used >= BUSY
+    ]
     if busy:
         what = (
             "other processes use GPUs that the job gets; the job will be slower, "
@@ -353,8 +369,8 @@ class GpuTreeRestore(TreeRestore):
             self._gpu = self._arenas.hand_over(names)
         else:
             self._gpu = CudaBackend(names, self._guard_log, self._pairs)
-        held = {int(name.split(":")[0]) for name in names}
-        others = tuple(member for member in restored.members if member.pid not in held)
+        cuda_pids = {int(name.split(":")[0]) for name in names}
+        others = tuple(member for member in restored.members if member.pid not in cuda_pids)
         try:
             self._gpu.close(THREADS_LIMIT)
             super()._resume(replace(restored, members=others))

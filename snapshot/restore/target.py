@@ -38,7 +38,7 @@ from cw_snapshot.snapshot.process.attributes import inherited
 from cw_snapshot.snapshot.process.launch import LaunchedTree
 from cw_snapshot.snapshot.runtimes import lookup
 
-_JOINED = ("ipc", "uts", "net", "cgroup", "pid")
+_JOINED_NAMESPACES = ("ipc", "uts", "net", "cgroup", "pid")
 
 
 class PlaceholderUnusableError(CwError):
@@ -110,11 +110,13 @@ class RestoreTarget:
         """
         return nullcontext()
 
-    def plan_needs_trust(self, metadata: Mapping[str, Any], made: list[FileRecord], owner: int) -> list[str]:
+    def plan_needs_trust(
+        self, metadata: Mapping[str, Any], created_files: list[FileRecord], owner: int
+    ) -> list[str]:
         """Return a line of evidence for each privilege in the tree's metadata that a restore grants only with
         `--trust`.
         """
-        return privileges.needed_by_plan(metadata, made, owner)
+        return privileges.needed_by_plan(metadata, created_files, owner)
 
     def images_need_trust(self, folder: Path, owner: int) -> list[str]:
         """Return a line of evidence for each privilege in criu's images, such as another uid or a capability,
@@ -174,11 +176,11 @@ class ContainerTarget(RestoreTarget):
         self._recorded = recorded
         self._held = held
         with self._step("inspecting it"):
-            self._spaces = {kind: Namespace(into.pid, kind) for kind in ("mnt", *_JOINED)}
+            self._namespaces = {kind: Namespace(into.pid, kind) for kind in ("mnt", *_JOINED_NAMESPACES)}
             if not Namespace(into.pid, "user").is_ours:
                 # We can't nest a pid namespace in one that a user's namespace owns
                 # (kernel/pid_namespace.c, create_pid_namespace). cw-init still ends with the placeholder.
-                self._spaces["pid"] = Namespace(os.getpid(), "pid")
+                self._namespaces["pid"] = Namespace(os.getpid(), "pid")
             self._rights = rights.of_process(into.pid)
             self._label = lsm.label_of(into.pid)
             self._inherits_label = lsm.must_inherit(self._label)
@@ -208,28 +210,32 @@ class ContainerTarget(RestoreTarget):
             raise PlaceholderUnusableError(pid=pid, why=f"{what} failed: {error}") from error
 
     def network(self) -> AbstractContextManager[None]:
-        return network_at(self._spaces["net"].path)
+        return network_at(self._namespaces["net"].path)
 
     def findings(self) -> list[Finding]:
         with self._step("inspecting it"), self._descriptors():
-            found = preflight_checks.hard_refusals(self._into.pid)
-            found += label_findings.of_container(self._into.pid)
-        found += confinement.check_own_capabilities(self._recorded["needs"], rights.of_process(os.getpid()))
+            findings = preflight_checks.hard_refusals(self._into.pid)
+            findings += label_findings.of_container(self._into.pid)
+        findings += confinement.check_own_capabilities(
+            self._recorded["needs"], rights.of_process(os.getpid())
+        )
         return [
-            *found,
+            *findings,
             *self._differences(),
             *confinement.check_container_rights(self._recorded["needs"], self._rights),
         ]
 
     def _differences(self) -> Iterator[Finding]:
         recorded = self._recorded
-        now = self.container.to_json()
+        current = self.container.to_json()
         if (
             recorded["image_digest"]
-            and now["image_digest"]
-            and recorded["image_digest"] != now["image_digest"]
+            and current["image_digest"]
+            and recorded["image_digest"] != current["image_digest"]
         ):
-            evidence = " -> ".join(f"{one['image']} ({one['image_digest']})" for one in (recorded, now))
+            evidence = " -> ".join(
+                f"{container['image']} ({container['image_digest']})" for container in (recorded, current)
+            )
             yield refusal(
                 "image",
                 "the container has another image than at the take",
@@ -238,11 +244,13 @@ class ContainerTarget(RestoreTarget):
             )
         yield from mount_checks.check_volumes(recorded, self._held, self.container, self.root)
 
-    def plan_needs_trust(self, metadata: Mapping[str, Any], made: list[FileRecord], owner: int) -> list[str]:
+    def plan_needs_trust(
+        self, metadata: Mapping[str, Any], created_files: list[FileRecord], owner: int
+    ) -> list[str]:
         with self._step("inspecting it"):
-            traces = any(map(preflight_checks.can_trace_us, {self._into.pid, self.container.init}))
-        lines = ["the container has CAP_SYS_PTRACE, and could take over criu"] if traces else []
-        return lines + privileges.needed_by_files(made, self._rights.uid)
+            can_trace = any(map(preflight_checks.can_trace_us, {self._into.pid, self.container.init}))
+        lines = ["the container has CAP_SYS_PTRACE, and could take over criu"] if can_trace else []
+        return lines + privileges.needed_by_files(created_files, self._rights.uid)
 
     def images_need_trust(self, folder: Path, owner: int) -> list[str]:
         return privileges.needed_by_images(folder, 0)  # only files: the tasks are confined instead
@@ -269,35 +277,37 @@ class ContainerTarget(RestoreTarget):
         """
         with ExitStack() as opened:
 
-            def kept(fd: int) -> int:
+            def closed_later(fd: int) -> int:
                 opened.callback(os.close, fd)
                 return fd
 
             with self._step("fetching its descriptors"):
-                process = kept(os.pidfd_open(self._into.pid))
-                given = {
-                    "placeholder": [process],
-                    "mounts": [self._spaces["mnt"].fileno()],
-                    "join": [self._spaces[kind].fileno() for kind in _JOINED],
-                    "stdio": [kept(_copy_descriptor(process, fd)) for fd in range(3)],
+                pidfd = closed_later(os.pidfd_open(self._into.pid))
+                descriptors = {
+                    "placeholder": [pidfd],
+                    "mounts": [self._namespaces["mnt"].fileno()],
+                    "join": [self._namespaces[kind].fileno() for kind in _JOINED_NAMESPACES],
+                    "stdio": [closed_later(_copy_descriptor(pidfd, fd)) for fd in range(3)],
                 }
                 if self._into.tether >= 0:
-                    given["tether"] = [tether := kept(_copy_descriptor(process, self._into.tether))]
+                    descriptors["tether"] = [
+                        tether := closed_later(_copy_descriptor(pidfd, self._into.tether))
+                    ]
                     if not _is_tether(tether):
                         why = (
                             f"that process's fd {self._into.tether} is not one end of a "
                             "SOCK_SEQPACKET socket pair"
                         )
                         raise PlaceholderUnusableError(pid=self._into.pid, why=why)
-            yield given
+            yield descriptors
 
     def start_restorer(
         self, criu: Criu, folder: Path, **options: Any
     ) -> tuple[LaunchedTree, CriuSession, int]:
         with self._step("inspecting it"):
             options |= {"owner": self._rights.uid, "inherited": inherited.of_process(self._into.pid)}
-        with self._descriptors() as given:
-            started = launch.start_restorer(criu, folder, **options, container=given)
+        with self._descriptors() as descriptors:
+            started = launch.start_restorer(criu, folder, **options, container=descriptors)
         try:
             # criu opens and creates files as root, by names that the container can change.
             with self._step("banning symbolic links"):
@@ -348,10 +358,10 @@ def restore_target(metadata: Mapping[str, Any], into: Placeholder | None) -> Res
     return RestoreTarget(_check_target_kind(metadata, into))
 
 
-def _copy_descriptor(process: int, fd: int) -> int:
+def _copy_descriptor(pidfd: int, fd: int) -> int:
     """Return a copy of a process's descriptor (pidfd_getfd(2)); /dev/null for one that is closed."""
     try:
-        return pidfd_getfd(process, fd)
+        return pidfd_getfd(pidfd, fd)
     except OSError as error:
         if error.errno != errno.EBADF:
             raise

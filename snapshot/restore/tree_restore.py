@@ -121,7 +121,7 @@ class TreeRestore:
         inherited: InheritedSettings | None = DEFAULT_SETTINGS,
     ) -> None:
         self._builds = builds
-        self._cpus_from = into.pid if into else caller
+        self._affinity_pid = into.pid if into else caller
         self._target = restore_target(metadata, into)
         self._old = LibraryCopies(status.parent)
         self._table = table
@@ -130,8 +130,8 @@ class TreeRestore:
         self._user = user
         self._trust = trust
         self._metadata = metadata
-        given = given_streams_in_metadata(metadata, by_pid=user is None)
-        self._access = OwnerAccess(self._target.root, self.owner, given, log, trust=trust)
+        given_streams = given_streams_in_metadata(metadata, by_pid=user is None)
+        self._access = OwnerAccess(self._target.root, self.owner, given_streams, log, trust=trust)
         self._load_metadata(metadata)
         self._number = number
         self._pids: dict[int, int] = {}
@@ -142,7 +142,7 @@ class TreeRestore:
         self._work: WorkFolder | None = None
         self._limits = limits or RestoreLimits(timedelta(), timedelta())
         self._output = log
-        self._to_log: dict[str, int] = {}
+        self._log_pipes: dict[str, int] = {}
         self._guard_log = guard_log
         self._log_level = log_level
         self._guard: Guard | None = None
@@ -166,7 +166,7 @@ class TreeRestore:
         self._metadata = metadata
         self._files = RestoredFiles(metadata, self._access, self._builds, self._old)
         self._kernel = RestoredKernelFiles(metadata, self._target.root, self.owner, trust=self._trust)
-        self.tuning = RestoredTuning(metadata, self._cpus_from)
+        self.tuning = RestoredTuning(metadata, self._affinity_pid)
 
     @property
     def images(self) -> Path:
@@ -210,8 +210,13 @@ class TreeRestore:
         _refuse(findings)
         findings += platform_info.check_compatibility(self._metadata["platform"], self._criu, ignored_flags)
         # A restore prints its notes, and only a plan prints its findings.
-        self.notes += [str(one) for one in findings if one.code == platform_info.IGNORED_FLAGS_CODE]
-        sockets = [{**s, "local": self._addresses.source_text(s["local"])} for s in self._metadata["sockets"]]
+        self.notes += [
+            str(finding) for finding in findings if finding.code == platform_info.IGNORED_FLAGS_CODE
+        ]
+        sockets = [
+            {**socket, "local": self._addresses.source_text(socket["local"])}
+            for socket in self._metadata["sockets"]
+        ]
         needed = needs.from_metadata(self._metadata)
         with self._target.network():
             findings += [*bound_ports.findings(sockets), *self._kernel.plan()]
@@ -230,9 +235,9 @@ class TreeRestore:
     def _check_folder_positions(self) -> list[Finding]:
         """Refuse a folder that the job would list wrongly, and return the warnings about others."""
         check = partial(folder_positions.findings, self._metadata, self._target.root, keep=self._keeps_files)
-        found = self._access.call(check)
-        _refuse(found)
-        return found
+        findings = self._access.call(check)
+        _refuse(findings)
+        return findings
 
     def image_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:
         """Create the restore's work folder, and return a writable file in it for each of criu's images that
@@ -242,9 +247,9 @@ class TreeRestore:
             work = self._work = WorkFolder(self._name)
             self._guard = Guard(work, "restore", os.getpid(), give_up=self._limits.go, log=self._guard_log)
             self.images.mkdir(mode=0o700)
-        made = skeleton.image_sinks(self.images, streams)
-        self._image_sinks += made.values()
-        return made
+        sinks = skeleton.image_sinks(self.images, streams)
+        self._image_sinks += sinks.values()
+        return sinks
 
     def _close_sinks(self) -> None:
         while self._image_sinks:
@@ -275,19 +280,21 @@ class TreeRestore:
         Call it after :meth:`prepare`. `streams` maps the name under which the snapshot stores each group's
         pages to their size.
         """
-        made = {n: StagedFamily(self.images, n, file.whole) for n, file in self.image_sinks(streams).items()}
+        families = {
+            n: StagedFamily(self.images, n, file.whole) for n, file in self.image_sinks(streams).items()
+        }
         if self._target.stages and not mappings.why_unavailable(self._criu):
             self._staging = PageStaging(
-                [w for family in made.values() for w in family.staging_mappings], self._criu
+                [w for family in families.values() for w in family.staging_mappings], self._criu
             )
             self._launch(skeleton.pid_floor)
-            for family in made.values():
+            for family in families.values():
                 family.staging = None if self._staging.obstacle else self._staging
-        yield made
-        for family in made.values():
+        yield families
+        for family in families.values():
             family.share_with_members()
 
-    def _launch(self, floor: Callable[[set[int], int], int]) -> CriuSession:
+    def _launch(self, choose_last_pid: Callable[[set[int], int], int]) -> CriuSession:
         assert self._guard is not None, "image_sinks() comes first"
         self.launched, self._session, self._images_fd = self._target.start_restorer(
             self._criu,
@@ -295,7 +302,7 @@ class TreeRestore:
             environment=init_variables(self._metadata, self._access.given),
             log=self._output,
             status=self._status,
-            last_pid=floor(skeleton.used_pids(self.images), procfs.pid_max()),
+            last_pid=choose_last_pid(skeleton.used_pids(self.images), procfs.pid_max()),
             until=self._until,
             owner=self.owner,
             inherited=self._inherited,
@@ -325,9 +332,11 @@ class TreeRestore:
         )  # an older snapshot's plan knows none
         with self._target.network():
             _refuse(self._kernel.adapt_images(self.images, self.notes))
-        own = self._status.parent
-        self._to_log = log_pipe.to_pipe(self.images, self._output) if self._target.logs else {}
-        self._files.prepare(self.images, write_file, tag=tag, tree=self._number, own=own, notes=self.notes)
+        job_folder = self._status.parent
+        self._log_pipes = log_pipe.to_pipe(self.images, self._output) if self._target.logs else {}
+        self._files.prepare(
+            self.images, write_file, tag=tag, tree=self._number, own=job_folder, notes=self.notes
+        )
         self.notes += map(str, self._check_folder_positions())
         large_mappings.skip_reservation(self.images)
         skeleton.clear_death_signal(self.images)
@@ -338,7 +347,7 @@ class TreeRestore:
         """Let criu rebuild the tree's processes from the skeleton. criu then waits at its `post-restore`
         callback and keeps them stopped, so that we can write their pages.
         """
-        opened = self._files.check_paths(self.images)
+        opened_files = self._files.check_paths(self.images)
         pipes = self._target.adapt_images(self.images, self._metadata["stdio"])
         self.uses_log = self._target.logs and any(pipes.values())
         skeleton.add_missing_pagemap_entries(self.images)
@@ -352,7 +361,7 @@ class TreeRestore:
         options = restore_options(self._images_fd, shell_job=shell_job, log_level=self._log_level)
         layouts = skeleton.layouts(self.images)
         log_pipe.give_to_owner(self._output, self.owner)
-        for pipe, fd in (pipes | self._to_log).items():
+        for pipe, fd in (pipes | self._log_pipes).items():
             options.inherit_fd.add(key=pipe, fd=OFFERED_STDIO + fd)
         if self._staging:
             self._staging.seal(self.images, layouts)
@@ -368,9 +377,9 @@ class TreeRestore:
             if self._staging:  # criu only knows that a task exited
                 self._staging.table.check(complete=False)
         restored = restored_tree(self.launched, self.images)
-        self._pids = {m.ns_pid: m.pid for m in restored.members}
+        self._pids = {member.ns_pid: member.pid for member in restored.members}
         skeleton.check_no_stray_tasks(layouts, self._pids)
-        opened.check(self._pids)
+        opened_files.check(self._pids)
         self._target.after_rebuild(self.launched.init, restored.root.pid)
         self.notes += self._files.reconnect(self.images, self._pids)
         for pid, layout in layouts.items():
@@ -460,7 +469,9 @@ class TreeRestore:
         """
 
     def _resume(self, restored: tree.Tree) -> None:
-        stopped_before = {m.pid for m in restored.living if m.ns_pid in self._metadata["stopped_before"]}
+        stopped_before = {
+            member.pid for member in restored.living if member.ns_pid in self._metadata["stopped_before"]
+        }
         tree.resume(restored.members, frozenset(stopped_before))
 
     def end(self) -> None:

@@ -32,9 +32,23 @@ from cw_snapshot.snapshot.kernel.mounts import parse_mounts
 from cw_snapshot.snapshot.restore.gpu_restore import restore_class
 from cw_snapshot.snapshot.restore.tree_restore import TreeRestore
 
-_KINDS = {"reg", "isk", "usk", "nlsk", "efd", "epfd", "sgfd", "tfd", "ify", "fifo", "pipe", "tty", "memfd"}
+_UNPRIVILEGED_KINDS = {
+    "reg",
+    "isk",
+    "usk",
+    "nlsk",
+    "efd",
+    "epfd",
+    "sgfd",
+    "tfd",
+    "ify",
+    "fifo",
+    "pipe",
+    "tty",
+    "memfd",
+}
 """The kinds of descriptors whose restore needs no privilege, as criu/images/fdinfo.proto names them."""
-_REMADE = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFIFO)
+_UNPRIVILEGED_FILE_TYPES = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFIFO)
 
 
 class RestoreNeedsRootError(CwError):
@@ -70,21 +84,21 @@ class _UserRestore(TreeRestore):
         return self.uid
 
     def _load_metadata(self, metadata: Mapping[str, Any]) -> None:
-        who = self._access.who
-        if who:  # after `sg`, the command may have a group that the account lacks
-            self._access.who = replace(who, groups=tuple({*who.groups, *self.groups}))
+        owner = self._access.who
+        if owner:  # after `sg`, the command may have a group that the account lacks
+            self._access.who = replace(owner, groups=tuple({*owner.groups, *self.groups}))
         super()._load_metadata(metadata)  # no setting lets a user have root open the kernel's files
         self._kernel = RestoredKernelFiles(metadata, self._target.root, self.uid, trust=False)
 
     def prepare(self, write_file: WriteStoredFile, tag: str) -> None:
         self._close_sinks()
-        found = {*_group_problems(self.images, self.uid, self.groups), *_descriptor_problems(self.images)}
+        problems = {*_group_problems(self.images, self.uid, self.groups), *_descriptor_problems(self.images)}
         with suppress(FileNotFoundError):
             log = stat_path(self._output)
             if log.st_uid != self.uid and (log.st_uid or log.st_size):
-                found.add(f"{self._output} is the log of another job now")
-        if found:
-            raise RestoreNeedsRootError(evidence=sorted(found))
+                problems.add(f"{self._output} is the log of another job now")
+        if problems:
+            raise RestoreNeedsRootError(evidence=sorted(problems))
         super().prepare(write_file, tag)
 
     def skeleton(self) -> None:
@@ -99,7 +113,7 @@ class _UserRestore(TreeRestore):
             super().skeleton()
 
 
-def _group_problems(folder: Path, uid: int, held: Collection[int]) -> Iterator[str]:
+def _group_problems(folder: Path, uid: int, caller_groups: Collection[int]) -> Iterator[str]:
     """Yield a line for each group that a dumped task has and the user has not: a restore must not give back a
     lost membership.
     """
@@ -108,7 +122,7 @@ def _group_problems(folder: Path, uid: int, held: Collection[int]) -> Iterator[s
     except KeyError:
         yield f"uid {uid} has no account on this node"
         return
-    groups = {*held, *os.getgrouplist(user.pw_name, user.pw_gid)}
+    groups = {*caller_groups, *os.getgrouplist(user.pw_name, user.pw_gid)}
     for path in folder.glob("core-*.img"):
         for core in images.load(path, "core", "core_entry"):
             if core.HasField("thread_core"):
@@ -123,11 +137,12 @@ def _group_problems(folder: Path, uid: int, held: Collection[int]) -> Iterator[s
 def _descriptor_problems(folder: Path) -> Iterator[str]:
     deleted = ghosts.ghost_ids(folder)
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
-        for kind in {field.name for field, _ in entry.ListFields()} - _KINDS - {"type", "id"}:
+        for kind in {field.name for field, _ in entry.ListFields()} - _UNPRIVILEGED_KINDS - {"type", "id"}:
             yield f"the job holds a special descriptor (criu's {kind})"
         if (
             entry.id in deleted
-            and stat.S_IFMT(ghosts.read_header(folder, deleted[entry.id]).mode) not in _REMADE
+            and stat.S_IFMT(ghosts.read_header(folder, deleted[entry.id]).mode)
+            not in _UNPRIVILEGED_FILE_TYPES
         ):
             yield f"{absolute(entry.reg.name)} is deleted, and was not a regular file, a folder or a FIFO"
 
@@ -139,15 +154,15 @@ def _symlinks_banned(pid: int) -> Iterator[None]:
     they stay disabled.
     """
     mounts = parse_mounts(Path(f"/proc/{pid}/mountinfo").read_bytes())
-    always = [os.fsencode(mount.point) for mount in mounts if "nosymfollow" in mount.flags]
-    with Path(f"/proc/{pid}/ns/mnt").open("rb") as space, ThreadPoolExecutor(1) as inside:
-        inside.submit(enter_mount_namespace, space.fileno()).result()
-        inside.submit(_set_links, b"/", False, symlink_ban.RECURSIVE).result()
-        inside.submit(_set_links, b"/proc", True).result()
+    already_banned = [os.fsencode(mount.point) for mount in mounts if "nosymfollow" in mount.flags]
+    with Path(f"/proc/{pid}/ns/mnt").open("rb") as namespace, ThreadPoolExecutor(1) as thread:
+        thread.submit(enter_mount_namespace, namespace.fileno()).result()
+        thread.submit(_set_links, b"/", False, symlink_ban.RECURSIVE).result()
+        thread.submit(_set_links, b"/proc", True).result()
         yield
-        inside.submit(_set_links, b"/", True, symlink_ban.RECURSIVE).result()
-        for mount in always:
-            inside.submit(_set_links, mount, False).result()
+        thread.submit(_set_links, b"/", True, symlink_ban.RECURSIVE).result()
+        for mount in already_banned:
+            thread.submit(_set_links, mount, False).result()
 
 
 def _set_links(mount: bytes, followed: bool, flags: int = 0) -> None:

@@ -37,30 +37,32 @@ class ArenaTreeTake(GpuTreeTake):
     the take is that of :class:`GpuTreeTake`.
     """
 
-    _expected: Mapping[tuple[int, str], int] = {}
+    _expected_sizes: Mapping[tuple[int, str], int] = {}
     """The bytes to pin, by pid and GPU."""
     _arenas: Sequence[Arena] = ()
     _ns_pids: Mapping[int, int] = {}
 
-    def _choose_storage(self, users: Sequence[int], running: Sequence[GpuContext]) -> list[Finding]:
+    def _choose_storage(self, cuda_pids: Sequence[int], contexts: Sequence[GpuContext]) -> list[Finding]:
         why, fix = CudaBackend.missing_support(DriverFeature.CUSTOM_STORAGE)
         if why:
             return [gpu_findings.no_custom_storage(f"the driver is too old: {why}", fix)]
-        expected = arenas.expected_sizes(self._gpus, running, users)
+        expected = arenas.expected_sizes(self._gpus, contexts, cuda_pids)
         if expected is None:
             why = "nvidia-smi does not say which of the job's processes uses which GPU"
             return [gpu_findings.no_custom_storage(why, "run cw-snapshot in the node's pid namespace")]
-        self._expected, self.arena_gpus = expected, len({uuid for _, uuid in expected})
+        self._expected_sizes, self.arena_gpus = expected, len({uuid for _, uuid in expected})
         return []
 
-    def _start_cuda(self, users: Sequence[int]) -> GpuBackend:
-        self._arenas = [arenas.create(*key, size) for key, size in self._expected.items() if key[0] in users]
-        return CudaBackend(users, self._guard_log, arenas=self._arenas)
+    def _start_cuda(self, cuda_pids: Sequence[int]) -> GpuBackend:
+        self._arenas = [
+            arenas.create(*key, size) for key, size in self._expected_sizes.items() if key[0] in cuda_pids
+        ]
+        return CudaBackend(cuda_pids, self._guard_log, arenas=self._arenas)
 
     def _prepare_storage(self) -> None:
         if self._arenas:
-            inside = (process["pid"] for process in self._to_restore)
-            self._ns_pids = dict(zip(map(int, self._gpu.pids), inside, strict=True))
+            ns_pids = (process["pid"] for process in self._to_restore)
+            self._ns_pids = dict(zip(map(int, self._gpu.pids), ns_pids, strict=True))
             self._gpu.pin(self._copy)
 
     def hold(self) -> None:
@@ -69,7 +71,7 @@ class ArenaTreeTake(GpuTreeTake):
         super().hold()
 
     def streams(self) -> list[TakeStream]:
-        found = [
+        arena_streams = [
             TakeStream(
                 arenas.stream_name(self._ns_pids[arena.pid], arena.uuid),
                 ArenaBytes(arena),
@@ -79,20 +81,20 @@ class ArenaTreeTake(GpuTreeTake):
             for number, arena in enumerate(self._arenas)
         ]
         # Shadows first: they cost more memory the longer they live, and arenas don't.
-        return super().streams() + found
+        return super().streams() + arena_streams
 
     @property
     def extra_memory_bytes(self) -> int:
         return super().extra_memory_bytes + sum(max(0, arena.size) for arena in self._arenas)
 
     def metadata(self) -> dict[str, Any]:
-        found = super().metadata()
+        metadata = super().metadata()
         if self._arenas:  # within `gpu`, so that older versions refuse the snapshot
-            found["gpu"]["arenas"] = [
+            metadata["gpu"]["arenas"] = [
                 {"pid": self._ns_pids[arena.pid], "uuid": arena.uuid, "bytes": arena.size}
                 for arena in self._arenas
             ]
-        return found
+        return metadata
 
     def _close(self) -> None:
         super()._close()

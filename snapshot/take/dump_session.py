@@ -67,8 +67,8 @@ class DumpSession:
             our criu plugin.
         :param started: called with the pid of criu's process group before criu gets the request.
         """
-        hold, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-        with theirs, ExitStack() as always, ExitStack() as on_error:
+        hold, plugin_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        with plugin_end, ExitStack() as always, ExitStack() as on_error:
             on_error.enter_context(hold)
             images_fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
             always.callback(os.close, images_fd)
@@ -78,9 +78,9 @@ class DumpSession:
                 namespaces.command(criu, plugin_path()),
                 environment=namespaces.environment(folder)
                 | dump_environment(
-                    journal=journal, flags=flags, hold=theirs.fileno(), links=links, images=images_fd
+                    journal=journal, flags=flags, hold=plugin_end.fileno(), links=links, images=images_fd
                 ),
-                pass_fds=[images_fd, journal, flags, theirs.fileno(), links],
+                pass_fds=[images_fd, journal, flags, plugin_end.fileno(), links],
                 what="dump the job",
                 log=folder / "dump.log",
             )

@@ -60,19 +60,19 @@ def restore_gpu_state(tree: Tree) -> list[int]:
     if pids:
         with suppress(gpu_inventory.NoInventoryError):
             gpu_inventory.wait_for(gpu_owed.needed_by(pids), gpu_inventory.LAG, CudaBackend.inventory)
-        left = gpu_arenas.RecordedArenas(pids)
+        leftovers = gpu_arenas.RecordedArenas(pids)
         try:
-            _run_cw_gpu_back(pids, left.arenas)
+            _run_cw_gpu_back(pids, leftovers.arenas)
         finally:
-            gpu_arenas.close(left.arenas)
-        left.release()
+            gpu_arenas.close(leftovers.arenas)
+        leftovers.release()
         gpu_owed.forget(pids)
     return pids
 
 
 def _check_not_traced(pids: Sequence[int]) -> None:
-    holders = {pid: procfs.status(pid)["TracerPid"] for pid in pids}
-    evidence = [f"pid {pid} is traced by pid {holder}" for pid, holder in holders.items() if holder != "0"]
+    tracers = {pid: procfs.status(pid)["TracerPid"] for pid in pids}
+    evidence = [f"pid {pid} is traced by pid {tracer}" for pid, tracer in tracers.items() if tracer != "0"]
     if evidence:
         raise GpuHeldError(evidence=evidence)
 
@@ -80,14 +80,14 @@ def _check_not_traced(pids: Sequence[int]) -> None:
 def _run_cw_gpu_back(pids: Sequence[int], arenas: Sequence[gpu_arenas.Arena]) -> None:
     # What was on the GPUs is in the processes' memory, or in the arenas.
     fds = gpu_arenas.descriptors(arenas)
-    resident = sum(int(procfs.status(pid)["VmRSS"].split()[0]) << 10 for pid in pids)
-    limit = gpu_copy_limit(resident + sum(os.fstat(fd).st_size for fd in fds))
-    words = ["back", "--limit", str(round(limit.total_seconds() * 1000))]
-    words += [*gpu_arenas.arguments(arenas), *map(str, pids)]
+    resident_bytes = sum(int(procfs.status(pid)["VmRSS"].split()[0]) << 10 for pid in pids)
+    limit = gpu_copy_limit(resident_bytes + sum(os.fstat(fd).st_size for fd in fds))
+    arguments = ["back", "--limit", str(round(limit.total_seconds() * 1000))]
+    arguments += [*gpu_arenas.arguments(arenas), *map(str, pids)]
     # Ctrl-C must not interrupt a driver call. So use a separate session, and avoid `run`, which would kill
     # it.
     process = subprocess.Popen(
-        [program("cw-gpu"), *words], stdout=subprocess.PIPE, pass_fds=fds, start_new_session=True
+        [program("cw-gpu"), *arguments], stdout=subprocess.PIPE, pass_fds=fds, start_new_session=True
     )
     output, _ = process.communicate()
     if not output:

@@ -59,7 +59,7 @@ from cw_snapshot.snapshot.take.tree_take import TreeTake
 PREPARE = timedelta(seconds=60)
 LOCK = timedelta(seconds=30)
 """How long a take waits for the job's queued GPU work to finish."""
-_THREADS = timedelta(seconds=10)
+_THREADS_TIMEOUT = timedelta(seconds=10)
 
 
 @dataclass(slots=True)
@@ -77,9 +77,9 @@ class GpuPauseTimes(PauseTimes):
 
 
 def _gpus_of_job(pids: Sequence[int], gpus: Sequence[GpuDevice]) -> list[GpuDevice]:
-    own = gpu_access.may_open(pids, gpus)
-    if own:
-        return own
+    accessible_gpus = gpu_access.may_open(pids, gpus)
+    if accessible_gpus:
+        return accessible_gpus
     raise NoInventoryError(why=f"pid {pids[0]} may open none of the {len(gpus)} GPUs that cw-snapshot sees")
 
 
@@ -116,7 +116,7 @@ class GpuTreeTake(TreeTake):
     _ended = False
     _restored = False
     _copy = timedelta()
-    _begun = _locked = _held = 0.0
+    _pause_began_at = _locked_at = _held_at = 0.0
     _node_gpus: Sequence[GpuDevice] = ()
     _gpus: Sequence[GpuDevice] = ()
     """The GPUs that the job may open, with only the job's own memory counted as used."""
@@ -140,36 +140,40 @@ class GpuTreeTake(TreeTake):
 
     def preflight(self, job: TreeSize) -> list[Finding]:
         check_no_overlap(self.tree)  # its threads are held, and the driver may hang when it is asked
-        found = [finding for finding in super().preflight(job) if finding.code != preflight.GPU_CODE]
-        if any(finding.code == FROZEN_CODE for finding in found):
-            return found  # the helper that finds the job's GPUs would freeze too
-        facts = forks.wait_for_forked_children(self.tree)
-        found = nccl_findings.without_closed_rdma(found, facts)
-        self._rdma = rdma.in_use((path for one in facts for path in one.files), self._root_dir)
-        holders = CudaBackend.find(facts)
-        if holders:
-            others = without_cuda(holders)
-            found += gpu_findings.check_non_cuda_processes(facts, others)
-            facts = [one for one in facts if one.member.pid not in others]
-        users = CudaBackend.find(facts)
-        if users:
-            gpus = _gpus_of_job(users, CudaBackend.inventory())
-            self._rails = self._rail_requirements(users)
-            found += nccl_findings.check_rails(self._rails)
-            running = gpu_inventory.contexts()
-            found += driver_findings.check_health(facts, gpus, running)
-            found += driver_findings.check_breakpoints(facts)
-            self._gpus = gpu_inventory.attribute_to_job([gpu for gpu in gpus if gpu.uuid], running, users)
-            self.gpu_bytes, self._cuda_processes = sum(gpu.used for gpu in self._gpus), len(users)
-            statuses = NcclRanks(users).send("status")
-            found += [*self._record_layout(statuses), *self._record_nvlink_domain(statuses)]
+        findings = [finding for finding in super().preflight(job) if finding.code != preflight.GPU_CODE]
+        if any(finding.code == FROZEN_CODE for finding in findings):
+            return findings  # the helper that finds the job's GPUs would freeze too
+        processes = forks.wait_for_forked_children(self.tree)
+        findings = nccl_findings.without_closed_rdma(findings, processes)
+        self._rdma = rdma.in_use((path for process in processes for path in process.files), self._root_dir)
+        device_holders = CudaBackend.find(processes)
+        if device_holders:
+            non_cuda_pids = without_cuda(device_holders)
+            findings += gpu_findings.check_non_cuda_processes(processes, non_cuda_pids)
+            processes = [process for process in processes if process.member.pid not in non_cuda_pids]
+        cuda_pids = CudaBackend.find(processes)
+        if cuda_pids:
+            gpus = _gpus_of_job(cuda_pids, CudaBackend.inventory())
+            self._rails = self._rail_requirements(cuda_pids)
+            findings += nccl_findings.check_rails(self._rails)
+            contexts = gpu_inventory.contexts()
+            findings += driver_findings.check_health(processes, gpus, contexts)
+            findings += driver_findings.check_breakpoints(processes)
+            self._gpus = gpu_inventory.attribute_to_job(
+                [gpu for gpu in gpus if gpu.uuid], contexts, cuda_pids
+            )
+            self.gpu_bytes, self._cuda_processes = sum(gpu.used for gpu in self._gpus), len(cuda_pids)
+            statuses = NcclRanks(cuda_pids).send("status")
+            findings += [*self._record_layout(statuses), *self._record_nvlink_domain(statuses)]
             if any(status["comms"] for status in statuses):
                 self._pci_addresses = gpu_inventory.pci_addresses()
-            found += gpu_findings.check_driver()
-            found += self._choose_storage(users, running)
-            rewritable = 0 if self._limits.pause is None else job.private_bytes
-            found += gpu_findings.findings(facts, self._gpus, rewritable, arenas=self.arena_gpus > 0)
-        return sorted(found, key=lambda finding: -finding.severity)
+            findings += gpu_findings.check_driver()
+            findings += self._choose_storage(cuda_pids, contexts)
+            rewritable_bytes = 0 if self._limits.pause is None else job.private_bytes
+            findings += gpu_findings.findings(
+                processes, self._gpus, rewritable_bytes, arenas=self.arena_gpus > 0
+            )
+        return sorted(findings, key=lambda finding: -finding.severity)
 
     def _rail_requirements(self, pids: Sequence[int]) -> list[rdma.RailRequirement]:
         users = [found for pid in pids if (found := plugin_control.rdma_rails(pid))]
@@ -191,7 +195,7 @@ class GpuTreeTake(TreeTake):
         self._layout = kept_layout.describe(statuses, self._gpus, self._root_dir, uses_rdma=bool(self._rails))
         return list(kept_layout.check_recorded(self._layout, self._gpus)) if self._may_keep else []
 
-    def _choose_storage(self, users: Sequence[int], running: Sequence[GpuContext]) -> list[Finding]:
+    def _choose_storage(self, cuda_pids: Sequence[int], contexts: Sequence[GpuContext]) -> list[Finding]:
         """A hook for choosing where GPU memory goes. In this class it goes into the job's processes."""
         return []
 
@@ -208,16 +212,18 @@ class GpuTreeTake(TreeTake):
         """Return what :meth:`preflight` has found out about the job's GPUs and RDMA devices, in the form of
         :meth:`metadata`; nothing if it uses no GPU.
         """
-        gpus = [{"uuid": g.uuid, "name": g.name, "total": g.total} for g in self._gpus]
+        gpus = [{"uuid": gpu.uuid, "name": gpu.name, "total": gpu.total} for gpu in self._gpus]
         kept = {"kept": self._layout} if self._may_keep else {}
         found = {
             "gpu": {"gpus": gpus, "bytes": self.bytes_by_gpu, **kept},
             "job_gpus": list(self.bytes_by_gpu),
         }
         rails = {"rdma_rails": list(self._rails)} if self._rails else {}
-        return {**found, "rdma_devices": list(self._rdma), **rails, **self._places()} if gpus else {}
+        return (
+            {**found, "rdma_devices": list(self._rdma), **rails, **self._location_metadata()} if gpus else {}
+        )
 
-    def _places(self) -> dict[str, Any]:
+    def _location_metadata(self) -> dict[str, Any]:
         """Return the metadata that says where NCCL has found the tree's GPUs."""
         places: dict[str, Any] = {"nvlink_domain": self._nvlink_domain} if self._nvlink_domain else {}
         if self._pci_addresses is not None:
@@ -229,8 +235,8 @@ class GpuTreeTake(TreeTake):
         """Known after :meth:`preflight`."""
         return bool(self._rdma or self._rails)
 
-    def _start_cuda(self, users: Sequence[int]) -> GpuBackend:
-        return CudaBackend(users, self._guard_log)
+    def _start_cuda(self, cuda_pids: Sequence[int]) -> GpuBackend:
+        return CudaBackend(cuda_pids, self._guard_log)
 
     def prepare(self) -> None:
         """Find the tree's processes that use GPUs, and check that the driver can save their GPU state. Do
@@ -239,13 +245,13 @@ class GpuTreeTake(TreeTake):
         :raises TreeBusyError: another take is working on them.
         """
         _, guard = self.claim()
-        facts = self._monitors.try_out(forks.wait_for_forked_children(self.tree))
+        processes = self._monitors.try_out(forks.wait_for_forked_children(self.tree))
         for backend in (AmdBackend, CudaBackend):  # backends that refuse come first
-            users = backend.find(facts)
-            if users:
+            gpu_pids = backend.find(processes)
+            if gpu_pids:
                 guard.record_gpus(held=True)
                 self._copy = self._copy_limit()  # until the lock there is nothing to bring back
-                self._gpu = self._start_cuda(users) if backend is CudaBackend else AmdBackend(users)
+                self._gpu = self._start_cuda(gpu_pids) if backend is CudaBackend else AmdBackend(gpu_pids)
                 self._gpu.prepare(PREPARE)
         self._to_restore = self._gpu.restore_info()
         if self._gpu.pids:
@@ -269,10 +275,10 @@ class GpuTreeTake(TreeTake):
     def lock(self) -> None:
         """Finish queued GPU work and block new work."""
         self.drain.begin(self.tree, self.claim()[1].record_lock_table)  # held threads accept nothing
-        self._begun = time.monotonic()
+        self._pause_began_at = time.monotonic()
         self._monitors.before_lock(self._gpu.pids)
         self._gpu.lock(LOCK)
-        self._locked = time.monotonic()
+        self._locked_at = time.monotonic()
         sharing_findings.check_locked(map(int, self._gpu.pids))
         # Not before the lock: until then the job may allocate more. And not in hold(), which must hold
         # the threads at once: a query can take longer than the lease of NCCL's ranks.
@@ -290,24 +296,26 @@ class GpuTreeTake(TreeTake):
         failed = [gpu.uuid for gpu in self._gpus if gpu.used and gpu.uuid not in healthy]
         if failed:
             raise GpuStepFailedError(step="lock", evidence=[f"{uuid} has just failed" for uuid in failed])
-        own = {gpu.uuid for gpu in self._gpus or _gpus_of_job(pids, self._node_gpus)}
-        running = self._inventory.contexts() if any(gpu.shared for gpu in self._gpus) else []
+        job_uuids = {gpu.uuid for gpu in self._gpus or _gpus_of_job(pids, self._node_gpus)}
+        contexts = self._inventory.contexts() if any(gpu.shared for gpu in self._gpus) else []
         self._gpus = gpu_inventory.attribute_to_job(
-            [gpu for gpu in self._node_gpus if gpu.uuid in own], running, pids
+            [gpu for gpu in self._node_gpus if gpu.uuid in job_uuids], contexts, pids
         )
 
     def hold(self) -> None:
         """Copy GPU memory into host memory, and close the job's GPU devices."""
         self._monitors.before_checkpoint()
         self._gpu.checkpoint(self._copy)
-        facts = forks.wait_for_forked_children(self.tree)
-        left = self._gpu.find(self._monitors.close_devices(facts))
-        if left:
+        processes = forks.wait_for_forked_children(self.tree)
+        device_holders = self._gpu.find(self._monitors.close_devices(processes))
+        if device_holders:
             what = "still has a GPU's device files open; criu can't dump them"
-            raise GpuStepFailedError(step="checkpoint", evidence=[f"pid {pid} {what}" for pid in left])
+            raise GpuStepFailedError(
+                step="checkpoint", evidence=[f"pid {pid} {what}" for pid in device_holders]
+            )
         self._wanted = gpu_inventory.needed_back(self._gpus, self._inventory.read) if self._gpu.pids else {}
-        self._held = time.monotonic()
-        self.update_inspection(facts)
+        self._held_at = time.monotonic()
+        self.update_inspection(processes)
 
     def _leave_to_cw_gpu(self) -> None:
         """Tell the guard not to continue the GPU processes if we die: their threads must be held first."""
@@ -320,7 +328,7 @@ class GpuTreeTake(TreeTake):
         self._monitors.before_stop(self.tree)
         self._leave_to_cw_gpu()
         super().stop()
-        self._gpu.open(_THREADS)
+        self._gpu.open(_THREADS_TIMEOUT)
         self.tree = self._monitors.after_stop(self.tree, self._limits.stop, self.claim()[1].record_orphan)
 
     def go(self) -> None:
@@ -335,7 +343,7 @@ class GpuTreeTake(TreeTake):
         self._shrinking = frozenset(map(int, self._gpu.pids))
         # Without it a thread may crash before the GPU memory is back, but the job must resume.
         with suppress(GpuStepFailedError):
-            self._gpu.close(_THREADS)
+            self._gpu.close(_THREADS_TIMEOUT)
             self._resumed_by_others = frozenset(map(int, self._gpu.pids))
         super().go()
         self._restore_memory()
@@ -361,15 +369,18 @@ class GpuTreeTake(TreeTake):
         self._monitors.resume()
         if not had_cuda:
             return
-        before = self.times.begin - self._begun
-        marks = {name: before + getattr(self.times, name) for name in ("stopped", "frozen", "dumped", "read")}
+        seconds_before_stop = self.times.begin - self._pause_began_at
+        marks = {
+            name: seconds_before_stop + getattr(self.times, name)
+            for name in ("stopped", "frozen", "dumped", "read")
+        }
         self.times = GpuPauseTimes(
-            begin=self._begun,
+            begin=self._pause_began_at,
             **marks,
-            shadowed=before + self.times.shadowed,
-            went=time.monotonic() - self._begun,
-            locked=self._locked - self._begun,
-            held=self._held - self._begun,
+            shadowed=seconds_before_stop + self.times.shadowed,
+            went=time.monotonic() - self._pause_began_at,
+            locked=self._locked_at - self._pause_began_at,
+            held=self._held_at - self._pause_began_at,
         )
 
     def _resume_gpus(self) -> None:
@@ -394,7 +405,7 @@ class GpuTreeTake(TreeTake):
                 gpu_owed.record(map(int, gpu.pids), self._wanted)
             # Everything is still in host memory. Threads that ran without their GPUs would crash.
             with suppress(GpuStepFailedError):
-                gpu.open(_THREADS)
+                gpu.open(_THREADS_TIMEOUT)
             dismiss = gpu.end_stopped
         self._gpu = NoGpu()  # not before: after a signal abort() has to do it
         if dismiss is None and self._lost is None:  # the job runs, and NCCL need not wait for this
@@ -442,11 +453,13 @@ class GpuTreeTake(TreeTake):
         metadata: dict[str, Any] = {}
         if self._to_restore:
             # If the driver has shown nothing as freed yet, the figures of the lock are all that we have.
-            held = self._wanted if any(self._wanted.values()) else self.bytes_by_gpu
+            saved_bytes = self._wanted if any(self._wanted.values()) else self.bytes_by_gpu
             metadata["gpu"] = {
                 "processes": self._to_restore,
-                "gpus": [{"uuid": g.uuid, "name": g.name, "total": g.total} for g in self._node_gpus],
-                "bytes": {uuid: max(size, self.bytes_with_cache.get(uuid, 0)) for uuid, size in held.items()},
+                "gpus": [{"uuid": gpu.uuid, "name": gpu.name, "total": gpu.total} for gpu in self._node_gpus],
+                "bytes": {
+                    uuid: max(size, self.bytes_with_cache.get(uuid, 0)) for uuid, size in saved_bytes.items()
+                },
             }
             if self.communicators == KEPT:  # within `gpu`, so that agents which can't compare it refuse
                 metadata["gpu"]["kept"] = self._layout
@@ -454,7 +467,7 @@ class GpuTreeTake(TreeTake):
                 metadata["communicators"] = self.communicators
             # Beside `gpu`: older agents refuse a new name within it, and expect the node's GPUs there.
             metadata["job_gpus"] = [gpu.uuid for gpu in self._gpus]
-            metadata |= self._places()
+            metadata |= self._location_metadata()
             if self._rdma:
                 metadata["rdma_devices"] = list(self._rdma)
             if self._rails:  # older agents ignore it, and ask for the same names

@@ -25,8 +25,8 @@ from cw_snapshot.snapshot.runtimes import lookup
 from cw_snapshot.snapshot.runtimes.container import Container
 
 _PATH = "/usr/sbin:/usr/bin:/sbin:/bin"
-_NSENTER = {"pid": "--pid", "net": "--net", "mnt": "--mount"}
-_OF_CONTAINERS = ("pid", "net", "uts", "ipc", "cgroup")
+_NSENTER_OPTIONS = {"pid": "--pid", "net": "--net", "mnt": "--mount"}
+_CONTAINER_KINDS = ("pid", "net", "uts", "ipc", "cgroup")
 
 
 class NamespaceChangedError(CwError):
@@ -53,15 +53,21 @@ class HeldNamespaces:
 
     def network(self) -> AbstractContextManager[None]:
         """Put the calling thread into the tree's network namespace, even if the tree has ended."""
-        return netns.network_at(next(n.path for n in self.namespaces if n.kind == "net"))
+        return netns.network_at(
+            next(namespace.path for namespace in self.namespaces if namespace.kind == "net")
+        )
 
     def command(self, criu: Criu, preload: Path | None) -> list[str]:
         """Return the command line that starts criu as an RPC server (`criu swrk`) in the tree's namespaces.
         The caller appends the descriptor number of the RPC socket.
         """
-        options = [f"{_NSENTER[n.kind]}={n.path}" for n in self.namespaces if not n.is_ours]
-        entering = [tool("nsenter", _PATH), *options, "--"] if options else []
-        return [*entering, *criu.command("swrk", preload=preload)]
+        options = [
+            f"{_NSENTER_OPTIONS[namespace.kind]}={namespace.path}"
+            for namespace in self.namespaces
+            if not namespace.is_ours
+        ]
+        nsenter = [tool("nsenter", _PATH), *options, "--"] if options else []
+        return [*nsenter, *criu.command("swrk", preload=preload)]
 
     def environment(self, runtime_dir: Path) -> dict[str, str]:
         """Return a minimal environment for criu, which would otherwise obey our HOME and CRIU_CONFIG_FILE."""
@@ -86,9 +92,9 @@ class HeldNamespaces:
 
         :raises NamespaceChangedError: the root process has left one of them.
         """
-        left = [n.kind for n in self.namespaces if not n.contains(self.root)]
-        if left:
-            raise NamespaceChangedError(pid=self.root, kinds=", ".join(left))
+        changed_kinds = [namespace.kind for namespace in self.namespaces if not namespace.contains(self.root)]
+        if changed_kinds:
+            raise NamespaceChangedError(pid=self.root, kinds=", ".join(changed_kinds))
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +109,11 @@ class HeldContainerNamespaces(HeldNamespaces):
     interfaces: dict[str, list[str]]
 
     def command(self, criu: Criu, preload: Path | None) -> list[str]:
-        options = [f"--{n.kind}={n.path}" for n in self.namespaces if n.kind in _OF_CONTAINERS]
+        options = [
+            f"--{namespace.kind}={namespace.path}"
+            for namespace in self.namespaces
+            if namespace.kind in _CONTAINER_KINDS
+        ]
         return [
             *(tool("nsenter", _PATH), *options, "--"),
             *(tool("unshare", _PATH), "--mount-proc", "--"),
@@ -119,12 +129,12 @@ class HeldContainerNamespaces(HeldNamespaces):
         options.manage_cgroups_mode = rpc().IGNORE
 
     def metadata(self, folder: Path) -> dict[str, Any]:
-        ours = {
+        extra_fields = {
             "interfaces": self.interfaces,
             "stdio": self.stdio.streams,
             "needs": confinement.required_rights(folder),
         }
-        return {"schema": CONTAINER_SCHEMA, "container": self.container.to_json() | ours}
+        return {"schema": CONTAINER_SCHEMA, "container": self.container.to_json() | extra_fields}
 
 
 def container_of(root: int) -> Container | None:
@@ -142,7 +152,7 @@ def hold_namespaces(tree: Tree, container: Container | None) -> HeldNamespaces:
     if container is None:
         return hold_host_namespaces(root.pid)
     try:
-        held = tuple(Namespace(root.pid, kind) for kind in (*_OF_CONTAINERS, "mnt", "user"))
+        namespaces = tuple(Namespace(root.pid, kind) for kind in (*_CONTAINER_KINDS, "mnt", "user"))
         obstacles = preflight_checks.hard_refusals(root.pid)
         if obstacles:
             raise PreflightRefusedError(obstacles)
@@ -151,7 +161,7 @@ def hold_namespaces(tree: Tree, container: Container | None) -> HeldNamespaces:
     with netns.network_of(root.pid):
         interfaces = netns.addresses()
     stdio = container_stdio.find_streams(tree, container.init)
-    return HeldContainerNamespaces(root.pid, held, root.ns_pid, container, stdio, interfaces)
+    return HeldContainerNamespaces(root.pid, namespaces, root.ns_pid, container, stdio, interfaces)
 
 
 def hold_host_namespaces(root: int) -> HeldNamespaces:

@@ -71,16 +71,16 @@ class TakenFiles:
     def __init__(self, root: Root, *, goes_on: bool, carry_size: int | None = None) -> None:
         self._root = root
         self._goes_on = goes_on
-        self._large = LargeFiles(root, carry_size or 0)
-        self._protects = goes_on and carry_size is not None
+        self._large_files = LargeFiles(root, carry_size or 0)
+        self._write_protects = goes_on and carry_size is not None
         self._migrates = carry_size is None
         self._inputs: OwnInputs | None = None
         self._input_folders: list[required_paths.RequiredPath] = []
         self._holding = ExitStack()
         self._temporary: TemporaryFiles | None = None
-        self._used: set[str] = set()
-        self._mapped: set[str] = set()
-        """With `_used`, the paths that preflight has seen mapped, and open or mapped."""
+        self._used_paths: set[str] = set()
+        self._mapped_paths: set[str] = set()
+        """With `_used_paths`, the paths that preflight has seen mapped, and open or mapped."""
         self._digests: dict[str, str] = {}
         self._stopped_at = 0.0
         self._path_variables: dict[str, str] = {}
@@ -89,12 +89,12 @@ class TakenFiles:
         self._libraries: dict[str, Any] = {}
         self._copies = TakenLibraries()
         self._changes = TakenChanges(root) if isinstance(root, ContainerRoot) else None
-        self._held: list[file_records.FileRecord] = []
+        self._container_records: list[file_records.FileRecord] = []
         """The records of those open or mapped files of the job that its container has written. The snapshot
         stores such files whole, so these records need no hash by which a restore would check their content.
         """
-        self._locked: list[str] = []
-        self._opens: dict[str, int] = {}
+        self._locked_paths: list[str] = []
+        self._access_modes: dict[str, int] = {}
         self.records: list[file_records.FileRecord] = []
         self.places: list[required_paths.RequiredPath] = []
         self.folder_positions: dict[str, Any] = {}
@@ -104,8 +104,8 @@ class TakenFiles:
         """Return the warnings and refusals about storing the files that the job's container has written; none
         for a job on the host.
         """
-        self._used = {name for process in processes for name in process.files}
-        self._mapped = {mapping.name for process in processes for mapping in process.mappings}
+        self._used_paths = {name for process in processes for name in process.files}
+        self._mapped_paths = {mapping.name for process in processes for mapping in process.mappings}
         return self._changes.preflight() if self._changes else []
 
     def expected_metadata(self) -> dict[str, Any]:
@@ -114,7 +114,7 @@ class TakenFiles:
 
     def estimate_copy_bytes(self, processes: Sequence[ProcessInfo], job: RootProcessInfo) -> int:
         """Estimate how many bytes of large files that the job writes will be copied during the pause."""
-        return self._large.predict(processes, outputs_of(job.stdio))
+        return self._large_files.predict(processes, outputs_of(job.stdio))
 
     def survey(self, job: RootProcessInfo, tree: Tree) -> TemporaryFiles:
         """Find the running job's temporary files. :meth:`prepare` does so too."""
@@ -126,7 +126,7 @@ class TakenFiles:
                 self._path_variables |= path_variables(
                     variables, variables.get("PWD", "/"), f"/proc/{pid}/root"
                 )
-        self._temporary.survey(pids, self._used)
+        self._temporary.survey(pids, self._used_paths)
         return self._temporary
 
     @property
@@ -137,7 +137,7 @@ class TakenFiles:
     def continue_from(self, first: TakenFiles) -> None:
         """Make a migration's final dump go on with what its first has found and sent."""
         self._temporary = first.temporary
-        self._used = first._used
+        self._used_paths = first._used_paths
 
     def prepare(self, images: Path, mapped: Collection[str], job: RootProcessInfo, tree: Tree) -> None:
         """Before the pause, read ahead the job's large written files and the files that its container has
@@ -150,9 +150,9 @@ class TakenFiles:
         if not self._migrates:
             self._inputs = OwnInputs(job.uid, job.began, copy_budget(own_inputs.TAKE_BYTES))
         self.survey(job, tree).prefetch()
-        self._large.prefetch()
-        if self._protects:
-            self._large.write_protect(mapped)
+        self._large_files.prefetch()
+        if self._write_protects:
+            self._large_files.write_protect(mapped)
 
     def start_catch_up(self) -> None:
         """Start reading, in the background, what the job has written since we read its files before the
@@ -163,26 +163,28 @@ class TakenFiles:
         if self._changes:
             self._changes.start_final_scan()
 
-    def at_stop(self, images: Path, left: Callable[[], timedelta]) -> None:
+    def at_stop(self, images: Path, time_left: Callable[[], timedelta]) -> None:
         """During the pause, record the state of the job's files, and copy those that could change
         afterwards.
         """
-        found = file_records.with_tmpdirs(file_records.records_in_images(images), self.temporary.tmpdirs)
-        ids = files_mapped_for_writing(images)
-        mapped = {record.path for record in found if record.id in ids}
+        records = file_records.with_tmpdirs(file_records.records_in_images(images), self.temporary.tmpdirs)
+        mapped_ids = files_mapped_for_writing(images)
+        mapped = {record.path for record in records if record.id in mapped_ids}
         changes = self._changes
         if changes:
-            changes.wait(left)
-            self._held = [
-                replace(changes.with_stat_at_stop(r), mapped=r.path in mapped)
-                for r in found
-                if r.path in changes
+            changes.wait(time_left)
+            self._container_records = [
+                replace(changes.with_stat_at_stop(record), mapped=record.path in mapped)
+                for record in records
+                if record.path in changes
             ]
-            found = [r for r in found if r.path not in changes]
+            records = [record for record in records if record.path not in changes]
         self._evidence = file_evidence.capture_in_pause(
-            found, self._root, mapped, left, self._large, self._holding, self._inputs
+            records, self._root, mapped, time_left, self._large_files, self._holding, self._inputs
         )
-        self.temporary.at_stop({record.path for record in found} | linked_files.written_paths(images), left)
+        self.temporary.at_stop(
+            {record.path for record in records} | linked_files.written_paths(images), time_left
+        )
 
     def capture(self, images: Path, job: RootProcessInfo) -> dict[str, FileContents]:
         """Right after the pause, return the contents of the job's files that go into the snapshot, by the
@@ -200,17 +202,23 @@ class TakenFiles:
                 inputs=self._inputs,
             )
         self._note_folders(images)
-        self._locked = locked_files.locked_paths(images, self._evidence.records)
+        self._locked_paths = locked_files.locked_paths(images, self._evidence.records)
         carried = [
-            r for r in self._evidence.records if r.carried and not r.is_own_binary and r.path not in outputs
+            record
+            for record in self._evidence.records
+            if record.carried and not record.is_own_binary and record.path not in outputs
         ]
         self._findings += privileges.findings(images, carried, job.uid)
-        self._opens = access_modes.of_non_regular_files(images)
+        self._access_modes = access_modes.of_non_regular_files(images)
         if not (self._changes and isinstance(self._root, ContainerRoot)):
             return self._evidence.carried
         self._findings += restorability.check_deleted_files(images, self._root)
-        self._libraries, ours = standby_libraries.take(self._evidence.records, self._root)
-        return self._evidence.carried | ours | self._changes.streams([r.path for r in self._held])
+        self._libraries, library_streams = standby_libraries.take(self._evidence.records, self._root)
+        return (
+            self._evidence.carried
+            | library_streams
+            | self._changes.streams([record.path for record in self._container_records])
+        )
 
     def capture_temporary(
         self, images: Path, pids: Collection[int], *, in_pause: bool = False
@@ -234,7 +242,7 @@ class TakenFiles:
         """
         records = self._evidence.records
         libraries = self._copies.open(images, members, records, budget) if has_nodes_files(self._root) else {}
-        inputs = small_inputs.choose(records, self._mapped, self._locked, job.began)
+        inputs = small_inputs.choose(records, self._mapped_paths, self._locked_paths, job.began)
         return libraries | self._copies.open_inputs(inputs, self.temporary.access)
 
     def complete(self, job: RootProcessInfo, *, in_pause: bool = False) -> list[Finding]:
@@ -247,15 +255,25 @@ class TakenFiles:
         limit = whole_digests.TIME if self._goes_on else whole_digests.TIME_WITH_STOP
         self._digests = whole_digests.of_inputs(self.records, self._root, timedelta() if in_pause else limit)
         copied = self._copies.copied
-        needed = [r for r in self.records if r.path not in copied or lacks_folder(r, self._root)]
-        found = restorability.findings(
-            needed, self.places, self._root, job, self._locked, goes_on=self._goes_on, mapped=self._mapped
+        needed = [
+            record for record in self.records if record.path not in copied or lacks_folder(record, self._root)
+        ]
+        findings = restorability.findings(
+            needed,
+            self.places,
+            self._root,
+            job,
+            self._locked_paths,
+            goes_on=self._goes_on,
+            mapped=self._mapped_paths,
         )
-        found += access_findings.findings(self.records, self._opens, self._root, job, self.places)
+        findings += access_findings.findings(self.records, self._access_modes, self._root, job, self.places)
         if self._changes:
-            self.records += self._held
-            found += self._changes.findings() + restorability.check_container_files(self._held)
-        return found + self._findings + self.temporary.findings
+            self.records += self._container_records
+            findings += self._changes.findings() + restorability.check_container_files(
+                self._container_records
+            )
+        return findings + self._findings + self.temporary.findings
 
     def capture_changes(
         self, earlier: Iterable[file_records.FileRecord], images: Path, job: RootProcessInfo
@@ -277,7 +295,9 @@ class TakenFiles:
         """
         fields = self._copies.metadata() | {whole_digests.KEY: self._digests}
         if self._changes:
-            fields |= self._changes.metadata(r.path for r in self._held) | self._libraries
+            fields |= (
+                self._changes.metadata(record.path for record in self._container_records) | self._libraries
+            )
         return fields
 
     def own_files_metadata(self) -> dict[str, Any]:

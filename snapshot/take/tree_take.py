@@ -113,11 +113,11 @@ class TreeTake:
         self._log_level = log_level
         self._fault = fault
         self._alone = alone
-        ours = trees.root_folder(tree.root.pid)
+        root_folder = trees.root_folder(tree.root.pid)
         self.container = container = container_of(tree.root.pid)
         """The container that the tree runs in; None if it has none, or if we run inside it too."""
-        self._root_dir = root_of(tree.root.pid, container) if container else ours
-        self._space = 0
+        self._root_dir = root_of(tree.root.pid, container) if container else root_folder
+        self._pid_namespace = 0
         self._namespaces: HeldNamespaces | None = None
         self._mapping_info: dict[int, MappingInfo] = {}
         self._work: WorkFolder | None = None
@@ -129,12 +129,12 @@ class TreeTake:
         self._processes: list[dict[str, Any]] = []
         self._threads: list[tuple[int, int]] = []
         self._root_facts: describe.RootProcessInfo | None = None
-        self._foreseen: set[str] = set()
+        self._preflight_codes: set[str] = set()
         self._tuning = TuningCapture()
         self._stopped = False
         self._guard: Guard | None = None
         self._watch: MemoryWatch | None = None
-        self._to_repair = False
+        self._needs_repair = False
         self._has_real_addresses = False
         self._paused_for = timedelta()
         self._resumed_by_others: frozenset[int] = frozenset()
@@ -182,15 +182,15 @@ class TreeTake:
             self._namespaces = hold_namespaces(self.tree, self.container)
         facts = process_info.gather(self.tree)
         goes_on = self._limits.pause is not None
-        found = preflight.check_job(
+        findings = preflight.check_job(
             self.tree, facts, self._criu, job, goes_on=goes_on, container=self.container
         )
-        self._foreseen = {finding.code for finding in found}
+        self._preflight_codes = {finding.code for finding in findings}
         with suppress(procfs.ProcessGoneError, OSError):  # the findings say why
             self.large_file_bytes = self._files.estimate_copy_bytes(
                 facts, describe.root_process_info(self.tree.root)
             )
-        return found + self._files.preflight(facts)
+        return findings + self._files.preflight(facts)
 
     def claim(self) -> tuple[WorkFolder, Guard]:
         """Register this take on the node, so that other takes of the same processes are refused, and return
@@ -207,7 +207,7 @@ class TreeTake:
         self._namespaces = self._namespaces or hold_namespaces(self.tree, self.container)
         images.load_messages()
         work, guard = self.claim()
-        self._space = procfs.namespace(self.tree.root.pid, "pid")
+        self._pid_namespace = procfs.namespace(self.tree.root.pid, "pid")
         self._images.mkdir(mode=0o700)
         for member in self.tree.living:
             with suppress(procfs.ProcessGoneError):  # jobs have short-lived children
@@ -216,10 +216,12 @@ class TreeTake:
         self._root_facts = describe.root_process_info(self.tree.root)
         self._tuning.read_before_pause(self.tree)
         repairs.prepare(self._images, self.tree.living)
-        written = {path for seen in self._mapping_info.values() for path in seen.files_written}
-        self._files.prepare(self._images, written, self._root_facts, self.tree)
-        room = 2 * len(self.tree.members) + _SPARE_ROOM
-        self._journal = ShadowJournal(work.path / "journal", room, hold=self._limits.hold, fault=self._fault)
+        written_paths = {path for info in self._mapping_info.values() for path in info.files_written}
+        self._files.prepare(self._images, written_paths, self._root_facts, self.tree)
+        capacity = 2 * len(self.tree.members) + _SPARE_ROOM
+        self._journal = ShadowJournal(
+            work.path / "journal", capacity, hold=self._limits.hold, fault=self._fault
+        )
         flags_fd = self._write_flags()
         try:
             self._session = DumpSession.start(
@@ -238,25 +240,25 @@ class TreeTake:
             os.close(flags_fd)
 
     def _write_flags(self) -> int:
-        flags = {pid: seen.flags for pid, seen in self._mapping_info.items()}
+        flags = {pid: info.flags for pid, info in self._mapping_info.items()}
         return vm_flags.write_table(self.claim()[0].path / "vmflags", flags)
 
     def update_inspection(self, facts: Sequence[ProcessInfo]) -> None:
         """Bring what :meth:`open_ahead` has read up to date with these newer facts about all processes. Page
         tables are walked, in parallel, only for new processes and those with unusual new mappings.
         """
-        unknown = []
+        to_inspect = []
         self._processes = []
-        for one in facts:
+        for process in facts:
             with suppress(procfs.ProcessGoneError):
-                self._processes.append(describe.process_metadata(one.member))
-            known = self._mapping_info.pop(one.member.ns_pid, None)
-            if known and (info := vm_flags.carry_over(known, one.mappings)):
-                self._mapping_info[one.member.ns_pid] = info
+                self._processes.append(describe.process_metadata(process.member))
+            old_info = self._mapping_info.pop(process.member.ns_pid, None)
+            if old_info and (info := vm_flags.carry_over(old_info, process.mappings)):
+                self._mapping_info[process.member.ns_pid] = info
             else:
-                unknown.append(one.member)
+                to_inspect.append(process.member)
         with ThreadPoolExecutor() as pool:
-            readings = {member: pool.submit(vm_flags.inspect_mappings, member.pid) for member in unknown}
+            readings = {member: pool.submit(vm_flags.inspect_mappings, member.pid) for member in to_inspect}
         for member, reading in readings.items():
             with suppress(procfs.ProcessGoneError):
                 self._mapping_info[member.ns_pid] = reading.result()
@@ -334,7 +336,7 @@ class TreeTake:
         # If a clone does not fit, the kernel kills the job: there is no shadow yet to die first.
         fits = self._watch.spare() >= headroom.clone_bytes(self.tree)
         refuse = 0 if fits else errno.ENOMEM
-        if waiting_init.CODE in self._foreseen:
+        if waiting_init.CODE in self._preflight_codes:
             refuse = errno.ECANCELED
         guessed = any(info.guessed for info in self._mapping_info.values())
         pids = [member.ns_pid for member in self.tree.living]
@@ -347,26 +349,30 @@ class TreeTake:
 
         session.make_shadows(lambda: self._time_left(self._limits.shadow), while_held)
         self.times.mark("shadowed")
-        dirty = [f"pid {e.pid}: {e.reason}" for e in journal.entries() if e.state is ShadowState.DIRTY]
+        dirty = [
+            f"pid {entry.pid}: {entry.reason}"
+            for entry in journal.entries()
+            if entry.state is ShadowState.DIRTY
+        ]
         if dirty:
-            self._to_repair = True
+            self._needs_repair = True
             raise ShadowMakerFailedError(evidence=dirty)
 
     def _check_guesses(self, journal: ShadowJournal) -> None:
         """Check that the shadows have the mappings whose flags :meth:`update_inspection` has not read. If a
         shadow lacks one, read the real flags and the missing pages, while criu still holds the process.
         """
-        made = {e.pid: e.shadow for e in journal.entries() if e.state is ShadowState.SHADOWED}
-        shadows = shadow_host_pids(self._space, made)
+        made = {entry.pid: entry.shadow for entry in journal.entries() if entry.state is ShadowState.SHADOWED}
+        shadows = shadow_host_pids(self._pid_namespace, made)
         for member in self.tree.living:
-            known = self._mapping_info.get(member.ns_pid)
+            info = self._mapping_info.get(member.ns_pid)
             shadow = shadows.get(member.ns_pid)
-            if not (known and known.guessed and shadow):
+            if not (info and info.guessed and shadow):
                 continue
             with suppress(procfs.ProcessGoneError, FileNotFoundError, ProcessLookupError):  # reported later
-                if not vm_flags.fork_has_copied(member.pid, shadow, known.guessed):
+                if not vm_flags.fork_has_copied(member.pid, shadow, info.guessed):
                     actual = vm_flags.inspect_mappings(member.pid)
-                    vm_flags.patch_from_process(self._images, member.ns_pid, known.flags, actual.flags)
+                    vm_flags.patch_from_process(self._images, member.ns_pid, info.flags, actual.flags)
                     self._read_unforked(member, actual)
 
     def _copy_without_shadow(self, journal: ShadowJournal) -> None:
@@ -377,7 +383,7 @@ class TreeTake:
         if not failed:
             return
         headroom.require_room_for_copies(
-            m.pid for m in self.tree.living if m.ns_pid in {e.pid for e in failed}
+            member.pid for member in self.tree.living if member.ns_pid in {entry.pid for entry in failed}
         )
         for entry in failed:
             self._memory[entry.pid].copy_while_held()
@@ -390,13 +396,17 @@ class TreeTake:
         This is for jobs whose shadows might exceed a memory limit once the job runs and writes to its pages.
         The shadows free each page once it is read.
         """
-        everybody = [member.pid for member in self.tree.living]
-        return self._keep_shadows().streams(self._memory, self._images, everybody, stopped=True)
+        pids = [member.pid for member in self.tree.living]
+        return self._keep_shadows().streams(self._memory, self._images, pids, stopped=True)
 
     def _keep_shadows(self) -> ShadowPages:
         assert self._journal is not None and self._watch is not None
-        made = {e.pid: e.shadow for e in self._journal.entries() if e.state is ShadowState.SHADOWED}
-        self._pages = ShadowPages(self._space, made, self._limits.open, self._watch)
+        made = {
+            entry.pid: entry.shadow
+            for entry in self._journal.entries()
+            if entry.state is ShadowState.SHADOWED
+        }
+        self._pages = ShadowPages(self._pid_namespace, made, self._limits.open, self._watch)
         return self._pages
 
     def held_bytes(self) -> int | None:
@@ -442,16 +452,16 @@ class TreeTake:
             raise PauseExceededError(
                 seconds=self._paused_for.total_seconds(), allowed=allowed.total_seconds()
             )
-        unread = None if self._pages else self._keep_shadows()
+        unread_shadows = None if self._pages else self._keep_shadows()
         carried = self._files.capture(self._images, self._root_facts)
         # The running job may already have used up a file, and forgotten its name.
         shadows = self._pages.pids if self._pages else {}
-        memories = [shadows.get(member.ns_pid, member.pid) for member in self.tree.living]
-        carried = carried | self._files.capture_temporary(self._images, memories)
+        memory_pids = [shadows.get(member.ns_pid, member.pid) for member in self.tree.living]
+        carried = carried | self._files.capture_temporary(self._images, memory_pids)
         libraries = self._files.copy_libraries(
             self._images, self._root_facts, self.tree.living, self._library_bytes
         )
-        pages = unread.streams(self._memory, self._images, self._shrinking) if unread else []
+        pages = unread_shadows.streams(self._memory, self._images, self._shrinking) if unread_shadows else []
         skeleton.restart_system_calls(self._images, self._journal.restarted_threads())
         self.notes += repairs.after_pause(self._images)
         self._use_real_addresses()
@@ -487,8 +497,8 @@ class TreeTake:
         assert self._root_facts is not None and self._pages is not None and self._namespaces is not None
         self.notes += self._files.complete(self._root_facts) + restorability.check_machine(self._criu)
         self.notes += orphan_findings.after_dump(self.tree, self._images)
-        self.notes += image_findings.findings(self._images, self._foreseen)
-        described = describe.metadata(
+        self.notes += image_findings.findings(self._images, self._preflight_codes)
+        metadata = describe.metadata(
             self._images,
             self.tree,
             self._criu,
@@ -498,13 +508,13 @@ class TreeTake:
             self._root_facts,
             self._pages.families,
         )
-        self.notes += kernel_file_findings.after_dump(described, self._root_dir, self.tree.root.pid)
-        described |= self._tuning.metadata(self._images)
+        self.notes += kernel_file_findings.after_dump(metadata, self._root_dir, self.tree.root.pid)
+        metadata |= self._tuning.metadata(self._images)
         if self.container:  # whether we run in one ourselves means nothing to this job
-            described["platform"].pop("container", None)
-        described[needs.KEY] = needs.from_images(self._images).to_json()
-        described |= self._files.folder_positions | self._files.own_files_metadata()
-        return described | self._files.metadata() | self._namespaces.metadata(self._images)
+            metadata["platform"].pop("container", None)
+        metadata[needs.KEY] = needs.from_images(self._images).to_json()
+        metadata |= self._files.folder_positions | self._files.own_files_metadata()
+        return metadata | self._files.metadata() | self._namespaces.metadata(self._images)
 
     def kill(self) -> None:
         """Kill the stopped job, whose snapshot is durable."""
@@ -538,14 +548,14 @@ class TreeTake:
                 self._session.abort(self._limits.give_up, self._guard.raise_if_took_over)
         finally:
             # A dead criu leaves sockets in repair mode, a table that drops packets, changed tasks.
-            self._to_repair |= self._session is not None and self._session.died
+            self._needs_repair |= self._session is not None and self._session.died
             # Shadows without a keeper would be left behind.
             if self._pages is None and self._journal is not None:
-                self._to_repair |= any(entry.shadow for entry in self._journal.entries())
+                self._needs_repair |= any(entry.shadow for entry in self._journal.entries())
             try:
                 if self._stopped and self._pages is not None:
                     self._pages.close()  # first: they may not fit beside a job that runs
-                if self._to_repair and self._work is not None:
+                if self._needs_repair and self._work is not None:
                     repair_job(self._work.path)
             finally:
                 try:
@@ -582,9 +592,9 @@ def _stopped_threads(folder: Path, tree: Tree) -> list[tuple[int, int]]:
     :raises TreeChangedError: criu has dumped other processes than those that we stopped.
     """
     tasks = images.tasks(folder)
-    dumped = {t.ns_pid for t in tasks}
-    stopped = {m.ns_pid for m in tree.members}
+    dumped = {task.ns_pid for task in tasks}
+    stopped = {member.ns_pid for member in tree.members}
     if dumped != stopped:
         raise TreeChangedError(evidence=[f"stopped: {sorted(stopped)}", f"dumped: {sorted(dumped)}"])
-    ours = tree.stopped_by_us
-    return [(t.ns_pid, tid) for t in tasks if t.ns_pid in ours for tid in t.threads]
+    stopped_by_us = tree.stopped_by_us
+    return [(task.ns_pid, tid) for task in tasks if task.ns_pid in stopped_by_us for tid in task.threads]
