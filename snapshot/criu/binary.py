@@ -104,10 +104,10 @@ class Criu:
         command = self.command("check")
         # criu wants to write kernel.ns_last_pid. Containers make /proc/sys read-only, but restores run with a
         # /proc of their own (cw-init), so the check gets one too.
-        if os.statvfs("/proc/sys/kernel").f_flag & os.ST_RDONLY and (
-            unshare := shutil.which(tool("unshare"))
-        ):
-            command = [unshare, "--mount-proc", "--", *command]
+        if os.statvfs("/proc/sys/kernel").f_flag & os.ST_RDONLY:
+            unshare = shutil.which(tool("unshare"))
+            if unshare:
+                command = [unshare, "--mount-proc", "--", *command]
         process = subprocess.run(
             command, capture_output=True, text=True, errors="replace", timeout=_CHECK_SECONDS, check=False
         )
@@ -143,29 +143,40 @@ def find_pycriu(binary: Path) -> Path | None:
         prefix / "lib",
     ]  # installed, or still in the folder where it was built
     folders = [*beside, *on_sys_path, *package_folders(Path("/usr/local"), Path("/usr"))]
-    return next((f / "pycriu" for f in folders if (f / "pycriu/rpc_pb2.py").is_file()), None)
+    for folder in folders:
+        if (folder / "pycriu/rpc_pb2.py").is_file():
+            return folder / "pycriu"
+    return None
 
 
 def _on_path() -> Iterator[Criu | str]:
     """Yield, for each criu program on PATH, either a :class:`Criu` or a text that says why it can't
     be used.
     """
-    seen = set()
-    for binary in (Path(folder, "criu") for folder in search_path()):
-        if not shutil.which(binary) or (real := binary.resolve()) in seen:
+    real_paths = set()
+    for folder in search_path():
+        binary = Path(folder, "criu")
+        if not shutil.which(binary):
             continue
-        seen.add(real)
-        bundled = bundled_criu(real.parent)
-        if bundled:  # its script; we must preload into criu, not into a shell
-            yield bundled
-        elif not (version := _version([str(binary), "--version"])):
-            yield f"{binary} does not start"
-        elif version < MINIMUM:
-            yield f"{binary} is version {'.'.join(map(str, version))}"
-        elif pycriu := find_pycriu(binary):
-            yield Criu(binary, version, pycriu)
-        else:
-            yield f"no pycriu was found for {binary}"
+        real_path = binary.resolve()
+        if real_path in real_paths:
+            continue
+        real_paths.add(real_path)
+        # The program may be a bundle's wrapper script. We must preload into criu itself, not into a shell.
+        yield bundled_criu(real_path.parent) or _examine(binary)
+
+
+def _examine(binary: Path) -> Criu | str:
+    """Return the installation of a system's criu program, or a text that says why it can't be used."""
+    version = _version([str(binary), "--version"])
+    if not version:
+        return f"{binary} does not start"
+    if version < MINIMUM:
+        return f"{binary} is version {'.'.join(map(str, version))}"
+    pycriu = find_pycriu(binary)
+    if not pycriu:
+        return f"no pycriu was found for {binary}"
+    return Criu(binary, version, pycriu)
 
 
 def system_criu() -> Criu | None:
@@ -203,7 +214,8 @@ def find_criu() -> Criu:
     :raises UnusablePathError: the path of our libraries has a space or a colon, so criu can't preload them.
     """
     with suppress(NativePartsMissingError):  # reported where they are needed
-        if re.search("[ :]", str(folder := native_dir())):
+        folder = native_dir()
+        if re.search("[ :]", str(folder)):
             raise UnusablePathError(folder=folder)
     criu = usable_criu()
     if criu is None:

@@ -45,11 +45,13 @@ MAP_NORESERVE = 0x4000
 MAP_ANONYMOUS = 0x20
 MAP_HUGETLB = 0x40000
 MAP_GROWSDOWN = 0x100
-FD_REG, FD_MEMFD = 1, 18
+FD_REG = 1
+FD_MEMFD = 18
 """criu's type numbers for a descriptor of a regular file and of a memfd (criu/images/fdinfo.proto,
 fd_types).
 """
-_OPEN_FOR_WRITING = bytes([10 << 3, os.O_RDWR])
+_FDFLAGS_TAG = 10 << 3  # protobuf's tag of field 10, as a varint
+_OPEN_FOR_WRITING = bytes([_FDFLAGS_TAG, os.O_RDWR])
 """The protobuf bytes of the field `fdflags` = O_RDWR, by which an mm image marks a mapping whose file is open
 for writing. O_WRONLY can't occur: mmap needs a file that is open for reading, too.
 """
@@ -253,7 +255,8 @@ def files_mapped_for_writing(folder: Path) -> set[int]:
     """
     file_ids: set[int] = set()
     for path in folder.glob("mm-*.img"):
-        if _OPEN_FOR_WRITING in (content := _read(path)):
+        content = _read(path)
+        if _OPEN_FOR_WRITING in content:  # a search for two bytes is much faster than parsing
             (mm,) = _parse(content, path, "mm", "mm_entry")
             shared = (vma for vma in mm.vmas if vma.fdflags and vma.status & VMA_FILE_SHARED)
             file_ids.update(vma.shmid for vma in shared if not vma.status & VMA_MEMFD)
@@ -350,7 +353,8 @@ def _entries_with_data(path: Path, module: str, name: str, size_field: str) -> I
     content = path.read_bytes() if path.exists() else b""
     offset = _header_size(content, path) if content else 0
     while offset + _U32.size <= len(content):
-        end = offset + _U32.size + _U32.unpack_from(content, offset)[0]
+        (size,) = _U32.unpack_from(content, offset)
+        end = offset + _U32.size + size
         try:
             entry = message(module, name).FromString(content[offset + _U32.size : end])
         except Exception as error:  # as in load()

@@ -119,12 +119,15 @@ def _unpack(source: str, copy: BinaryIO, folder: Path) -> None:
                 parts = PurePosixPath(member.name).parts
                 if parts[1:4] != _CRIU_FOLDER or member.isdir():
                     continue
-                if ".." in parts or not member.isfile() or not (content := archive.extractfile(member)):
+                # `..` or a link could make us write outside `folder`.
+                is_safe = ".." not in parts and member.isfile()
+                content = archive.extractfile(member) if is_safe else None
+                if not content:
                     raise _wrong_bundle(source, "is not a bundle", f"unexpected entry {member.name!r}")
                 path = folder.joinpath(*parts[4:])
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.write_bytes(content.read())
-                path.chmod(member.mode & 0o755)
+                path.chmod(member.mode & 0o755)  # no setuid bit, and only the owner may write
     except (tarfile.TarError, zstandard.ZstdError) as error:
         raise _wrong_bundle(source, "is not a bundle", str(error)) from error
     if not loader_in(folder).is_file():
@@ -163,7 +166,8 @@ def replacing(folder: Path) -> Iterator[Path]:
     folder = folder.resolve()
     try:
         is_our_bundle = (folder / "packages.txt").is_file() and (folder / "criu").is_file()
-        if folder.exists() and os.listdir(folder) and not is_our_bundle:
+        has_files = folder.exists() and os.listdir(folder)
+        if has_files and not is_our_bundle:  # replacing the folder would delete them
             raise CriuNotInstalledError(why=f"{folder} holds other files", advice=elsewhere)
         with _workspace(folder) as work:
             yield work / "new"

@@ -75,9 +75,8 @@ def dump_options(root: TreeProcess, images_fd: int, *, log_level: int) -> Any:
     options = _common(images_fd, "dump.log", max(log_level, _WARNINGS))
     options.pid = root.ns_pid
     options.leave_running = True
-    options.tcp_skip_in_flight = (
-        True  # snapshot/network/tcp/drain.py checks that none of them is the job's own
-    )
+    # Skip connections that are not accepted yet. network/tcp/drain.py checks that none is the job's own.
+    options.tcp_skip_in_flight = True
     options.ghost_limit = _GHOST_LIMIT
     stat = procfs.read_stat(root.pid)
     # A root that leads no session (a plain `python train.py &`) is dumped as part of a shell's job.

@@ -23,14 +23,14 @@ def write(folder: Path, tree: Tree) -> None:
     Call it before criu freezes the stopped tree.
     """
     if tree.orphans:
-        (folder / _IMAGE).write_text(
-            " ".join(str(member.ns_pid) for member in (tree.root, *tree.orphans)) + "\n"
-        )
+        pids = [member.ns_pid for member in (tree.root, *tree.orphans)]
+        (folder / _IMAGE).write_text(" ".join(map(str, pids)) + "\n")
 
 
 def read(folder: Path) -> set[int]:
     """Return the pids of the dumped tree's orphans: processes whose parent had exited."""
     try:
+        # The first word is the root's pid.
         return {int(word) for word in (folder / _IMAGE).read_bytes().split()[1:]}
     except FileNotFoundError:
         return set()
@@ -45,18 +45,17 @@ def adopted_by_root(folder: Path) -> list[int]:
     orphans.img lists. criu forks them from a temporary process that then exits, so they become the root's
     children again only if it is init or a subreaper (criu/pstree.c, prepare_pstree_ids).
     """
-    (root, *others), orphans = images.tasks(folder), read(folder)
-    return [
-        task.ns_pid
-        for task in others
-        if task.parent == root.ns_pid != 1
-        and task.sid not in (root.sid, task.ns_pid)
-        and task.ns_pid not in orphans
-    ]
+    root, *others = images.tasks(folder)
+    orphans = read(folder)
+    if root.ns_pid == 1:  # init adopts them without our help
+        return []
+    children = [task for task in others if task.parent == root.ns_pid and task.ns_pid not in orphans]
+    return [child.ns_pid for child in children if child.sid not in (root.sid, child.ns_pid)]
 
 
 def root_is_subreaper(folder: Path) -> bool:
-    (core,) = images.load(folder / f"core-{images.tasks(folder)[0].ns_pid}.img", "core", "core_entry")
+    root = images.tasks(folder)[0]
+    (core,) = images.load(folder / f"core-{root.ns_pid}.img", "core", "core_entry")
     return bool(core.tc.child_subreaper)
 
 
@@ -72,7 +71,8 @@ def prepare_restore(folder: Path) -> None:
 
 def misparented_by_plain_criu(folder: Path) -> list[int]:
     """Return the processes that criu without our library would restore under another parent than they had."""
-    (root, *others), orphans = images.tasks(folder), read(folder)
+    root, *others = images.tasks(folder)
+    orphans = read(folder)
     siblings = [
         task.ns_pid for task in others if task.ns_pid in orphans and task.sid in (root.sid, task.ns_pid)
     ]

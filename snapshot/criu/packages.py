@@ -36,13 +36,15 @@ def install_from_packages(folder: Path, progress: Callable[[str], None]) -> bool
     needs_criu = usable_criu() is None
     apt = _which("apt-get")
     dnf = _which("dnf")
-    packages = [
-        name for program, name in (_APT_PROGRAMS if apt else _DNF_PROGRAMS).items() if not _which(program)
-    ]
+    package_by_program = _APT_PROGRAMS if apt else _DNF_PROGRAMS
+    packages = [package for program, package in package_by_program.items() if not _which(program)]
     can_install = os.geteuid() == 0 and (apt or dnf)
-    # A criu of ours may bring those programs along; `doctor` names any that is really missing.
-    if not needs_criu and not (packages and can_install and not (folder / "nft").exists()):
-        return False
+    if not needs_criu:
+        if not packages or not can_install:  # `doctor` names any program that is really missing
+            return False
+        if (folder / "nft").exists():  # our bundle of criu has brought those programs along
+            return False
+
     if os.geteuid() != 0:
         raise CriuNotInstalledError(why="only root can install packages", advice="use sudo")
     if apt:
@@ -58,7 +60,8 @@ def install_from_packages(folder: Path, progress: Callable[[str], None]) -> bool
             with replacing(folder) as new:
                 _run("bash", str(_UNPACK), str(new))
     elif dnf:
-        packages += [f"criu >= {_MINIMUM}", "python3-criu"] if needs_criu else []
+        if needs_criu:
+            packages += [f"criu >= {_MINIMUM}", "python3-criu"]
         progress(f"installing {', '.join(packages)}")
         _run(dnf, "install", "-y", "-q", *packages)
     else:

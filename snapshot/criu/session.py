@@ -175,6 +175,7 @@ class CriuSession:
         """Wait for criu's next callback or its final response, and return it. `stage` names the expected
         callback, for the error message after a timeout.
         """
+        # A timeout of 0 would make the socket non-blocking.
         self._connection.settimeout(max(limit.total_seconds(), 0.001))
         try:
             datagram = self._receive()
@@ -222,8 +223,10 @@ class CriuSession:
 
         :raises CriuFailedError: criu failed.
         """
-        while isinstance(event := self.next("the end", limit), CriuCallback):
+        event = self.next("the end", limit)
+        while isinstance(event, CriuCallback):
             self.answer(True)
+            event = self.next("the end", limit)
         if not event.success:
             raise self.failure(event)
 
@@ -321,4 +324,5 @@ def criu_errors(log: Path) -> list[str]:
         return []
     lines = [line for line in text.splitlines() if "Error (" in line]
     errors = [line for line in lines if not any(harmless in line for harmless in _HARMLESS)]
+    # Remove the timestamp, such as "(00.012345) ".
     return [line.split(") ", 1)[-1] if line.startswith("(") else line for line in errors[:_ERROR_LINES]]

@@ -57,7 +57,7 @@ class RestoredArenas:
         """The writer of each arena, by its name in the snapshot."""
 
     def check_room(self) -> None:
-        """Raise :class:`NoRoomForArenasError` unless they fit into our memory limits."""
+        """Raise :class:`NoRoomForArenasError` unless the arenas fit into our memory limits."""
         needed = sum(record["bytes"] for record in self._stored)
         full_cgroups = [str(group) for group in cgroups.memory_of([os.getpid()]) if group.headroom < needed]
         if full_cgroups:
@@ -72,11 +72,11 @@ class RestoredArenas:
         """
         if self._arenas:
             return
+        # The processes don't exist yet. cw-gpu knows them by stand-in pids until hand_over().
         future_pids = {process["pid"]: FIRST_FUTURE_PID + index for index, process in enumerate(processes)}
         for record in self._stored:
-            arena = arenas.create(
-                future_pids[record["pid"]], self._pairs.get(record["uuid"], record["uuid"]), 0
-            )
+            target_gpu = self._pairs.get(record["uuid"], record["uuid"])
+            arena = arenas.create(future_pids[record["pid"]], target_gpu, 0)
             arena.size = record["bytes"]
             self._arenas.append(arena)
             self.sinks[arenas.stream_name(record["pid"], record["uuid"])] = FileSink(arena.fd, arena.size)
@@ -103,5 +103,6 @@ class RestoredArenas:
         if session is not None:
             session.end()
         while self.sinks:
-            self.sinks.popitem()[1].close()
+            _, sink = self.sinks.popitem()
+            sink.close()
         arenas.close(self._arenas)

@@ -116,9 +116,14 @@ def check_driver_version(*, other_gpus: bool, arenas: bool = False, kept: bool =
     :param arenas: the snapshot has the job's GPU memory apart from its processes.
     :param kept: the snapshot has live NCCL communicators.
     """
-    needs = DriverFeature.OTHER_GPUS if other_gpus else DriverFeature.CHECKPOINTS
-    needs = DriverFeature.KEEPING if kept else needs
-    needs = DriverFeature.CUSTOM_STORAGE if arenas else needs
+    if arenas:
+        needs = DriverFeature.CUSTOM_STORAGE
+    elif kept:
+        needs = DriverFeature.KEEPING
+    elif other_gpus:
+        needs = DriverFeature.OTHER_GPUS
+    else:
+        needs = DriverFeature.CHECKPOINTS
     why, fix = CudaBackend.missing_support(needs)
     if why:
         raise GpuDriverTooOldError(gpus=needs.value, fix=fix, evidence=[why])
@@ -128,9 +133,8 @@ def _refuse_unfit(
     saved_gpus: Sequence[SavedGpu], gpus_here: Sequence[GpuDevice], pairs: Mapping[str, str]
 ) -> None:
     """Check that the GPUs which will get the job's memory are healthy, and have room for it."""
-    busy = [
-        gpu for gpu in saved_gpus if gpu.needed
-    ] or saved_gpus  # without sizes, any may be the one that it uses
+    # If no sizes were recorded, the job may be using any of its GPUs.
+    busy = [gpu for gpu in saved_gpus if gpu.needed] or saved_gpus
     targets = {pairs.get(gpu.uuid, gpu.uuid) for gpu in busy}
     evidence = [gpu.describe_failure() for gpu in gpus_here if gpu.failure and gpu.uuid in targets]
     if evidence:
@@ -153,11 +157,11 @@ def _replacements(metadata: Mapping[str, Any], gpus_here: Sequence[GpuDevice]) -
     job_uuids = metadata.get("job_gpus")
     old_node_gpus = [SavedGpu(**gpu, needed=sizes.get(gpu["uuid"], 0)) for gpu in metadata["gpu"]["gpus"]]
     gpus_here = name_unhealthy(old_node_gpus, gpus_here)
-    saved_gpus = (
-        guess_job_gpus(old_node_gpus, gpus_here)
-        if job_uuids is None
-        else [gpu for gpu in old_node_gpus if gpu.uuid in job_uuids]
-    )
+    if job_uuids is None:  # an older release did not record which of the node's GPUs were the job's
+        saved_gpus = guess_job_gpus(old_node_gpus, gpus_here)
+    else:
+        saved_gpus = [gpu for gpu in old_node_gpus if gpu.uuid in job_uuids]
+
     pairs = pair_gpus(saved_gpus, gpus_here)
     if pairs is None:
         evidence = [
@@ -202,7 +206,10 @@ def _check_rdma_devices(needed: Sequence[str], root: roots.Root) -> None:
     """Raise :class:`RdmaDevicesDifferError` if an RDMA device that the job used is missing here. The ranks
     would notice only at the end of the restore.
     """
-    if needed and (here := rdma.available(root)) is not None and not set(needed) <= set(here):
+    if not needed:
+        return
+    here = rdma.available(root)
+    if here is not None and not set(needed) <= set(here):
         evidence = [f"the job had: {', '.join(needed)}", f"here: {', '.join(here) or 'none'}"]
         raise RdmaDevicesDifferError(evidence=evidence)
 
@@ -221,7 +228,9 @@ def check_rails(needs: Sequence[rdma.RailRequirement], here: Sequence[rdma.RdmaP
         return [Finding("rdma-unchecked", Severity.WARNING, what, fix="compare `rdma link` on both nodes")]
     warnings = []
     for need in needs:
-        fitting = [p for p in here if p.is_chosen_by(need["hca"]) and p.link in (need["links"] or [p.link])]
+        fitting = [port for port in here if port.is_chosen_by(need["hca"])]
+        if need["links"]:
+            fitting = [port for port in fitting if port.link in need["links"]]
         active = sum(port.active for port in fitting)
         evidence = [
             f"the job had: {need['ports']} ports ({', '.join(need['links'])}), {need['active']} with a link"
@@ -241,7 +250,11 @@ def check_rails(needs: Sequence[rdma.RailRequirement], here: Sequence[rdma.RdmaP
 def _check_kept_layout(
     metadata: Mapping[str, Any], pairs: Mapping[str, str], root: roots.Root
 ) -> list[Finding]:
-    """:raises KeptLayoutDiffersError: the tree keeps its communicators, and this node does not suit them."""
+    """If the tree keeps its NCCL communicators, compare this node's GPUs and NICs with the old node's, and
+    return warnings.
+
+    :raises KeptLayoutDiffersError: this node does not suit the communicators.
+    """
     gpu = metadata["gpu"]
     if "kept" not in gpu:
         return []
@@ -285,9 +298,11 @@ def check_gpus(
     :param read: a quicker way to read the GPUs that the job may open.
     :raises RestoreRefusedError: something is lacking.
     """
-    gpus_here, pairs = _choose_gpus(
-        metadata, read or (lambda: gpu_access.may_open([roots.pid_inside(root)], CudaBackend.inventory()))
-    )
+
+    def read_accessible_gpus() -> list[GpuDevice]:
+        return gpu_access.may_open([roots.pid_inside(root)], CudaBackend.inventory())
+
+    gpus_here, pairs = _choose_gpus(metadata, read or read_accessible_gpus)
     gpu = metadata["gpu"]
     target_uuids = {pairs.get(uuid, uuid) for uuid, size in gpu["bytes"].items() if size}
     partitioned = [
@@ -298,6 +313,7 @@ def check_gpus(
     if partitioned:
         raise GpusDifferError(evidence=partitioned)
     check_driver_version(other_gpus=bool(pairs), arenas=bool(gpu.get("arenas")), kept="kept" in gpu)
+
     warnings = []
     rails = metadata.get("rdma_rails")
     if rails:
@@ -351,7 +367,9 @@ class GpuTreeRestore(TreeRestore):
     @property
     def _copy_limit(self) -> timedelta:
         gpu = self._metadata["gpu"]
-        return gpu_copy_limit(max(sum(gpu["bytes"].values()), sum(a["bytes"] for a in gpu.get("arenas", ()))))
+        gpu_bytes = sum(gpu["bytes"].values())
+        arena_bytes = sum(arena["bytes"] for arena in gpu.get("arenas", ()))
+        return gpu_copy_limit(max(gpu_bytes, arena_bytes))
 
     def image_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:
         if self._arenas:
@@ -372,6 +390,7 @@ class GpuTreeRestore(TreeRestore):
         cuda_pids = {int(name.split(":")[0]) for name in names}
         others = tuple(member for member in restored.members if member.pid not in cuda_pids)
         try:
+            # cw-gpu holds the threads of the CUDA processes and continues those itself. We resume the rest.
             self._gpu.close(THREADS_LIMIT)
             super()._resume(replace(restored, members=others))
             self._gpu.restore(self._copy_limit)
@@ -409,11 +428,12 @@ def driver_threads(metadata: Mapping[str, Any], restored: tree.Tree) -> list[str
     metadata's order.
     """
     pids = {member.ns_pid: member.pid for member in restored.living}
-    return [
-        f"{pids[one['pid']]}:{_host_thread(pids[one['pid']], one['thread'])}"
-        for one in metadata["gpu"]["processes"]
-        if one["pid"] in pids
-    ]
+    names = []
+    for process in metadata["gpu"]["processes"]:
+        if process["pid"] in pids:
+            pid = pids[process["pid"]]
+            names.append(f"{pid}:{_host_thread(pid, process['thread'])}")
+    return names
 
 
 def _host_thread(pid: int, thread: int) -> int:

@@ -52,9 +52,9 @@ class RestoredFiles:
         self._root = root = access.root
         self._metadata = metadata
         self._redirect_to: Path | None = None
-        self._collectors: dict[int, bytes] = {}
+        self._datagram_peers: dict[int, bytes] = {}
         self._ghosts: list[Path] = []
-        self._remade: recreated_files.RecreatedFiles | None = None
+        self._recreated: recreated_files.RecreatedFiles | None = None
         self._stand_ins: list[Path] = []
         self._changes: RestoredChanges | None = None
         records = whole_digests.attach(map(FileRecord.from_json, metadata["files"]), metadata)
@@ -69,11 +69,16 @@ class RestoredFiles:
         self._moved: dict[str, str] = {}
         self._libraries: RestoredStandbyLibraries | None = None
         if isinstance(root, ContainerRoot):
-            paths = [r.path for r in self.records if not r.writable] + [p.path for p in self.places]
+            # In a new container, projected volumes and our own libraries may be at other paths.
+            paths = [record.path for record in self.records if not record.writable]
+            paths += [place.path for place in self.places]
             self._libraries = RestoredStandbyLibraries(metadata, self.records, root, builds)
-            moved = self._moved = projected_volumes.new_paths(paths, root) | self._libraries.moved
-            self.records = [replace(r, path=moved.get(r.path, r.path)) for r in self.records]
-            self.places = [replace(p, path=moved.get(p.path, p.path)) for p in self.places]
+            moved = projected_volumes.new_paths(paths, root) | self._libraries.moved
+            self._moved = moved
+            self.records = [
+                replace(record, path=moved.get(record.path, record.path)) for record in self.records
+            ]
+            self.places = [replace(place, path=moved.get(place.path, place.path)) for place in self.places]
         self.reversible = False
         """Whether every file that :meth:`prepare` replaces must be kept, because a migration may abort."""
         self.decisions: list[FileDecision] = []
@@ -89,7 +94,8 @@ class RestoredFiles:
         prevents the restore.
         """
         self._redirect_to = redirect_to
-        decisions = self.complete_decisions(self._decide(self.plan_container(policy), policy, own_log))
+        records = self.plan_container(policy)
+        decisions = self.complete_decisions(self._decide(records, policy, own_log))
         refuse_if_needed(decisions)
         return decisions
 
@@ -113,15 +119,15 @@ class RestoredFiles:
         """
         records = self.plan_container(FilePolicy.REWIND)
         files = self._with_copies(self._decide(records, policy, own_log, job_runs=True))
-        # The job itself listens at its sockets.
+        # Leave out sockets: their paths are taken only because the job itself still listens there.
         places = [place for place in self.places if place.need is not required_paths.PathKind.SOCKET]
-        who = self._access.who
-        folders = missing_paths.decide_all(places, self._root, who.uid if who else 0)
+        owner = self._access.who
+        folders = missing_paths.decide_all(places, self._root, owner.uid if owner else 0)
         folders = self._access.refuse_denied(folders, only_changes=True)
-        decisions = self._access.refuse_denied(files) + self.closed.without_unneeded(
-            folders, self.places, records
-        )
-        return sorted({f"{d.record.path}: {d.why}" for d in decisions if d.act is FileAction.REFUSE})
+        files = self._access.refuse_denied(files)
+        folders = self.closed.without_unneeded(folders, self.places, records)
+        refusals = [decision for decision in files + folders if decision.act is FileAction.REFUSE]
+        return sorted({f"{decision.record.path}: {decision.why}" for decision in refusals})
 
     def plan_container(self, policy: FilePolicy) -> list[FileRecord]:
         """Plan to restore what the job's container had written, and our libraries in it. Return the records
@@ -131,21 +137,25 @@ class RestoredFiles:
             self._changes = RestoredChanges(self._metadata, self._root, policy)
             self.findings = self._changes.plan()
             self._access.carried = self._changes.held
-        records = [r for r in self.records if not (self._libraries and r.id in self._libraries.supplied)]
-        return [r for r in records if not (self._changes and r.path in self._changes.held)]
+        records = list(self.records)
+        if self._libraries:
+            records = [record for record in records if record.id not in self._libraries.supplied]
+        if self._changes:
+            records = [record for record in records if record.path not in self._changes.held]
+        return records
 
     def complete_decisions(
-        self, found: Sequence[FileDecision], *, only_changes: bool = False
+        self, file_decisions: Sequence[FileDecision], *, only_changes: bool = False
     ) -> list[FileDecision]:
-        """Return what the restore will do about each path: the decisions `found` for regular files, plus
+        """Return what the restore will do about each path: the `file_decisions` for regular files, plus
         those for libraries and folders, and refusals where the job's owner lacks access.
 
         :param only_changes: check the owner's access only to files that the restore changes;
             :meth:`check_paths` checks the others.
         """
         access = self._access
-        found = spare_files_in_use(self._with_copies(found), self._root)
-        self.decisions = access.refuse_denied(found, self._redirect_to, only_changes=only_changes)
+        file_decisions = spare_files_in_use(self._with_copies(file_decisions), self._root)
+        self.decisions = access.refuse_denied(file_decisions, self._redirect_to, only_changes=only_changes)
         places = missing_paths.decide_all(self.places, self._root, access.who.uid if access.who else 0)
         places += map(missing_paths.to_create, self._input_folders)
         places = access.refuse_denied(places, only_changes=True)
@@ -165,14 +175,20 @@ class RestoredFiles:
     def created_files(self) -> list[FileRecord]:
         """The job's files that the restore is going to create."""
         decisions = [*self.decisions, *self.closed.decisions]
-        return [d.record for d in decisions if d.creates and not d.record.is_own_binary]
+        return [
+            decision.record
+            for decision in decisions
+            if decision.creates and not decision.record.is_own_binary
+        ]
 
     def lock_conflicts(self, held: Iterable[held_locks.JobFileLock]) -> list[Finding]:
         """Return a refusal for each file lock of the job that another process holds. Files that are restored
         as copies can't conflict.
         """
         copied = {
-            d.record.path for d in self.decisions if d.act in (FileAction.REDIRECT, FileAction.OLD_COPY)
+            decision.record.path
+            for decision in self.decisions
+            if decision.act in (FileAction.REDIRECT, FileAction.OLD_COPY)
         }
         return list(held_locks.findings((lock for lock in held if lock.path not in copied), self._root))
 
@@ -185,31 +201,31 @@ class RestoredFiles:
         """
         root = self._root
         access = self._access
-        if (
-            access.who and access_modes.KEY not in self._metadata
-        ):  # an older snapshot's plan knows only its files
+        # An older snapshot's metadata lists only regular files, so the plan could not check the others.
+        if access.who and access_modes.KEY not in self._metadata:
             refuse_if_needed(access.refusals(access_modes.of_non_regular_files(images)))
 
         def from_store(record: FileRecord, target: int) -> None:
             with as_ourselves():
                 write_file(record, target)
 
-        def change(*, theirs: bool) -> dict[int, ImageEdit]:
-            files, places = (
-                [
-                    d
-                    for d in decisions
-                    if d.act not in (FileAction.USE, FileAction.OLD_COPY)
-                    and access.owner_applies(d) == theirs
-                ]
-                for decisions in (self.decisions, self.place_decisions)
-            )
+        def changes_among(decisions: Sequence[FileDecision], by_owner: bool) -> list[FileDecision]:
+            return [
+                decision
+                for decision in decisions
+                if decision.act not in (FileAction.USE, FileAction.OLD_COPY)
+                and access.owner_applies(decision) == by_owner
+            ]
+
+        def apply_changes(*, by_owner: bool) -> dict[int, ImageEdit]:
+            """Make either the changes that must be made with the owner's credentials, or the others."""
+            files = changes_among(self.decisions, by_owner)
+            places = changes_among(self.place_decisions, by_owner)
             missing_paths.create_missing([*self.places, *self._input_folders], places, notes, root)
-            to = self._redirect_to
             return apply(
                 files,
                 write_stored=from_store,
-                redirect_to=to,
+                redirect_to=self._redirect_to,
                 tag=tag,
                 notes=notes,
                 own=own,
@@ -221,24 +237,29 @@ class RestoredFiles:
         if self._changes:
             self._changes.write(write_file, tag, notes)
             self.records = [self._changes.as_written(record) for record in self.records]
+
         projected_volumes.rename(images, self._moved)
         ghosts.make_names_unique(images, tree)
-        self._remade = recreated_files.RecreatedFiles(images, access, own)
-        self._remade.adapt_images()
+        self._recreated = recreated_files.RecreatedFiles(images, access, own)
+        self._recreated.adapt_images()
         self._ghosts = ghosts.temporary_names(images, root)
         ghosts.remove(self._ghosts, root, access.who)  # left by a killed restore
-        edit_images(images, edits | change(theirs=False) | access.call(lambda: change(theirs=True)))
+
+        our_edits = apply_changes(by_owner=False)
+        owners_edits = access.call(lambda: apply_changes(by_owner=True))
+        edit_images(images, edits | our_edits | owners_edits)
         self.closed.write(write_file, notes)
         if self._inputs:
             copies = self._inputs.write(self.decisions, from_store)
             self.records = [copies.get(record.id, record) for record in self.records]
-            edit_images(images, {number: ImageEdit(copy.path) for number, copy in copies.items()})
+            edit_images(images, {file_id: ImageEdit(copy.path) for file_id, copy in copies.items()})
         else:
             self._old.write_copies(self.decisions, write_file, images)
+
         notes += repairs.before_restore(images, root)
         self._stand_ins = watches.substitutes(images, root)
         missing_paths.clear_modes(images)
-        self._collectors = datagram_peers.disconnect(images)
+        self._datagram_peers = datagram_peers.disconnect(images)
         if isinstance(root, ContainerRoot):
             missing_paths.resolve_socket_names(images, root)
 
@@ -246,17 +267,17 @@ class RestoredFiles:
         """Just before criu opens the job's files as root, check that no path leads to a file that the job's
         owner may not open. The returned object checks afterwards which files criu has really opened.
         """
-        assert self._remade is not None
-        self._remade.write_instructions()
+        assert self._recreated is not None
+        self._recreated.write_instructions()
         return OpenedFiles(images, self.records, self._access)
 
     def reconnect(self, images: Path, pids: Mapping[int, int]) -> list[str]:
         """Reconnect the job's datagram sockets to their peers outside it, once criu has made the tasks.
         Return notes for the user.
         """
-        assert self._remade is not None
-        self._remade.confirm()
-        return datagram_peers.reconnect(images, self._collectors, pids, self._root, self._access.who)
+        assert self._recreated is not None
+        self._recreated.confirm()
+        return datagram_peers.reconnect(images, self._datagram_peers, pids, self._root, self._access.who)
 
     def abort(self) -> None:
         """After a failed restore, remove the temporary files and library copies made for it, and undo our
@@ -273,7 +294,7 @@ class RestoredFiles:
         :param went: the restore succeeded, and the job runs.
         """
         ghosts.remove(self._stand_ins, self._root, self._access.who if self._access.sandbox else None)
-        if self._remade:
-            self._remade.remove()
+        if self._recreated:
+            self._recreated.remove()
         if self._changes:
             self._changes.end(running=went)

@@ -228,11 +228,8 @@ class ContainerTarget(RestoreTarget):
     def _differences(self) -> Iterator[Finding]:
         recorded = self._recorded
         current = self.container.to_json()
-        if (
-            recorded["image_digest"]
-            and current["image_digest"]
-            and recorded["image_digest"] != current["image_digest"]
-        ):
+        both_digests_known = recorded["image_digest"] and current["image_digest"]
+        if both_digests_known and recorded["image_digest"] != current["image_digest"]:
             evidence = " -> ".join(
                 f"{container['image']} ({container['image_digest']})" for container in (recorded, current)
             )
@@ -263,7 +260,8 @@ class ContainerTarget(RestoreTarget):
 
     def adapt_images(self, folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
         if images.tasks(folder)[0].ns_pid == 1:
-            # criu makes the namespaces in which the root differed from the criu that dumped it
+            # A root with pid 1 needs a new pid namespace, so record an id that differs from all others. criu
+            # makes the namespaces in which the root differed from the criu that dumped it
             # (criu/pstree.c, prepare_pstree_kobj_ids).
             (inventory,) = images.load(folder / "inventory.img", "inventory", "inventory_entry")
             inventory.root_ids.pid_ns_id = 1 + max(number for _, number in inventory.root_ids.ListFields())
@@ -290,9 +288,8 @@ class ContainerTarget(RestoreTarget):
                     "stdio": [closed_later(_copy_descriptor(pidfd, fd)) for fd in range(3)],
                 }
                 if self._into.tether >= 0:
-                    descriptors["tether"] = [
-                        tether := closed_later(_copy_descriptor(pidfd, self._into.tether))
-                    ]
+                    tether = closed_later(_copy_descriptor(pidfd, self._into.tether))
+                    descriptors["tether"] = [tether]
                     if not _is_tether(tether):
                         why = (
                             f"that process's fd {self._into.tether} is not one end of a "
@@ -307,19 +304,21 @@ class ContainerTarget(RestoreTarget):
         with self._step("inspecting it"):
             options |= {"owner": self._rights.uid, "inherited": inherited.of_process(self._into.pid)}
         with self._descriptors() as descriptors:
-            started = launch.start_restorer(criu, folder, **options, container=descriptors)
+            launched, session, images_fd = launch.start_restorer(
+                criu, folder, **options, container=descriptors
+            )
         try:
             # criu opens and creates files as root, by names that the container can change.
             with self._step("banning symbolic links"):
-                symlink_ban.apply(started[0].init, ban=True)
-                if not mount_checks.has_container_root(started[0].init, self.root):
+                symlink_ban.apply(launched.init, ban=True)
+                if not mount_checks.has_container_root(launched.init, self.root):
                     raise PlaceholderUnusableError(
                         pid=self._into.pid, why="the container's root folder has changed"
                     )
         except BaseException:
-            started[1].close()  # criu exits, and cw-init with it
+            session.close()  # criu exits, and cw-init with it
             raise
-        return started
+        return launched, session, images_fd
 
     def after_request(self, session: CriuSession, launched: LaunchedTree, limit: timedelta) -> None:
         """Check that criu has entered the container, and move criu and cw-init into the container's cgroups.
@@ -376,10 +375,10 @@ def _is_tether(fd: int) -> bool:
     try:
         end = socket.socket(fileno=fd)
         try:
-            kind = (end.family, end.type)
-            return kind == (socket.AF_UNIX, socket.SOCK_SEQPACKET) and not (
-                end.getsockname() or end.getpeername()
-            )
+            if (end.family, end.type) != (socket.AF_UNIX, socket.SOCK_SEQPACKET):
+                return False
+            has_name = end.getsockname() or end.getpeername()
+            return not has_name
         finally:
             end.detach()
     except OSError:

@@ -189,7 +189,7 @@ class TreeRestore:
     def later_files(
         self, job: str, working: str, command: Sequence[str], paused_at: float
     ) -> PostSnapshotFiles:
-        """Return what deals with the entries that the job has made after the snapshot."""
+        """Return the object that finds and handles the files that the job has created since the snapshot."""
         return PostSnapshotFiles(
             job, self._metadata, self._target.root, self.owner, working, command, paused_at
         )
@@ -222,6 +222,7 @@ class TreeRestore:
             findings += [*bound_ports.findings(sockets), *self._kernel.plan()]
             findings += node_findings.findings(needed, self._target.root)
         _refuse([*findings, *locks.lease_findings(self._files.records, self._target.root)])
+
         decisions = self._files.plan(policy, redirect_to, str(self._output))
         _refuse(self._files.lock_conflicts(needed.locks))
         self._keeps_files = policy is FilePolicy.KEEP
@@ -280,13 +281,11 @@ class TreeRestore:
         Call it after :meth:`prepare`. `streams` maps the name under which the snapshot stores each group's
         pages to their size.
         """
-        families = {
-            n: StagedFamily(self.images, n, file.whole) for n, file in self.image_sinks(streams).items()
-        }
+        files = self.image_sinks(streams)
+        families = {name: StagedFamily(self.images, name, file.whole) for name, file in files.items()}
         if self._target.stages and not mappings.why_unavailable(self._criu):
-            self._staging = PageStaging(
-                [w for family in families.values() for w in family.staging_mappings], self._criu
-            )
+            layout = [mapping for family in families.values() for mapping in family.staging_mappings]
+            self._staging = PageStaging(layout, self._criu)
             self._launch(skeleton.pid_floor)
             for family in families.values():
                 family.staging = None if self._staging.obstacle else self._staging
@@ -295,6 +294,7 @@ class TreeRestore:
             family.share_with_members()
 
     def _launch(self, choose_last_pid: Callable[[set[int], int], int]) -> CriuSession:
+        """Start the tree's new cw-init and its criu, which then waits for the restore request."""
         assert self._guard is not None, "image_sinks() comes first"
         self.launched, self._session, self._images_fd = self._target.start_restorer(
             self._criu,
@@ -327,9 +327,8 @@ class TreeRestore:
         self._close_sinks()
         self._require_trust(self._target.images_need_trust(self.images, self.owner))
         _refuse(self._target.confine(self.images, self._limits.go))
-        _refuse(
-            self._files.lock_conflicts(locks.from_images(self.images))
-        )  # an older snapshot's plan knows none
+        # An older snapshot's metadata lists no file locks, so the plan could not check them.
+        _refuse(self._files.lock_conflicts(locks.from_images(self.images)))
         with self._target.network():
             _refuse(self._kernel.adapt_images(self.images, self.notes))
         job_folder = self._status.parent
@@ -351,12 +350,15 @@ class TreeRestore:
         pipes = self._target.adapt_images(self.images, self._metadata["stdio"])
         self.uses_log = self._target.logs and any(pipes.values())
         skeleton.add_missing_pagemap_entries(self.images)
+
         session = self._session or self._launch(skeleton.pid_floor)
         with self._target.network():  # after the launch: the guard looks for the lock where cw-init is
             self._lock()
         assert self.launched is not None
+        # criu runs in the job's new pid namespace, and must not occupy a pid that the job needs.
         if self.launched.command in skeleton.used_pids(self.images):
             raise skeleton.PidTakenError(pid=self.launched.command)
+
         shell_job = self._metadata["shell_job"]
         options = restore_options(self._images_fd, shell_job=shell_job, log_level=self._log_level)
         layouts = skeleton.layouts(self.images)
@@ -365,17 +367,18 @@ class TreeRestore:
             options.inherit_fd.add(key=pipe, fd=OFFERED_STDIO + fd)
         if self._staging:
             self._staging.seal(self.images, layouts)
+
         session.wait_warm(self._limits.skeleton)
-        _refuse(
-            self._files.lock_conflicts(locks.from_images(self.images))
-        )  # once more: criu would wait for them
+        # Check the file locks once more: criu would block on one that another process has taken meanwhile.
+        _refuse(self._files.lock_conflicts(locks.from_images(self.images)))
         session.request("RESTORE", options)
         try:
             self._target.after_request(session, self.launched, self._limits.skeleton)
             session.run_until("post-restore", self._limits.skeleton)
         finally:
-            if self._staging:  # criu only knows that a task exited
+            if self._staging:  # the table says which step failed; criu only knows that a task exited
                 self._staging.table.check(complete=False)
+
         restored = restored_tree(self.launched, self.images)
         self._pids = {member.ns_pid: member.pid for member in restored.members}
         skeleton.check_no_stray_tasks(layouts, self._pids)
@@ -388,6 +391,7 @@ class TreeRestore:
             self._staging.attach_processes(self._sinks)
 
     def _lock(self) -> None:
+        """Drop the packets of the job's TCP connections. The guard is told first, in case we die."""
         assert self._guard is not None, "image_sinks() comes first"
         self._guard.record_criu_table(images.run_id(self.images))
         self._locked = True
@@ -498,7 +502,8 @@ class TreeRestore:
             self._staging.close()
         self._close_sinks()
         if self.launched is not None:
-            if self._table and self._locked:  # the connections live on at the source
+            # In a migration the connections live on at the source, so their peers must not see these close.
+            if self._table and self._locked:
                 with suppress(CwError, OSError), self._target.network():
                     network_lock.close_silently(self._table, list(self._pids.values()))
             kill_tree(self.launched)

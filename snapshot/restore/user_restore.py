@@ -49,6 +49,7 @@ _UNPRIVILEGED_KINDS = {
 }
 """The kinds of descriptors whose restore needs no privilege, as criu/images/fdinfo.proto names them."""
 _UNPRIVILEGED_FILE_TYPES = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFIFO)
+"""The types of deleted files that criu may create again for an ordinary user."""
 
 
 class RestoreNeedsRootError(CwError):
@@ -69,13 +70,16 @@ def restore_class_for(
 
     :param groups: the gids of the process with which the user requested the restore.
     """
-    usual = restore_class(metadata)
-    return (
-        usual if uid is None else type("UsersRestore", (_UserRestore, usual), {"uid": uid, "groups": groups})
-    )
+    usual_class = restore_class(metadata)
+    if uid is None:
+        return usual_class
+    # The checks must wrap either usual class, with or without GPUs, so the subclass is made here.
+    return type("UsersRestore", (_UserRestore, usual_class), {"uid": uid, "groups": groups})
 
 
 class _UserRestore(TreeRestore):
+    """A mixin with the checks for an ordinary user. :func:`restore_class_for` sets `uid` and `groups`."""
+
     uid: int
     groups: Collection[int]
 
@@ -87,7 +91,8 @@ class _UserRestore(TreeRestore):
         owner = self._access.who
         if owner:  # after `sg`, the command may have a group that the account lacks
             self._access.who = replace(owner, groups=tuple({*owner.groups, *self.groups}))
-        super()._load_metadata(metadata)  # no setting lets a user have root open the kernel's files
+        super()._load_metadata(metadata)
+        # Never with trust: no setting lets a user have root open the kernel's files.
         self._kernel = RestoredKernelFiles(metadata, self._target.root, self.uid, trust=False)
 
     def prepare(self, write_file: WriteStoredFile, tag: str) -> None:
@@ -95,7 +100,10 @@ class _UserRestore(TreeRestore):
         problems = {*_group_problems(self.images, self.uid, self.groups), *_descriptor_problems(self.images)}
         with suppress(FileNotFoundError):
             log = stat_path(self._output)
-            if log.st_uid != self.uid and (log.st_uid or log.st_size):
+            # The restore hands the log file to the user, so it must not be somebody else's.
+            is_users_own = log.st_uid == self.uid
+            is_unused = log.st_uid == 0 and log.st_size == 0
+            if not (is_users_own or is_unused):
                 problems.add(f"{self._output} is the log of another job now")
         if problems:
             raise RestoreNeedsRootError(evidence=sorted(problems))
@@ -107,7 +115,8 @@ class _UserRestore(TreeRestore):
         if session is None:
             session = self._launch(skeleton.pid_floor)
             session.warm_up(self._limits.skeleton)
-        session.wait_warm(self._limits.skeleton)  # it has loaded its libraries, which takes links
+        # criu needs symbolic links to load its libraries, so wait for that before banning them.
+        session.wait_warm(self._limits.skeleton)
         assert self.launched is not None
         with _symlinks_banned(self.launched.init):
             super().skeleton()
@@ -135,15 +144,17 @@ def _group_problems(folder: Path, uid: int, caller_groups: Collection[int]) -> I
 
 
 def _descriptor_problems(folder: Path) -> Iterator[str]:
+    """Yield a line for each descriptor of the job that only root may have restored."""
     deleted = ghosts.ghost_ids(folder)
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
-        for kind in {field.name for field, _ in entry.ListFields()} - _UNPRIVILEGED_KINDS - {"type", "id"}:
+        # Besides `type` and `id`, an entry has a field that is named after the descriptor's kind.
+        kinds = {field.name for field, _ in entry.ListFields()} - {"type", "id"}
+        for kind in kinds - _UNPRIVILEGED_KINDS:
             yield f"the job holds a special descriptor (criu's {kind})"
-        if (
-            entry.id in deleted
-            and stat.S_IFMT(ghosts.read_header(folder, deleted[entry.id]).mode)
-            not in _UNPRIVILEGED_FILE_TYPES
-        ):
+        if entry.id not in deleted:
+            continue
+        file_type = stat.S_IFMT(ghosts.read_header(folder, deleted[entry.id]).mode)
+        if file_type not in _UNPRIVILEGED_FILE_TYPES:
             yield f"{absolute(entry.reg.name)} is deleted, and was not a regular file, a folder or a FIFO"
 
 
@@ -155,14 +166,15 @@ def _symlinks_banned(pid: int) -> Iterator[None]:
     """
     mounts = parse_mounts(Path(f"/proc/{pid}/mountinfo").read_bytes())
     already_banned = [os.fsencode(mount.point) for mount in mounts if "nosymfollow" in mount.flags]
+    # Only one extra thread enters the namespace, so that the rest of this process stays in ours.
     with Path(f"/proc/{pid}/ns/mnt").open("rb") as namespace, ThreadPoolExecutor(1) as thread:
         thread.submit(enter_mount_namespace, namespace.fileno()).result()
-        thread.submit(_set_links, b"/", False, symlink_ban.RECURSIVE).result()
-        thread.submit(_set_links, b"/proc", True).result()
+        thread.submit(_set_links, b"/", followed=False, flags=symlink_ban.RECURSIVE).result()
+        thread.submit(_set_links, b"/proc", followed=True).result()
         yield
-        thread.submit(_set_links, b"/", True, symlink_ban.RECURSIVE).result()
+        thread.submit(_set_links, b"/", followed=True, flags=symlink_ban.RECURSIVE).result()
         for mount in already_banned:
-            thread.submit(_set_links, mount, False).result()
+            thread.submit(_set_links, mount, followed=False).result()
 
 
 def _set_links(mount: bytes, followed: bool, flags: int = 0) -> None:

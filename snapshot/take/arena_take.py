@@ -1,7 +1,8 @@
 """Taking one tree with GPUs by the driver's custom storage calls (the setting `gpu_custom_storage`).
 
-The phases are those of gpu_take.py. But GPU memory goes to our arenas instead of into the job's processes,
-so criu and the shadows never see it, and each arena is stored as a stream of its own.
+An arena is a file in host memory that receives what one process has on one GPU. The phases are those of
+gpu_take.py. But GPU memory goes to our arenas instead of into the job's processes, so criu and the shadows
+never see it, and each arena is stored as a stream of its own.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ class ArenaTreeTake(GpuTreeTake):
     """The bytes to pin, by pid and GPU."""
     _arenas: Sequence[Arena] = ()
     _ns_pids: Mapping[int, int] = {}
+    """For each GPU process, by the pid that we see, its pid in its own pid namespace."""
 
     def _choose_storage(self, cuda_pids: Sequence[int], contexts: Sequence[GpuContext]) -> list[Finding]:
         why, fix = CudaBackend.missing_support(DriverFeature.CUSTOM_STORAGE)
@@ -50,12 +52,15 @@ class ArenaTreeTake(GpuTreeTake):
         if expected is None:
             why = "nvidia-smi does not say which of the job's processes uses which GPU"
             return [gpu_findings.no_custom_storage(why, "run cw-snapshot in the node's pid namespace")]
-        self._expected_sizes, self.arena_gpus = expected, len({uuid for _, uuid in expected})
+        self._expected_sizes = expected
+        self.arena_gpus = len({uuid for _, uuid in expected})
         return []
 
     def _start_cuda(self, cuda_pids: Sequence[int]) -> GpuBackend:
         self._arenas = [
-            arenas.create(*key, size) for key, size in self._expected_sizes.items() if key[0] in cuda_pids
+            arenas.create(pid, uuid, size)
+            for (pid, uuid), size in self._expected_sizes.items()
+            if pid in cuda_pids
         ]
         return CudaBackend(cuda_pids, self._guard_log, arenas=self._arenas)
 

@@ -28,6 +28,11 @@ from cw_snapshot.snapshot.kernel.tree import TreeProcess
 from cw_snapshot.snapshot.native import plugin_path
 from cw_snapshot.snapshot.take.held_namespaces import HeldNamespaces
 
+_TASKS_HELD = b"H"
+"""From our criu plugin: it keeps the tasks stopped, and we may copy pages."""
+_GO = b"G"
+"""To our criu plugin: it may release the tasks."""
+
 
 class DumpSession:
     """Drives one criu dump from callback to callback. Between two steps, criu waits for us.
@@ -149,13 +154,14 @@ class DumpSession:
         wait for criu to finish.
         """
         try:
-            self._hold.send(b"G")
+            self._hold.send(_GO)
         except OSError:
             self._wait_for_hold_or_exit(time_left)  # raises if criu has died, and did not merely stop waiting
             raise
         self._wait_for_hold_or_exit(time_left)
 
     def _wait_for_hold_or_exit(self, time_left: Callable[[], timedelta]) -> bool:
+        """Return True when our plugin says that it holds the tasks, or False when criu has finished."""
         session = self._session
         hold = self._hold
         sources: list[socket.socket | CriuSession] = [hold, session]
@@ -165,7 +171,7 @@ class DumpSession:
             if not ready:
                 raise CriuTimeoutError(stage="the shadows", seconds=limit.total_seconds())
             if hold in ready:
-                if hold.recv(1) == b"H":
+                if hold.recv(1) == _TASKS_HELD:
                     return True
                 sources.remove(hold)
                 continue
@@ -192,9 +198,11 @@ class DumpSession:
         except CwError as error:
             refuse()
             self._session.kill()
-            # An earlier death has harmed nothing, and must not hide its cause: criu dies with the job.
+            # Before it attaches, criu can't harm the job. It may have died with the job, and an error about
+            # criu would hide that cause.
             if self._may_have_attached:
-                raise error if isinstance(error, CriuDiedError) else self._session.death() from error
+                death = error if isinstance(error, CriuDiedError) else self._session.death()
+                raise death from error
 
     def close(self) -> None:
         """Close our sockets to criu and to our plugin in it, and reap criu."""

@@ -84,8 +84,8 @@ def _run_cw_gpu_back(pids: Sequence[int], arenas: Sequence[gpu_arenas.Arena]) ->
     limit = gpu_copy_limit(resident_bytes + sum(os.fstat(fd).st_size for fd in fds))
     arguments = ["back", "--limit", str(round(limit.total_seconds() * 1000))]
     arguments += [*gpu_arenas.arguments(arenas), *map(str, pids)]
-    # Ctrl-C must not interrupt a driver call. So use a separate session, and avoid `run`, which would kill
-    # it.
+    # Ctrl-C must not interrupt a driver call. So cw-gpu gets a session of its own, and we avoid
+    # `subprocess.run`, which kills its child on KeyboardInterrupt.
     process = subprocess.Popen(
         [program("cw-gpu"), *arguments], stdout=subprocess.PIPE, pass_fds=fds, start_new_session=True
     )

@@ -60,6 +60,7 @@ PREPARE = timedelta(seconds=60)
 LOCK = timedelta(seconds=30)
 """How long a take waits for the job's queued GPU work to finish."""
 _THREADS_TIMEOUT = timedelta(seconds=10)
+"""How long cw-gpu may take to attach to the job's threads, or to detach from them."""
 
 
 @dataclass(slots=True)
@@ -111,12 +112,15 @@ class GpuTreeTake(TreeTake):
     _nvlink_domain = ""
     """The node's domain of multi-node NVLink, if the tree's NCCL uses it."""
     _pci_addresses: Mapping[str, str] | None = None
-    """By UUID, as far as they are known; None unless the tree has communicators."""
+    """The GPUs' PCI addresses by UUID, as far as they are known; None unless the tree has communicators."""
     _cuda_processes = 0
     _ended = False
     _restored = False
     _copy = timedelta()
-    _pause_began_at = _locked_at = _held_at = 0.0
+    """How long the driver may take to copy the job's GPU memory, in either direction."""
+    _pause_began_at = 0.0
+    _locked_at = 0.0
+    _held_at = 0.0
     _node_gpus: Sequence[GpuDevice] = ()
     _gpus: Sequence[GpuDevice] = ()
     """The GPUs that the job may open, with only the job's own memory counted as used."""
@@ -139,10 +143,12 @@ class GpuTreeTake(TreeTake):
         return TreeMonitors()
 
     def preflight(self, job: TreeSize) -> list[Finding]:
-        check_no_overlap(self.tree)  # its threads are held, and the driver may hang when it is asked
+        # Another take would be holding the job's threads, and a query to the driver may then hang.
+        check_no_overlap(self.tree)
         findings = [finding for finding in super().preflight(job) if finding.code != preflight.GPU_CODE]
         if any(finding.code == FROZEN_CODE for finding in findings):
             return findings  # the helper that finds the job's GPUs would freeze too
+
         processes = forks.wait_for_forked_children(self.tree)
         findings = nccl_findings.without_closed_rdma(findings, processes)
         self._rdma = rdma.in_use((path for process in processes for path in process.files), self._root_dir)
@@ -151,6 +157,7 @@ class GpuTreeTake(TreeTake):
             non_cuda_pids = without_cuda(device_holders)
             findings += gpu_findings.check_non_cuda_processes(processes, non_cuda_pids)
             processes = [process for process in processes if process.member.pid not in non_cuda_pids]
+
         cuda_pids = CudaBackend.find(processes)
         if cuda_pids:
             gpus = _gpus_of_job(cuda_pids, CudaBackend.inventory())
@@ -162,13 +169,18 @@ class GpuTreeTake(TreeTake):
             self._gpus = gpu_inventory.attribute_to_job(
                 [gpu for gpu in gpus if gpu.uuid], contexts, cuda_pids
             )
-            self.gpu_bytes, self._cuda_processes = sum(gpu.used for gpu in self._gpus), len(cuda_pids)
+            self.gpu_bytes = sum(gpu.used for gpu in self._gpus)
+            self._cuda_processes = len(cuda_pids)
+
             statuses = NcclRanks(cuda_pids).send("status")
             findings += [*self._record_layout(statuses), *self._record_nvlink_domain(statuses)]
             if any(status["comms"] for status in statuses):
                 self._pci_addresses = gpu_inventory.pci_addresses()
+
             findings += gpu_findings.check_driver()
             findings += self._choose_storage(cuda_pids, contexts)
+            # Without a limit on the pause, the job does not run on, so it writes no page that a shadow
+            # shares.
             rewritable_bytes = 0 if self._limits.pause is None else job.private_bytes
             findings += gpu_findings.findings(
                 processes, self._gpus, rewritable_bytes, arenas=self.arena_gpus > 0
@@ -176,10 +188,16 @@ class GpuTreeTake(TreeTake):
         return sorted(findings, key=lambda finding: -finding.severity)
 
     def _rail_requirements(self, pids: Sequence[int]) -> list[rdma.RailRequirement]:
-        users = [found for pid in pids if (found := plugin_control.rdma_rails(pid))]
-        ports = rdma.ports(self._root_dir) if users else None
-        needs = [rdma.rail_requirement(rails, hca, ports or ()) for rails, hca in users]
-        return [need for place, need in enumerate(needs) if need not in needs[:place]]
+        """Return the distinct requirements of those processes that use our net plugin over RDMA."""
+        answers = [plugin_control.rdma_rails(pid) for pid in pids]
+        rails_in_use = [answer for answer in answers if answer]
+        ports = rdma.ports(self._root_dir) if rails_in_use else None
+        requirements = []
+        for rails, hca in rails_in_use:
+            requirement = rdma.rail_requirement(rails, hca, ports or ())
+            if requirement not in requirements:
+                requirements.append(requirement)
+        return requirements
 
     def _record_nvlink_domain(self, statuses: Sequence[NcclStatus]) -> list[Finding]:
         if not any(status.get("fabric") for status in statuses):
@@ -188,7 +206,10 @@ class GpuTreeTake(TreeTake):
         return [nccl_findings.multi_node_nvlink(self._nvlink_domain)]
 
     def _record_layout(self, statuses: Sequence[NcclStatus]) -> list[Finding]:
-        """Only the quiesce point tells whether the communicators are kept, and by then the job is paused."""
+        """Record what NCCL's communicators would need of a node, in case the take keeps them.
+
+        Only the quiesce point tells whether they are kept, and by then the job is paused.
+        """
         if not any("keep" in status for status in statuses):
             return []
         self._may_keep = all(map(can_keep, statuses))
@@ -212,16 +233,19 @@ class GpuTreeTake(TreeTake):
         """Return what :meth:`preflight` has found out about the job's GPUs and RDMA devices, in the form of
         :meth:`metadata`; nothing if it uses no GPU.
         """
+        if not self._gpus:
+            return {}
         gpus = [{"uuid": gpu.uuid, "name": gpu.name, "total": gpu.total} for gpu in self._gpus]
-        kept = {"kept": self._layout} if self._may_keep else {}
-        found = {
-            "gpu": {"gpus": gpus, "bytes": self.bytes_by_gpu, **kept},
+        requirements: dict[str, Any] = {
+            "gpu": {"gpus": gpus, "bytes": self.bytes_by_gpu},
             "job_gpus": list(self.bytes_by_gpu),
+            "rdma_devices": list(self._rdma),
         }
-        rails = {"rdma_rails": list(self._rails)} if self._rails else {}
-        return (
-            {**found, "rdma_devices": list(self._rdma), **rails, **self._location_metadata()} if gpus else {}
-        )
+        if self._may_keep:
+            requirements["gpu"]["kept"] = self._layout
+        if self._rails:
+            requirements["rdma_rails"] = list(self._rails)
+        return requirements | self._location_metadata()
 
     def _location_metadata(self) -> dict[str, Any]:
         """Return the metadata that says where NCCL has found the tree's GPUs."""
@@ -274,7 +298,10 @@ class GpuTreeTake(TreeTake):
 
     def lock(self) -> None:
         """Finish queued GPU work and block new work."""
-        self.drain.begin(self.tree, self.claim()[1].record_lock_table)  # held threads accept nothing
+        _, guard = self.claim()
+        self.drain.begin(
+            self.tree, guard.record_lock_table
+        )  # threads that cw-gpu holds accept no connections
         self._pause_began_at = time.monotonic()
         self._monitors.before_lock(self._gpu.pids)
         self._gpu.lock(LOCK)
@@ -292,7 +319,7 @@ class GpuTreeTake(TreeTake):
         """
         self._node_gpus = [gpu for gpu in self._inventory.read() if gpu.uuid]
         healthy = {gpu.uuid for gpu in self._node_gpus if not gpu.failure}
-        # Its memory would be recorded as 0 bytes, and a checkpoint that fails may not be undone.
+        # A failed GPU's memory would be recorded as 0 bytes, and a checkpoint that fails may not be undone.
         failed = [gpu.uuid for gpu in self._gpus if gpu.used and gpu.uuid not in healthy]
         if failed:
             raise GpuStepFailedError(step="lock", evidence=[f"{uuid} has just failed" for uuid in failed])
@@ -329,7 +356,8 @@ class GpuTreeTake(TreeTake):
         self._leave_to_cw_gpu()
         super().stop()
         self._gpu.open(_THREADS_TIMEOUT)
-        self.tree = self._monitors.after_stop(self.tree, self._limits.stop, self.claim()[1].record_orphan)
+        _, guard = self.claim()
+        self.tree = self._monitors.after_stop(self.tree, self._limits.stop, guard.record_orphan)
 
     def go(self) -> None:
         self.restore()
@@ -341,7 +369,8 @@ class GpuTreeTake(TreeTake):
         """
         # The driver frees its copy of the GPU memory, which then lives on in the shadows alone.
         self._shrinking = frozenset(map(int, self._gpu.pids))
-        # Without it a thread may crash before the GPU memory is back, but the job must resume.
+        # Let cw-gpu hold the threads again. If that fails, a thread may crash before the GPU memory is back,
+        # but the job must resume all the same.
         with suppress(GpuStepFailedError):
             self._gpu.close(_THREADS_TIMEOUT)
             self._resumed_by_others = frozenset(map(int, self._gpu.pids))
@@ -353,7 +382,7 @@ class GpuTreeTake(TreeTake):
         if self._restored or self._lost is not None:
             return
         try:
-            # The memory may be free anyway, and without it the job is lost.
+            # If we can't see whether the GPUs have room, try anyway: without its GPU memory the job is lost.
             with suppress(NoInventoryError):
                 gpu_inventory.wait_for(self._wanted, self._copy, self._inventory.read)
             self._restored = True
@@ -369,6 +398,7 @@ class GpuTreeTake(TreeTake):
         self._monitors.resume()
         if not had_cuda:
             return
+        # The base class counts from SIGSTOP, but a GPU job's pause began at the lock.
         seconds_before_stop = self.times.begin - self._pause_began_at
         marks = {
             name: seconds_before_stop + getattr(self.times, name)
@@ -384,6 +414,7 @@ class GpuTreeTake(TreeTake):
         )
 
     def _resume_gpus(self) -> None:
+        """Give the job its GPUs back, and end our session with cw-gpu. A failure is kept in `_lost`."""
         gpu = self._gpu
         if not gpu.pids:
             return
@@ -400,6 +431,7 @@ class GpuTreeTake(TreeTake):
             self.notes.append(
                 Finding("gpu-waits", Severity.WARNING, error.message, "; ".join(error.evidence), error.fix)
             )
+
         if isinstance(self._lost, GpuMemoryGoneError):
             with suppress(OSError):
                 gpu_owed.record(map(int, gpu.pids), self._wanted)
@@ -407,7 +439,9 @@ class GpuTreeTake(TreeTake):
             with suppress(GpuStepFailedError):
                 gpu.open(_THREADS_TIMEOUT)
             dismiss = gpu.end_stopped
-        self._gpu = NoGpu()  # not before: after a signal abort() has to do it
+
+        # Only now: if a signal interrupts the steps above, abort() needs the backend to repeat them.
+        self._gpu = NoGpu()
         if dismiss is None and self._lost is None:  # the job runs, and NCCL need not wait for this
             self._dismissal = in_daemon_thread(lambda: self._dismiss(gpu.end))
         else:

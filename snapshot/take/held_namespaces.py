@@ -53,9 +53,8 @@ class HeldNamespaces:
 
     def network(self) -> AbstractContextManager[None]:
         """Put the calling thread into the tree's network namespace, even if the tree has ended."""
-        return netns.network_at(
-            next(namespace.path for namespace in self.namespaces if namespace.kind == "net")
-        )
+        path = next(namespace.path for namespace in self.namespaces if namespace.kind == "net")
+        return netns.network_at(path)
 
     def command(self, criu: Criu, preload: Path | None) -> list[str]:
         """Return the command line that starts criu as an RPC server (`criu swrk`) in the tree's namespaces.
@@ -114,11 +113,10 @@ class HeldContainerNamespaces(HeldNamespaces):
             for namespace in self.namespaces
             if namespace.kind in _CONTAINER_KINDS
         ]
-        return [
-            *(tool("nsenter", _PATH), *options, "--"),
-            *(tool("unshare", _PATH), "--mount-proc", "--"),
-            *criu.command("swrk", preload=f"{outside_library()}:{preload or ''}"),
-        ]
+        nsenter = [tool("nsenter", _PATH), *options, "--"]
+        # criu needs a /proc that shows the pid namespace which it has joined.
+        unshare = [tool("unshare", _PATH), "--mount-proc", "--"]
+        return [*nsenter, *unshare, *criu.command("swrk", preload=f"{outside_library()}:{preload or ''}")]
 
     def environment(self, runtime_dir: Path) -> dict[str, str]:
         return HeldNamespaces.environment(self, runtime_dir) | {"CW_OUTSIDE": str(self.ns_root)}
@@ -173,8 +171,12 @@ def hold_host_namespaces(root: int) -> HeldNamespaces:
     :raises ProcessGoneError: the root process has exited.
     """
     try:
-        pids, network, mounts = Namespace(root, "pid"), Namespace(root, "net"), MountNamespace(root)
-        users = UserNamespace(root)  # last: a user must leave ours, for good, to make any of the others
+        pids = Namespace(root, "pid")
+        network = Namespace(root, "net")
+        mounts = MountNamespace(root)
+        # Opened last. To create any of the others, an unprivileged process must first leave our user
+        # namespace, and it can't come back. So if it is still in ours, it has created none of them.
+        users = UserNamespace(root)
     except (FileNotFoundError, ProcessLookupError) as error:
         raise procfs.ProcessGoneError(pid=root) from error
     why = users.why_untrusted() or mounts.why_untrusted()

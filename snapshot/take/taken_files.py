@@ -55,7 +55,7 @@ from cw_snapshot.snapshot.kernel.tree import Tree, TreeProcess
 from cw_snapshot.snapshot.preflight import access_findings, restorability
 
 _MOST_ENVIRONMENTS = 8
-"""A launch script may set variables, so those of the root process are not enough."""
+"""How many processes' environments are read. The root's is not enough: a launch script may set variables."""
 
 
 class TakenFiles:
@@ -79,15 +79,16 @@ class TakenFiles:
         self._holding = ExitStack()
         self._temporary: TemporaryFiles | None = None
         self._used_paths: set[str] = set()
+        """The paths that preflight has seen open or mapped."""
         self._mapped_paths: set[str] = set()
-        """With `_used_paths`, the paths that preflight has seen mapped, and open or mapped."""
+        """The paths that preflight has seen mapped."""
         self._digests: dict[str, str] = {}
         self._stopped_at = 0.0
         self._path_variables: dict[str, str] = {}
         self._evidence = file_evidence.CapturedFiles([], {})
         self._findings: list[Finding] = []
-        self._libraries: dict[str, Any] = {}
-        self._copies = TakenLibraries()
+        self._standby_libraries: dict[str, Any] = {}
+        self._library_copies = TakenLibraries()
         self._changes = TakenChanges(root) if isinstance(root, ContainerRoot) else None
         self._container_records: list[file_records.FileRecord] = []
         """The records of those open or mapped files of the job that its container has written. The snapshot
@@ -135,7 +136,7 @@ class TakenFiles:
         return self._temporary
 
     def continue_from(self, first: TakenFiles) -> None:
-        """Make a migration's final dump go on with what its first has found and sent."""
+        """Make a migration's final dump go on with what its first dump has found and sent."""
         self._temporary = first.temporary
         self._used_paths = first._used_paths
 
@@ -203,17 +204,16 @@ class TakenFiles:
             )
         self._note_folders(images)
         self._locked_paths = locked_files.locked_paths(images, self._evidence.records)
-        carried = [
-            record
-            for record in self._evidence.records
-            if record.carried and not record.is_own_binary and record.path not in outputs
-        ]
+        carried = [record for record in self._evidence.records if record.carried]
+        carried = [record for record in carried if not record.is_own_binary and record.path not in outputs]
         self._findings += privileges.findings(images, carried, job.uid)
         self._access_modes = access_modes.of_non_regular_files(images)
         if not (self._changes and isinstance(self._root, ContainerRoot)):
             return self._evidence.carried
+
+        # The rest concerns only a job in a container.
         self._findings += restorability.check_deleted_files(images, self._root)
-        self._libraries, library_streams = standby_libraries.take(self._evidence.records, self._root)
+        self._standby_libraries, library_streams = standby_libraries.take(self._evidence.records, self._root)
         return (
             self._evidence.carried
             | library_streams
@@ -241,9 +241,11 @@ class TakenFiles:
         which it is stored. The caller must read them before it calls :meth:`complete`.
         """
         records = self._evidence.records
-        libraries = self._copies.open(images, members, records, budget) if has_nodes_files(self._root) else {}
+        libraries = (
+            self._library_copies.open(images, members, records, budget) if has_nodes_files(self._root) else {}
+        )
         inputs = small_inputs.choose(records, self._mapped_paths, self._locked_paths, job.began)
-        return libraries | self._copies.open_inputs(inputs, self.temporary.access)
+        return libraries | self._library_copies.open_inputs(inputs, self.temporary.access)
 
     def complete(self, job: RootProcessInfo, *, in_pause: bool = False) -> list[Finding]:
         """Finish the snapshot's records of the job's files after the pause, and return the findings that
@@ -254,7 +256,7 @@ class TakenFiles:
         self.records = file_evidence.add_digests(self._evidence, self._root)
         limit = whole_digests.TIME if self._goes_on else whole_digests.TIME_WITH_STOP
         self._digests = whole_digests.of_inputs(self.records, self._root, timedelta() if in_pause else limit)
-        copied = self._copies.copied
+        copied = self._library_copies.copied
         needed = [
             record for record in self.records if record.path not in copied or lacks_folder(record, self._root)
         ]
@@ -293,10 +295,11 @@ class TakenFiles:
         """Return the fields of the tree's metadata that describe the stored copies of libraries and, for a
         container, the files that it has written.
         """
-        fields = self._copies.metadata() | {whole_digests.KEY: self._digests}
+        fields = self._library_copies.metadata() | {whole_digests.KEY: self._digests}
         if self._changes:
             fields |= (
-                self._changes.metadata(record.path for record in self._container_records) | self._libraries
+                self._changes.metadata(record.path for record in self._container_records)
+                | self._standby_libraries
             )
         return fields
 
@@ -311,7 +314,7 @@ class TakenFiles:
     def close(self) -> None:
         """End any background reading of the job's files."""
         self._holding.close()
-        self._copies.close()
+        self._library_copies.close()
         if self._changes:
             self._changes.close()
 

@@ -241,7 +241,8 @@ class TreeTake:
 
     def _write_flags(self) -> int:
         flags = {pid: info.flags for pid, info in self._mapping_info.items()}
-        return vm_flags.write_table(self.claim()[0].path / "vmflags", flags)
+        work, _ = self.claim()
+        return vm_flags.write_table(work.path / "vmflags", flags)
 
     def update_inspection(self, facts: Sequence[ProcessInfo]) -> None:
         """Bring what :meth:`open_ahead` has read up to date with these newer facts about all processes. Page
@@ -253,7 +254,8 @@ class TreeTake:
             with suppress(procfs.ProcessGoneError):
                 self._processes.append(describe.process_metadata(process.member))
             old_info = self._mapping_info.pop(process.member.ns_pid, None)
-            if old_info and (info := vm_flags.carry_over(old_info, process.mappings)):
+            info = vm_flags.carry_over(old_info, process.mappings) if old_info else None
+            if info:
                 self._mapping_info[process.member.ns_pid] = info
             else:
                 to_inspect.append(process.member)
@@ -269,13 +271,15 @@ class TreeTake:
         if self._session is None:
             self.open_ahead()
         self._watch = MemoryWatch(member.pid for member in self.tree.living)
-        self.drain.begin(self.tree, self.claim()[1].record_lock_table)
+        _, guard = self.claim()
+        self.drain.begin(self.tree, guard.record_lock_table)
 
     # -- the pause ----------------------------------------------------------------------
 
     def stop(self) -> None:
         """Stop every task. If the tree does not stop in time, resume it and retry."""
-        self.tree = stop_for_dump(self.tree, self.claim()[1], self._limits, self.times, alone=self._alone)
+        _, guard = self.claim()
+        self.tree = stop_for_dump(self.tree, guard, self._limits, self.times, alone=self._alone)
         self._stopped = True
 
     def skeleton(self) -> None:
@@ -322,6 +326,7 @@ class TreeTake:
         self._files.at_stop(self._images, lambda: self._time_left(timedelta.max))
 
     def _read_unforked(self, member: TreeProcess, info: MappingInfo | None) -> None:
+        """Read those pages of a stopped process that its shadow will not have."""
         memory = TaskMemory(member, self._images, info.stopped_only if info else frozenset())
         memory.read_while_stopped()
         self._memory[member.ns_pid] = memory
@@ -335,6 +340,7 @@ class TreeTake:
         assert journal is not None and self._watch is not None
         # If a clone does not fit, the kernel kills the job: there is no shadow yet to die first.
         fits = self._watch.spare() >= headroom.clone_bytes(self.tree)
+        # With an errno here, the plugin forks no shadows, and we copy the pages during the pause.
         refuse = 0 if fits else errno.ENOMEM
         if waiting_init.CODE in self._preflight_codes:
             refuse = errno.ECANCELED
@@ -362,12 +368,13 @@ class TreeTake:
         """Check that the shadows have the mappings whose flags :meth:`update_inspection` has not read. If a
         shadow lacks one, read the real flags and the missing pages, while criu still holds the process.
         """
-        made = {entry.pid: entry.shadow for entry in journal.entries() if entry.state is ShadowState.SHADOWED}
-        shadows = shadow_host_pids(self._pid_namespace, made)
+        shadows = shadow_host_pids(self._pid_namespace, _shadow_ns_pids(journal))
         for member in self.tree.living:
             info = self._mapping_info.get(member.ns_pid)
             shadow = shadows.get(member.ns_pid)
-            if not (info and info.guessed and shadow):
+            if not info or not info.guessed:
+                continue
+            if not shadow:  # its pages are copied from the process itself
                 continue
             with suppress(procfs.ProcessGoneError, FileNotFoundError, ProcessLookupError):  # reported later
                 if not vm_flags.fork_has_copied(member.pid, shadow, info.guessed):
@@ -382,8 +389,9 @@ class TreeTake:
         failed = [entry for entry in journal.entries() if entry.state is ShadowState.FAILED]
         if not failed:
             return
+        failed_pids = {entry.pid for entry in failed}
         headroom.require_room_for_copies(
-            member.pid for member in self.tree.living if member.ns_pid in {entry.pid for entry in failed}
+            member.pid for member in self.tree.living if member.ns_pid in failed_pids
         )
         for entry in failed:
             self._memory[entry.pid].copy_while_held()
@@ -401,12 +409,8 @@ class TreeTake:
 
     def _keep_shadows(self) -> ShadowPages:
         assert self._journal is not None and self._watch is not None
-        made = {
-            entry.pid: entry.shadow
-            for entry in self._journal.entries()
-            if entry.state is ShadowState.SHADOWED
-        }
-        self._pages = ShadowPages(self._pid_namespace, made, self._limits.open, self._watch)
+        shadows = _shadow_ns_pids(self._journal)
+        self._pages = ShadowPages(self._pid_namespace, shadows, self._limits.open, self._watch)
         return self._pages
 
     def held_bytes(self) -> int | None:
@@ -452,9 +456,12 @@ class TreeTake:
             raise PauseExceededError(
                 seconds=self._paused_for.total_seconds(), allowed=allowed.total_seconds()
             )
+
+        # If `_pages` is set, page_streams() has handed out the memory during the pause.
         unread_shadows = None if self._pages else self._keep_shadows()
         carried = self._files.capture(self._images, self._root_facts)
-        # The running job may already have used up a file, and forgotten its name.
+        # Look for the names of temporary files in the shadows' memory. The running job may already have used
+        # up a file, and forgotten its name.
         shadows = self._pages.pids if self._pages else {}
         memory_pids = [shadows.get(member.ns_pid, member.pid) for member in self.tree.living]
         carried = carried | self._files.capture_temporary(self._images, memory_pids)
@@ -473,7 +480,8 @@ class TreeTake:
         return describe.sockets(self._images)
 
     def _use_real_addresses(self) -> None:
-        if not self._has_real_addresses:  # a real address may be another connection's old one
+        # Rewrite only once: one connection's real address may be another connection's old one.
+        if not self._has_real_addresses:
             self._has_real_addresses = True
             real_addresses.rewrite_if_migrated(self._images, self.tree.root.pid)
 
@@ -542,7 +550,8 @@ class TreeTake:
     def _undo(self) -> None:
         try:
             if self._session is not None and self._guard is not None:
-                # The job must not notice an aborted attempt either: `script` exits at an EINTR.
+                # Have interrupted system calls restarted after an abort too: the program `script` exits at an
+                # EINTR.
                 if self._journal is not None and not self._journal.entries():
                     self._journal.request_restarts(self._threads)
                 self._session.abort(self._limits.give_up, self._guard.raise_if_took_over)
@@ -554,7 +563,7 @@ class TreeTake:
                 self._needs_repair |= any(entry.shadow for entry in self._journal.entries())
             try:
                 if self._stopped and self._pages is not None:
-                    self._pages.close()  # first: they may not fit beside a job that runs
+                    self._pages.close()  # first: the shadows may not fit in memory beside a job that runs
                 if self._needs_repair and self._work is not None:
                     repair_job(self._work.path)
             finally:
@@ -571,6 +580,11 @@ class TreeTake:
             if part is not None:
                 part.close()
         self.drain.end()
+
+
+def _shadow_ns_pids(journal: ShadowJournal) -> dict[int, int]:
+    """Map the pid of each process that got a shadow to the shadow's pid, both in the job's pid namespace."""
+    return {entry.pid: entry.shadow for entry in journal.entries() if entry.state is ShadowState.SHADOWED}
 
 
 def _file_streams(folder: Path, contents: Mapping[str, FileContents | LibrarySource]) -> list[TakeStream]:
