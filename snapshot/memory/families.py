@@ -78,11 +78,11 @@ class ForkFamily:
         ascending.
         """
         breaks = np.flatnonzero(np.diff(self.origins)) + 1
-        found = []
+        pieces = []
         for part in np.split(np.arange(len(self.addresses)), breaks):
             origin = int(self.origins[part[0]])
-            found += [(origin, start, size) for start, size in runs_of(self.addresses[part])]
-        return found
+            pieces += [(origin, start, size) for start, size in runs_of(self.addresses[part])]
+        return pieces
 
     def runs(self, member: int) -> Runs:
         return runs_of(self.members[member])
@@ -95,7 +95,7 @@ def candidate_runs(runs: Mapping[int, Runs], parents: Mapping[int, int]) -> dict
 
     :param runs: by pid, the (start, bytes) ranges of each process's pages.
     """
-    pages = {pid: Ranges.of(own) for pid, own in runs.items()}
+    pages = {pid: Ranges.of(process_runs) for pid, process_runs in runs.items()}
     common: dict[int, list[Ranges]] = {pid: [] for pid in runs}
     for child, parent in parents.items():
         if child in pages and parent in pages:
@@ -103,7 +103,7 @@ def candidate_runs(runs: Mapping[int, Runs], parents: Mapping[int, int]) -> dict
             if both.bytes >= MIN_SHARED_PAGES * PAGE_SIZE:
                 common[child].append(both)
                 common[parent].append(both)
-    return {pid: Ranges.union(found).runs() for pid, found in common.items() if found}
+    return {pid: Ranges.union(overlaps).runs() for pid, overlaps in common.items() if overlaps}
 
 
 def read_frames(runs: Mapping[int, Runs], read: Callable[[int, Runs], UInt64Array]) -> dict[int, TaskPages]:
@@ -124,17 +124,17 @@ def read_frames(runs: Mapping[int, Runs], read: Callable[[int, Runs], UInt64Arra
     pages = {
         pid: TaskPages(addresses_of(runs[pid]), frames) for pid, frames in _stable_frames(runs, read).items()
     }
-    before = math.inf
+    previous_count = math.inf
     for wait in _WAITS:
         unknown = np.unique(np.concatenate([task.addresses[task.frames == 0] for task in pages.values()]))
-        if not len(unknown) or len(unknown) >= max(before, _MOST_MOVING):
+        if not len(unknown) or len(unknown) >= max(previous_count, _MOST_MOVING):
             break
-        before = len(unknown)
+        previous_count = len(unknown)
         time.sleep(wait)
-        places = {pid: _indices_of(task.addresses, unknown) for pid, task in pages.items()}
-        again = {pid: runs_of(task.addresses[places[pid]]) for pid, task in pages.items()}
-        for pid, frames in _stable_frames(again, read).items():
-            pages[pid].frames[places[pid]] = frames
+        indices = {pid: _indices_of(task.addresses, unknown) for pid, task in pages.items()}
+        runs_to_reread = {pid: runs_of(task.addresses[indices[pid]]) for pid, task in pages.items()}
+        for pid, frames in _stable_frames(runs_to_reread, read).items():
+            pages[pid].frames[indices[pid]] = frames
     return pages
 
 
@@ -149,9 +149,9 @@ def _stable_frames(
 
 def _indices_of(addresses: UInt64Array, wanted: UInt64Array) -> npt.NDArray[np.intp]:
     """Return the indices of those `wanted` that are among the ascending `addresses`."""
-    at = np.searchsorted(addresses, wanted)
-    places: npt.NDArray[np.intp] = at[at < np.searchsorted(addresses, wanted, side="right")]
-    return places
+    positions = np.searchsorted(addresses, wanted)
+    indices: npt.NDArray[np.intp] = positions[positions < np.searchsorted(addresses, wanted, side="right")]
+    return indices
 
 
 def find_families(pages: Mapping[int, TaskPages], parents: Mapping[int, int]) -> list[ForkFamily]:
@@ -160,37 +160,41 @@ def find_families(pages: Mapping[int, TaskPages], parents: Mapping[int, int]) ->
     :param pages: by pid, the pages of every process whose pages can be shared, parents before children.
     :param parents: the parent of each process.
     """
-    shared: dict[int, list[npt.NDArray[np.bool_]]] = {pid: [] for pid in pages}
-    group = {pid: pid for pid in pages}
+    shared_masks: dict[int, list[npt.NDArray[np.bool_]]] = {pid: [] for pid in pages}
+    root_of = {pid: pid for pid in pages}
     for child in pages:
         parent = parents.get(child, 0)
         if parent not in pages:
             continue
         in_child, in_parent = shared_pages(pages[child], pages[parent])
         if np.count_nonzero(in_child) >= MIN_SHARED_PAGES:
-            shared[child].append(in_child)
-            shared[parent].append(in_parent)
-            group[child] = group[parent]
-    found = []
-    for root in dict.fromkeys(group.values()):
-        members = [pid for pid in pages if group[pid] == root and shared[pid]]
+            shared_masks[child].append(in_child)
+            shared_masks[parent].append(in_parent)
+            root_of[child] = root_of[parent]
+    families = []
+    for root in dict.fromkeys(root_of.values()):
+        members = [pid for pid in pages if root_of[pid] == root and shared_masks[pid]]
         if members:
-            found.append(_family(root, [(pid, _chosen(pages[pid], shared[pid])) for pid in members]))
-    return found
+            families.append(
+                _family(root, [(pid, _pages_in_any(pages[pid], shared_masks[pid])) for pid in members])
+            )
+    return families
 
 
 def shared_pages(child: TaskPages, parent: TaskPages) -> tuple[npt.NDArray[np.bool_], npt.NDArray[np.bool_]]:
     """Return a mask for each of two tasks that marks the pages which it shares with the other."""
-    _, c, p = np.intersect1d(child.addresses, parent.addresses, assume_unique=True, return_indices=True)
-    same = (child.frames[c] == parent.frames[p]) & (child.frames[c] != 0)
+    _, child_indices, parent_indices = np.intersect1d(
+        child.addresses, parent.addresses, assume_unique=True, return_indices=True
+    )
+    same = (child.frames[child_indices] == parent.frames[parent_indices]) & (child.frames[child_indices] != 0)
     in_child = np.zeros(len(child.addresses), bool)
     in_parent = np.zeros(len(parent.addresses), bool)
-    in_child[c[same]] = True
-    in_parent[p[same]] = True
+    in_child[child_indices[same]] = True
+    in_parent[parent_indices[same]] = True
     return in_child, in_parent
 
 
-def _chosen(pages: TaskPages, masks: Sequence[npt.NDArray[np.bool_]]) -> TaskPages:
+def _pages_in_any(pages: TaskPages, masks: Sequence[npt.NDArray[np.bool_]]) -> TaskPages:
     mask = np.logical_or.reduce(masks)
     return TaskPages(pages.addresses[mask], pages.frames[mask])
 

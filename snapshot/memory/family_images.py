@@ -56,14 +56,14 @@ def write(folder: Path, family: ForkFamily) -> None:
     head = images.message("pagemap", "pagemap_head")(pages_id=family.root)
     _split_at_same_boundaries(folder, family)
     for member in family.members:
-        own = folder / f"pagemap-{member}.img"
-        common = folder / FOLDER / own.name
-        shutil.copyfile(own, common)
-        common.chmod(0o600)
-        images.store(common, [head, *present])
-        first, *entries = images.load(own, "pagemap", "pagemap_entry", head="pagemap_head")
+        own_pagemap = folder / f"pagemap-{member}.img"
+        family_pagemap = folder / FOLDER / own_pagemap.name
+        shutil.copyfile(own_pagemap, family_pagemap)
+        family_pagemap.chmod(0o600)
+        images.store(family_pagemap, [head, *present])
+        own_head, *entries = images.load(own_pagemap, "pagemap", "pagemap_entry", head="pagemap_head")
         entries += [pagemap_entry(start, size, PE_PARENT) for start, size in family.runs(member)]
-        images.store(own, [first, *sorted(entries, key=lambda e: e.vaddr)])
+        images.store(own_pagemap, [own_head, *sorted(entries, key=lambda entry: entry.vaddr)])
 
 
 def _split_at_same_boundaries(folder: Path, family: ForkFamily) -> None:
@@ -72,24 +72,26 @@ def _split_at_same_boundaries(folder: Path, family: ForkFamily) -> None:
     """
     mm = {pid: images.load(folder / f"mm-{pid}.img", "mm", "mm_entry")[0] for pid in family.members}
     cuts = np.unique(
-        [end for m in mm.values() for v in m.vmas if _shares(v, family) for end in (v.start, v.end)]
+        [end for m in mm.values() for v in m.vmas if _may_split(v, family) for end in (v.start, v.end)]
     )
     for pid, entry in mm.items():
-        made = [part for v in entry.vmas for part in (_split_mapping(v, cuts) if _shares(v, family) else [v])]
+        made = [
+            part for v in entry.vmas for part in (_split_mapping(v, cuts) if _may_split(v, family) else [v])
+        ]
         if len(entry.vmas) < len(made) <= _MOST_MAPPINGS:
             del entry.vmas[:]
             entry.vmas.extend(made)
             images.store(folder / f"mm-{pid}.img", [entry])
 
 
-def _shares(vma: Any, family: ForkFamily) -> bool:
+def _may_split(vma: Any, family: ForkFamily) -> bool:
     """Return whether we may split this mapping in criu's images so that criu restores its pages as shared. It
     must hold pages that `family`, a group of processes, shares after a fork, and be private, and neither a
     stack nor hugetlbfs.
     """
-    kind = images.VMA_ANON_PRIVATE | images.VMA_FILE_PRIVATE
-    whole = images.MAP_HUGETLB | images.MAP_GROWSDOWN
-    if not vma.status & kind or vma.flags & whole:
+    private = images.VMA_ANON_PRIVATE | images.VMA_FILE_PRIVATE
+    indivisible = images.MAP_HUGETLB | images.MAP_GROWSDOWN
+    if not vma.status & private or vma.flags & indivisible:
         return False
     first, last = np.searchsorted(family.addresses, np.array([vma.start, vma.end], np.uint64))
     return bool(first < last)
@@ -118,9 +120,9 @@ def link(folder: Path) -> None:
 
 
 def pagemap_entry(start: int, size: int, flags: int) -> Any:
-    made = images.message("pagemap", "pagemap_entry")(vaddr=start, flags=flags)
-    setattr(made, made.DESCRIPTOR.fields_by_number[_NR_PAGES].name, size // PAGE_SIZE)
-    return made
+    entry = images.message("pagemap", "pagemap_entry")(vaddr=start, flags=flags)
+    setattr(entry, entry.DESCRIPTOR.fields_by_number[_NR_PAGES].name, size // PAGE_SIZE)
+    return entry
 
 
 def run_of(entry: Any) -> tuple[int, int]:
@@ -184,8 +186,8 @@ class FamilyPages:
         for origin, memory in self._memory.items():
             memory.close()
             self._release(origin)
-        for origin, good in valid.items():
-            if not good:
+        for origin, is_valid in valid.items():
+            if not is_valid:
                 pid = self._memory[origin].pid
                 raise MemoryUnreadableError(
                     pid=pid,

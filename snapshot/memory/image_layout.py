@@ -62,20 +62,20 @@ def mappings(folder: Path, ns_pid: int, files: Mapping[int, str]) -> list[Dumped
 
     :param files: path of each file, by its id in the images.
     """
-    found: list[DumpedMapping] = []
+    merged: list[DumpedMapping] = []
     for vma in images.vmas(folder, ns_pid):
         access = "".join(letter if vma.prot & bit else "-" for bit, letter in _ACCESS)
         access += "p" if vma.flags & images.MAP_PRIVATE else "s"
-        name = files.get(vma.file_id, "") if vma.status & _OF_FILES else ""
-        before = found[-1] if found else None
-        if before and (before.end, before.access, before.name) == (vma.start, access, name):
-            found[-1] = DumpedMapping(before.start, vma.end, access, name)
+        name = files.get(vma.file_id, "") if vma.status & _FILE_BACKED else ""
+        previous = merged[-1] if merged else None
+        if previous and (previous.end, previous.access, previous.name) == (vma.start, access, name):
+            merged[-1] = DumpedMapping(previous.start, vma.end, access, name)
         else:
-            found.append(DumpedMapping(vma.start, vma.end, access, name))
-    return found
+            merged.append(DumpedMapping(vma.start, vma.end, access, name))
+    return merged
 
 
-_OF_FILES = images.VMA_FILE_PRIVATE | images.VMA_FILE_SHARED
+_FILE_BACKED = images.VMA_FILE_PRIVATE | images.VMA_FILE_SHARED
 
 
 def family_share(folder: Path, ns_pid: int) -> FamilyShare | None:
@@ -86,9 +86,9 @@ def family_share(folder: Path, ns_pid: int) -> FamilyShare | None:
     if not listing.exists():
         return None
     head, *entries = images.load(listing, "pagemap", "pagemap_entry", head="pagemap_head")
-    _, *own = images.load(folder / listing.name, "pagemap", "pagemap_entry", head="pagemap_head")
+    _, *own_entries = images.load(folder / listing.name, "pagemap", "pagemap_entry", head="pagemap_head")
     return FamilyShare(
         pages=f"pages-{head.pages_id}.img",
         places=[family_images.run_of(entry) for entry in entries],
-        own=[family_images.run_of(entry) for entry in own if entry.flags & family_images.PE_PARENT],
+        own=[family_images.run_of(entry) for entry in own_entries if entry.flags & family_images.PE_PARENT],
     )

@@ -115,59 +115,63 @@ class ProcessPages:
     ) -> None:
         self._pid = pid
         self._saved = sorted(saved, key=lambda r: r.start)
-        self._saved_starts = [r.start for r in self._saved]
+        self._saved_starts = [region.start for region in self._saved]
         self._still_valid = still_valid
         self._release = release
         self._memory = ProcessMemory(pid)
         with Pagemap(pid) as pagemap:
-            here = [run for span in spans for run in pagemap.private_pages(*span)]
-        self._here = join(here)
+            runs = [run for span in spans for run in pagemap.private_pages(*span)]
+        self._process_runs = join(runs)
         self.was_read: Callable[[int, int], None] | None = None
         """An optional callback that gets the start and end of each address range once it has been read, so
         that the shadow can free those pages.
         """
 
     def runs(self) -> Runs:
-        return sorted(self._here + [(r.start, len(r.data)) for r in self._saved])
+        return sorted(self._process_runs + [(region.start, len(region.data)) for region in self._saved])
 
     def read_from_process(self) -> Runs:
         """Return the (address, bytes) ranges that are read from the process or its shadow, without those that
         were already copied during the pause.
         """
-        return self._here
+        return self._process_runs
 
     def open_page_file(self) -> PageFile:
         """Return the pages of :meth:`read_from_process` for another process to read. The caller closes the
         descriptor, and calls :meth:`finish` after the last read.
         """
-        return PageFile(os.dup(self._memory.fd), self._here, self._pid)  # by now the pid may be another's
+        return PageFile(
+            os.dup(self._memory.fd), self._process_runs, self._pid
+        )  # by now the pid may be another's
 
     def leave_out(self, addresses: npt.NDArray[np.uint64]) -> None:
         """Do not read the pages at these addresses: the process shares them after a fork, and they are stored
         once, separately.
         """
-        self._here = (Ranges.of(self._here) - Ranges.of(runs_of(addresses))).runs()
+        self._process_runs = (Ranges.of(self._process_runs) - Ranges.of(runs_of(addresses))).runs()
 
     @property
     def bytes(self) -> int:
         return sum(size for _, size in self.runs())
 
     def read_into(self, start: int, buffer: memoryview) -> None:
-        at = start
+        address = start
         end = start + len(buffer)
-        while at < end:
-            index = bisect_right(self._saved_starts, at) - 1
-            if index >= 0 and at < self._saved[index].end:
+        while address < end:
+            index = bisect_right(self._saved_starts, address) - 1
+            if index >= 0 and address < self._saved[index].end:
                 region = self._saved[index]
                 stop = min(end, region.end)
-                buffer[at - start : stop - start] = region.data[at - region.start : stop - region.start]
+                buffer[address - start : stop - start] = region.data[
+                    address - region.start : stop - region.start
+                ]
             else:
-                following = self._saved_starts[index + 1] if index + 1 < len(self._saved) else end
-                stop = min(end, following)
-                _read(self._memory, at, buffer[at - start : stop - start])
+                next_saved_start = self._saved_starts[index + 1] if index + 1 < len(self._saved) else end
+                stop = min(end, next_saved_start)
+                _read(self._memory, address, buffer[address - start : stop - start])
                 if self.was_read:
-                    self.was_read(at, stop)
-            at = stop
+                    self.was_read(address, stop)
+            address = stop
 
     def finish(self) -> None:
         valid = self._still_valid()
@@ -201,7 +205,7 @@ def private_ranges(mappings: Sequence[Vma]) -> Ranges:
     """Return the address ranges of those of a process's `mappings` whose pages we store as its private
     memory, apart from the skeleton.
     """
-    return Ranges.of([(v.start, v.end - v.start) for v in mappings if v.is_stored])
+    return Ranges.of([(vma.start, vma.end - vma.start) for vma in mappings if vma.is_stored])
 
 
 class ProcessSink:
@@ -216,7 +220,7 @@ class ProcessSink:
         self._memory = ProcessMemory(pid, writable=True)
         self.mappings = list(mappings)
         self._kept = sorted(kept, key=lambda k: k.start)
-        self._kept_ends = [k.start + k.size for k in self._kept]
+        self._preserved_ends = [area.start + area.size for area in self._kept]
 
     def close(self) -> None:
         self._memory.close()
@@ -233,25 +237,27 @@ class ProcessSink:
         """Yield (address, bytes) for the parts of `data`, which belongs at `start`, that lie outside the
         ranges that a restore must not overwrite (the threads' rseq areas).
         """
-        at = start
+        address = start
         end = start + len(data)
-        index = bisect_right(self._kept_ends, start)
+        index = bisect_right(self._preserved_ends, start)
         while index < len(self._kept) and self._kept[index].start < end:
-            kept = self._kept[index]
-            if kept.start > at:
-                yield at, memoryview(data)[at - start : kept.start - start]
-            at = kept.start + kept.size
+            area = self._kept[index]
+            if area.start > address:
+                yield address, memoryview(data)[address - start : area.start - start]
+            address = area.start + area.size
             index += 1
-        if at < end:
-            yield at, memoryview(data)[at - start :]
+        if address < end:
+            yield address, memoryview(data)[address - start :]
 
     def destinations(self, data: RunArray) -> list[Destination]:
         """Return the process's whole address space as a destination, but for the preserved ranges."""
         pid = self._memory.pid
         if len(data) and data[-1, 0] >= _ADDRESS_LIMIT // 2:  # the limit could cut it short unnoticed
             raise _write_failure(pid, int(data[-1, 0]), OSError(errno.EIO, ""))
-        free = Ranges.of([(0, _ADDRESS_LIMIT)]) - Ranges.of([(kept.start, kept.size) for kept in self._kept])
-        spans = spans_of(free.starts, free.ends - free.starts, free.starts)
+        writable = Ranges.of([(0, _ADDRESS_LIMIT)]) - Ranges.of(
+            [(kept.start, kept.size) for kept in self._kept]
+        )
+        spans = spans_of(writable.starts, writable.ends - writable.starts, writable.starts)
         return [Destination(spans, pid, self._memory.fd, failure=partial(_write_failure, pid))]
 
     def zero(self, runs: RunArray) -> None:
@@ -261,8 +267,10 @@ class ProcessSink:
         would show its file's bytes, so there zeros are written.
         """
         starts, sizes = runs.astype(np.int64).T
-        of_files = Ranges.of([(v.start, v.end - v.start) for v in self.mappings if not v.anonymous])
-        for start, end in Ranges.between(starts, starts + sizes) & of_files:
+        file_backed = Ranges.of(
+            [(vma.start, vma.end - vma.start) for vma in self.mappings if not vma.anonymous]
+        )
+        for start, end in Ranges.between(starts, starts + sizes) & file_backed:
             self._write_zeros(start, end)
 
     def _write_zeros(self, start: int, end: int) -> None:

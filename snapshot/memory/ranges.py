@@ -14,7 +14,7 @@ import numpy.typing as npt
 Addresses = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]
 
-_NONE: Addresses = np.empty(0, np.int64)
+_NO_EDGES: Addresses = np.empty(0, np.int64)
 
 
 class Ranges:
@@ -23,7 +23,7 @@ class Ranges:
     :param edges: start, end, start, end, …, strictly ascending.
     """
 
-    def __init__(self, edges: Addresses = _NONE) -> None:
+    def __init__(self, edges: Addresses = _NO_EDGES) -> None:
         self._edges = edges
         self.starts = edges[::2]
         self.ends = edges[1::2]
@@ -31,9 +31,9 @@ class Ranges:
     @classmethod
     def between(cls, starts: Addresses, ends: Addresses) -> Ranges:
         """Return the union of ranges that may be unordered, empty or overlapping."""
-        real = starts < ends
-        starts = np.sort(starts[real], kind="stable")
-        ends = np.sort(ends[real], kind="stable")
+        non_empty = starts < ends
+        starts = np.sort(starts[non_empty], kind="stable")
+        ends = np.sort(ends[non_empty], kind="stable")
         edges = np.stack([starts, ends], axis=1).ravel()
         keep = np.ones(len(edges), bool)
         keep[1:-1] = np.repeat(starts[1:] > ends[:-1], 2)
@@ -48,7 +48,7 @@ class Ranges:
 
     @classmethod
     def union(cls, sets: Sequence[Ranges]) -> Ranges:
-        edges = np.concatenate([_NONE, *(one._edges for one in sets)])
+        edges = np.concatenate([_NO_EDGES, *(ranges._edges for ranges in sets)])
         return cls.between(edges[::2], edges[1::2])
 
     def __bool__(self) -> bool:
@@ -92,9 +92,9 @@ class Ranges:
 
     def bytes_in(self, starts: Addresses, ends: Addresses) -> Addresses:
         """Return how many bytes of this set lie in each of the given ranges."""
-        return self._below(ends) - self._below(starts)
+        return self._bytes_below(ends) - self._bytes_below(starts)
 
-    def _below(self, addresses: Addresses) -> Addresses:
+    def _bytes_below(self, addresses: Addresses) -> Addresses:
         begun = self.starts.searchsorted(addresses)
         total = np.concatenate([[0], np.cumsum(self.ends - self.starts)])[begun]
         below: Addresses = total - np.maximum(np.concatenate([[0], self.ends])[begun] - addresses, 0)

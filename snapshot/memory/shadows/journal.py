@@ -156,7 +156,7 @@ class ShadowJournal:
     ) -> None:
         self._path = path
         self._room = room
-        size = self._at(room) + _THREAD.size * _THREAD_ROOM
+        size = self._entry_offset(room) + _THREAD.size * _THREAD_ROOM
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         try:
             # Setting the size is not enough: on a full tmpfs, a store into a hole gives criu a SIGBUS.
@@ -191,7 +191,13 @@ class ShadowJournal:
             raise TooManyProcessesError(found=len(ns_pids), room=self._room)
         for index, pid in enumerate(ns_pids):
             _ENTRY.pack_into(
-                self._map, self._at(index), pid, ShadowState.PENDING, ShadowStep.NONE, refuse, *[0] * 6
+                self._map,
+                self._entry_offset(index),
+                pid,
+                ShadowState.PENDING,
+                ShadowStep.NONE,
+                refuse,
+                *[0] * 6,
             )
         self.request_restarts(threads)
         _U32.pack_into(self._map, _COUNT_AT, len(ns_pids))
@@ -200,22 +206,22 @@ class ShadowJournal:
     def request_restarts(self, threads: Sequence[tuple[int, int]]) -> None:
         """Let the plugin restart the interrupted calls of these threads, even if the dump is aborted."""
         for index, (pid, tid) in enumerate(threads[:_THREAD_ROOM]):
-            _THREAD.pack_into(self._map, self._thread_at(index), pid, tid, 0, 0)
+            _THREAD.pack_into(self._map, self._thread_offset(index), pid, tid, 0, 0)
         _U32.pack_into(self._map, _THREADS_AT, min(len(threads), _THREAD_ROOM))
 
-    def _at(self, index: int) -> int:
+    def _entry_offset(self, index: int) -> int:
         return _HEADER_BYTES + _ENTRY_BYTES * index
 
-    def _thread_at(self, index: int) -> int:
-        return self._at(self._room) + _THREAD.size * index
+    def _thread_offset(self, index: int) -> int:
+        return self._entry_offset(self._room) + _THREAD.size * index
 
     def restarted_threads(self) -> list[int]:
         """Return the ids of the job's threads whose registers our plugin in criu has set back, so that they
         repeat the system call that the pause interrupted.
         """
         count = _U32.unpack_from(self._map, _THREADS_AT)[0]
-        found = [_THREAD.unpack_from(self._map, self._thread_at(index)) for index in range(count)]
-        return [tid for _, tid, state, _ in found if state == _RESTARTED]
+        threads = [_THREAD.unpack_from(self._map, self._thread_offset(index)) for index in range(count)]
+        return [tid for _, tid, state, _ in threads if state == _RESTARTED]
 
     @property
     def fd(self) -> int:
@@ -227,15 +233,15 @@ class ShadowJournal:
         return PluginPhase(_U32.unpack_from(self._map, _PHASE_AT)[0])
 
     def entries(self) -> list[ShadowJournalEntry]:
-        out = []
+        entries = []
         for index in range(_U32.unpack_from(self._map, _COUNT_AT)[0]):
             pid, state, step, errno, _, shadow, _, _, _, clone_ns = _ENTRY.unpack_from(
-                self._map, self._at(index)
+                self._map, self._entry_offset(index)
             )
-            out.append(
+            entries.append(
                 ShadowJournalEntry(pid, ShadowState(state), ShadowStep(step), errno, shadow, clone_ns / 1e9)
             )
-        return out
+        return entries
 
     @property
     def stats(self) -> PluginStats:

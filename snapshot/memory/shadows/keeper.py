@@ -125,12 +125,12 @@ class ShadowKeeper:
 
 def find_shadows() -> list[int]:
     """Pids of all shadows on this machine, alive or zombie, whoever made them."""
-    found = []
+    pids = []
     for entry in Path("/proc").iterdir():
         if entry.name.isdigit():
             try:
                 if procfs.read_stat(int(entry.name)).comm == SHADOW_COMM:
-                    found.append(int(entry.name))
+                    pids.append(int(entry.name))
             except ProcessGoneError:
                 continue
-    return found
+    return pids

@@ -81,11 +81,11 @@ class MemoryWatch:
 
     def __init__(self, pids: Iterable[int]) -> None:
         self._folders = cgroups.folders(pids, "memory")
-        self._before = {group.place: group for group in self.read_limits()}
-        self._reserve = {place: reserve(group) for place, group in self._before.items()}
+        self._baseline = {group.place: group for group in self.read_limits()}
+        self._reserve = {place: reserve(group) for place, group in self._baseline.items()}
         self._done = threading.Event()
         self._thread: threading.Thread | None = None
-        self._short: MemoryGroup | None = None
+        self._exhausted_group: MemoryGroup | None = None
 
     def read_limits(self) -> list[MemoryGroup]:
         """Read the current memory limit and usage of the job's cgroups and of the machine."""
@@ -113,7 +113,7 @@ class MemoryWatch:
         while True:
             spare, tightest = self._tightest()
             if spare < 0:
-                self._short = tightest
+                self._exhausted_group = tightest
                 drop()
                 _restore_thread_priority()
                 return
@@ -129,11 +129,11 @@ class MemoryWatch:
         """Return the error to report if memory pressure explains `error`, a failure to read the shadows; else
         None.
         """
-        killed = killed_since(self._before.values(), self.read_limits())
+        killed = killed_since(self._baseline.values(), self.read_limits())
         if killed:
             return ShadowKilledForMemoryError(evidence=[*killed, str(error)])
-        if self._short is not None:
-            return MemoryShortError(evidence=[str(self._short)])
+        if self._exhausted_group is not None:
+            return MemoryShortError(evidence=[str(self._exhausted_group)])
         return None
 
 
@@ -144,10 +144,10 @@ def _restore_thread_priority() -> None:
     A dead shadow's memory is not freed while a thread is in the middle of reading it (fs/proc/base.c,
     mem_rw). A reader with low priority might wait long for a CPU, and the job needs that memory now.
     """
-    usual = os.getpriority(os.PRIO_PROCESS, os.getpid())
-    for name in os.listdir("/proc/self/task"):
+    priority = os.getpriority(os.PRIO_PROCESS, os.getpid())
+    for tid in os.listdir("/proc/self/task"):
         with suppress(OSError):  # it has exited
-            os.setpriority(os.PRIO_PROCESS, int(name), usual)
+            os.setpriority(os.PRIO_PROCESS, int(tid), priority)
 
 
 def killed_since(before: Iterable[MemoryGroup], after: Sequence[MemoryGroup]) -> list[str]:

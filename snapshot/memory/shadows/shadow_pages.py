@@ -56,17 +56,19 @@ class ShadowPages:
     :param watch: kills the shadows when memory runs short.
     """
 
-    def __init__(self, space: int, made: Mapping[int, int], ready: timedelta, watch: MemoryWatch) -> None:
-        self._shadow = shadow_host_pids(space, made)
-        lost = made.keys() - self._shadow.keys()
+    def __init__(
+        self, space: int, shadow_ns_pids: Mapping[int, int], ready: timedelta, watch: MemoryWatch
+    ) -> None:
+        self._shadow_pids = shadow_host_pids(space, shadow_ns_pids)
+        lost = shadow_ns_pids.keys() - self._shadow_pids.keys()
         if lost:
             raise ShadowDiedError(pid=min(lost))
-        self._shadows = ShadowKeeper(list(self._shadow.values()), ready)
-        leave_pids_groups(self._shadow.values())
+        self._shadows = ShadowKeeper(list(self._shadow_pids.values()), ready)
+        leave_pids_groups(self._shadow_pids.values())
         self._watch = watch
-        if self._shadow:
+        if self._shadow_pids:
             watch.start(self._drop_all)
-        self._users = dict.fromkeys(self._shadow, 1)
+        self._reader_counts = dict.fromkeys(self._shadow_pids, 1)
         self._cost_before: dict[int, int] = {}
         self._lock = threading.Lock()
         self._unread: dict[int, tuple[int, int]] = {}
@@ -86,7 +88,7 @@ class ShadowPages:
         """Maps the pid of each of the job's processes, in the job's pid namespace, to the pid of its shadow
         in our pid namespace.
         """
-        return self._shadow
+        return self._shadow_pids
 
     def streams(
         self,
@@ -108,19 +110,19 @@ class ShadowPages:
         for pid, task in memory.items():
             intact = partial(self._intact, pid)
             drop = partial(self._drop, pid)
-            sources[pid] = task.source(self._shadow.get(pid, 0), intact, drop)
+            sources[pid] = task.source(self._shadow_pids.get(pid, 0), intact, drop)
         parents = {task.ns_pid: task.parent for task in images.tasks(folder)}
         self.families = find_families(self._read_frames(sources, parents), parents)
-        found = [self._family(family, sources, folder) for family in self.families]
-        found += [TakeStream(f"pages/{pid}", source, f"pages-{pid}") for pid, source in sources.items()]
+        streams = [self._family(family, sources, folder) for family in self.families]
+        streams += [TakeStream(f"pages/{pid}", source, f"pages-{pid}") for pid, source in sources.items()]
         for pid, source in sources.items():
             owner = memory[pid].member.pid
             if owner in shrinking and isinstance(source, ProcessPages):
-                self._cost_before[pid] = 0 if stopped else procfs.private_bytes(self._shadow[pid])
-                own = sum(size for _, size in source.read_from_process())
-                self._unread[pid] = own, _resident(self._shadow[pid])
-                source.was_read = partial(self._free, self._shadow[pid], owner)
-        return found
+                self._cost_before[pid] = 0 if stopped else procfs.private_bytes(self._shadow_pids[pid])
+                own_bytes = sum(size for _, size in source.read_from_process())
+                self._unread[pid] = own_bytes, _resident(self._shadow_pids[pid])
+                source.was_read = partial(self._free, self._shadow_pids[pid], owner)
+        return streams
 
     def held_bytes(self) -> int | None:
         """Return the bytes of pages that the shadows still map, which is the most extra memory that the job's
@@ -130,12 +132,16 @@ class ShadowPages:
         We ask the kernel how much they have freed, because our helper cw-keeper, which makes them unmap, may
         lag or fail to do so.
         """
-        alive = set(filter(self._alive, self._shadow))
-        held = sum(f.addresses.size * procfs.PAGE_SIZE for f in self.families if alive & f.members.keys())
+        alive = set(filter(self._alive, self._shadow_pids))
+        held = sum(
+            family.addresses.size * procfs.PAGE_SIZE
+            for family in self.families
+            if alive & family.members.keys()
+        )
         for pid in alive:
             own, before = self._unread[pid]
             # One that is exiting shows no memory before it has let go of it.
-            held += max(0, own - (before - (_resident(self._shadow[pid]) or before)))
+            held += max(0, own - (before - (_resident(self._shadow_pids[pid]) or before)))
         return held if alive else None
 
     def _free(self, shadow: int, owner: int, start: int, end: int) -> None:
@@ -151,11 +157,15 @@ class ShadowPages:
         """Return the physical page frames of the shadows' pages, by pid, to find those that processes share
         after a fork.
         """
-        runs = {pid: one.read_from_process() for pid, one in sources.items() if isinstance(one, ProcessPages)}
+        runs = {
+            pid: source.read_from_process()
+            for pid, source in sources.items()
+            if isinstance(source, ProcessPages)
+        }
         runs = candidate_runs(runs, parents)
         with ExitStack() as stack:
-            pagemaps = {pid: stack.enter_context(Pagemap(self._shadow[pid])) for pid in runs}
-            return read_frames(runs, lambda pid, some: pagemaps[pid].frames(some))
+            pagemaps = {pid: stack.enter_context(Pagemap(self._shadow_pids[pid])) for pid in runs}
+            return read_frames(runs, lambda pid, process_runs: pagemaps[pid].frames(process_runs))
 
     def _family(self, family: ForkFamily, sources: Mapping[int, StreamSource], folder: Path) -> TakeStream:
         family_images.write(folder, family)
@@ -164,27 +174,27 @@ class ShadowPages:
             assert isinstance(source, ProcessPages)
             source.leave_out(addresses)
         for origin in set(family.origins.tolist()):
-            self._users[origin] += 1
-        pages = FamilyPages(family, self._shadow, still_valid=self._intact, release=self._drop)
+            self._reader_counts[origin] += 1
+        pages = FamilyPages(family, self._shadow_pids, still_valid=self._intact, release=self._drop)
         name = family_images.pages_name(family)
         return TakeStream(f"{family_images.FOLDER}/{name}", pages, f"family-{family.root}", pages.size)
 
     def _alive(self, pid: int) -> bool:
-        return self._shadows.alive(self._shadow[pid])
+        return self._shadows.alive(self._shadow_pids[pid])
 
     def _intact(self, pid: int) -> bool:
-        return self._shadows.intact(self._shadow[pid])
+        return self._shadows.intact(self._shadow_pids[pid])
 
     def _drop(self, pid: int) -> None:
         """Note that one reader of a process's shadow has finished. After the last one, record the shadow's
         memory cost and kill it.
         """
         with self._lock:
-            self._users[pid] -= 1
-            if self._users[pid]:
+            self._reader_counts[pid] -= 1
+            if self._reader_counts[pid]:
                 return
-        cost = max(procfs.private_bytes(self._shadow[pid]), self._cost_before.get(pid, 0))
-        self._shadows.drop(self._shadow[pid])
+        cost = max(procfs.private_bytes(self._shadow_pids[pid]), self._cost_before.get(pid, 0))
+        self._shadows.drop(self._shadow_pids[pid])
         with self._lock:
             self.extra_memory_bytes += cost
 
@@ -192,7 +202,7 @@ class ShadowPages:
         """Kill all shadows because the job needs their memory. Their unread pages are lost, and with them the
         snapshot.
         """
-        for shadow in self._shadow.values():
+        for shadow in self._shadow_pids.values():
             self._shadows.drop(shadow)
 
     def close(self) -> None:
@@ -208,18 +218,18 @@ def _resident(pid: int) -> int:
         return 0
 
 
-def shadow_host_pids(space: int, made: Mapping[int, int]) -> dict[int, int]:
+def shadow_host_pids(space: int, shadow_ns_pids: Mapping[int, int]) -> dict[int, int]:
     """Return a map from the pid of each of the job's processes, in the job's pid namespace, to the pid of its
     shadow in ours.
 
     All of /proc is searched. Most shadows are children of the job's cw-init, but if the job has a subreaper
     of its own, or is pid 1, they may be anywhere in its tree.
     """
-    of = {shadow: pid for pid, shadow in made.items()}
-    found = {}
+    process_of_shadow = {shadow: pid for pid, shadow in shadow_ns_pids.items()}
+    host_pids = {}
     for shadow in find_shadows():
         with suppress(procfs.ProcessGoneError):
             ns_pid = procfs.ns_pid(shadow)
-            if ns_pid in of and procfs.namespace(shadow, "pid") == space:
-                found[of[ns_pid]] = shadow
-    return found
+            if ns_pid in process_of_shadow and procfs.namespace(shadow, "pid") == space:
+                host_pids[process_of_shadow[ns_pid]] = shadow
+    return host_pids

@@ -50,8 +50,8 @@ class FileBytes:
 
     def open_page_file(self) -> PageFile:
         """Return the file's whole pages for another process to read. The caller closes the descriptor."""
-        whole = self.size - self.size % STORED_PAGE
-        return PageFile(os.open(self._path, os.O_RDONLY), [(0, whole)] if whole else [])
+        whole_page_bytes = self.size - self.size % STORED_PAGE
+        return PageFile(os.open(self._path, os.O_RDONLY), [(0, whole_page_bytes)] if whole_page_bytes else [])
 
     def read_into(self, start: int, buffer: memoryview) -> None:
         with self._opening:
@@ -89,12 +89,12 @@ class CopiedPages:
         offset = 0
         for start, size in self._runs:
             self._offsets.append(offset)
-            for at in range(start, start + size, _COPY_BYTES):
-                part = buffer[: min(_COPY_BYTES, start + size - at)]
-                pages.read_into(at, part)
+            for address in range(start, start + size, _COPY_BYTES):
+                part = buffer[: min(_COPY_BYTES, start + size - address)]
+                pages.read_into(address, part)
                 written = 0
                 while written < len(part):
-                    written += os.pwrite(self._fd, part[written:], offset + at - start + written)
+                    written += os.pwrite(self._fd, part[written:], offset + address - start + written)
             offset += size
         pages.finish()
 

@@ -47,7 +47,7 @@ class TaskMemory:
         return images.vmas(self._folder, self.member.ns_pid)
 
     def _forkable(self) -> list[tuple[int, int]]:
-        spans = ((v.start, v.end) for v in self.mappings if v.is_stored)
+        spans = ((vma.start, vma.end) for vma in self.mappings if vma.is_stored)
         return [span for span in spans if span not in self._stopped_only]
 
     def copy_while_held(self) -> None:

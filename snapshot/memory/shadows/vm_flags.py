@@ -121,37 +121,44 @@ def _identity(mapping: procfs.Mapping) -> object:
     return (mapping.name, mapping.end) if mapping.name == "[stack]" else mapping
 
 
-def carry_over(known: MappingInfo, now: Sequence[procfs.Mapping]) -> MappingInfo | None:
+def carry_over(old_info: MappingInfo, mappings: Sequence[procfs.Mapping]) -> MappingInfo | None:
     """Return what an earlier reading says about a process's present mappings, without a walk of its page
     tables. Return None if a new mapping's flags can't be guessed.
 
     New anonymous memory, such as the GPU driver's copy, and new files in /dev/shm get no flags here. Our
     library in criu guesses theirs (native/criu_cow/dump/vmflags.c, plain_flags).
     """
-    before = {_identity(one): known.flags.get((one.start, one.end)) for one in known.mappings}
+    old_flags = {
+        _identity(mapping): old_info.flags.get((mapping.start, mapping.end)) for mapping in old_info.mappings
+    }
     flags = {}
     guessed = []
-    for one in now:
-        anonymous = not one.inode and (one.name in ("", "[heap]") or one.name.startswith("[anon:"))
-        text = before.get(_identity(one))
+    for mapping in mappings:
+        anonymous = not mapping.inode and (
+            mapping.name in ("", "[heap]") or mapping.name.startswith("[anon:")
+        )
+        text = old_flags.get(_identity(mapping))
         if text is not None:
-            flags[one.start, one.end] = text
-        elif one.private and anonymous:
-            guessed.append((one.start, one.end))
-        elif not (one.perms == "rw-s" and one.name.startswith("/dev/shm/")):
+            flags[mapping.start, mapping.end] = text
+        elif mapping.private and anonymous:
+            guessed.append((mapping.start, mapping.end))
+        elif not (mapping.perms == "rw-s" and mapping.name.startswith("/dev/shm/")):
             return None
-    return _mapping_info(flags, now, guessed)
+    return _mapping_info(flags, mappings, guessed)
 
 
 def fork_has_copied(pid: int, shadow: int, spans: Collection[tuple[int, int]]) -> bool:
     """Return whether the shadow of a stopped process has these mappings, and the first page of each if the
     process has it. That reveals MADV_DONTFORK, and mostly MADV_WIPEONFORK, without a walk of the page tables.
     """
-    if not {(one.start, one.end) for one in procfs.mappings(shadow)}.issuperset(spans):
+    if not {(mapping.start, mapping.end) for mapping in procfs.mappings(shadow)}.issuperset(spans):
         return False
-    with Pagemap(pid) as own, Pagemap(shadow) as copy:
-        firsts = ((start, start + PAGE_SIZE) for start, _ in spans)
-        return all(own.private_pages(*page) == copy.private_pages(*page) for page in firsts)
+    with Pagemap(pid) as process_pagemap, Pagemap(shadow) as shadow_pagemap:
+        first_pages = ((start, start + PAGE_SIZE) for start, _ in spans)
+        return all(
+            process_pagemap.private_pages(*page) == shadow_pagemap.private_pages(*page)
+            for page in first_pages
+        )
 
 
 def _faults(vma: Vma, names: Collection[str], saved: Collection[tuple[int, int]]) -> list[str]:
@@ -172,7 +179,7 @@ def patch_from_shadow(folder: Path, ns_pid: int, shadow: Flags, saved: Collectio
     (mm,) = images.load(path, "mm", "mm_entry")
     changed = False
     mappings = images.mappings_of(mm)
-    lost = [
+    faults = [
         f"pid {ns_pid} {start:x}-{end:x}: no longer one mapping"
         for start, end in saved
         if any(v.start < end and start < v.end and (v.start, v.end) != (start, end) for v in mappings)
@@ -194,17 +201,17 @@ def patch_from_shadow(folder: Path, ns_pid: int, shadow: Flags, saved: Collectio
         if text is None and (vma.start, vma.end) in saved:
             continue
         if text is None:
-            lost.append(f"pid {ns_pid} {vma.start:x}-{vma.end:x}: the forked copy lacks this mapping")
+            faults.append(f"pid {ns_pid} {vma.start:x}-{vma.end:x}: the forked copy lacks this mapping")
             continue
         names = set(text.split())
-        lost += [f"pid {ns_pid} {vma.start:x}-{vma.end:x}: {fault}" for fault in _faults(vma, names, saved)]
+        faults += [f"pid {ns_pid} {vma.start:x}-{vma.end:x}: {fault}" for fault in _faults(vma, names, saved)]
         flags, madv = _patched_flags(vma, names)
         if (flags, madv) != (vma.flags, vma.madv):
             entry.flags = flags
             entry.madv = madv
             changed = True
-    if lost:
-        raise MappingChangedError(evidence=lost)
+    if faults:
+        raise MappingChangedError(evidence=faults)
     if changed:
         images.store(path, [mm])
 
@@ -216,14 +223,16 @@ def patch_from_process(folder: Path, ns_pid: int, foreseen: Flags, actual: Flags
 
     :raises MappingChangedError: a difference can't be corrected.
     """
-    doubted = {span[1]: text for span, text in actual.items() if "wf" in text or foreseen.get(span) != text}
-    if not doubted:
+    flags_by_end = {
+        span[1]: text for span, text in actual.items() if "wf" in text or foreseen.get(span) != text
+    }
+    if not flags_by_end:
         return
     path = folder / f"mm-{ns_pid}.img"
     (mm,) = images.load(path, "mm", "mm_entry")
-    for entry in (e for e in images.mappings_of(mm) if e.end in doubted):
+    for entry in (entry for entry in images.mappings_of(mm) if entry.end in flags_by_end):
         vma = Vma(entry.start, entry.end, entry.prot, entry.flags, entry.status, entry.madv)
-        names = set(doubted[vma.end].split())
+        names = set(flags_by_end[vma.end].split())
         if any((name in names) != bool(vma.flags & _MAP_FLAG[name]) for name in _MUST_AGREE):
             raise MappingChangedError(evidence=[f"pid {ns_pid} {vma.start:x}-{vma.end:x}"])
         entry.flags, entry.madv = _patched_flags(vma, names)

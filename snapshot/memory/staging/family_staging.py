@@ -70,8 +70,8 @@ class StagedFamily:
         memory, for the restored processes to inherit. If None, they all go to an image file, and criu
         restores them from there.
         """
-        reachable = direct_fork_parents(images.tasks(folder))
-        spans = []
+        inheriting_pids = direct_fork_parents(images.tasks(folder))
+        staged_vmas = []
         for pid, mm in images.memory_maps(folder).items():
             path = folder / FOLDER / f"pagemap-{pid}.img"
             if not path.exists():
@@ -86,16 +86,16 @@ class StagedFamily:
                 )
             head, *entries = images.pagemap(folder, pid)
             shared = Ranges.of([run_of(entry) for entry in entries if entry.flags & PE_PARENT])
-            own = [entry for entry in entries if not entry.flags & PE_PARENT]
-            vmas = mappings.plain_anonymous(mm, own) if pid in reachable else []
+            own_entries = [entry for entry in entries if not entry.flags & PE_PARENT]
+            vmas = mappings.plain_anonymous(mm, own_entries) if pid in inheriting_pids else []
             vmas = [v for v, size in zip(vmas, shared.bytes_in(*mappings.bounds(vmas)), strict=True) if size]
             mapped = Ranges.between(*mappings.bounds(vmas))
-            self._members[pid] = _FamilyMember(shared & mapped, shared - mapped, head, own)
-            spans += vmas
-        self.staging_mappings = self._lay_out(spans)
-        self._staged = Ranges.union([m.remapped for m in self._members.values()])
-        self._filed = Ranges.union([m.left for m in self._members.values()])
-        if (self._staged | self._filed) - self._addresses:
+            self._members[pid] = _FamilyMember(shared & mapped, shared - mapped, head, own_entries)
+            staged_vmas += vmas
+        self.staging_mappings = self._lay_out(staged_vmas)
+        self._staged = Ranges.union([member.remapped for member in self._members.values()])
+        self._in_image_file = Ranges.union([member.left for member in self._members.values()])
+        if (self._staged | self._in_image_file) - self._addresses:
             raise images.ImageDamagedError(
                 path=folder / FOLDER, why="the image lacks pages that forked processes share"
             )
@@ -138,12 +138,12 @@ class StagedFamily:
     def destinations(self, data: RunArray) -> list[Destination]:
         if self.staging is None or not self._members:
             return [self._file]
-        found = [Destination(self._spans(self._filed, None), fd=self._file.fd)]
+        destinations = [Destination(self._spans(self._in_image_file, None), fd=self._file.fd)]
         staged = self._staged & self._addresses_of(data)
         for mapping in self.staging_mappings:
             pages = staged & Ranges.of([(start, end - start) for start, end in mapping.claimed])
-            found.append(self.staging.destination(mapping, pages, self._spans(pages, mapping.shift)))
-        return found
+            destinations.append(self.staging.destination(mapping, pages, self._spans(pages, mapping.shift)))
+        return destinations
 
     def zero(self, runs: RunArray) -> None:
         """Do nothing: the pages go to new mappings in criu or to a new image file, and both read as zeros."""
@@ -156,9 +156,11 @@ class StagedFamily:
         if self.staging is None:
             return
         written = Ranges.union([mapping.written.all() for mapping in self.staging_mappings])
-        for pid, (remapped, left, head, own) in self._members.items():
+        for pid, (remapped, left_to_criu, head, own_entries) in self._members.items():
             self.staging.share(pid, self._owner, [(start, end - start) for start, end in remapped & written])
-            entries = own + [
-                family_images.pagemap_entry(start, end - start, PE_PARENT) for start, end in left
+            entries = own_entries + [
+                family_images.pagemap_entry(start, end - start, PE_PARENT) for start, end in left_to_criu
             ]
-            images.store(self._folder / f"pagemap-{pid}.img", [head, *sorted(entries, key=lambda e: e.vaddr)])
+            images.store(
+                self._folder / f"pagemap-{pid}.img", [head, *sorted(entries, key=lambda entry: entry.vaddr)]
+            )

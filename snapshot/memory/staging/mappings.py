@@ -67,7 +67,7 @@ def advice_of(vma: Any) -> int:
 
 
 def bounds(vmas: list[Any]) -> tuple[Addresses, Addresses]:
-    return np.array([v.start for v in vmas], np.int64), np.array([v.end for v in vmas], np.int64)
+    return np.array([vma.start for vma in vmas], np.int64), np.array([vma.end for vma in vmas], np.int64)
 
 
 def remappable(folder: Path, pid: int, mm: Any) -> list[Any]:
@@ -81,16 +81,16 @@ def plain_anonymous(mm: Any, pages: list[Any]) -> list[Any]:
     """Return the private, anonymous, read-write mappings of criu's image `mm` that contain no guard region
     and none of `pages`, the pagemap entries that criu restores itself.
     """
-    found = [
-        v
-        for v in mm.vmas
-        if v.status & ~(_VMA_HEAP | _VMA_NOT_ACCOUNTABLE) == _VMA_REGULAR | images.VMA_ANON_PRIVATE
-        and v.flags & ~images.MAP_NORESERVE == images.MAP_PRIVATE | images.MAP_ANONYMOUS
-        and v.prot == mmap.PROT_READ | mmap.PROT_WRITE
+    candidates = [
+        vma
+        for vma in mm.vmas
+        if vma.status & ~(_VMA_HEAP | _VMA_NOT_ACCOUNTABLE) == _VMA_REGULAR | images.VMA_ANON_PRIVATE
+        and vma.flags & ~images.MAP_NORESERVE == images.MAP_PRIVATE | images.MAP_ANONYMOUS
+        and vma.prot == mmap.PROT_READ | mmap.PROT_WRITE
     ]
-    guards = [(v.start, v.end - v.start) for v in mm.vmas if v.status & images.VMA_GUARD]
-    taken = Ranges.of([*map(run_of, pages), *guards]).bytes_in(*bounds(found))
-    return [v for v, size in zip(found, taken.tolist(), strict=True) if not size]
+    guards = [(vma.start, vma.end - vma.start) for vma in mm.vmas if vma.status & images.VMA_GUARD]
+    occupied_bytes = Ranges.of([*map(run_of, pages), *guards]).bytes_in(*bounds(candidates))
+    return [vma for vma, size in zip(candidates, occupied_bytes.tolist(), strict=True) if not size]
 
 
 def why_unavailable(criu: Criu) -> str:
@@ -112,12 +112,12 @@ def layout_for_tree(folder: Path) -> list[StagingMapping]:
     """Return the mappings that a restoring criu must create to hold the anonymous pages of every process in
     the images in `folder`, until it forks these processes.
     """
-    found = []
+    layout = []
     for pid, mm in images.memory_maps(folder).items():
-        found += layout_for_process(
-            pid, [(v.start, v.end, v.flags, advice_of(v)) for v in remappable(folder, pid, mm)]
+        layout += layout_for_process(
+            pid, [(vma.start, vma.end, vma.flags, advice_of(vma)) for vma in remappable(folder, pid, mm)]
         )
-    return found
+    return layout
 
 
 def layout_for_process(owner: int, mappings: list[tuple[int, int, int, int]]) -> list[StagingMapping]:
@@ -129,7 +129,7 @@ def layout_for_process(owner: int, mappings: list[tuple[int, int, int, int]]) ->
     # mmap and fork refuse a single mapping that exceeds the machine's memory (mm/util.c, __vm_enough_memory).
     largest = procfs.meminfo()["MemTotal"] * 3 // 4
     margin = largest // 16 & -huge_page_bytes()
-    found = []
+    layout = []
     latest: dict[tuple[int, int], StagingMapping] = {}
     for start, end, flags, advice in sorted(mappings):
         mapping = latest.get((flags, advice))
@@ -137,7 +137,7 @@ def layout_for_process(owner: int, mappings: list[tuple[int, int, int, int]]) ->
             mapping = latest[flags, advice] = StagingMapping(
                 owner, flags, advice, max(start - margin, 0), end
             )
-            found.append(mapping)
+            layout.append(mapping)
         mapping.end = end + margin
         mapping.claimed.append((start, end))
-    return found
+    return layout

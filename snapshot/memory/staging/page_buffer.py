@@ -37,12 +37,12 @@ class PageBuffer:
 
     def write(self, pieces: Sequence[Piece]) -> None:
         for start, data in pieces:
-            left = memoryview(data)
+            remaining = memoryview(data)
             end = start + len(data)
-            while left:
-                into = self.view(end - len(left), end)
-                into[:] = left[: len(into)]
-                left = left[len(into) :]
+            while remaining:
+                target = self.view(end - len(remaining), end)
+                target[:] = remaining[: len(target)]
+                remaining = remaining[len(target) :]
 
     def pieces(self, ranges: Ranges) -> list[Piece]:
         return [(start, self.view(start, end)) for start, end in ranges.split_at(BLOCK)]

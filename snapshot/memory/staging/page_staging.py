@@ -72,13 +72,13 @@ class _StagedProcess:
     def split(self, pieces: Sequence[Piece]) -> dict[_PageTarget, list[Piece]]:
         parts: dict[_PageTarget, list[Piece]] = defaultdict(list)
         for start, data in pieces:
-            left = memoryview(data)
-            while left:
+            remaining = memoryview(data)
+            while remaining:
                 index = bisect_right(self.edges, start)
-                size = self.edges[index] - start if index < len(self.edges) else len(left)
-                parts[self.targets[index]].append((start, left[:size]))
+                size = self.edges[index] - start if index < len(self.edges) else len(remaining)
+                parts[self.targets[index]].append((start, remaining[:size]))
                 start = start + size
-                left = left[size:]
+                remaining = remaining[size:]
         return parts
 
 
@@ -102,28 +102,35 @@ class PageStaging:
         self._borrowers: set[int] = set()
         """The processes to which a mapping has lent pages."""
         self._lock = threading.RLock()
-        self._copied = threading.Condition()
+        self._write_finished = threading.Condition()
         self._writers = 0
         self._sealed = self._closed = False
         self._sinks: Mapping[int, ProcessSink] = {}
         self._files = ExitStack()
         self.table = RemapTable()
         self._files.callback(self.table.close)
-        for w in self._mappings:
-            self.table.add(RemapStep.WINDOW, 0, w.start, 0, w.end - w.start, w.flags | w.advice << 32)
+        for mapping in self._mappings:
+            self.table.add(
+                RemapStep.WINDOW,
+                0,
+                mapping.start,
+                0,
+                mapping.end - mapping.start,
+                mapping.flags | mapping.advice << 32,
+            )
         self.table.publish()
 
     def attach(self, criu: int) -> None:
         """Start writing the job's pages, as they arrive, into the memory of the restoring criu with this pid.
         Call it once that criu has created the mappings that we asked it to make for those pages.
         """
-        self._into = ProcessMemory(criu, writable=True)
-        self._files.callback(self._into.close)
-        self._from = ProcessMemory(criu)
-        self._files.callback(self._from.close)
-        wanted = self._mappings
+        self._criu_writer = ProcessMemory(criu, writable=True)
+        self._files.callback(self._criu_writer.close)
+        self._criu_reader = ProcessMemory(criu)
+        self._files.callback(self._criu_reader.close)
+        requested = self._mappings
         self._mappings = []
-        for index, mapping in enumerate(wanted):
+        for index, mapping in enumerate(requested):
             address = self.table.target(index)
             if address:
                 mapping.shift = address - mapping.start
@@ -147,7 +154,7 @@ class PageStaging:
             copies = [
                 self._record_write(ns_pid, target, part) for target, part in process.split(pieces).items()
             ]
-            with self._copied:
+            with self._write_finished:
                 self._writers += 1
         try:
             for copy in copies:
@@ -155,9 +162,9 @@ class PageStaging:
         except UnwritableError as failed:
             raise _write_failure(failed.address, failed.error) from failed
         finally:
-            with self._copied:
+            with self._write_finished:
                 self._writers -= 1
-                self._copied.notify_all()
+                self._write_finished.notify_all()
 
     def destination(self, mapping: StagingMapping, pages: Ranges, spans: NDArray[np.uint64]) -> Destination:
         """Record that `pages` of the mapping's owner are written to it, and return criu's memory as the
@@ -167,7 +174,7 @@ class PageStaging:
             self._raise_if_closed()
             # A repository leaves out the zero parts of a larger page.
             mapping.written.add(pages.widened(PAGE_SIZE))
-            return Destination(spans, self._into.pid, self._into.fd, failure=_write_failure)
+            return Destination(spans, self._criu_writer.pid, self._criu_writer.fd, failure=_write_failure)
 
     def _raise_if_closed(self) -> None:
         if self._closed:
@@ -188,11 +195,11 @@ class PageStaging:
         if target.lent:  # copy on write
             ranges = _ranges_of(pieces)
             for borrower, lent in list(target.lent.items()):
-                for before in self._read(target, lent & ranges):
-                    self.write(borrower, before)
+                for old_pages in self._read(target, lent & ranges):
+                    self.write(borrower, old_pages)
         for start, data in pieces:  # a repository leaves out the zero parts of a larger page
             target.written.add_range(start & -PAGE_SIZE, start + len(data) + PAGE_SIZE - 1 & -PAGE_SIZE)
-        return lambda: self._into.write([(start + target.shift, data) for start, data in pieces])
+        return lambda: self._criu_writer.write([(start + target.shift, data) for start, data in pieces])
 
     def _unshare(self, pid: int, ranges: Ranges) -> None:
         for mapping in self._mappings:
@@ -205,7 +212,7 @@ class PageStaging:
         for start, end in ranges.split_at(BLOCK):
             data = memoryview(bytearray(end - start))
             try:
-                self._from.read_into(start + mapping.shift, data)
+                self._criu_reader.read_into(start + mapping.shift, data)
             except OSError as error:
                 raise RemapFailedError(why=f"criu's memory: {error.strerror}") from error
             batch.append((start, data))
@@ -221,10 +228,12 @@ class PageStaging:
         """Return the addresses of a process's pages that are held in the restoring criu's memory, grouped by
         the mapping in criu that holds them.
         """
-        found = {w: w.lent[pid] for w in self._mappings if pid in w.lent}
-        borrowed = Ranges.union(list(found.values()))
-        found |= {w: w.written.all() - borrowed for w in self._mappings if w.owner == pid}
-        return {mapping: ranges for mapping, ranges in found.items() if ranges}
+        sources = {mapping: mapping.lent[pid] for mapping in self._mappings if pid in mapping.lent}
+        borrowed = Ranges.union(list(sources.values()))
+        sources |= {
+            mapping: mapping.written.all() - borrowed for mapping in self._mappings if mapping.owner == pid
+        }
+        return {mapping: ranges for mapping, ranges in sources.items() if ranges}
 
     def share(self, ns_pid: int, parent: int, runs: Runs) -> None:
         """During a restore, give the process `ns_pid` the pages that have been received so far for the
@@ -235,16 +244,16 @@ class PageStaging:
             self._raise_if_closed()
             assert not self._sealed, "share() comes before skeleton()"
             child = self._processes[ns_pid]
-            left = Ranges.of(runs)
-            self._unshare(ns_pid, left)
+            remaining = Ranges.of(runs)
+            self._unshare(ns_pid, remaining)
             for mapping, pages in self._sources(parent).items():
-                common = pages & left
+                common = pages & remaining
                 if common:
                     mapping.lent[ns_pid] = mapping.lent.get(ns_pid, Ranges()) | common
                     self._borrowers.add(ns_pid)
                     child.kept = RangeAccumulator(child.kept.all() - common)
-                    left -= common
-            self.write(ns_pid, self._processes[parent].pages.pieces(left))
+                    remaining -= common
+            self.write(ns_pid, self._processes[parent].pages.pieces(remaining))
 
     @contextmanager
     def _exclusive(self) -> Iterator[None]:
@@ -252,8 +261,8 @@ class PageStaging:
         are under way.
         """
         with self._lock:
-            with self._copied:
-                self._copied.wait_for(lambda: not self._writers)
+            with self._write_finished:
+                self._write_finished.wait_for(lambda: not self._writers)
             yield
 
     def seal(self, folder: Path, layouts: Mapping[int, ProcessLayout]) -> None:
@@ -268,14 +277,14 @@ class PageStaging:
             sources = {pid: self._sources(pid) for pid in layouts}
             remapped = {}
             if self._mappings:
-                remapped = remap_plan.plan_remap(folder, self.table, self._into.pid, layouts, sources)
+                remapped = remap_plan.plan_remap(folder, self.table, self._criu_writer.pid, layouts, sources)
             for pid, (layout, _) in layouts.items():
                 process = self._processes[pid]
                 mapped = remapped.get(pid, Ranges())
                 process.remapped = Ranges.union(list(sources[pid].values())) & mapped
-                others = private_ranges(layout) - mapped
+                not_remapped = private_ranges(layout) - mapped
                 for mapping, pages in sources[pid].items():
-                    for pieces in self._read(mapping, pages & others):
+                    for pieces in self._read(mapping, pages & not_remapped):
                         self.write(pid, pieces)
             self._mappings = []
 
@@ -304,17 +313,17 @@ class PageStaging:
         """
         for pid, sink in self._sinks.items():
             process = self._processes[pid]
-            wanted = private_ranges(sink.mappings) if runs is None else Ranges.of(runs.get(pid, []))
+            final_pages = private_ranges(sink.mappings) if runs is None else Ranges.of(runs.get(pid, []))
             direct = process.direct.all()
-            copied = (process.kept.all() | direct) & wanted
+            copied = (process.kept.all() | direct) & final_pages
             for pieces in process.pages.drain(copied - direct):
                 sink.write(pieces)
-            stale = (process.remapped | direct) - wanted
+            stale = (process.remapped | direct) - final_pages
             if stale:
                 zeros = memoryview(bytearray(BLOCK))
                 sink.write([(start, zeros[: end - start]) for start, end in stale.split_at(BLOCK)])
             self.poured_bytes += copied.bytes
-            self.adopted_bytes += ((process.remapped & wanted) - copied).bytes
+            self.adopted_bytes += ((process.remapped & final_pages) - copied).bytes
         self.close()
 
     def close(self) -> None:

@@ -54,8 +54,8 @@ def plan_remap(
     parents = direct_fork_parents(images.tasks(folder))
     areas = _premap_areas(criu, layouts)
     remapped = {}
-    needs: dict[int, set[StagingMapping]] = defaultdict(set)
-    moves: Counter[int] = Counter()
+    to_inherit: dict[int, set[StagingMapping]] = defaultdict(set)
+    move_counts: Counter[int] = Counter()
     for pid, mm in images.memory_maps(folder).items():
         if pid not in parents or pid not in areas or not sources[pid]:
             continue
@@ -65,13 +65,15 @@ def plan_remap(
             remapped[pid] = _add_fixup_steps(table, pid, chosen, sources[pid], rseq)
             _mark_for_remap(table, pid, mm, {vma.start: mapping for vma, mapping in chosen})
             images.store(folder / f"mm-{pid}.img", [mm])
-            needs[pid], moves[pid] = set(sources[pid]), len(chosen)
-    children = Counter(parents.values())
+            to_inherit[pid], move_counts[pid] = set(sources[pid]), len(chosen)
+    child_counts = Counter(parents.values())
     for pid, parent in reversed(parents.items()):
-        needs[parent] |= needs[pid]
-        start, size = areas[pid] if moves[pid] else (0, 0)
-        table.add(RemapStep.TASK, pid, parent, start, size, 1 + moves[pid] + children[pid])  # 1: its own fork
-        for mapping in needs[pid]:
+        to_inherit[parent] |= to_inherit[pid]
+        start, size = areas[pid] if move_counts[pid] else (0, 0)
+        table.add(
+            RemapStep.TASK, pid, parent, start, size, 1 + move_counts[pid] + child_counts[pid]
+        )  # 1: its own fork
+        for mapping in to_inherit[pid]:
             table.add(RemapStep.PASS, pid, mapping.start + mapping.shift, 0, mapping.end - mapping.start)
     table.publish()
     return remapped
@@ -97,20 +99,20 @@ def _premap_areas(criu: int, layouts: Mapping[int, ProcessLayout]) -> dict[int, 
     that process's memory before it moves it to its final addresses (criu's "premap"). Processes that find no
     room are left out.
     """
-    spans = [(v.start, v.end) for vmas, _ in layouts.values() for v in vmas]
-    spans += [(m.start, m.end) for m in procfs.mappings(criu)]
+    spans = [(vma.start, vma.end) for vmas, _ in layouts.values() for vma in vmas]
+    spans += [(mapping.start, mapping.end) for mapping in procfs.mappings(criu)]
     used = Ranges.of([(0, 1), *((start, end - start) for start, end in spans if end < _KERNEL_SPACE)])
     widest = int(np.argmax(used.starts[1:] - used.ends[:-1]))
     low = int(used.ends[widest])
     high = int(used.starts[widest + 1])
-    at = low + (high - low) // 4 & -huge_page_bytes()
+    area_start = low + (high - low) // 4 & -huge_page_bytes()
     limit = high - (high - low) // 4
     areas = {}
     for pid, (vmas, _) in layouts.items():
-        size = 2 * sum(v.end - v.start for v in vmas)  # no pad is larger than its mapping
-        if at + size <= limit:
-            areas[pid] = at, size
-            at += size
+        size = 2 * sum(vma.end - vma.start for vma in vmas)  # no pad is larger than its mapping
+        if area_start + size <= limit:
+            areas[pid] = area_start, size
+            area_start += size
     return areas
 
 
@@ -121,8 +123,8 @@ def _choose_mappings(pid: int, vmas: list[Any], sources: StagedPages) -> list[tu
     is left out.
     """
     starts, ends = bounds(vmas)
-    flags = np.array([v.flags for v in vmas])
-    advice = np.array([advice_of(v) for v in vmas])
+    flags = np.array([vma.flags for vma in vmas])
+    advice = np.array([advice_of(vma) for vma in vmas])
     candidates = list(sources)
     worth = np.zeros((len(candidates), len(vmas)), np.int64)
     for row, mapping in zip(worth, candidates, strict=True):
@@ -145,17 +147,17 @@ def _add_fixup_steps(
 
     :param chosen: pairs of a mapping of the process and the mapping in criu that it is taken from.
     """
-    done = []
-    for mapping, own in sources.items():
+    remapped = []
+    for mapping, own_pages in sources.items():
         mapped = Ranges.between(*bounds([vma for vma, home in chosen if home is mapping]))
-        table.add_each(RemapStep.DROP, pid, (mapping.written.all() & mapped) - own, 0, mapping.shift)
+        table.add_each(RemapStep.DROP, pid, (mapping.written.all() & mapped) - own_pages, 0, mapping.shift)
         for other, pages in sources.items():
             if other is not mapping:
                 table.add_each(RemapStep.COPY, pid, pages & mapped, other.shift, mapping.shift)
         # The kernel would follow an outdated rseq_cs pointer as soon as criu registers the area.
         table.add_each(RemapStep.ZERO, pid, rseq & mapped, 0, mapping.shift)
-        done.append(mapped)
-    return Ranges.union(done)
+        remapped.append(mapped)
+    return Ranges.union(remapped)
 
 
 def _mark_for_remap(table: RemapTable, pid: int, mm: Any, homes: Mapping[int, StagingMapping]) -> None:
@@ -177,9 +179,9 @@ def _mark_for_remap(table: RemapTable, pid: int, mm: Any, homes: Mapping[int, St
         entries += _marked_entries(
             vma, size, vma.madv, table.add(RemapStep.MOVE, pid, vma.start + mapping.shift, 0, size, pad)
         )
-    before = len(mm.vmas)
+    old_count = len(mm.vmas)
     mm.vmas.extend(entries)
-    del mm.vmas[:before]
+    del mm.vmas[:old_count]
 
 
 def _marked_entries(vma: Any, size: int, madv: int, step: int) -> list[Any]:
@@ -192,10 +194,10 @@ def _marked_entries(vma: Any, size: int, madv: int, step: int) -> list[Any]:
     MAP_ANONYMOUS and has a unique id. So criu does not inherit it from the parent process (check_cow_vmas),
     and the mmap call fails unless our library answers it.
     """
-    entry = type(vma)
+    entry_type = type(vma)
     flags = images.MAP_PRIVATE | images.MAP_GROWSDOWN
-    both = {"start": vma.start, "pgoff": step, "shmid": step, "prot": vma.prot, "fd": -1}
+    common_fields = {"start": vma.start, "pgoff": step, "shmid": step, "prot": vma.prot, "fd": -1}
     return [
-        entry(end=vma.start, flags=0, status=0, **both),
-        entry(end=vma.start + size, flags=flags, status=vma.status, madv=madv, **both),
+        entry_type(end=vma.start, flags=0, status=0, **common_fields),
+        entry_type(end=vma.start + size, flags=flags, status=vma.status, madv=madv, **common_fields),
     ]

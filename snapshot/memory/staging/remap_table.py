@@ -140,11 +140,13 @@ class RemapTable:
         moving pages into a restored process. With `complete`, also raise if any restored process has not
         finished moving its pages.
         """
-        _, _, settled, failed, error, _ = self._row(0)
-        if failed:
-            kind, pid, _, _, size, _ = self._row(failed)
+        _, _, finished_tasks, failed_row, error, _ = self._row(0)
+        if failed_row:
+            kind, pid, _, _, size, _ = self._row(failed_row)
             raise RemapFailedError(
                 why=os.strerror(error), evidence=[f"pid {pid}: {RemapStep(kind).name} of {size} bytes"]
             )
-        if complete and settled != self._tasks:
-            raise RemapFailedError(why=f"only {settled} of {self._tasks} processes took over their memory")
+        if complete and finished_tasks != self._tasks:
+            raise RemapFailedError(
+                why=f"only {finished_tasks} of {self._tasks} processes took over their memory"
+            )
