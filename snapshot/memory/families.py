@@ -141,6 +141,7 @@ def read_frames(runs: Mapping[int, Runs], read: Callable[[int, Runs], UInt64Arra
 def _stable_frames(
     runs: Mapping[int, Runs], read: Callable[[int, Runs], UInt64Array]
 ) -> dict[int, UInt64Array]:
+    """Read all frames twice, and return them with 0 wherever the two readings differ."""
     frames = {pid: read(pid, runs[pid]) for pid in runs}
     for pid, first in frames.items():
         first[first != read(pid, runs[pid])] = 0
@@ -203,6 +204,7 @@ def _family(root: int, candidates: Sequence[tuple[int, TaskPages]]) -> ForkFamil
     """Build the record of a group of forked processes and the pages that they share. If different subgroups
     share different pages at one address, keep the page that most processes have.
     """
+    # Build a table with a row for each page of each process, sorted by address, frame and process.
     address = np.concatenate([pages.addresses for _, pages in candidates])
     frame = np.concatenate([pages.frames for _, pages in candidates])
     pids = np.array([pid for pid, _ in candidates], np.int64)
@@ -211,17 +213,26 @@ def _family(root: int, candidates: Sequence[tuple[int, TaskPages]]) -> ForkFamil
     address = address[order]
     frame = frame[order]
     member = member[order]
-    new_page = np.ones(len(address), bool)
-    new_page[1:] = (address[1:] != address[:-1]) | (frame[1:] != frame[:-1])
-    number = np.cumsum(new_page) - 1  # of each row's page
-    sharers = np.bincount(number)
-    first = np.flatnonzero(new_page)  # of each page: its first row, of its eldest member
-    best = np.lexsort((member[first], -sharers, address[first]))
-    _, at = np.unique(address[first][best], return_index=True)
-    winners = best[at]
-    wins = np.zeros(len(first), bool)
-    wins[winners] = True
-    listed = wins[number]
-    rows = {pid: address[listed & (member == index)] for index, pid in enumerate(pids.tolist())}
-    members = {pid: found for pid, found in rows.items() if len(found)}
-    return ForkFamily(root, address[first][winners], pids[member[first][winners]], members)
+
+    # Rows with the same address and frame are one physical page. Its first row is that of its eldest process.
+    starts_page = np.ones(len(address), bool)
+    starts_page[1:] = (address[1:] != address[:-1]) | (frame[1:] != frame[:-1])
+    page_of_row = np.cumsum(starts_page) - 1
+    sharers = np.bincount(page_of_row)
+    first_rows = np.flatnonzero(starts_page)
+
+    # At each address, the page with the most sharers wins. In a tie, that of the eldest process does.
+    ranking = np.lexsort((member[first_rows], -sharers, address[first_rows]))
+    _, best_ranks = np.unique(address[first_rows][ranking], return_index=True)
+    winners = ranking[best_ranks]
+    page_wins = np.zeros(len(first_rows), bool)
+    page_wins[winners] = True
+    row_wins = page_wins[page_of_row]
+
+    members = {}
+    for index, pid in enumerate(pids.tolist()):
+        shared_addresses = address[row_wins & (member == index)]
+        if len(shared_addresses):
+            members[pid] = shared_addresses
+    winning_rows = first_rows[winners]
+    return ForkFamily(root, address[winning_rows], pids[member[winning_rows]], members)

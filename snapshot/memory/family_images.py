@@ -58,6 +58,7 @@ def write(folder: Path, family: ForkFamily) -> None:
     for member in family.members:
         own_pagemap = folder / f"pagemap-{member}.img"
         family_pagemap = folder / FOLDER / own_pagemap.name
+        # The copy provides the image's magic numbers; store() replaces its entries.
         shutil.copyfile(own_pagemap, family_pagemap)
         family_pagemap.chmod(0o600)
         images.store(family_pagemap, [head, *present])
@@ -70,18 +71,22 @@ def _split_at_same_boundaries(folder: Path, family: ForkFamily) -> None:
     """In criu's images, split the mappings in which forked processes share pages, so that they begin and end
     at the same addresses in all of them. Only then does criu restore the pages as shared.
     """
-    mm = {pid: images.load(folder / f"mm-{pid}.img", "mm", "mm_entry")[0] for pid in family.members}
-    cuts = np.unique(
-        [end for m in mm.values() for v in m.vmas if _may_split(v, family) for end in (v.start, v.end)]
-    )
-    for pid, entry in mm.items():
-        made = [
-            part for v in entry.vmas for part in (_split_mapping(v, cuts) if _may_split(v, family) else [v])
-        ]
-        if len(entry.vmas) < len(made) <= _MOST_MAPPINGS:
-            del entry.vmas[:]
-            entry.vmas.extend(made)
-            images.store(folder / f"mm-{pid}.img", [entry])
+    memory_maps = {pid: images.load(folder / f"mm-{pid}.img", "mm", "mm_entry")[0] for pid in family.members}
+    boundaries = []
+    for mm in memory_maps.values():
+        for vma in mm.vmas:
+            if _may_split(vma, family):
+                boundaries += [vma.start, vma.end]
+    cuts = np.unique(boundaries)
+
+    for pid, mm in memory_maps.items():
+        parts = []
+        for vma in mm.vmas:
+            parts += _split_mapping(vma, cuts) if _may_split(vma, family) else [vma]
+        if len(mm.vmas) < len(parts) <= _MOST_MAPPINGS:
+            del mm.vmas[:]
+            mm.vmas.extend(parts)
+            images.store(folder / f"mm-{pid}.img", [mm])
 
 
 def _may_split(vma: Any, family: ForkFamily) -> bool:
@@ -158,7 +163,8 @@ class FamilyPages:
         for _, _, size in self._pieces:
             self._offsets.append(self.size)
             self.size += size
-        self._memory = {o: ProcessMemory(readers[o]) for o in {piece[0] for piece in self._pieces}}
+        origins = {origin for origin, _, _ in self._pieces}
+        self._memory = {origin: ProcessMemory(readers[origin]) for origin in origins}
         self._still_valid = still_valid
         self._release = release
 

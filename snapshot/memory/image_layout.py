@@ -14,6 +14,7 @@ from cw_snapshot.snapshot.memory import family_images
 
 _ACCESS = ((1, "r"), (2, "w"), (4, "x"))
 """The bits PROT_READ, PROT_WRITE and PROT_EXEC, each with its letter in /proc/PID/maps."""
+_FILE_BACKED = images.VMA_FILE_PRIVATE | images.VMA_FILE_SHARED
 
 
 @dataclass(frozen=True, slots=True, order=True)
@@ -51,9 +52,9 @@ def is_needed(name: str) -> bool:
     needed to read a process's memory layout.
     """
     kind, _, file = name.partition("/")
-    return (
-        file.startswith("pagemap-") if kind == family_images.FOLDER else file.startswith(("mm-", "pagemap-"))
-    )
+    if kind == family_images.FOLDER:
+        return file.startswith("pagemap-")
+    return file.startswith(("mm-", "pagemap-"))
 
 
 def mappings(folder: Path, ns_pid: int, files: Mapping[int, str]) -> list[DumpedMapping]:
@@ -73,9 +74,6 @@ def mappings(folder: Path, ns_pid: int, files: Mapping[int, str]) -> list[Dumped
         else:
             merged.append(DumpedMapping(vma.start, vma.end, access, name))
     return merged
-
-
-_FILE_BACKED = images.VMA_FILE_PRIVATE | images.VMA_FILE_SHARED
 
 
 def family_share(folder: Path, ns_pid: int) -> FamilyShare | None:

@@ -1,4 +1,4 @@
-"""Pages that any process can read, given a descriptor."""
+"""A reader of pages that needs only a descriptor, so that a take can hand it to a child process."""
 
 from __future__ import annotations
 

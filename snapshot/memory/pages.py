@@ -114,7 +114,7 @@ class ProcessPages:
         release: Callable[[], None] = lambda: None,
     ) -> None:
         self._pid = pid
-        self._saved = sorted(saved, key=lambda r: r.start)
+        self._saved = sorted(saved, key=lambda region: region.start)
         self._saved_starts = [region.start for region in self._saved]
         self._still_valid = still_valid
         self._release = release
@@ -140,9 +140,8 @@ class ProcessPages:
         """Return the pages of :meth:`read_from_process` for another process to read. The caller closes the
         descriptor, and calls :meth:`finish` after the last read.
         """
-        return PageFile(
-            os.dup(self._memory.fd), self._process_runs, self._pid
-        )  # by now the pid may be another's
+        # Duplicate the descriptor instead of opening the file again: by now the pid may be another process's.
+        return PageFile(os.dup(self._memory.fd), self._process_runs, self._pid)
 
     def leave_out(self, addresses: npt.NDArray[np.uint64]) -> None:
         """Do not read the pages at these addresses: the process shares them after a fork, and they are stored
@@ -219,14 +218,14 @@ class ProcessSink:
     def __init__(self, pid: int, mappings: Sequence[Vma], kept: Sequence[PreservedRange] = ()) -> None:
         self._memory = ProcessMemory(pid, writable=True)
         self.mappings = list(mappings)
-        self._kept = sorted(kept, key=lambda k: k.start)
-        self._preserved_ends = [area.start + area.size for area in self._kept]
+        self._preserved = sorted(kept, key=lambda area: area.start)
+        self._preserved_ends = [area.start + area.size for area in self._preserved]
 
     def close(self) -> None:
         self._memory.close()
 
     def write(self, pieces: Sequence[Piece]) -> None:
-        if self._kept:
+        if self._preserved:
             pieces = [part for start, data in pieces for part in self._without_preserved(start, data)]
         try:
             self._memory.write(pieces)
@@ -240,8 +239,8 @@ class ProcessSink:
         address = start
         end = start + len(data)
         index = bisect_right(self._preserved_ends, start)
-        while index < len(self._kept) and self._kept[index].start < end:
-            area = self._kept[index]
+        while index < len(self._preserved) and self._preserved[index].start < end:
+            area = self._preserved[index]
             if area.start > address:
                 yield address, memoryview(data)[address - start : area.start - start]
             address = area.start + area.size
@@ -252,10 +251,12 @@ class ProcessSink:
     def destinations(self, data: RunArray) -> list[Destination]:
         """Return the process's whole address space as a destination, but for the preserved ranges."""
         pid = self._memory.pid
-        if len(data) and data[-1, 0] >= _ADDRESS_LIMIT // 2:  # the limit could cut it short unnoticed
-            raise _write_failure(pid, int(data[-1, 0]), OSError(errno.EIO, ""))
+        last_start = int(data[-1, 0]) if len(data) else 0
+        # No process has such an address, and a run that crosses the limit would be cut short unnoticed.
+        if last_start >= _ADDRESS_LIMIT // 2:
+            raise _write_failure(pid, last_start, OSError(errno.EIO, ""))
         writable = Ranges.of([(0, _ADDRESS_LIMIT)]) - Ranges.of(
-            [(kept.start, kept.size) for kept in self._kept]
+            [(kept.start, kept.size) for kept in self._preserved]
         )
         spans = spans_of(writable.starts, writable.ends - writable.starts, writable.starts)
         return [Destination(spans, pid, self._memory.fd, failure=partial(_write_failure, pid))]

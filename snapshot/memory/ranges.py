@@ -32,6 +32,8 @@ class Ranges:
     def between(cls, starts: Addresses, ends: Addresses) -> Ranges:
         """Return the union of ranges that may be unordered, empty or overlapping."""
         non_empty = starts < ends
+        # Starts and ends can be sorted separately: the union has a gap exactly where a start lies beyond the
+        # end before it. Only the edges of those gaps are kept, and the two outermost.
         starts = np.sort(starts[non_empty], kind="stable")
         ends = np.sort(ends[non_empty], kind="stable")
         edges = np.stack([starts, ends], axis=1).ravel()
@@ -62,29 +64,37 @@ class Ranges:
         return [(start, end - start) for start, end in self]
 
     def __or__(self, other: Ranges) -> Ranges:
-        return Ranges.union([self, other]) if self and other else self or other
+        if self and other:
+            return Ranges.union([self, other])
+        return self or other
 
     def __and__(self, other: Ranges) -> Ranges:
         return self._combined(other, np.logical_and) if self.overlaps(other) else Ranges()
 
     def __sub__(self, other: Ranges) -> Ranges:
+        # For booleans, `a > b` means `a and not b`.
         return self._combined(other, np.greater) if self.overlaps(other) else self
 
     def _combined(self, other: Ranges, rule: Callable[[Mask, Mask], Mask]) -> Ranges:
+        """Return the addresses for which `rule(is in self, is in other)` holds."""
         edges = np.sort(np.concatenate([self._edges, other._edges]), kind="stable")
         inside = rule(self._has(edges), other._has(edges))
+        # The result has an edge wherever the rule's answer changes.
         return Ranges(edges[np.diff(inside, prepend=False)])
 
     def _has(self, addresses: Addresses) -> Mask:
+        # An address is in the set if an odd number of edges lie at or below it.
         return (self._edges.searchsorted(addresses, "right") & 1).astype(bool)
 
     def overlaps(self, other: Ranges) -> bool:
         """Return whether the sets share an address. It is cheap if either set is small."""
-        few, many = sorted((self, other), key=lambda one: len(one._edges))
+        few, many = sorted((self, other), key=lambda ranges: len(ranges._edges))
         if not few:
             return False
-        first = many._edges.searchsorted(few.starts, "right")
-        return bool(((first & 1) | (many._edges.searchsorted(few.ends) > first)).any())
+        edges_before = many._edges.searchsorted(few.starts, "right")
+        starts_inside = edges_before & 1
+        crosses_edge = many._edges.searchsorted(few.ends) > edges_before
+        return bool((starts_inside | crosses_edge).any())
 
     @property
     def bytes(self) -> int:
@@ -95,16 +105,19 @@ class Ranges:
         return self._bytes_below(ends) - self._bytes_below(starts)
 
     def _bytes_below(self, addresses: Addresses) -> Addresses:
-        begun = self.starts.searchsorted(addresses)
-        total = np.concatenate([[0], np.cumsum(self.ends - self.starts)])[begun]
-        below: Addresses = total - np.maximum(np.concatenate([[0], self.ends])[begun] - addresses, 0)
+        """Return how many bytes of this set lie below each address."""
+        # Sum up the ranges that start below the address. The last of them may reach beyond it.
+        range_counts = self.starts.searchsorted(addresses)
+        total = np.concatenate([[0], np.cumsum(self.ends - self.starts)])[range_counts]
+        last_ends = np.concatenate([[0], self.ends])[range_counts]
+        below: Addresses = total - np.maximum(last_ends - addresses, 0)
         return below
 
     def widened(self, block: int) -> Ranges:
         """Return this set of addresses with each range's start rounded down, and its end rounded up, to a
         multiple of `block` bytes, a power of two.
         """
-        return Ranges.between(self.starts & -block, self.ends + block - 1 & -block)
+        return Ranges.between(self.starts & -block, (self.ends + block - 1) & -block)
 
     def split_at(self, block: int) -> Iterator[tuple[int, int]]:
         """Yield (start, end) of each range, split at every multiple of `block`."""

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from enum import IntEnum
 from pathlib import Path
+from typing import NamedTuple
 
 from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
@@ -22,13 +23,16 @@ _VERSION = 2
 _HEADER = struct.Struct("<8sIIIIIIiIQQIIQQ40sIIII")
 _HEADER_BYTES = _HEADER.size
 _ENTRY = struct.Struct("<iiiiiiQQQQ")
+"""The start of `struct cw_journal_entry`: pid, state, step, errno, and six fields for the plugin."""
 _ENTRY_BYTES = 512
 _THREAD = struct.Struct("<iiiI")
+"""`struct cw_journal_thread`: pid, tid, state, and a reserved field."""
 _THREAD_ROOM = 1 << 17
 """How many threads we can list in the journal file, through which we ask our plugin in criu to restart the
 system calls that the pause interrupted. Threads beyond this number do not have their calls restarted.
 """
 _RESTARTED = 1
+# The offsets of the header's fields that are read or written singly.
 _COUNT_AT = 12
 _DECISION_AT = 16
 _PHASE_AT = 20
@@ -140,6 +144,31 @@ class PluginStats:
     reads_walked: int
 
 
+class _ShadowJournalHeader(NamedTuple):
+    """The fields of `_HEADER`, which is `struct cw_journal_header`, with the values of a new journal."""
+
+    magic: bytes = _MAGIC
+    version: int = _VERSION
+    entry_count: int = 0
+    decision: int = JournalRequest.NONE
+    phase: int = PluginPhase.IDLE
+    hold_ms: int = 0
+    fault_step: int = 0
+    fault_errno: int = 0
+    room: int = 0
+    begin_ns: int = 0
+    end_ns: int = 0
+    smaps_made: int = 0
+    smaps_real: int = 0
+    scans_answered: int = 0
+    scans_walked: int = 0
+    criu_run_id: bytes = b""
+    reads_answered: int = 0
+    reads_walked: int = 0
+    thread_count: int = 0
+    reserved: int = 0
+
+
 class ShadowJournal:
     """The file in which we request shadows, and our plugin inside criu records what it has done to each
     process to fork one.
@@ -165,10 +194,13 @@ class ShadowJournal:
         except BaseException:
             os.close(self._fd)
             raise
-        hold_ms = int(hold.total_seconds() * 1000)
-        step, errno = (fault.step, fault.errno) if fault else (0, 0)
-        head = (_MAGIC, _VERSION, 0, JournalRequest.NONE, PluginPhase.IDLE, hold_ms, step, errno)
-        _HEADER.pack_into(self._map, 0, *head, room, *[0] * 6, b"", *[0] * 4)
+        header = _ShadowJournalHeader(
+            hold_ms=int(hold.total_seconds() * 1000),
+            fault_step=fault.step if fault else 0,
+            fault_errno=fault.errno if fault else 0,
+            room=room,
+        )
+        _HEADER.pack_into(self._map, 0, *header)
 
     def request_shadows(
         self,
@@ -189,16 +221,10 @@ class ShadowJournal:
         """
         if len(ns_pids) > self._room:
             raise TooManyProcessesError(found=len(ns_pids), room=self._room)
+        plugin_fields = [0] * 6
         for index, pid in enumerate(ns_pids):
-            _ENTRY.pack_into(
-                self._map,
-                self._entry_offset(index),
-                pid,
-                ShadowState.PENDING,
-                ShadowStep.NONE,
-                refuse,
-                *[0] * 6,
-            )
+            our_fields = (pid, ShadowState.PENDING, ShadowStep.NONE, refuse)
+            _ENTRY.pack_into(self._map, self._entry_offset(index), *our_fields, *plugin_fields)
         self.request_restarts(threads)
         _U32.pack_into(self._map, _COUNT_AT, len(ns_pids))
         _U32.pack_into(self._map, _DECISION_AT, JournalRequest.MAKE_AND_HOLD if hold else JournalRequest.MAKE)
@@ -245,9 +271,16 @@ class ShadowJournal:
 
     @property
     def stats(self) -> PluginStats:
-        begin, end, *counts = _HEADER.unpack_from(self._map, 0)[9:-2]
-        del counts[4]  # criu's id
-        return PluginStats(max(0, end - begin) / 1e9, *counts)
+        header = _ShadowJournalHeader(*_HEADER.unpack_from(self._map, 0))
+        return PluginStats(
+            shadow_seconds=max(0, header.end_ns - header.begin_ns) / 1e9,
+            smaps_made=header.smaps_made,
+            smaps_real=header.smaps_real,
+            scans_answered=header.scans_answered,
+            scans_walked=header.scans_walked,
+            reads_answered=header.reads_answered,
+            reads_walked=header.reads_walked,
+        )
 
     def close(self) -> None:
         """Remove the journal file. Call it only when every process that our plugin changed to fork a shadow

@@ -42,7 +42,7 @@ class ShadowKeeper:
         self._dropped: set[int] = set()
         self._changed = threading.Condition()
         self._writing = threading.Lock()
-        self._kept = False
+        self._is_ready = False
         self._keeper = subprocess.Popen(
             [program("cw-keeper"), *map(str, pids)],
             stdin=subprocess.PIPE,
@@ -54,17 +54,18 @@ class ShadowKeeper:
         self._listener = threading.Thread(target=self._listen, name="shadow keeper", daemon=True)
         self._listener.start()
         with self._changed:
-            self._changed.wait_for(lambda: self._kept or not self._alive, ready.total_seconds())
-            if not self._kept:
+            self._changed.wait_for(lambda: self._is_ready or not self._alive, ready.total_seconds())
+            if not self._is_ready:
                 self._alive.clear()
 
     def _listen(self) -> None:
+        """Follow cw-keeper's output: `kept` once it holds the shadows, and a line for each that is gone."""
         assert self._keeper.stdout is not None
         for line in self._keeper.stdout:
             word, _, pid = line.strip().partition(" ")
             with self._changed:
                 if word == "kept":
-                    self._kept = True
+                    self._is_ready = True
                 elif pid:
                     self._alive.discard(int(pid))
                 self._changed.notify_all()
@@ -76,7 +77,7 @@ class ShadowKeeper:
     def alive(self, pid: int) -> bool:
         """Return whether a shadow may still hold memory: it has not finished its exit."""
         stat = self._stat(pid)
-        return stat is not None and stat.state not in "ZX"
+        return stat is not None and stat.state not in "ZX"  # neither zombie nor dead
 
     def intact(self, pid: int) -> bool:
         """Return whether a shadow still has all its pages. Call it after the last read: a killed shadow loses
@@ -106,7 +107,9 @@ class ShadowKeeper:
         """Ask a shadow to unmap the whole pages between two addresses, to give their memory back; this does
         not wait for it. Those pages can't be read afterwards.
         """
-        self._send(f"free {pid} {start + -start % PAGESIZE:x} {end - end % PAGESIZE:x}")
+        start_rounded_up = start + -start % PAGESIZE
+        end_rounded_down = end - end % PAGESIZE
+        self._send(f"free {pid} {start_rounded_up:x} {end_rounded_down:x}")
 
     def _send(self, line: str) -> None:
         assert self._keeper.stdin is not None

@@ -95,11 +95,17 @@ class MemoryWatch:
         """Return how many more bytes of memory the job and its shadows can use before we kill the shadows to
         protect the job.
         """
-        return self._tightest()[0]
+        spare, _ = self._tightest()
+        return spare
 
     def _tightest(self) -> tuple[int, MemoryGroup]:
-        spare = ((g.headroom - self._reserve.get(g.place, 0), g) for g in self.read_limits())
-        return min(spare, key=lambda pair: pair[0])
+        """Return the fewest bytes that any of the limits leaves above its reserve, and that limit's group."""
+
+        def spare_in(group: MemoryGroup) -> int:
+            return group.headroom - self._reserve.get(group.place, 0)
+
+        tightest = min(self.read_limits(), key=spare_in)
+        return spare_in(tightest), tightest
 
     def start(self, drop: Callable[[], None]) -> None:
         """Start watching the job's memory usage in the background.

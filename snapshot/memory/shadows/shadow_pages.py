@@ -52,7 +52,8 @@ class ShadowPages:
     """Keeps a tree's shadows alive, and provides readers of their pages for the take to store.
 
     :param space: inode of the job's pid namespace.
-    :param made: maps the pid of each of the job's processes to the pid of its shadow, both in that namespace.
+    :param shadow_ns_pids: maps the pid of each of the job's processes to the pid of its shadow, both in that
+        namespace.
     :param watch: kills the shadows when memory runs short.
     """
 
@@ -139,14 +140,17 @@ class ShadowPages:
             if alive & family.members.keys()
         )
         for pid in alive:
-            own, before = self._unread[pid]
-            # One that is exiting shows no memory before it has let go of it.
-            held += max(0, own - (before - (_resident(self._shadow_pids[pid]) or before)))
+            own_bytes, resident_before = self._unread[pid]
+            resident_now = _resident(self._shadow_pids[pid])
+            # An exiting shadow shows no memory before it has really freed it, so 0 counts as nothing freed.
+            freed = resident_before - resident_now if resident_now else 0
+            held += max(0, own_bytes - freed)
         return held if alive else None
 
     def _free(self, shadow: int, owner: int, start: int, end: int) -> None:
-        # Once a job has ended, its cw-init kills shadows that it keeps finding awake
-        # (native/criu_cow/init/kill_all.c).
+        """Let a shadow unmap a range that has been read, unless its process `owner` has exited."""
+        # Unmapping wakes the shadow. Once a job has ended, its cw-init kills shadows that it keeps finding
+        # awake (native/criu_cow/init/kill_all.c).
         with suppress(procfs.ProcessGoneError):
             if end - start >= _LEAST_FREED and procfs.read_stat(owner).state not in "ZX":
                 self._shadows.free(shadow, start, end)

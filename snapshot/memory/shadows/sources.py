@@ -45,7 +45,7 @@ class FileBytes:
         self.size = path.stat().st_size
 
     def runs(self) -> Runs:
-        pages = -(-self.size // STORED_PAGE)
+        pages = (self.size + STORED_PAGE - 1) // STORED_PAGE
         return [(0, pages * STORED_PAGE)] if pages else []
 
     def open_page_file(self) -> PageFile:

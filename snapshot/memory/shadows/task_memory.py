@@ -72,7 +72,7 @@ class TaskMemory:
         if self._copied is not None:
             return self._copied
         flags = procfs.vm_flags(shadow)
-        if not still_valid():  # a dead one has no mappings, without an error
+        if not still_valid():  # a dead shadow shows no mappings, without an error
             raise ShadowDiedError(pid=self.member.pid)
         self._patch_flags(flags)
         return ProcessPages(

@@ -25,8 +25,8 @@ from cw_snapshot.snapshot.kernel.pagemap import Pagemap
 from cw_snapshot.snapshot.kernel.procfs import PAGE_SIZE
 
 _MAGIC = b"CWVFLG01"
-_HEADER = struct.Struct("<8sII")
-_ENTRY = struct.Struct("<iIQQ104s")
+_HEADER = struct.Struct("<8sII")  # magic, version, number of entries
+_ENTRY = struct.Struct("<iIQQ104s")  # pid, padding, start, end, VmFlags with a final NUL
 _LONGEST = 103
 
 Flags = Mapping[tuple[int, int], str]
@@ -41,6 +41,7 @@ _MADVICE = {"dc": 10, "sr": 2, "rr": 1, "dd": 16, "mg": 12, "hg": 14, "nh": 15, 
 does not record `wf`, but restores all that it finds in an image (criu/pie/restorer.c).
 """
 _STOPPED_ONLY = {"dc", "wf", "ht"}
+"""The VmFlags of mappings that must be read in the pause: don't copy on fork, wipe on fork, hugetlb."""
 _MUST_AGREE = ("gd", "ht")
 """The VmFlags (grows down, hugetlb) that must not change between our reading before the pause and the dump.
 criu dumps such mappings differently, so its images can't be corrected afterwards.
@@ -109,7 +110,8 @@ def _mapping_info(
         text = flags.get((mapping.start, mapping.end), "")
         if mapping.private and not _STOPPED_ONLY.isdisjoint(text.split()):
             stopped_only.add((mapping.start, mapping.end))
-        if not mapping.private and "mw" in text and mapping.name.startswith("/"):
+        may_write_through = not mapping.private and "mw" in text
+        if may_write_through and mapping.name.startswith("/"):
             files.add(mapping.name)
     return MappingInfo(flags, frozenset(stopped_only), frozenset(files), mappings, frozenset(guessed))
 
@@ -163,9 +165,21 @@ def fork_has_copied(pid: int, shadow: int, spans: Collection[tuple[int, int]]) -
 
 def _faults(vma: Vma, names: Collection[str], saved: Collection[tuple[int, int]]) -> list[str]:
     """Return what no flag can correct in a mapping whose shadow has the VmFlags `names`."""
-    wiped = "wf" in names and (vma.start, vma.end) not in saved
-    differing = [name for name in _MUST_AGREE if (name in names) != bool(vma.flags & _MAP_FLAG[name])]
-    return (["wiped in the copy"] if wiped else []) + [f"{name} differs" for name in differing]
+    faults = []
+    if "wf" in names and (vma.start, vma.end) not in saved:
+        faults.append("wiped in the copy")
+    return faults + [f"{name} differs" for name in _disagreeing_flags(vma, names)]
+
+
+def _disagreeing_flags(vma: Vma, names: Collection[str]) -> list[str]:
+    """Return the flags of `_MUST_AGREE` that only one of criu's image and the VmFlags `names` has."""
+    return [name for name in _MUST_AGREE if (name in names) != bool(vma.flags & _MAP_FLAG[name])]
+
+
+def _has_other_bounds(start: int, end: int, mappings: Iterable[Vma]) -> bool:
+    """Return whether the mapping that was at `start` to `end` has been split, merged or resized since."""
+    overlapping = (vma for vma in mappings if vma.start < end and start < vma.end)
+    return any((vma.start, vma.end) != (start, end) for vma in overlapping)
 
 
 def patch_from_shadow(folder: Path, ns_pid: int, shadow: Flags, saved: Collection[tuple[int, int]]) -> None:
@@ -182,16 +196,16 @@ def patch_from_shadow(folder: Path, ns_pid: int, shadow: Flags, saved: Collectio
     faults = [
         f"pid {ns_pid} {start:x}-{end:x}: no longer one mapping"
         for start, end in saved
-        if any(v.start < end and start < v.end and (v.start, v.end) != (start, end) for v in mappings)
+        if _has_other_bounds(start, end, mappings)
     ]
     for entry in mappings:
         vma = Vma(entry.start, entry.end, entry.prot, entry.flags, entry.status, entry.madv)
         if vma.status & (images.VMA_FILE_SHARED | images.VMA_ANON_SHARED):
-            # A fork leaves out a shared mapping only for MADV_DONTFORK.
             text = shadow.get((vma.start, vma.end))
-            madv = (
-                vma.madv | 1 << _MADVICE["dc"] if text is None else _patched_flags(vma, set(text.split()))[1]
-            )
+            if text is None:  # a fork leaves out a shared mapping only for MADV_DONTFORK
+                madv = vma.madv | (1 << _MADVICE["dc"])
+            else:
+                _, madv = _patched_flags(vma, set(text.split()))
             entry.madv = madv
             changed |= madv != vma.madv
         if not vma.is_stored:
@@ -223,25 +237,36 @@ def patch_from_process(folder: Path, ns_pid: int, foreseen: Flags, actual: Flags
 
     :raises MappingChangedError: a difference can't be corrected.
     """
+    # Keyed by the end address, because criu moves the start of a stack.
     flags_by_end = {
-        span[1]: text for span, text in actual.items() if "wf" in text or foreseen.get(span) != text
+        end: text
+        for (start, end), text in actual.items()
+        if "wf" in text or foreseen.get((start, end)) != text
     }
     if not flags_by_end:
         return
     path = folder / f"mm-{ns_pid}.img"
     (mm,) = images.load(path, "mm", "mm_entry")
-    for entry in (entry for entry in images.mappings_of(mm) if entry.end in flags_by_end):
+    for entry in images.mappings_of(mm):
+        if entry.end not in flags_by_end:
+            continue
         vma = Vma(entry.start, entry.end, entry.prot, entry.flags, entry.status, entry.madv)
         names = set(flags_by_end[vma.end].split())
-        if any((name in names) != bool(vma.flags & _MAP_FLAG[name]) for name in _MUST_AGREE):
+        if _disagreeing_flags(vma, names):
             raise MappingChangedError(evidence=[f"pid {ns_pid} {vma.start:x}-{vma.end:x}"])
         entry.flags, entry.madv = _patched_flags(vma, names)
     images.store(path, [mm])
 
 
 def _patched_flags(vma: Vma, names: set[str]) -> tuple[int, int]:
-    flags = vma.flags & ~_MAP_FLAG["nr"] | (_MAP_FLAG["nr"] if "nr" in names else 0)
+    """Return a mapping's mmap flags and madvise bits, corrected to match the VmFlags `names`."""
+    flags = vma.flags & ~_MAP_FLAG["nr"]
+    if "nr" in names:
+        flags |= _MAP_FLAG["nr"]
     madv = vma.madv
     for name, number in _MADVICE.items():
-        madv = madv | 1 << number if name in names else madv & ~(1 << number)
+        if name in names:
+            madv |= 1 << number
+        else:
+            madv &= ~(1 << number)
     return flags, madv

@@ -79,16 +79,17 @@ class StagedFamily:
             root = images.head(path, "pagemap", "pagemap_head").pages_id
             if stream != f"{FOLDER}/pages-{root}.img":
                 continue
-            if not self._members:
+            if not self._members:  # the family's pagemap image is the same for all members
                 self._owner = -root
-                self._addresses = Ranges.of(
-                    [run_of(entry) for entry in images.pagemap(folder / FOLDER, pid)[1:]]
-                )
+                _, *family_entries = images.pagemap(folder / FOLDER, pid)
+                self._addresses = Ranges.of([run_of(entry) for entry in family_entries])
+
             head, *entries = images.pagemap(folder, pid)
             shared = Ranges.of([run_of(entry) for entry in entries if entry.flags & PE_PARENT])
             own_entries = [entry for entry in entries if not entry.flags & PE_PARENT]
             vmas = mappings.plain_anonymous(mm, own_entries) if pid in inheriting_pids else []
-            vmas = [v for v, size in zip(vmas, shared.bytes_in(*mappings.bounds(vmas)), strict=True) if size]
+            shared_sizes = shared.bytes_in(*mappings.bounds(vmas))
+            vmas = [vma for vma, size in zip(vmas, shared_sizes, strict=True) if size]
             mapped = Ranges.between(*mappings.bounds(vmas))
             self._members[pid] = _FamilyMember(shared & mapped, shared - mapped, head, own_entries)
             staged_vmas += vmas
@@ -131,8 +132,11 @@ class StagedFamily:
         ends = np.cumsum(self._addresses.ends - self._addresses.starts)
         if len(runs) and starts[-1] + sizes[-1] > self._addresses.bytes:
             raise images.ImageDamagedError(path=self._folder / FOLDER, why="the image lists too few pages")
+        # `ends` says where each address range ends in the stream. Within a range, address = offset + shift.
         shifts = self._addresses.ends - ends
-        first, last = (at + shifts[ends.searchsorted(at, "right")] for at in (starts, starts + sizes - 1))
+        last_offsets = starts + sizes - 1
+        first = starts + shifts[ends.searchsorted(starts, "right")]
+        last = last_offsets + shifts[ends.searchsorted(last_offsets, "right")]
         return Ranges.between(first, last + 1) & self._addresses
 
     def destinations(self, data: RunArray) -> list[Destination]:

@@ -22,7 +22,9 @@ from cw_snapshot.snapshot.memory.family_images import run_of
 from cw_snapshot.snapshot.memory.ranges import Addresses, RangeAccumulator, Ranges
 from cw_snapshot.snapshot.memory.staging.remap_table import huge_page_bytes
 
-_VMA_REGULAR, _VMA_HEAP, _VMA_NOT_ACCOUNTABLE = 1, 1 << 5, 1 << 18
+_VMA_REGULAR = 1
+_VMA_HEAP = 1 << 5
+_VMA_NOT_ACCOUNTABLE = 1 << 18
 """Bits of a mapping's `status` field in criu's images (criu/include/image.h)."""
 _STRICT_OVERCOMMIT = 2
 _NEWEST_CRIU = (4, 2)
@@ -63,7 +65,11 @@ class StagingMapping:
 
 
 def advice_of(vma: Any) -> int:
-    return next((a for a in (mmap.MADV_HUGEPAGE, mmap.MADV_NOHUGEPAGE) if vma.madv >> a & 1), 0)
+    """Return the huge page advice of a mapping in criu's images, or 0 if it has none."""
+    for advice in (mmap.MADV_HUGEPAGE, mmap.MADV_NOHUGEPAGE):
+        if vma.madv & (1 << advice):
+            return advice
+    return 0
 
 
 def bounds(vmas: list[Any]) -> tuple[Addresses, Addresses]:
@@ -74,20 +80,25 @@ def remappable(folder: Path, pid: int, mm: Any) -> list[Any]:
     """Return the mappings of a process's mm image (criu's list of its mappings) that we can restore by
     mremap(2): private, anonymous, read-write ones into which criu itself puts no pages or guard regions.
     """
-    return plain_anonymous(mm, images.pagemap(folder, pid)[1:])
+    _, *pages = images.pagemap(folder, pid)
+    return plain_anonymous(mm, pages)
+
+
+def _is_plain_anonymous(vma: Any) -> bool:
+    status = vma.status & ~(_VMA_HEAP | _VMA_NOT_ACCOUNTABLE)
+    if status != (_VMA_REGULAR | images.VMA_ANON_PRIVATE):
+        return False
+    flags = vma.flags & ~images.MAP_NORESERVE
+    if flags != (images.MAP_PRIVATE | images.MAP_ANONYMOUS):
+        return False
+    return bool(vma.prot == (mmap.PROT_READ | mmap.PROT_WRITE))
 
 
 def plain_anonymous(mm: Any, pages: list[Any]) -> list[Any]:
     """Return the private, anonymous, read-write mappings of criu's image `mm` that contain no guard region
     and none of `pages`, the pagemap entries that criu restores itself.
     """
-    candidates = [
-        vma
-        for vma in mm.vmas
-        if vma.status & ~(_VMA_HEAP | _VMA_NOT_ACCOUNTABLE) == _VMA_REGULAR | images.VMA_ANON_PRIVATE
-        and vma.flags & ~images.MAP_NORESERVE == images.MAP_PRIVATE | images.MAP_ANONYMOUS
-        and vma.prot == mmap.PROT_READ | mmap.PROT_WRITE
-    ]
+    candidates = [vma for vma in mm.vmas if _is_plain_anonymous(vma)]
     guards = [(vma.start, vma.end - vma.start) for vma in mm.vmas if vma.status & images.VMA_GUARD]
     occupied_bytes = Ranges.of([*map(run_of, pages), *guards]).bytes_in(*bounds(candidates))
     return [vma for vma, size in zip(candidates, occupied_bytes.tolist(), strict=True) if not size]
@@ -103,7 +114,8 @@ def why_unavailable(criu: Criu) -> str:
     if int(Path("/proc/sys/vm/overcommit_memory").read_text()) == _STRICT_OVERCOMMIT:
         return "vm.overcommit_memory is 2"
     for name in ("RLIMIT_AS", "RLIMIT_DATA", "RLIMIT_FSIZE"):
-        if resource.getrlimit(getattr(resource, name))[0] != resource.RLIM_INFINITY:
+        soft_limit, _ = resource.getrlimit(getattr(resource, name))
+        if soft_limit != resource.RLIM_INFINITY:
             return f"{name} is set"
     return ""
 
@@ -128,15 +140,18 @@ def layout_for_process(owner: int, mappings: list[tuple[int, int, int, int]]) ->
     """
     # mmap and fork refuse a single mapping that exceeds the machine's memory (mm/util.c, __vm_enough_memory).
     largest = procfs.meminfo()["MemTotal"] * 3 // 4
-    margin = largest // 16 & -huge_page_bytes()
+    margin = (largest // 16) & -huge_page_bytes()  # rounded down to whole huge pages
+
+    def can_extend(mapping: StagingMapping, start: int, end: int) -> bool:
+        return start <= mapping.end and end + margin - mapping.start <= largest
+
     layout = []
     latest: dict[tuple[int, int], StagingMapping] = {}
     for start, end, flags, advice in sorted(mappings):
         mapping = latest.get((flags, advice))
-        if mapping is None or start > mapping.end or end + margin - mapping.start > largest:
-            mapping = latest[flags, advice] = StagingMapping(
-                owner, flags, advice, max(start - margin, 0), end
-            )
+        if mapping is None or not can_extend(mapping, start, end):
+            mapping = StagingMapping(owner, flags, advice, max(start - margin, 0), end)
+            latest[flags, advice] = mapping
             layout.append(mapping)
         mapping.end = end + margin
         mapping.claimed.append((start, end))

@@ -32,6 +32,7 @@ class PageBuffer:
             block = mmap.mmap(-1, BLOCK, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
             with suppress(OSError):  # a kernel without huge pages
                 block.madvise(mmap.MADV_NOHUGEPAGE)
+            # Another thread may have added this block meanwhile. Then that one stays.
             self._blocks.setdefault(number, memoryview(block))
         return self._blocks[number][offset : offset + end - start]
 

@@ -51,6 +51,8 @@ def _ranges_of(pieces: Sequence[Piece]) -> Ranges:
 
 @dataclass(slots=True)
 class _StagedProcess:
+    """Where the pages of one process go, and where those are that have arrived."""
+
     edges: list[int] = field(default_factory=list)
     targets: list[_PageTarget] = field(default_factory=lambda: [None])
     """Where the pages of one process are written when they arrive during a restore. The addresses in `edges`
@@ -59,8 +61,11 @@ class _StagedProcess:
     """
     pages: PageBuffer = field(default_factory=PageBuffer)
     kept: RangeAccumulator = field(default_factory=RangeAccumulator)
+    """The addresses of the pages that wait in our buffer, `pages`."""
     remapped: Ranges = field(default_factory=Ranges)
+    """The addresses of the pages that the process takes over from criu's memory."""
     direct: RangeAccumulator = field(default_factory=RangeAccumulator)
+    """The addresses of the pages that were written straight into the restored process."""
 
     def route(self, spans: Sequence[tuple[int, int, _PageTarget]]) -> None:
         self.edges = []
@@ -96,7 +101,9 @@ class PageStaging:
         empty if they can be moved.
         """
         self.adopted_bytes = 0
+        """The bytes that the restored processes have taken over with mremap(2)."""
         self.poured_bytes = 0
+        """The bytes that were copied into the restored processes."""
         self._mappings = [] if self.obstacle else wanted
         self._processes: dict[int, _StagedProcess] = defaultdict(_StagedProcess)
         self._borrowers: set[int] = set()
@@ -110,14 +117,8 @@ class PageStaging:
         self.table = RemapTable()
         self._files.callback(self.table.close)
         for mapping in self._mappings:
-            self.table.add(
-                RemapStep.WINDOW,
-                0,
-                mapping.start,
-                0,
-                mapping.end - mapping.start,
-                mapping.flags | mapping.advice << 32,
-            )
+            detail = mapping.flags | (mapping.advice << 32)
+            self.table.add(RemapStep.WINDOW, 0, mapping.start, 0, mapping.end - mapping.start, detail)
         self.table.publish()
 
     def attach(self, criu: int) -> None:
@@ -137,10 +138,12 @@ class PageStaging:
                 self._mappings.append(mapping)
             else:
                 self.obstacle = f"criu could not map {mapping.end - mapping.start} bytes, or can't use clone3"
-        for pid in {mapping.owner for mapping in self._mappings}:
-            self._processes[pid].route(
-                [(*span, w) for w in self._mappings if w.owner == pid for span in w.claimed]
-            )
+
+        spans_by_pid: dict[int, list[tuple[int, int, _PageTarget]]] = defaultdict(list)
+        for mapping in self._mappings:
+            spans_by_pid[mapping.owner] += [(start, end, mapping) for start, end in mapping.claimed]
+        for pid, spans in spans_by_pid.items():
+            self._processes[pid].route(spans)
 
     def write(self, ns_pid: int, pieces: Sequence[Piece]) -> None:
         """Accept whole pages of the process `ns_pid`, as (address, bytes), whether or not criu has restored
@@ -192,13 +195,14 @@ class PageStaging:
             for start, data in pieces:
                 written.add_range(start, start + len(data))
             return partial((target or process.pages).write, pieces)
-        if target.lent:  # copy on write
+        if target.lent:  # copy on write: processes that share these pages first get the old content
             ranges = _ranges_of(pieces)
             for borrower, lent in list(target.lent.items()):
                 for old_pages in self._read(target, lent & ranges):
                     self.write(borrower, old_pages)
-        for start, data in pieces:  # a repository leaves out the zero parts of a larger page
-            target.written.add_range(start & -PAGE_SIZE, start + len(data) + PAGE_SIZE - 1 & -PAGE_SIZE)
+        # Round out to whole pages: a repository leaves out the zero parts of a larger page.
+        for start, data in pieces:
+            target.written.add_range(start & -PAGE_SIZE, (start + len(data) + PAGE_SIZE - 1) & -PAGE_SIZE)
         return lambda: self._criu_writer.write([(start + target.shift, data) for start, data in pieces])
 
     def _unshare(self, pid: int, ranges: Ranges) -> None:
@@ -207,6 +211,7 @@ class PageStaging:
                 mapping.lent[pid] -= ranges
 
     def _read(self, mapping: StagingMapping, ranges: Ranges) -> Iterator[list[Piece]]:
+        """Read pages back from criu's memory, in batches of about :data:`BLOCK` bytes."""
         batch: list[Piece] = []
         size = 0
         for start, end in ranges.split_at(BLOCK):

@@ -1,9 +1,12 @@
 """Planning how restored processes take over, by mremap(2), the pages that we wrote into criu's memory before
 it forked them, and marking those mappings in criu's images.
 
-criu passes an entry's offset to mmap and uses the address that comes back, so the offset names our step. criu
-skips an entry that is in place already (vma_remap); such an entry pads the premapped area, so that huge pages
-survive both moves.
+criu first creates a process's mappings at temporary addresses ("premap"), and then moves them into place. It
+passes each image entry's file offset to mmap, and uses the address that comes back. So we put the index of an
+instruction (remap_table.py) into that offset, and our library in criu answers the mmap with an mremap.
+
+Huge pages survive both moves only if they stay aligned. So we add entries that merely pad the temporary area.
+criu does not move those, because it skips an entry that is in place already (vma_remap).
 """
 
 from __future__ import annotations
@@ -57,22 +60,26 @@ def plan_remap(
     to_inherit: dict[int, set[StagingMapping]] = defaultdict(set)
     move_counts: Counter[int] = Counter()
     for pid, mm in images.memory_maps(folder).items():
-        if pid not in parents or pid not in areas or not sources[pid]:
+        can_remap = pid in parents and pid in areas
+        if not can_remap or not sources[pid]:
             continue
         chosen = _choose_mappings(pid, remappable(folder, pid, mm), sources[pid])
         if chosen:
-            rseq = Ranges.of([(kept.start, kept.size) for kept in layouts[pid][1]])
+            _, preserved = layouts[pid]
+            rseq = Ranges.of([(area.start, area.size) for area in preserved])
             remapped[pid] = _add_fixup_steps(table, pid, chosen, sources[pid], rseq)
             _mark_for_remap(table, pid, mm, {vma.start: mapping for vma, mapping in chosen})
             images.store(folder / f"mm-{pid}.img", [mm])
-            to_inherit[pid], move_counts[pid] = set(sources[pid]), len(chosen)
+            to_inherit[pid] = set(sources[pid])
+            move_counts[pid] = len(chosen)
+
     child_counts = Counter(parents.values())
+    # Children come first: a parent must also inherit every mapping that its descendants need.
     for pid, parent in reversed(parents.items()):
         to_inherit[parent] |= to_inherit[pid]
         start, size = areas[pid] if move_counts[pid] else (0, 0)
-        table.add(
-            RemapStep.TASK, pid, parent, start, size, 1 + move_counts[pid] + child_counts[pid]
-        )  # 1: its own fork
+        events = 1 + move_counts[pid] + child_counts[pid]  # 1: its own fork
+        table.add(RemapStep.TASK, pid, parent, start, size, events)
         for mapping in to_inherit[pid]:
             table.add(RemapStep.PASS, pid, mapping.start + mapping.shift, 0, mapping.end - mapping.start)
     table.publish()
@@ -89,7 +96,8 @@ def direct_fork_parents(tasks: Sequence[images.DumpedTask]) -> dict[int, int]:
     root, *others = tasks
     parents = {root.ns_pid: 0}
     for task in others:
-        if task.parent in parents and (task.parent != root.ns_pid or task.sid in (root.sid, task.ns_pid)):
+        forked_by_helper = task.parent == root.ns_pid and task.sid not in (root.sid, task.ns_pid)
+        if task.parent in parents and not forked_by_helper:
             parents[task.ns_pid] = task.parent
     return parents
 
@@ -102,10 +110,11 @@ def _premap_areas(criu: int, layouts: Mapping[int, ProcessLayout]) -> dict[int, 
     spans = [(vma.start, vma.end) for vmas, _ in layouts.values() for vma in vmas]
     spans += [(mapping.start, mapping.end) for mapping in procfs.mappings(criu)]
     used = Ranges.of([(0, 1), *((start, end - start) for start, end in spans if end < _KERNEL_SPACE)])
+    # Use the middle half of the widest gap between mappings.
     widest = int(np.argmax(used.starts[1:] - used.ends[:-1]))
     low = int(used.ends[widest])
     high = int(used.starts[widest + 1])
-    area_start = low + (high - low) // 4 & -huge_page_bytes()
+    area_start = (low + (high - low) // 4) & -huge_page_bytes()
     limit = high - (high - low) // 4
     areas = {}
     for pid, (vmas, _) in layouts.items():
@@ -131,9 +140,8 @@ def _choose_mappings(pid: int, vmas: list[Any], sources: StagedPages) -> list[tu
         fits = (mapping.start <= starts) & (ends <= mapping.end) & (flags == mapping.flags)
         if mapping.advice:  # criu can add advice, but nobody can take it back
             fits &= advice == mapping.advice
-        row[:] = (
-            fits * sources[mapping].bytes_in(starts, ends) * (1 if mapping.owner == pid else _SHARED_WEIGHT)
-        )
+        weight = 1 if mapping.owner == pid else _SHARED_WEIGHT
+        row[:] = fits * sources[mapping].bytes_in(starts, ends) * weight
     best = worth.argmax(axis=0)
     return [(vmas[index], candidates[best[index]]) for index in np.flatnonzero(worth.any(axis=0))]
 
@@ -175,10 +183,10 @@ def _mark_for_remap(table: RemapTable, pid: int, mm: Any, homes: Mapping[int, St
         size = vma.end - vma.start
         pad = huge_page_bytes() if size >= huge_page_bytes() else 0
         if pad:
-            entries += _marked_entries(vma, pad, 0, table.add(RemapStep.PAD, pid, vma.start, 0, pad))
-        entries += _marked_entries(
-            vma, size, vma.madv, table.add(RemapStep.MOVE, pid, vma.start + mapping.shift, 0, size, pad)
-        )
+            pad_step = table.add(RemapStep.PAD, pid, vma.start, 0, pad)
+            entries += _marked_entries(vma, pad, 0, pad_step)
+        move_step = table.add(RemapStep.MOVE, pid, vma.start + mapping.shift, 0, size, pad)
+        entries += _marked_entries(vma, size, vma.madv, move_step)
     old_count = len(mm.vmas)
     mm.vmas.extend(entries)
     del mm.vmas[:old_count]

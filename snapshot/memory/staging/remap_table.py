@@ -60,8 +60,11 @@ class RemapStep(IntEnum):
     address `from`, which holds pages for it or its descendants.
     """
     DROP = 4
+    """Discard the pages at `to`, which are not this process's."""
     COPY = 5
+    """Copy pages that another of criu's mappings holds at `from` to `to`."""
     ZERO = 6
+    """Zero the bytes at `to`, a thread's rseq area."""
     PAD = 7
     """Instructs our library in criu to leave a gap in the address space before the next of the job's mappings
     that it moves with mremap(2). The gap lets that mapping be aligned to huge pages as it is at its final
@@ -78,7 +81,7 @@ def huge_page_bytes() -> int:
     """Return the alignment that lets mremap(2) move huge pages and whole page tables."""
     with suppress(OSError):
         return int(Path("/sys/kernel/mm/transparent_hugepage/hpage_pmd_size").read_text())
-    return PAGE_SIZE * (PAGE_SIZE // 8)
+    return PAGE_SIZE * (PAGE_SIZE // 8)  # what one page table of 8-byte entries covers
 
 
 class RemapTable:
@@ -97,7 +100,8 @@ class RemapTable:
     def add(self, kind: RemapStep, pid: int, source: int, target: int, size: int, detail: int = 0) -> int:
         """Append one instruction for our library in criu to the table, and return its index."""
         self._waiting.append((kind, pid, source, target, size, detail))
-        self._tasks += kind is RemapStep.TASK
+        if kind is RemapStep.TASK:
+            self._tasks += 1
         self._count += 1
         return self._count - 1
 
@@ -114,6 +118,7 @@ class RemapTable:
             self._count += len(starts)
 
     def publish(self) -> None:
+        """Write the new rows, and then the header that counts them."""
         if self._count >= _MOST_ROWS:
             raise RemapFailedError(why=f"the memory is scattered over {self._count} pieces")
         os.ftruncate(self.fd, (_MOST_ROWS if self._count else 1) * _ROW_BYTES)
@@ -133,7 +138,8 @@ class RemapTable:
         row asked for a new mapping, the library has written that mapping's address there, or 0 if it could
         not create it.
         """
-        return self._row(1 + index)[3]
+        _kind, _pid, _source, target, _size, _detail = self._row(1 + index)  # row 0 is the header
+        return target
 
     def check(self, *, complete: bool) -> None:
         """Raise :class:`RemapFailedError` if our library in criu reports that it failed at an instruction for
