@@ -84,13 +84,13 @@ class AddressSpace:
     def private_pages(self, pagemap: Pagemap, *, hugetlb: bool = True) -> Runs:
         """Return the pages that have content of their own: neither untouched nor shared with a file."""
         spans = [span for span, text in self.flags.items() if hugetlb or "ht" not in text]
-        found = list[tuple[int, int]]()
-        reached = 0
+        runs = list[tuple[int, int]]()
+        scanned_until = 0
         for start, size in join((start, end - start) for start, end in spans):
             # The mappings of a running process may overlap: they are not read at one instant.
-            found += pagemap.private_pages(max(start, reached), start + size)
-            reached = max(reached, start + size)
-        return found
+            runs += pagemap.private_pages(max(start, scanned_until), start + size)
+            scanned_until = max(scanned_until, start + size)
+        return runs
 
 
 def within(addresses: UInt64Array, runs: Runs) -> npt.NDArray[np.bool_]:
@@ -130,24 +130,26 @@ class PageSet:
         :param most: the size of the send buffer.
         """
         step = pages_in_batch(most)
-        for at in range(0, len(self.addresses), step):
-            yield partial(self._pack, self.addresses[at : at + step], count)
+        for index in range(0, len(self.addresses), step):
+            yield partial(self._pack, self.addresses[index : index + step], count)
 
     def _pack(self, addresses: UInt64Array, count: Callable[[int, int], None], buffer: memoryview) -> int:
         """Read the pages into a batch, in one C call without the GIL. Return the batch's size."""
-        chosen = addresses.tobytes()
+        packed_addresses = addresses.tobytes()
         body = page_batch_body(buffer, len(addresses))
-        result = _Gathered()
-        zeros = None if self.zeros is None else ctypes.create_string_buffer(len(chosen))
+        gathered = _Gathered()
+        zeros = None if self.zeros is None else ctypes.create_string_buffer(len(packed_addresses))
         target = ctypes.byref(ctypes.c_char.from_buffer(body))
-        error = _gather(self.pid, self.exclusive, PAGE_SIZE, chosen, len(addresses), zeros, target, result)
+        error = _gather(
+            self.pid, self.exclusive, PAGE_SIZE, packed_addresses, len(addresses), zeros, target, gathered
+        )
         if error:
             why = "the process has died" if error == errno.ESRCH else os.strerror(error)
-            raise MemoryUnreadableError(pid=self.pid, address=result.unreadable, why=why)
-        if self.zeros is not None and zeros and result.pages < len(addresses):
-            self.zeros.append(np.frombuffer(zeros.raw, np.uint64, len(addresses) - result.pages))
-        count(len(addresses) * PAGE_SIZE, result.pages * PAGE_SIZE)
-        return finish_page_batch(buffer, self.ns_pid, result.pages * PAGE_SIZE, result.runs)
+            raise MemoryUnreadableError(pid=self.pid, address=gathered.unreadable, why=why)
+        if self.zeros is not None and zeros and gathered.pages < len(addresses):
+            self.zeros.append(np.frombuffer(zeros.raw, np.uint64, len(addresses) - gathered.pages))
+        count(len(addresses) * PAGE_SIZE, gathered.pages * PAGE_SIZE)
+        return finish_page_batch(buffer, self.ns_pid, gathered.pages * PAGE_SIZE, gathered.runs)
 
 
 def interleaved(

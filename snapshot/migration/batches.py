@@ -87,26 +87,28 @@ class ControlMessage:
         room = BATCH_BYTES - _HEAD.size
         views_of_batch = list[memoryview]()
         offset = 0
-        left = room
+        room_left = room
         for view in views:
-            at = 0
-            while len(view) - at > left:
-                yield partial(self._pack, size, offset, [*views_of_batch, view[at : at + left]])
+            position = 0
+            while len(view) - position > room_left:
+                yield partial(
+                    self._pack, size, offset, [*views_of_batch, view[position : position + room_left]]
+                )
                 views_of_batch = []
                 offset = offset + room
-                at = at + left
-                left = room
-            views_of_batch.append(view[at:])
-            left -= len(view) - at
+                position = position + room_left
+                room_left = room
+            views_of_batch.append(view[position:])
+            room_left -= len(view) - position
         yield partial(self._pack, size, offset, views_of_batch)
 
     def _pack(self, size: int, offset: int, views: Sequence[memoryview], buffer: memoryview) -> int:
         _HEAD.pack_into(buffer, 0, VERSION, self.kind, size, offset)
-        at = _HEAD.size
+        position = _HEAD.size
         for view in views:
-            buffer[at : at + len(view)] = view
-            at += len(view)
-        return at
+            buffer[position : position + len(view)] = view
+            position += len(view)
+        return position
 
 
 def pages_in_batch(batch_bytes: int) -> int:
@@ -153,7 +155,7 @@ class BatchDecoder:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._begun: dict[BatchKind, tuple[memoryview, int]] = {}
+        self._incomplete: dict[BatchKind, tuple[memoryview, int]] = {}
 
     def unpack(self, batch: memoryview) -> PageBatch | ControlMessage | None:
         """Decode one batch of data from a migration's source. Return its pages, which point into `batch`, or
@@ -173,27 +175,27 @@ class BatchDecoder:
 
     def _message(self, kind: BatchKind, size: int, offset: int, body: memoryview) -> ControlMessage | None:
         with self._lock:
-            if kind not in self._begun:
-                self._begun[kind] = memoryview(mmap.mmap(-1, size, mmap.MAP_PRIVATE)), size
-            whole, left = self._begun.pop(kind)
-            whole[offset : offset + len(body)] = body
-            if left > len(body):
-                self._begun[kind] = whole, left - len(body)
+            if kind not in self._incomplete:
+                self._incomplete[kind] = memoryview(mmap.mmap(-1, size, mmap.MAP_PRIVATE)), size
+            message, missing_bytes = self._incomplete.pop(kind)
+            message[offset : offset + len(body)] = body
+            if missing_bytes > len(body):
+                self._incomplete[kind] = message, missing_bytes - len(body)
                 return None
-        end = _LENGTH.size + _LENGTH.unpack_from(whole)[0]
-        document, sizes = json.loads(bytes(whole[_LENGTH.size : end]))
-        return ControlMessage(kind, document, _split(whole[end:], sizes))
+        end = _LENGTH.size + _LENGTH.unpack_from(message)[0]
+        document, sizes = json.loads(bytes(message[_LENGTH.size : end]))
+        return ControlMessage(kind, document, _split(message[end:], sizes))
 
 
 def _pages(ns_pid: int, count: int, body: memoryview) -> PageBatch:
-    table = len(body) - count * _RUN.size
-    if table < 0:
+    table_offset = len(body) - count * _RUN.size
+    if table_offset < 0:
         raise ValueError("it is too short")
     pieces: list[Piece] = []
-    at = 0
-    for start, size in _RUN.iter_unpack(body[table:]):
-        pieces.append((start, body[at : at + size]))
-        at += size
-    if at != table:
+    position = 0
+    for start, size in _RUN.iter_unpack(body[table_offset:]):
+        pieces.append((start, body[position : position + size]))
+        position += size
+    if position != table_offset:
         raise ValueError("the sizes in the data do not add up")
     return PageBatch(ns_pid, pieces)

@@ -27,18 +27,18 @@ def describe(container: Container, processes: Sequence[ProcessInfo], job: TreeSi
     """Return, as JSON data, a running tree's container, the rights that the tree has in it, the paths that it
     uses, and what it will count against the new container's limits.
     """
-    held = []
-    paths = {name for one in processes for name in one.files}
+    all_rights = []
+    paths = {name for process in processes for name in process.files}
     for pid in (one.member.pid for one in processes):
         with suppress(procfs.ProcessGoneError, OSError):
-            held.append(rights.of_process(pid))
+            all_rights.append(rights.of_process(pid))
             paths.add(str((procfs.PROC / str(pid) / "cwd").readlink()))
     capabilities = 0
-    for one in held:
-        capabilities |= one.permitted
+    for process_rights in all_rights:
+        capabilities |= process_rights.permitted
     needs = {
-        "uids": sorted({one.uid for one in held}),
-        "gids": sorted({one.gid for one in held}),
+        "uids": sorted({process_rights.uid for process_rights in all_rights}),
+        "gids": sorted({process_rights.gid for process_rights in all_rights}),
         "capabilities": capabilities,
     }
     return {
@@ -53,7 +53,7 @@ def unshared_bytes(job: TreeSize) -> int:
     """Return the size of a tree's private memory once its processes share no pages, as after a migration
     without a pre-copy.
     """
-    return sum(one.small_pages * procfs.PAGE_SIZE + one.huge_pages * HUGE_BYTES for one in job.forks)
+    return sum(fork.small_pages * procfs.PAGE_SIZE + fork.huge_pages * HUGE_BYTES for fork in job.forks)
 
 
 def target_for(required: Mapping[str, Any], into: Placeholder) -> ContainerTarget:

@@ -36,12 +36,12 @@ class _MigrationDump(TreeTake):
 
     def _capture_temporary(self, *, in_pause: bool) -> dict[str, FileContents]:
         shadows = self._pages.pids if self._pages else {}
-        memories = [shadows.get(member.ns_pid, member.pid) for member in self.tree.living]
-        return self._files.capture_temporary(self._images, memories, in_pause=in_pause)
+        memory_pids = [shadows.get(member.ns_pid, member.pid) for member in self.tree.living]
+        return self._files.capture_temporary(self._images, memory_pids, in_pause=in_pause)
 
     def _describe(self, records: Sequence[FileRecord]) -> dict[str, Any]:
         assert self._root_facts is not None
-        described = describe.metadata(
+        metadata = describe.metadata(
             self._images,
             self.tree,
             self._criu,
@@ -51,7 +51,7 @@ class _MigrationDump(TreeTake):
             self._root_facts,
             (),
         )
-        return {**described, **self._tuning.metadata(self._images), "boot": procfs.boot_id()}
+        return {**metadata, **self._tuning.metadata(self._images), "boot": procfs.boot_id()}
 
     def _read_files(self) -> None:
         self.notes += repairs.while_stopped(self._images, self._root_dir, self.tree.living)
@@ -93,7 +93,9 @@ class PreCopyDump(_MigrationDump):
 
     def _copy_without_shadow(self, journal: ShadowJournal) -> None:
         self.without_shadow += (
-            f"pid {e.pid}: {e.reason}" for e in journal.entries() if e.state is ShadowState.FAILED
+            f"pid {entry.pid}: {entry.reason}"
+            for entry in journal.entries()
+            if entry.state is ShadowState.FAILED
         )
 
     def keep_shadows(self) -> Mapping[int, int]:
@@ -112,12 +114,14 @@ class PreCopyDump(_MigrationDump):
         carried, copies = self._capture_files(in_pause=False)
         # The last dump numbers its streams anew.
         self.records = [replace(r, carried=r.carried and f"first/{r.carried}") for r in self._files.records]
-        needed = {
-            name: data for name, data in read_images(self._images).items() if not name.startswith("pages-")
+        needed_images = {
+            name: content
+            for name, content in read_images(self._images).items()
+            if not name.startswith("pages-")
         }
-        copies |= {f"first/{name}": data for name, data in carried.items()}
+        copies |= {f"first/{name}": content for name, content in carried.items()}
         metadata = self._describe(self.records) | self._files.metadata() | self._files.own_files_metadata()
-        return ImageBundle(metadata, needed, copies)
+        return ImageBundle(metadata, needed_images, copies)
 
 
 class FinalDump(_MigrationDump):
@@ -186,21 +190,23 @@ class FinalDump(_MigrationDump):
         """
         assert self._root_facts is not None
         for ns_pid, layout in layouts.items():
-            seen = self._mapping_info.get(ns_pid)
-            vm_flags.patch_from_process(self._images, ns_pid, seen.flags if seen else {}, layout.flags)
+            info = self._mapping_info.get(ns_pid)
+            vm_flags.patch_from_process(self._images, ns_pid, info.flags if info else {}, layout.flags)
         self._read_files()
         if first is None:
             carried, copies = self._capture_files(in_pause=True)
             carried = carried | copies
-            stored = self._files.metadata()
+            files_metadata = self._files.metadata()
         else:
             carried = self._files.capture_changes(first.records, self._images, self._root_facts)
             carried = carried | self._capture_temporary(in_pause=True)
-            stored = {}
+            files_metadata = {}
         self.notes += [*self._files.temporary.findings, *repairs.after_pause(self._images)]
         sockets = real_addresses.rewrite_to_real(self._images, self.tree.root.pid)
         assert self._namespaces is not None
-        metadata = self._describe(self._files.records) | stored | self._namespaces.metadata(self._images)
+        metadata = (
+            self._describe(self._files.records) | files_metadata | self._namespaces.metadata(self._images)
+        )
         metadata |= self._files.folder_positions | self._files.own_files_metadata()
         return ImageBundle(metadata, read_images(self._images), carried), sockets
 

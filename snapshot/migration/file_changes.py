@@ -45,8 +45,8 @@ class SocketDivertingCriu(Criu):
     """
 
     def command(self, *args: str, preload: Path | str | None = None) -> list[str]:
-        ours = native_dir() / "cw_bind_aside.so"
-        return super().command(*args, preload=Path(f"{preload}:{ours}") if preload else ours)
+        library = native_dir() / "cw_bind_aside.so"
+        return super().command(*args, preload=Path(f"{preload}:{library}") if preload else library)
 
 
 def divert_socket(path: str, owner: Credentials | None, root: Root = ROOT) -> None:
@@ -94,8 +94,8 @@ def drop_sockets(paths: Iterable[str], owner: Credentials | None, root: Root = R
 def _drop(path: str, root: Root) -> None:
     with suppress(OSError), open_path(Path(path).parent, root) as folder:
         aside = Path(path).name + _DIVERTED_SUFFIX
-        for _, folders, others, fd in os.fwalk(aside, topdown=False, dir_fd=folder.fd):
-            for name in {_SOCKET, Path(path).name}.intersection(others):
+        for _, folders, files, fd in os.fwalk(aside, topdown=False, dir_fd=folder.fd):
+            for name in {_SOCKET, Path(path).name}.intersection(files):
                 if stat.S_ISSOCK(os.lstat(name, dir_fd=fd).st_mode):
                     os.unlink(name, dir_fd=fd)
             for name in folders:
@@ -103,29 +103,29 @@ def _drop(path: str, root: Root) -> None:
         os.rmdir(aside, dir_fd=folder.fd)
 
 
-def commit(made: Iterable[CreatedPath], root: Root = ROOT) -> None:
+def commit(created_paths: Iterable[CreatedPath], root: Root = ROOT) -> None:
     """After a migration's commit, delete the backups of the files in /dev/shm that the target replaced.
     Backups of other files stay beside the new ones, as after a restore.
     """
-    for one in made:
-        if one.aside and one.path.startswith("/dev/shm/"):
-            with suppress(OSError), open_path(Path(one.path).parent, root) as folder:
-                os.unlink(one.aside, dir_fd=folder.fd)
+    for created in created_paths:
+        if created.aside and created.path.startswith("/dev/shm/"):
+            with suppress(OSError), open_path(Path(created.path).parent, root) as folder:
+                os.unlink(created.aside, dir_fd=folder.fd)
 
 
-def undo(made: Sequence[CreatedPath], root: Root = ROOT) -> None:
+def undo(created_paths: Sequence[CreatedPath], root: Root = ROOT) -> None:
     """After an aborted migration, remove the files and folders that the target created, unless somebody has
     replaced them since, and put back the files that they replaced.
     """
-    for one in sorted(made, reverse=True):  # folders after their content
-        with suppress(OSError), open_path(Path(one.path).parent, root) as folder:
-            path = folder.path / Path(one.path).name
-            now = path.lstat()
-            if now.st_ino != one.inode:
+    for created in sorted(created_paths, reverse=True):  # folders after their content
+        with suppress(OSError), open_path(Path(created.path).parent, root) as folder:
+            path = folder.path / Path(created.path).name
+            status = path.lstat()
+            if status.st_ino != created.inode:
                 continue
-            if one.aside:
-                (folder.path / one.aside).rename(path)
-            elif stat.S_ISDIR(now.st_mode):
+            if created.aside:
+                (folder.path / created.aside).rename(path)
+            elif stat.S_ISDIR(status.st_mode):
                 path.rmdir()
             else:
                 path.unlink()

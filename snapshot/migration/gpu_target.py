@@ -65,7 +65,7 @@ class TargetGpus:
         self._pids = [member.pid for member in tree.living]
         if "gpu" not in metadata:
             return self.end()
-        begun = monotonic()
+        started_at = monotonic()
         names = driver_threads(metadata, tree)
         pairs, _ = check_gpus(metadata, self._root, self._read_gpus)
         if self._gpu is None or len(self._gpu.pids) != len(names):  # the job has changed since the plan
@@ -78,7 +78,7 @@ class TargetGpus:
             self._gpu.open(THREADS_LIMIT)
         except GpuStepFailedError as error:
             raise GpuNotRestoredError(evidence=error.evidence) from error
-        self.restore_seconds = monotonic() - begun
+        self.restore_seconds = monotonic() - started_at
         return None
 
     def dismiss(self) -> None:

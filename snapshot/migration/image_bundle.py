@@ -31,8 +31,13 @@ class ImageBundle:
     """
 
     def to_message(self, kind: BatchKind) -> ControlMessage:
-        carried = [[name, file.size, [at for at, _ in file.parts]] for name, file in self.carried.items()]
-        parts = [*self.images.values(), *(data for file in self.carried.values() for _, data in file.parts)]
+        carried = [
+            [name, file.size, [offset for offset, _ in file.parts]] for name, file in self.carried.items()
+        ]
+        parts = [
+            *self.images.values(),
+            *(content for file in self.carried.values() for _, content in file.parts),
+        ]
         return ControlMessage(
             kind, {"metadata": self.metadata, "images": [*self.images], "carried": carried}, parts
         )
@@ -42,14 +47,14 @@ class ImageBundle:
         parts = iter(message.parts)
         images = {Path(name).name: next(parts) for name in message.document["images"]}
         carried = {
-            name: FileContents([(at, bytes(next(parts))) for at in offsets], size)
+            name: FileContents([(offset, bytes(next(parts))) for offset in offsets], size)
             for name, size, offsets in message.document["carried"]
         }
         return cls(message.document["metadata"], images, carried)
 
     def write_images(self, folder: Path) -> None:
-        for name, data in self.images.items():
-            (folder / name).write_bytes(data)
+        for name, content in self.images.items():
+            (folder / name).write_bytes(content)
 
 
 def read_images(folder: Path) -> dict[str, Buffer]:

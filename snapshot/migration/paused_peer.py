@@ -62,7 +62,9 @@ class PausedPeer:
         tree = self._tree = stop_guarded(self._tree, self._guard, self._limits, self.times)
         self._stopped = True
         with suppress(BrokenPipeError), self._rewinder.stdin as pids:
-            pids.writelines(b"%d\n" % m.pid for m in tree.living if m.pid not in tree.stopped_before)
+            pids.writelines(
+                b"%d\n" % member.pid for member in tree.living if member.pid not in tree.stopped_before
+            )
 
     def check(self, ends: Collection[InTransitEnd]) -> None:
         """Raise `ConnectionInTransitError` if this tree still expects data from one of `ends`: TCP sockets of

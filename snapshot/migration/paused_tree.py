@@ -36,7 +36,7 @@ from cw_snapshot.snapshot.network.translation.route_records import top_process
 from cw_snapshot.snapshot.process.guard import Guard
 from cw_snapshot.snapshot.runtimes import lookup
 
-_POLL = 0.0005
+_POLL_SECONDS = 0.0005
 _EXIT = timedelta(minutes=2)
 """How long a killed tree may take to exit. Freeing a terabyte takes about a minute."""
 _CPUCLOCK_SCHED = 2
@@ -143,7 +143,7 @@ class PausedTree:
                     while not _is_off_cpu(pid, tid):
                         if time.monotonic() > deadline:
                             raise TreeDisturbedError(pid=pid)
-                        time.sleep(_POLL)
+                        time.sleep(_POLL_SECONDS)
                 processes.append(
                     PausedProcess(
                         pid, procfs.read_stat(pid).starttime, _cpu_ns(pid), pid in tree.stopped_before
@@ -159,8 +159,8 @@ class PausedTree:
 
     @classmethod
     def from_json(cls, data: Mapping[str, Any]) -> PausedTree:
-        processes = tuple(PausedProcess(*p) for p in data["processes"])
-        made = tuple(CreatedPath(*m) for m in data["made"])
+        processes = tuple(PausedProcess(*fields) for fields in data["processes"])
+        created_paths = tuple(CreatedPath(*fields) for fields in data["made"])
         owner = data.get("owner")
         return cls(
             data["boot"],
@@ -169,7 +169,7 @@ class PausedTree:
             processes,
             data["table"],
             tuple(data["sockets"]),
-            made,
+            created_paths,
             Credentials(**{**owner, "groups": tuple(owner["groups"])}) if owner else None,
             data.get("network", 0),
             Placeholder(**into) if (into := data.get("into")) else None,
@@ -182,13 +182,13 @@ class PausedTree:
         return process.pid if self._same_boot() and process.state() != "X" else 0
 
     @contextmanager
-    def _at_table(self) -> Iterator[bool]:
+    def _in_table_namespace(self) -> Iterator[bool]:
         """Enter the tree's network namespace, and yield whether it may have :attr:`table`."""
         if not (self.table and self.network):
             yield bool(self.table)
             return
-        with netns.network_numbered(self.network, (p.pid for p in self.processes)) as found:
-            yield found
+        with netns.network_numbered(self.network, (process.pid for process in self.processes)) as exists:
+            yield exists
 
     def _change_files(self, change: Callable[[Root], None]) -> None:
         """Call `change` with the tree's root folder, unless that is of a container which has ended."""
@@ -213,7 +213,11 @@ class PausedTree:
         # The kernel kills the tree of a killed cw-init only once that has had a CPU to exit on.
         if self.init and PausedProcess(self.init, self.init_starttime).is_dying():
             return [self.init]
-        return [p.pid for p in self.processes if p.state() != "T" or _cpu_ns(p.pid) != p.cpu_ns]
+        return [
+            process.pid
+            for process in self.processes
+            if process.state() != "T" or _cpu_ns(process.pid) != process.cpu_ns
+        ]
 
     def intact(self) -> bool:
         """Return whether every process still exists and has not run since it was paused."""
@@ -232,7 +236,7 @@ class PausedTree:
         """
         if self.sockets:
             self._change_files(partial(file_changes.publish_sockets, self.sockets, self.owner))
-        with self._at_table() as locked:
+        with self._in_table_namespace() as locked:
             if locked:
                 lock.release(self.table)
 
@@ -265,7 +269,7 @@ class PausedTree:
         """On the source, after the commit, reset the connections that don't live on at the target."""
         living = [process.pid for process in self.processes if process.state() not in "ZX"]
         if living and self._same_boot():
-            with self._at_table() as locked:
+            with self._in_table_namespace() as locked:
                 if locked:
                     outside_peers.reset(self.table, living, ends)
 
@@ -278,9 +282,11 @@ class PausedTree:
         :raises TreeLingersError: a process has not exited in time; call again later.
         """
         if self._same_boot():
-            with self._at_table() as locked:
+            with self._in_table_namespace() as locked:
                 if locked:
-                    lock.close_silently(self.table, [p.pid for p in self.processes if p.state() not in "ZX"])
+                    lock.close_silently(
+                        self.table, [process.pid for process in self.processes if process.state() not in "ZX"]
+                    )
                 # cw-init first, or it would record that the job has ended.
                 init = [] if spare_init else [PausedProcess(self.init, self.init_starttime)]
                 _kill([*init, *self.processes], limit)
@@ -301,15 +307,15 @@ class PausedTree:
         return True
 
 
-def _kill(doomed: Sequence[PausedProcess], limit: timedelta) -> None:
-    for process in doomed:
+def _kill(processes: Sequence[PausedProcess], limit: timedelta) -> None:
+    for process in processes:
         process.send(signal.SIGKILL)
     deadline = time.monotonic() + limit.total_seconds()
-    for process in doomed:
+    for process in processes:
         while process.state() not in "ZX":
             if time.monotonic() > deadline:
                 raise TreeLingersError(pid=process.pid)
-            time.sleep(10 * _POLL)
+            time.sleep(10 * _POLL_SECONDS)
 
 
 def _is_off_cpu(pid: int, tid: int) -> bool:

@@ -48,21 +48,25 @@ def describe(
 
     :param sent: the paths of libraries that the migration sends along.
     """
-    written = {record.path for one in processes for record in writable_files(one)}
-    paths = {name for one in processes for name in one.files if name.startswith("/")} - written - set(sent)
+    written = {record.path for process in processes for record in writable_files(process)}
+    paths = (
+        {name for process in processes for name in process.files if name.startswith("/")}
+        - written
+        - set(sent)
+    )
     travels = _travels_with_container(root)
-    found = list[FileRecord]()
+    records = list[FileRecord]()
     for path in sorted(paths):
         if path.startswith(KERNEL_FS_PREFIXES) or travels(path):
             continue
         with suppress(OSError), open_path(path, root) as file:  # criu carries a deleted file
-            record = with_stat(FileRecord(len(found), path, os.O_RDONLY, 0, 0, 0), file.stat)
+            record = with_stat(FileRecord(len(records), path, os.O_RDONLY, 0, 0, 0), file.stat)
             if stat.S_ISREG(record.mode):
-                found.append(replace(record, build_id=build_id(file.path)))
-    copied = {record.path for record in copied_after_pause(with_tmpdirs(found, tmpdirs))}
+                records.append(replace(record, build_id=build_id(file.path)))
+    copied = {record.path for record in copied_after_pause(with_tmpdirs(records, tmpdirs))}
     return [
         replace(record, carried=_LATER) if record.path in copied else record
-        for record in add_digests(CapturedFiles(found, {}), root)
+        for record in add_digests(CapturedFiles(records, {}), root)
     ]
 
 
@@ -94,13 +98,17 @@ def _travels_with_container(root: Root) -> Callable[[str], bool]:
     """
     if not isinstance(root, ContainerRoot):
         return lambda _: False
-    own = areas.of_container(root)
+    container_areas = areas.of_container(root)
 
     def travels(path: str) -> bool:
         if PurePosixPath(path).name in STORED_LIBRARIES:
             return True
-        if not own.is_stored(path):
+        if not container_areas.is_stored(path):
             return False
-        return root.upper is None or areas.innermost(path, own.points) != "/" or exists(path, root.upper)
+        return (
+            root.upper is None
+            or areas.innermost(path, container_areas.points) != "/"
+            or exists(path, root.upper)
+        )
 
     return travels

@@ -64,19 +64,25 @@ def describe_tree(
     :param files_below: the tree's root folder, to describe the contents of the files that it reads too.
     """
     with network_of(tree.root.pid):  # of a connection that is made while we look, we might see one end only
-        earlier = {(one.local_port, one.remote_port) for one in tcp_diag.sockets(*_CONNECTED)}
-    facts = gather(tree)
+        earlier = {(socket.local_port, socket.remote_port) for socket in tcp_diag.sockets(*_CONNECTED)}
+    processes = gather(tree)
     job = tree_size.read(tree)
-    mapped = _needed_mappings(facts, tmpdirs)
-    copies = predicted_copies({one.member.pid: one.mappings for one in facts}, library_bytes)
-    folders = {str(Path(c.path).parent) for c in copies if c.path in mapped and not c.old_copy}
-    read = read_files.describe(facts, files_below, {c.path for c in copies}, tmpdirs) if files_below else []
-    mapped = (mapped - {c.path for c in copies} - {record.path for record in read}) | folders
-    sockets = live_sockets(tree.root.pid, {d.target for one in facts for d in one.descriptors})
+    mapped = _needed_mappings(processes, tmpdirs)
+    copies = predicted_copies({process.member.pid: process.mappings for process in processes}, library_bytes)
+    folders = {str(Path(copy.path).parent) for copy in copies if copy.path in mapped and not copy.old_copy}
+    read_records = (
+        read_files.describe(processes, files_below, {copy.path for copy in copies}, tmpdirs)
+        if files_below
+        else []
+    )
+    mapped = (mapped - {copy.path for copy in copies} - {record.path for record in read_records}) | folders
+    sockets = live_sockets(
+        tree.root.pid, {descriptor.target for process in processes for descriptor in process.descriptors}
+    )
     sockets = [socket for socket in sockets if not _is_new_connection(socket, earlier)]
     return {
-        "read": [record.to_json() for record in read],
-        whole_digests.KEY: whole_digests.of_inputs(read, files_below or ROOT, whole_digests.TIME),
+        "read": [record.to_json() for record in read_records],
+        whole_digests.KEY: whole_digests.of_inputs(read_records, files_below or ROOT, whole_digests.TIME),
         "tmpdirs": list(tmpdirs),
         "platform": platform_info.describe_machine(criu),
         "boot": procfs.boot_id(),
@@ -86,7 +92,7 @@ def describe_tree(
         "sockets": real_addresses.resolved(sockets, tree.root.pid),
         "mapped": sorted(mapped),
         **tuning_of(tree),
-        "held": list(_exclusive_files(facts)),
+        "held": list(_exclusive_files(processes)),
     }
 
 
@@ -101,21 +107,21 @@ def _must_exist_on_target(name: str) -> bool:
     return name.startswith("/") and not (carried or escaped or name.startswith(KERNEL_FS_PREFIXES))
 
 
-def _exclusive_files(facts: Sequence[ProcessInfo]) -> Iterator[dict[str, Any]]:
+def _exclusive_files(processes: Sequence[ProcessInfo]) -> Iterator[dict[str, Any]]:
     """Yield the open files that source and target can't both hold: those with exclusive locks, and FIFOs."""
-    for one in facts:
-        for d in (d for d in one.descriptors if d.target.startswith("/")):
+    for process in processes:
+        for d in (d for d in process.descriptors if d.target.startswith("/")):
             with suppress(OSError):
-                seen = (procfs.PROC / f"{one.member.pid}/fd/{d.fd}").stat()
-                lines = procfs.fdinfo(one.member.pid, d.fd).splitlines()
+                status = (procfs.PROC / f"{process.member.pid}/fd/{d.fd}").stat()
+                lines = procfs.fdinfo(process.member.pid, d.fd).splitlines()
                 locked = any(line.startswith("lock:") and " WRITE " in line for line in lines)
-                if locked or stat.S_ISFIFO(seen.st_mode):
+                if locked or stat.S_ISFIFO(status.st_mode):
                     yield {
                         "path": d.target,
-                        "dev": seen.st_dev,
-                        "ino": seen.st_ino,
+                        "dev": status.st_dev,
+                        "ino": status.st_ino,
                         "locked": locked,
-                        "by": f"{one.who} fd {d.fd}",
+                        "by": f"{process.who} fd {d.fd}",
                     }
 
 
@@ -133,15 +139,15 @@ def check_target(
     :param ignored_flags: processor flags that this node may lack.
     :raises RestoreRefusedError: it would not get the GPUs, the driver or the RDMA devices that it needs.
     """
-    sockets = [{**s, "local": addresses.source_text(s["local"])} for s in required["sockets"]]
-    read = whole_digests.attach(map(FileRecord.from_json, required.get("read", ())), required)
+    sockets = [{**socket, "local": addresses.source_text(socket["local"])} for socket in required["sockets"]]
+    read_records = whole_digests.attach(map(FileRecord.from_json, required.get("read", ())), required)
     return [
         *platform_info.check_compatibility(required["platform"], criu, ignored_flags),
         *bound_ports.findings(sockets),
         *_check_memory(required),
         *RestoredTuning(required).findings,
         *_check_files(required, root),
-        *read_files.compare(with_tmpdirs(read, required.get("tmpdirs", ())), root),
+        *read_files.compare(with_tmpdirs(read_records, required.get("tmpdirs", ())), root),
         *(_check_gpus(required, root) if "gpu" in required else ()),
     ]
 
@@ -159,18 +165,18 @@ def _check_gpus(required: Mapping[str, Any], root: Root) -> Iterator[Finding]:
 
 
 def _check_memory(required: Mapping[str, Any]) -> Iterator[Finding]:
-    tight = min(cgroups.memory_of([os.getpid()]), key=lambda group: group.headroom)
-    pages = required["bytes"]
+    tightest = min(cgroups.memory_of([os.getpid()]), key=lambda group: group.headroom)
+    page_bytes = required["bytes"]
     if "container" in required:  # its pages are not charged to our cgroup
-        tight = cgroups.machine()
-        pages = required["charged_bytes"]
-    if tight.headroom < (needed := pages + 2 * required["image_bytes"]):
+        tightest = cgroups.machine()
+        page_bytes = required["charged_bytes"]
+    if tightest.headroom < (needed := page_bytes + 2 * required["image_bytes"]):
         what = "the migrating processes do not fit into the destination's memory"
         yield Finding(
             "no-room",
             Severity.REFUSAL,
             what,
-            f"{tight}; {needed >> 20} MiB needed",
+            f"{tightest}; {needed >> 20} MiB needed",
             "free memory on the destination, or choose another node",
         )
     needs = headroom.TakeOverhead(required["processes"], 0, 0, required["image_bytes"])
@@ -192,13 +198,13 @@ def _check_files(required: Mapping[str, Any], root: Root) -> Iterator[Finding]:
                 f"{path}: {error.strerror}",
                 "install or mount the file on the destination",
             )
-    for held in required["held"]:
+    for held_file in required["held"]:
         with suppress(OSError):
-            here = Path(held["path"]).stat() if root == ROOT else stat_path(held["path"], root)
-            if not may_be_shared(required["boot"], held["dev"], held["ino"], here):
+            here = Path(held_file["path"]).stat() if root == ROOT else stat_path(held_file["path"], root)
+            if not may_be_shared(required["boot"], held_file["dev"], held_file["ino"], here):
                 continue
-            evidence = f"{held['by']} -> {held['path']}"
-            if held["locked"]:
+            evidence = f"{held_file['by']} -> {held_file['path']}"
+            if held_file["locked"]:
                 what = "the job has locked a file that both nodes share; the destination can't lock it too"
                 yield Finding("file-lock", Severity.REFUSAL, what, evidence, _INSTEAD)
             elif required["boot"] == procfs.boot_id():

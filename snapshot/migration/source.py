@@ -99,7 +99,7 @@ class MigrationSource:
     _sender: PageSender
     _layouts: Future[dict[int, AddressSpace]]
     _changes: Future[CopyRound]
-    _flow: Future[None]
+    _sending: Future[None]
     _paused: PausedTree
 
     def __init__(
@@ -129,12 +129,12 @@ class MigrationSource:
         # The pages of a pre-copy would not be charged to the new container.
         self._pre_copies = pre_copies and not gpu and self._first.container is None
         # criu must not let go by itself while we may still read pages.
-        held = replace(limits, hold=(limits.pause or limits.hold) + 2 * limits.give_up)
+        final_limits = replace(limits, hold=(limits.pause or limits.hold) + 2 * limits.give_up)
         self._last = (GpuFinalDump if gpu else FinalDump)(
             tree,
             criu=criu,
             name=name,
-            limits=held,
+            limits=final_limits,
             guard_log=guard_log,
             log_level=log_level,
             alone=False,
@@ -145,7 +145,7 @@ class MigrationSource:
         self._baseline = PreCopyBaseline({})
         self._over = False
         self._tmpdirs: list[str] = []
-        self._foreseen: list[Finding] = []
+        self._preflight_warnings: list[Finding] = []
         """The warnings about temporary files that preflight has given already."""
         self._counting = threading.Lock()
         self.times = self._last.times
@@ -164,7 +164,7 @@ class MigrationSource:
     def notes(self) -> list[Finding]:
         what = "a process could not be forked for the pre-copy, so its memory was sent during the pause"
         return [
-            *(note for note in self._last.notes if note not in self._foreseen),
+            *(note for note in self._last.notes if note not in self._preflight_warnings),
             *(Finding("no-shadow", Severity.WARNING, what, why) for why in self._first.without_shadow),
         ]
 
@@ -182,11 +182,14 @@ class MigrationSource:
         with suppress(ProcessGoneError):  # the findings say why
             temporary = dump.survey_files()
             self._tmpdirs = temporary.tmpdirs
-            self._foreseen = temporary.findings
-            findings += self._foreseen
+            self._preflight_warnings = temporary.findings
+            findings += self._preflight_warnings
         if self._pre_copies:
             findings += ShadowBudget(self._first.tree, job, 0).migration_findings()
-        return [replace(f, what=what, fix=fix) if f.code == GPU_CODE else f for f in findings]
+        return [
+            replace(finding, what=what, fix=fix) if finding.code == GPU_CODE else finding
+            for finding in findings
+        ]
 
     def requirements(self, *, plan_only: bool = False) -> dict[str, Any]:
         """Return what the tree needs of a target node, as JSON. Call it after :meth:`preflight`.
@@ -196,25 +199,29 @@ class MigrationSource:
         root = self._last._root_dir if plan_only or not self._pre_copies else None
         tree = self._tree_now()
         container = self._last.container
-        found = requirements.describe_tree(
+        required = requirements.describe_tree(
             tree, self._criu, 0 if container else self._library_bytes, files_below=root, tmpdirs=self._tmpdirs
         )
         if container:
-            found |= container_requirements.describe(container, gather(tree), tree_size.read(tree, 0))
-            found |= self._last.expected_files() | {"mapped": []}  # the others travel with the container
-            found["platform"].pop("container", None)  # the agent's own
-            found["charged_bytes"] += self.gpus.gpu_bytes if self.gpus else 0
+            required |= container_requirements.describe(container, gather(tree), tree_size.read(tree, 0))
+            required |= self._last.expected_files() | {"mapped": []}  # the others travel with the container
+            required["platform"].pop("container", None)  # the agent's own
+            required["charged_bytes"] += self.gpus.gpu_bytes if self.gpus else 0
         if isinstance(self._last, GpuTreeTake):
-            found |= self._last.gpu_requirements()
-            found["bytes"] += self._last.gpu_bytes  # it passes through the target's host memory
-        return found
+            required |= self._last.gpu_requirements()
+            required["bytes"] += self._last.gpu_bytes  # it passes through the target's host memory
+        return required
 
     def whole_bytes(self, job: TreeSize) -> int:
         """Return the bytes of private memory, GPU memory and container's files that are sent without a
         pre-copy. Call it after :meth:`preflight`.
         """
-        files = sum(int(one["bytes"]) for one in self._last.expected_files().values())
-        return container_requirements.unshared_bytes(job) + files + (self.gpus.gpu_bytes if self.gpus else 0)
+        file_bytes = sum(int(summary["bytes"]) for summary in self._last.expected_files().values())
+        return (
+            container_requirements.unshared_bytes(job)
+            + file_bytes
+            + (self.gpus.gpu_bytes if self.gpus else 0)
+        )
 
     def sample_changes(self, window: timedelta) -> int:
         """Estimate how many bytes of memory change within `window`, without stopping the job."""
@@ -238,20 +245,20 @@ class MigrationSource:
         with self._translating_errors():
             self._baseline = PreCopyBaseline(first.keep_shadows())
             self._send_message(first.image_bundle().to_message(BatchKind.FIRST_SKELETON))
-            found = self._baseline.pre_copy_round(first.parents())
-            self._send_pages(found.pages, "ahead_bytes", progress)
-            self._send_message(self._baseline.shares_message(found, BatchKind.FIRST_SHARES))
+            copy_round = self._baseline.pre_copy_round(first.parents())
+            self._send_pages(copy_round.pages, "ahead_bytes", progress)
+            self._send_message(self._baseline.shares_message(copy_round, BatchKind.FIRST_SHARES))
 
     def changed_bytes(self) -> int:
         """Return the bytes of memory that the job has changed since the pre-copy, and that would have to be
         sent if the migration paused it now.
         """
-        found = CopyRound()
+        copy_round = CopyRound()
         tree = self._tree_now()
         for member in tree.living:
             with self._translating_errors(), suppress(ProcessGoneError):
-                self._baseline.add_changes(found, tree, member, AddressSpace.read(member.pid))
-        return found.bytes
+                self._baseline.add_changes(copy_round, tree, member, AddressSpace.read(member.pid))
+        return copy_round.bytes
 
     def open(self) -> None:
         """Prepare the migration's final dump while the job still runs, to keep the pause short: start criu,
@@ -273,7 +280,7 @@ class MigrationSource:
         """
         with self._translating_errors():
             self._last.dump(self._start_sending)
-            self._flow = in_daemon_thread(partial(self._finish_sending, self._flow))
+            self._sending = in_daemon_thread(partial(self._finish_sending, self._sending))
             first = self._first if self._pre_copies else None
             bundle, sockets = self._last.image_bundle(self._await(self._layouts), first)
             if not self._baseline.covers(self._last.tree):
@@ -288,7 +295,7 @@ class MigrationSource:
         detach. The tree stays stopped.
         """
         with self._translating_errors():
-            self._await(self._flow)
+            self._await(self._sending)
         self._paused = self._last.detach_paused()
 
     def paused_tree(self) -> PausedTree:
@@ -328,7 +335,9 @@ class MigrationSource:
     def _start_sending(self) -> None:
         self._layouts = in_daemon_thread(self._read_layouts)
         self._changes = in_daemon_thread(self._find_changes)
-        self._flow = in_daemon_thread(lambda: self._send_pages(self._changes.result().pages, "changed_bytes"))
+        self._sending = in_daemon_thread(
+            lambda: self._send_pages(self._changes.result().pages, "changed_bytes")
+        )
 
     def _read_layouts(self) -> dict[int, AddressSpace]:
         """Read each process's mappings. That walks its page tables, also those of the driver's copy of GPU
@@ -341,20 +350,20 @@ class MigrationSource:
             return dict(pool.map(lambda member: (member.ns_pid, AddressSpace.read(member.pid)), living))
 
     def _find_changes(self) -> CopyRound:
-        found = CopyRound()
+        copy_round = CopyRound()
         tree = self._last.tree
         layouts = self._layouts.result()
         for member in tree.living:
-            self._baseline.add_changes(found, tree, member, layouts[member.ns_pid])
-        if found.shares:  # before any page overwrites the pre-copy that they refer to
-            self._send_message(self._baseline.shares_message(found, BatchKind.LAST_SHARES))
-        return found
+            self._baseline.add_changes(copy_round, tree, member, layouts[member.ns_pid])
+        if copy_round.shares:  # before any page overwrites the pre-copy that they refer to
+            self._send_message(self._baseline.shares_message(copy_round, BatchKind.LAST_SHARES))
+        return copy_round
 
-    def _finish_sending(self, begun: Future[None]) -> None:
-        found = self._changes.result()
-        self._send_pages(found.code, "changed_bytes")
-        begun.result()
-        self._send_message(found.runs_message())
+    def _finish_sending(self, sending_data: Future[None]) -> None:
+        copy_round = self._changes.result()
+        self._send_pages(copy_round.code, "changed_bytes")
+        sending_data.result()
+        self._send_message(copy_round.runs_message())
 
     def _send_message(self, message: ControlMessage) -> None:
         if self._over:

@@ -83,17 +83,17 @@ class _TargetRestore(TreeRestore):
         records = self._files.plan_container(FilePolicy.REWIND)
         decisions = files.decide(records, self._metadata, running=running)
         raise_if_refused(self._files.complete_decisions(decisions, only_changes=not first))
-        new = self._files.created_files
-        self._require_trust(self._target.plan_needs_trust(self._metadata, new, self.owner))
+        created_files = self._files.created_files
+        self._require_trust(self._target.plan_needs_trust(self._metadata, created_files, self.owner))
         if first:  # else prepare() does it
             self._require_trust(self._target.images_need_trust(self.images, self.owner))
             needed = needs.from_images(self.images)
-            lacking = refusals(self._target.findings())
+            obstacles = refusals(self._target.findings())
             with self._target.network():
-                lacking += [*node_findings.findings(needed, self._target.root), *self._kernel.plan()]
-            lacking += self._files.lock_conflicts(needed.locks)
-            if lacking:
-                raise RestoreRefusedError(evidence=[str(finding) for finding in merge_similar(lacking)])
+                obstacles += [*node_findings.findings(needed, self._target.root), *self._kernel.plan()]
+            obstacles += self._files.lock_conflicts(needed.locks)
+            if obstacles:
+                raise RestoreRefusedError(evidence=[str(finding) for finding in merge_similar(obstacles)])
             if self._target.root == ROOT:  # to refuse before the pause; prepare() checks again
                 self._check_folder_positions()
                 self._old.write_copies(self._files.decisions, files.write_file, self.images)
@@ -129,16 +129,16 @@ class _TargetRestore(TreeRestore):
                     inode = lstat_path(one.path, root).st_ino
                     if inode != one.inode:
                         self.made += (one._replace(inode=inode),)
-        self.sockets = tuple(p.path for p in self._files.places if p.need is PathKind.SOCKET)
+        self.sockets = tuple(place.path for place in self._files.places if place.need is PathKind.SOCKET)
         if self.sockets and isinstance(root, ContainerRoot):  # the source can share only its volumes
-            own = areas.of_container(root)
-            self.sockets = tuple(path for path in self.sockets if not own.is_stored(path))
+            container_areas = areas.of_container(root)
+            self.sockets = tuple(path for path in self.sockets if not container_areas.is_stored(path))
         self._record = record
         if self.launched is not None:
             self._record_and_divert(self.launched)
 
-    def _launch(self, floor: Callable[[set[int], int], int]) -> CriuSession:
-        session = super()._launch(floor)
+    def _launch(self, choose_last_pid: Callable[[set[int], int], int]) -> CriuSession:
+        session = super()._launch(choose_last_pid)
         assert self.launched is not None
         self._record_and_divert(self.launched)  # without a pre-copy, criu starts after the files are made
         return session
@@ -156,7 +156,9 @@ class _TargetRestore(TreeRestore):
     def detach_paused(self, gpus: TargetGpus) -> PausedTree:
         tree = self.detach()
         gpus.restore(tree, self._metadata)
-        stopped = frozenset(m.pid for m in tree.living if m.ns_pid in self._metadata["stopped_before"])
+        stopped = frozenset(
+            member.pid for member in tree.living if member.ns_pid in self._metadata["stopped_before"]
+        )
         paused = PausedTree.of(replace(tree, stopped_before=stopped), self._limits.go, table=self._table)
         return replace(paused, sockets=self.sockets, made=self.made, owner=self._access.who, into=self.into)
 
@@ -205,7 +207,7 @@ class MigrationTarget:
     ) -> None:
         self._pre_copies = pre_copies and container is None
         self._into = container.placeholder if container else None
-        self._begin = partial(
+        self._create_restore = partial(
             _TargetRestore,
             criu=file_changes.SocketDivertingCriu(**asdict(criu)),
             name=name,
@@ -226,7 +228,7 @@ class MigrationTarget:
         self._limits = limits
         self.gpus = TargetGpus(guard_log, container.root if container else ROOT)
         self._files = TargetFiles(str(log), container.root if container else ROOT)
-        self._unpacker = BatchDecoder()
+        self._decoder = BatchDecoder()
         self._restore: _TargetRestore | None = None
         self._changed = threading.Condition()
         self._staging: PageStaging | None = None
@@ -265,7 +267,7 @@ class MigrationTarget:
         """
         with self._recording_failure():
             self._raise_if_failed()
-            content = self._unpacker.unpack(batch)
+            content = self._decoder.unpack(batch)
             if isinstance(content, PageBatch):
                 with self._stage() as staging:
                     if content.pieces:
@@ -300,7 +302,7 @@ class MigrationTarget:
         bundle = ImageBundle.from_message(self._await(kind, limit))
         self.metadata, first = bundle.metadata, self._restore is None
         if self._restore is None:
-            self._restore = self._begin(bundle.metadata)
+            self._restore = self._create_restore(bundle.metadata)
             self._restore.into = self._into
             self._restore.image_sinks({})
         else:

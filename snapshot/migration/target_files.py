@@ -55,7 +55,11 @@ def raise_if_refused(decisions: Sequence[FileDecision]) -> None:
     """Raise :class:`FilesNotThereError` if any of the job's files was refused on the migration's target. It
     lists each file's cause, without a restore's advice about snapshots.
     """
-    lines = {f"{d.record.path}: {d.why.partition(';')[0]}" for d in decisions if d.act is FileAction.REFUSE}
+    lines = {
+        f"{decision.record.path}: {decision.why.partition(';')[0]}"
+        for decision in decisions
+        if decision.act is FileAction.REFUSE
+    }
     if lines:
         raise FilesNotThereError(count=len(lines), evidence=sorted(lines))
 
@@ -83,25 +87,25 @@ class TargetFiles:
         """
         decisions = []
         for group in group_by_path(records).values():
-            first = primary_record(group)
-            if first.writable:
-                decision = self._decide_written(first, metadata, running)
+            primary = primary_record(group)
+            if primary.writable:
+                decision = self._decide_written(primary, metadata, running)
             else:
                 key = (
-                    first.path,
-                    first.size,
-                    first.mode,
-                    first.mtime_ns,
-                    first.build_id,
-                    first.digest,
-                    first.carried,
-                    _version(first.path, self._root),
+                    primary.path,
+                    primary.size,
+                    primary.mode,
+                    primary.mtime_ns,
+                    primary.build_id,
+                    primary.digest,
+                    primary.carried,
+                    _version(primary.path, self._root),
                 )
                 decision = self._checked[key] = self._checked.get(key) or self._decide_like_restore(
-                    first, metadata
+                    primary, metadata
                 )
             decisions += [
-                replace(decision, record=r) for r in (first, *(r for r in group if r.id != first.id))
+                replace(decision, record=r) for r in (primary, *(r for r in group if r.id != primary.id))
             ]
         return decisions
 
@@ -124,17 +128,17 @@ class TargetFiles:
             if stat.S_ISREG(file.stat.st_mode) and not why_wrong_owner(record, file.stat):
                 # Opening makes NFS ask its server (nfs(5), close-to-open); the source's stat(2) has flushed.
                 os.close(os.open(file.path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
-                now = os.fstat(file.fd)
-                shared = may_be_shared(metadata["boot"], record.dev, record.ino, now)
+                status = os.fstat(file.fd)
+                shared = may_be_shared(metadata["boot"], record.dev, record.ino, status)
                 if shared and (running or metadata["boot"] == procfs.boot_id()):
-                    return FileDecision(record, FileAction.APPEND, inode=now.st_ino)
-                if not record.append and (now.st_size, now.st_mode) == (record.size, record.mode):
+                    return FileDecision(record, FileAction.APPEND, inode=status.st_ino)
+                if not record.append and (status.st_size, status.st_mode) == (record.size, record.mode):
                     if record.carried:
                         same = self.carried[record.carried].is_prefix_of(file.path)
                     else:
-                        same = shared and now.st_mtime_ns == record.mtime_ns
+                        same = shared and status.st_mtime_ns == record.mtime_ns
                     if same:
-                        return FileDecision(record, FileAction.USE, inode=now.st_ino)
+                        return FileDecision(record, FileAction.USE, inode=status.st_ino)
                 if (
                     not shared
                     and record.path in metadata.get(locked_files.KEY, ())
@@ -170,7 +174,7 @@ class TargetFiles:
 
 def _version(path: str, root: Root) -> object:
     try:
-        now = lstat_path(path, root)
+        status = lstat_path(path, root)
     except OSError:
         return None
-    return now.st_ino, now.st_size, now.st_ctime_ns
+    return status.st_ino, status.st_size, status.st_ctime_ns
