@@ -24,7 +24,9 @@ from cw_snapshot.snapshot.migration.batches import finish_page_batch, page_batch
 from cw_snapshot.snapshot.migration.sender import BATCH_BYTES, BatchPacker
 from cw_snapshot.snapshot.native import load_storage_library
 
-_MAPPING = re.compile(r"([0-9a-f]+)-([0-9a-f]+) (\S{4}) \S+ \S+ (\d+) *(.*)")
+_MAPPING = re.compile(
+    r"(?P<start>[0-9a-f]+)-(?P<end>[0-9a-f]+) (?P<perms>\S{4}) \S+ \S+ (?P<inode>\d+) *(?P<name>.*)"
+)
 _KERNEL_MAPPINGS = ("[vdso]", "[vvar", "[vsyscall]", "[uprobes")
 _FEWEST_BATCHES = 64
 
@@ -37,8 +39,14 @@ class _Gathered(ctypes.Structure):
 
 _gather = load_storage_library().cw_gather
 _gather.argtypes = (
-    *(ctypes.c_int, ctypes.c_bool, ctypes.c_size_t, ctypes.c_void_p, ctypes.c_size_t),
-    *(ctypes.c_void_p, ctypes.c_void_p, ctypes.POINTER(_Gathered)),
+    ctypes.c_int,  # pid
+    ctypes.c_bool,  # whether no other process shares the pages
+    ctypes.c_size_t,  # page size
+    ctypes.c_void_p,  # the pages' addresses
+    ctypes.c_size_t,  # how many they are
+    ctypes.c_void_p,  # out: the addresses of pages of zeros, or NULL
+    ctypes.c_void_p,  # out: the batch's body
+    ctypes.POINTER(_Gathered),
 )
 
 
@@ -65,19 +73,20 @@ class AddressSpace:
         if not blocks:
             raise ProcessGoneError(pid=pid)
         layout = cls()
+        # VmFlags is a mapping's last line. So each further block has one mapping's flags, and then the next
+        # mapping's other lines.
         for following in blocks:
             head = _MAPPING.match(block)
             assert head is not None, "proc(5)"
             flags, _, block = following.partition("\n")
-            start = int(head[1], 16)
-            end = int(head[2], 16)
-            perms = head[3]
-            name = head[5]
-            if perms[3] == "p" and not name.startswith(_KERNEL_MAPPINGS):
+            start = int(head["start"], 16)
+            end = int(head["end"], 16)
+            perms = head["perms"]
+            if "p" in perms and not head["name"].startswith(_KERNEL_MAPPINGS):
                 layout.flags[start, end] = flags.strip()
-                if head[4] == "0":
+                if head["inode"] == "0":
                     layout.anonymous.append((start, end - start))
-                if perms[2] == "x":
+                if "x" in perms:
                     layout.executable.append((start, end - start))
         return layout
 
@@ -95,6 +104,7 @@ class AddressSpace:
 
 def within(addresses: UInt64Array, runs: Runs) -> npt.NDArray[np.bool_]:
     """Return a boolean mask of the addresses that lie in one of the (start, bytes) ranges `runs`."""
+    # The edges are start, end, start, end, and so on. An address is inside after an odd number of them.
     edges = np.array(runs, np.uint64).reshape(-1, 2).cumsum(axis=1).ravel()
     inside: npt.NDArray[np.bool_] = np.searchsorted(edges, addresses, side="right") % 2 == 1
     return inside
@@ -146,8 +156,10 @@ class PageSet:
         if error:
             why = "the process has died" if error == errno.ESRCH else os.strerror(error)
             raise MemoryUnreadableError(pid=self.pid, address=gathered.unreadable, why=why)
-        if self.zeros is not None and zeros and gathered.pages < len(addresses):
-            self.zeros.append(np.frombuffer(zeros.raw, np.uint64, len(addresses) - gathered.pages))
+        if self.zeros is not None and zeros:
+            zero_count = len(addresses) - gathered.pages
+            if zero_count > 0:
+                self.zeros.append(np.frombuffer(zeros.raw, np.uint64, zero_count))
         count(len(addresses) * PAGE_SIZE, gathered.pages * PAGE_SIZE)
         return finish_page_batch(buffer, self.ns_pid, gathered.pages * PAGE_SIZE, gathered.runs)
 
@@ -164,7 +176,8 @@ def interleaved(
     size = min(most, max(BATCH_BYTES, sum(pages.bytes for pages in sets) // _FEWEST_BATCHES))
     turns = deque(pages.batches(count, size) for pages in sets)
     while turns:
-        batch = next(batches := turns.popleft(), None)
+        batches = turns.popleft()
+        batch = next(batches, None)
         if batch:
             turns.append(batches)
             yield batch

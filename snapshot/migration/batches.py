@@ -81,6 +81,7 @@ class ControlMessage:
     parts: Sequence[Buffer] = ()
 
     def batches(self) -> Iterator[BatchPacker]:
+        """Yield the batches of this message. Together they hold the JSON's length, the JSON and the parts."""
         text = json.dumps([self.document, [len(part) for part in self.parts]]).encode()
         views = [memoryview(part) for part in (_LENGTH.pack(len(text)), text, *self.parts)]
         size = sum(map(len, views))
@@ -156,6 +157,7 @@ class BatchDecoder:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._incomplete: dict[BatchKind, tuple[memoryview, int]] = {}
+        """For each control message that has partly arrived: its buffer, and how many bytes are missing."""
 
     def unpack(self, batch: memoryview) -> PageBatch | ControlMessage | None:
         """Decode one batch of data from a migration's source. Return its pages, which point into `batch`, or
@@ -188,6 +190,7 @@ class BatchDecoder:
 
 
 def _pages(ns_pid: int, count: int, body: memoryview) -> PageBatch:
+    """Decode the body of a batch of pages: their content, then a table of `count` (address, bytes) rows."""
     table_offset = len(body) - count * _RUN.size
     if table_offset < 0:
         raise ValueError("it is too short")

@@ -29,7 +29,8 @@ def describe(container: Container, processes: Sequence[ProcessInfo], job: TreeSi
     """
     all_rights = []
     paths = {name for process in processes for name in process.files}
-    for pid in (one.member.pid for one in processes):
+    for process in processes:
+        pid = process.member.pid
         with suppress(procfs.ProcessGoneError, OSError):
             all_rights.append(rights.of_process(pid))
             paths.add(str((procfs.PROC / str(pid) / "cwd").readlink()))
@@ -67,6 +68,8 @@ def check(required: Mapping[str, Any], target: ContainerTarget, *, trust: bool) 
     :raises NotTrustedError: it could take over criu.
     """
     assert isinstance(target.root, ContainerRoot)
-    if not trust and (lines := target.plan_needs_trust(required, [], 0)):
-        raise privileges.NotTrustedError(owner=target.container.uid, evidence=lines)
+    if not trust:
+        evidence = target.plan_needs_trust(required, [], 0)
+        if evidence:
+            raise privileges.NotTrustedError(owner=target.container.uid, evidence=evidence)
     return [*target.findings(), *RestoredChanges(required, target.root, FilePolicy.REWIND).plan()]

@@ -84,14 +84,15 @@ class PreCopyBaseline:
 
     def close(self) -> None:
         while self._pagemaps:
-            self._pagemaps.popitem()[1].close()
+            _, pagemap = self._pagemaps.popitem()
+            pagemap.close()
 
     def pre_copy_round(self, parents: Mapping[int, int]) -> CopyRound:
         """Return all pages of the shadows, which the pre-copy sends.
 
         :param parents: the parent of each process, parents first.
         """
-        found = CopyRound()
+        copy_round = CopyRound()
         layouts = {}
         runs = {}
         for ns_pid in (pid for pid in parents if pid in self._shadows):
@@ -99,25 +100,29 @@ class PreCopyBaseline:
                 pagemap = self._pagemaps[ns_pid] = Pagemap(self._shadows[ns_pid])
                 layouts[ns_pid] = AddressSpace.read(self._shadows[ns_pid])
                 runs[ns_pid] = layouts[ns_pid].private_pages(pagemap, hugetlb=False)
-        located = read_frames(runs, self._frames)
+        task_pages = read_frames(runs, self._frames)
         for ns_pid, layout in layouts.items():
             shadow = self._shadows[ns_pid]
             parent = parents[ns_pid]
-            own = addresses_of(runs[ns_pid])
-            if parent in located:
-                same, _ = shared_pages(located[ns_pid], located[parent])
-                own = own[~_share(found, ns_pid, parent, own, same)]
-            anonymous = within(own, layout.anonymous)
-            found.pages.append(PageSet(shadow, ns_pid, own[anonymous], zeros=self._zeros[ns_pid]))
-            found.pages.append(PageSet(shadow, ns_pid, own[~anonymous]))
-        return found
+            addresses = addresses_of(runs[ns_pid])
+            if parent in task_pages:
+                same, _ = shared_pages(task_pages[ns_pid], task_pages[parent])
+                inherited = _record_share(copy_round, ns_pid, parent, addresses, same)
+                addresses = addresses[~inherited]
+            # Pages of zeros can be left out only in anonymous memory. Elsewhere the file would show instead.
+            anonymous = within(addresses, layout.anonymous)
+            copy_round.pages.append(PageSet(shadow, ns_pid, addresses[anonymous], zeros=self._zeros[ns_pid]))
+            copy_round.pages.append(PageSet(shadow, ns_pid, addresses[~anonymous]))
+        return copy_round
 
     def covers(self, tree: Tree) -> bool:
         """Return whether every process of the tree was part of the pre-copy."""
         return all(member.ns_pid in self._pagemaps for member in tree.living)
 
-    def add_changes(self, found: CopyRound, tree: Tree, member: TreeProcess, layout: AddressSpace) -> None:
-        """Add to `found` the pages of one process that the migration's target lacks: those that are new or
+    def add_changes(
+        self, copy_round: CopyRound, tree: Tree, member: TreeProcess, layout: AddressSpace
+    ) -> None:
+        """Add to `copy_round` the pages of one process that the migration's target lacks: those new or
         changed since the pre-copy.
 
         :raises ProcessGoneError: the process has exited.
@@ -125,31 +130,34 @@ class PreCopyBaseline:
         pid = member.pid
         ns_pid = member.ns_pid
         with Pagemap(pid) as pagemap:
-            runs = found.runs[ns_pid] = layout.private_pages(pagemap)
+            runs = copy_round.runs[ns_pid] = layout.private_pages(pagemap)
             addresses = addresses_of(runs)
             frames = pagemap.shared_frames(addresses)
-        # A write may take a page of hugetlbfs away from the shadow, so none was pre-copied.
+        # A write may take a page of hugetlbfs away from the shadow, so none was pre-copied. An impossible
+        # frame number makes them all count as changed.
         huge = [(start, end - start) for (start, end), text in layout.flags.items() if "ht" in text]
         if huge:
             frames[within(addresses, huge)] = np.iinfo(np.uint64).max
         if ns_pid in self._pagemaps:
             changed = ~self._unchanged(ns_pid, addresses, frames)
-        else:  # such as a data loader's worker in a new epoch
-            copied = {m.pid: m.ns_pid for m in tree.living if m.ns_pid in self._pagemaps}
-            ancestor = next((copied[above] for above in procfs.ancestors(pid) if above in copied), 0)
+        else:  # forked since the pre-copy, such as a data loader's worker in a new epoch
+            pre_copied = {
+                process.pid: process.ns_pid for process in tree.living if process.ns_pid in self._pagemaps
+            }
+            ancestor = next((pre_copied[above] for above in procfs.ancestors(pid) if above in pre_copied), 0)
             changed = np.ones(len(addresses), bool)
             if ancestor:
-                changed = ~_share(
-                    found, ns_pid, ancestor, addresses, self._unchanged(ancestor, addresses, frames)
-                )
+                same = self._unchanged(ancestor, addresses, frames)
+                changed = ~_record_share(copy_round, ns_pid, ancestor, addresses, same)
+
         addresses = addresses[changed]
         exclusive = frames[changed] == 0
         code = within(addresses, layout.executable)
-        found.code.append(PageSet(pid, ns_pid, addresses[code]))
-        found.pages.append(PageSet(pid, ns_pid, addresses[~code & exclusive], exclusive=True))
-        found.pages.append(PageSet(pid, ns_pid, addresses[~code & ~exclusive]))
+        copy_round.code.append(PageSet(pid, ns_pid, addresses[code]))
+        copy_round.pages.append(PageSet(pid, ns_pid, addresses[~code & exclusive], exclusive=True))
+        copy_round.pages.append(PageSet(pid, ns_pid, addresses[~code & ~exclusive]))
 
-    def shares_message(self, found: CopyRound, kind: BatchKind) -> ControlMessage:
+    def shares_message(self, copy_round: CopyRound, kind: BatchKind) -> ControlMessage:
         """Return the message that tells a migration's target which pages each process shares with an ancestor
         after a fork. The target takes those from the ancestor's pre-copied memory.
 
@@ -157,13 +165,13 @@ class PreCopyBaseline:
         are never sent, so the message must leave them out.
         """
         parts = []
-        for ns_pid, ancestor, addresses in found.shares:
-            zero = within(
-                addresses, runs_of(np.sort(np.concatenate([addresses[:0], *self._zeros[ancestor]])))
-            )
+        for ns_pid, ancestor, addresses in copy_round.shares:
+            # The empty slice is there because np.concatenate needs at least one array.
+            ancestor_zeros = np.sort(np.concatenate([addresses[:0], *self._zeros[ancestor]]))
+            zero = within(addresses, runs_of(ancestor_zeros))
             self._zeros[ns_pid].append(addresses[zero])
             parts.append(pack_runs(runs_of(addresses[~zero])))
-        return ControlMessage(kind, [share[:2] for share in found.shares], parts)
+        return ControlMessage(kind, [(ns_pid, ancestor) for ns_pid, ancestor, _ in copy_round.shares], parts)
 
     def _frames(self, ns_pid: int, runs: Runs) -> UInt64Array:
         with _needing_shadow(ns_pid):
@@ -177,8 +185,8 @@ class PreCopyBaseline:
         counts as changed, and is sent again.
         """
         with _needing_shadow(ns_pid):
-            theirs = self._pagemaps[ns_pid].shared_frames(addresses)
-        same: npt.NDArray[np.bool_] = (frames == theirs) & (frames != 0)
+            shadow_frames = self._pagemaps[ns_pid].shared_frames(addresses)
+        same: npt.NDArray[np.bool_] = (frames == shadow_frames) & (frames != 0)
         return same
 
 
@@ -190,15 +198,15 @@ def _needing_shadow(ns_pid: int) -> Iterator[None]:
         raise ShadowDiedError(pid=ns_pid) from error
 
 
-def _share(
-    found: CopyRound, ns_pid: int, ancestor: int, addresses: UInt64Array, same: npt.NDArray[np.bool_]
+def _record_share(
+    copy_round: CopyRound, ns_pid: int, ancestor: int, addresses: UInt64Array, same: npt.NDArray[np.bool_]
 ) -> npt.NDArray[np.bool_]:
     """Record that the target can give a process the pages marked in `same` from its ancestor's pre-copy, so
     that they need not be sent; nothing is recorded if they are few. Return the mask of those recorded.
     """
     if np.count_nonzero(same) < MIN_SHARED_PAGES:
         return np.zeros_like(same)
-    found.shares.append((ns_pid, ancestor, addresses[same]))
+    copy_round.shares.append((ns_pid, ancestor, addresses[same]))
     return same
 
 
@@ -206,18 +214,21 @@ def estimate_dirty_bytes(tree: Tree, window: timedelta) -> int:
     """Estimate how many bytes of a running tree change within `window`, from the content of random pages.
     Pages that are rewritten with the same bytes go unnoticed.
     """
-    before = []
+    samples = []
     for member in tree.living:
         with suppress(ProcessGoneError, OSError), Pagemap(member.pid) as pagemap:
             pages = addresses_of(AddressSpace.read(member.pid).private_pages(pagemap))
-            chosen = pages[random.sample(range(len(pages)), min(len(pages), _SAMPLES))].tolist()
-            if chosen:
-                before.append((member.pid, len(pages) / len(chosen), chosen, [*_hashes(member.pid, chosen)]))
+            sampled = pages[random.sample(range(len(pages)), min(len(pages), _SAMPLES))].tolist()
+            if sampled:
+                weight = len(pages) / len(sampled)
+                samples.append((member.pid, weight, sampled, list(_hashes(member.pid, sampled))))
     time.sleep(window.total_seconds())
     changed = 0.0
-    for pid, weight, chosen, hashes in before:
+    for pid, weight, sampled, hashes in samples:
         with suppress(OSError):
-            changed += weight * sum(a != b for a, b in zip(hashes, _hashes(pid, chosen), strict=True))
+            changed += weight * sum(
+                old != new for old, new in zip(hashes, _hashes(pid, sampled), strict=True)
+            )
     return round(changed) * PAGE_SIZE
 
 

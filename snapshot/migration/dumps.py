@@ -30,6 +30,8 @@ from cw_snapshot.snapshot.take.tree_take import TreeTake
 
 
 class _MigrationDump(TreeTake):
+    """What both dumps share: a take whose images and files are sent to another node instead of stored."""
+
     def survey_files(self) -> TemporaryFiles:
         """After :meth:`preflight`, find the running job's temporary files."""
         return self._files.survey(describe.root_process_info(self.tree.root), self.tree)
@@ -112,8 +114,11 @@ class PreCopyDump(_MigrationDump):
         target uses it only to check files and prepare room for the pages, and never restores it.
         """
         carried, copies = self._capture_files(in_pause=False)
-        # The last dump numbers its streams anew.
-        self.records = [replace(r, carried=r.carried and f"first/{r.carried}") for r in self._files.records]
+        # The final dump numbers its streams anew, so these get a prefix that keeps the names apart.
+        self.records = [
+            replace(record, carried=f"first/{record.carried}") if record.carried else record
+            for record in self._files.records
+        ]
         needed_images = {
             name: content
             for name, content in read_images(self._images).items()
@@ -164,6 +169,7 @@ class FinalDump(_MigrationDump):
         with self._network():  # criu removes its own lock once it is answered
             lock.lock_for_migration(self._table, self._images)
         self.drain.hand_over()
+        # A refused shadow makes our plugin keep all tasks frozen, which is all that we want of it here.
         self._journal.request_shadows([self.tree.root.ns_pid], self._threads, refuse=errno.ECANCELED)
         if not self._running_session.accept(self.time_left):
             raise ShadowMakerFailedError(
@@ -218,7 +224,8 @@ class FinalDump(_MigrationDump):
         return PausedTree.of(self.tree, self.time_left(), table=self._table)
 
     def dismiss_guard(self) -> None:
-        dismiss_take_guard(self.claim()[1])
+        _, guard = self.claim()
+        dismiss_take_guard(guard)
         self._stopped = False
         self._table = ""
 

@@ -74,9 +74,8 @@ def _publish(path: str, root: Root) -> None:
     commit. If the socket is gone, or the job's owner may no longer write to the folder, the job goes on
     without that path.
     """
-    lost = suppress(FileNotFoundError, PermissionError)
     with (
-        lost,
+        suppress(FileNotFoundError, PermissionError),
         open_path(Path(path).parent, root) as folder,
         open_path(path + _DIVERTED_SUFFIX, root) as aside,
     ):

@@ -35,5 +35,6 @@ class GpuFinalDump(FinalDump, GpuTreeTake):
             with suppress(OSError):
                 pending_memory.record(map(int, gpu.pids), self._wanted)
         gpu.end_stopped()
-        self.claim()[1].record_gpus(held=False)
+        _, guard = self.claim()
+        guard.record_gpus(held=False)
         super().dismiss_guard()

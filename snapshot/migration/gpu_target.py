@@ -24,9 +24,10 @@ from cw_snapshot.snapshot.take.gpu_take import PREPARE
 
 
 class TargetGpus:
-    """One session of cw-gpu and one of NVML, from before the pause to its end, so that the pause includes the
-    start of neither. Call the methods in the order they are defined; for a tree without GPU processes they do
-    nothing.
+    """Copies an arriving tree's memory to this node's GPUs, through cw-gpu, our helper that calls the driver.
+
+    cw-gpu and NVML are started before the pause, to keep it short. Call the methods in the order they are
+    defined; for a tree without GPU processes they do nothing.
 
     :param root: the root folder that the tree is going to have.
     """
@@ -64,7 +65,8 @@ class TargetGpus:
         """
         self._pids = [member.pid for member in tree.living]
         if "gpu" not in metadata:
-            return self.end()
+            self.end()
+            return
         started_at = monotonic()
         names = driver_threads(metadata, tree)
         pairs, _ = check_gpus(metadata, self._root, self._read_gpus)
@@ -73,13 +75,13 @@ class TargetGpus:
             self._gpu = CudaBackend.for_later(len(names), self._log)
         self._gpu.adopt(names, pairs)
         try:
+            # The job's threads are held between close() and open(), so that only the driver's thread runs.
             self._gpu.close(THREADS_LIMIT)
             self._gpu.restore(gpu_copy_limit(sum(metadata["gpu"]["bytes"].values())))
             self._gpu.open(THREADS_LIMIT)
         except GpuStepFailedError as error:
             raise GpuNotRestoredError(evidence=error.evidence) from error
         self.restore_seconds = monotonic() - started_at
-        return None
 
     def dismiss(self) -> None:
         """Keep cw-gpu from killing the tree if we die: from now on the migration's outcome decides."""

@@ -31,13 +31,13 @@ class ImageBundle:
     """
 
     def to_message(self, kind: BatchKind) -> ControlMessage:
-        carried = [
-            [name, file.size, [offset for offset, _ in file.parts]] for name, file in self.carried.items()
-        ]
-        parts = [
-            *self.images.values(),
-            *(content for file in self.carried.values() for _, content in file.parts),
-        ]
+        """Return a message whose parts are the images, and then the pieces of each carried file."""
+        parts = list(self.images.values())
+        carried = []
+        for name, file in self.carried.items():
+            offsets = [offset for offset, _ in file.parts]
+            carried.append([name, file.size, offsets])
+            parts += [content for _, content in file.parts]
         return ControlMessage(
             kind, {"metadata": self.metadata, "images": [*self.images], "carried": carried}, parts
         )

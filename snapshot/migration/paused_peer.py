@@ -40,6 +40,7 @@ class PausedPeer:
         self._work: WorkFolder | None = None
         self._guard: Guard | None = None
         self._rewinder: subprocess.Popen[bytes] | None = None
+        """cw-rewind, which makes the processes whose pids it reads restart their interrupted system calls."""
         self._stopped = False
         self.times = PauseTimes()
 
@@ -104,7 +105,8 @@ class PausedPeer:
         """Resume the tree that was paused for the migration of others, and remove our temporary files."""
         with self._guard.heartbeats() if self._guard else nullcontext():
             self._end_rewinder()
-            if self._stopped and self._guard is not None and not self._guard.took_over():
+            ours_to_resume = self._stopped and self._guard is not None and not self._guard.took_over()
+            if ours_to_resume:
                 trees.resume(self._tree.members, self._tree.stopped_before)
             self.end()
 

@@ -64,6 +64,8 @@ class TreeLingersError(CwError):
 
 
 class PausedProcess(NamedTuple):
+    """One process of a paused tree. Its start time tells it from a later process with the same pid."""
+
     pid: int
     starttime: int
     cpu_ns: int = 0
@@ -73,7 +75,9 @@ class PausedProcess(NamedTuple):
     """
 
     def state(self) -> str:
-        """Return the process's state letter; X once it is gone, even if its pid is reused."""
+        """Return the process's state letter of proc(5), such as T (stopped) or Z (zombie); X once it is gone,
+        even if its pid is reused.
+        """
         with suppress(ProcessGoneError):
             stat = procfs.read_stat(self.pid)
             if stat.starttime == self.starttime:
@@ -85,7 +89,8 @@ class PausedProcess(NamedTuple):
         the process is gone (kernel/signal.c, get_signal).
         """
         with suppress(ProcessGoneError):
-            killed = int(procfs.status(self.pid)["ShdPnd"], 16) >> (signal.SIGKILL - 1) & 1
+            pending = int(procfs.status(self.pid)["ShdPnd"], 16)
+            killed = pending & (1 << (signal.SIGKILL - 1))
             return bool(killed) or self.state() in "ZX"
         return True
 
@@ -117,6 +122,7 @@ class PausedTree:
     folders, and renamed to these paths after the commit.
     """
     made: tuple[CreatedPath, ...] = ()
+    """On a migration's target, the files and folders that were created for the tree."""
     owner: Credentials | None = None
     """The user as whom the tree's unix sockets are bound and renamed on a migration's target; None
     for root.
@@ -137,18 +143,17 @@ class PausedTree:
         processes = []
         pid = tree.root.pid
         try:
-            top, network = procfs.read_stat(top_process(pid)), procfs.namespace(pid, "net")
-            for pid in (member.pid for member in tree.living):
+            top = procfs.read_stat(top_process(pid))
+            network = procfs.namespace(pid, "net")
+            for member in tree.living:
+                pid = member.pid
                 for tid in procfs.thread_ids(pid):
                     while not _is_off_cpu(pid, tid):
                         if time.monotonic() > deadline:
                             raise TreeDisturbedError(pid=pid)
                         time.sleep(_POLL_SECONDS)
-                processes.append(
-                    PausedProcess(
-                        pid, procfs.read_stat(pid).starttime, _cpu_ns(pid), pid in tree.stopped_before
-                    )
-                )
+                starttime = procfs.read_stat(pid).starttime
+                processes.append(PausedProcess(pid, starttime, _cpu_ns(pid), pid in tree.stopped_before))
         except (ProcessGoneError, FileNotFoundError, ProcessLookupError) as error:
             raise TreeDisturbedError(pid=pid) from error
         init = 0 if top.pid == tree.root.pid else top.pid
@@ -162,6 +167,7 @@ class PausedTree:
         processes = tuple(PausedProcess(*fields) for fields in data["processes"])
         created_paths = tuple(CreatedPath(*fields) for fields in data["made"])
         owner = data.get("owner")
+        into = data.get("into")
         return cls(
             data["boot"],
             data["init"],
@@ -172,7 +178,7 @@ class PausedTree:
             created_paths,
             Credentials(**{**owner, "groups": tuple(owner["groups"])}) if owner else None,
             data.get("network", 0),
-            Placeholder(**into) if (into := data.get("into")) else None,
+            Placeholder(**into) if into else None,
         )
 
     @property
@@ -197,8 +203,9 @@ class PausedTree:
             return
         standby = PausedProcess(self.into.pid, self.into.starttime)
         try:
-            container = lookup.of_pid(standby.pid) if self._same_boot() and standby.state() != "X" else None
-            root = container and root_of(standby.pid, container)
+            standby_exists = self._same_boot() and standby.state() != "X"
+            container = lookup.of_pid(standby.pid) if standby_exists else None
+            root = root_of(standby.pid, container) if container else None
         except (CwError, OSError):
             if not standby.is_dying():
                 raise
@@ -209,8 +216,12 @@ class PausedTree:
     def _same_boot(self) -> bool:
         return self.boot == procfs.boot_id()
 
+    def _living_pids(self) -> list[int]:
+        return [process.pid for process in self.processes if process.state() not in "ZX"]
+
     def _disturbed(self) -> list[int]:
-        # The kernel kills the tree of a killed cw-init only once that has had a CPU to exit on.
+        """Return the pids of the processes that have run or died since the pause."""
+        # If cw-init was killed, the tree may still look intact: the kernel kills it only as cw-init exits.
         if self.init and PausedProcess(self.init, self.init_starttime).is_dying():
             return [self.init]
         return [
@@ -242,7 +253,9 @@ class PausedTree:
 
     def resume(self) -> None:
         """Send SIGCONT to the tree's processes, children first."""
-        for process in reversed(self.processes) if self._same_boot() else ():
+        if not self._same_boot():
+            return
+        for process in reversed(self.processes):
             if not process.stays_stopped:
                 process.send(signal.SIGCONT)
 
@@ -267,7 +280,7 @@ class PausedTree:
 
     def reset_peers(self, ends: Sequence[Sequence[Any]]) -> None:
         """On the source, after the commit, reset the connections that don't live on at the target."""
-        living = [process.pid for process in self.processes if process.state() not in "ZX"]
+        living = self._living_pids()
         if living and self._same_boot():
             with self._in_table_namespace() as locked:
                 if locked:
@@ -284,9 +297,7 @@ class PausedTree:
         if self._same_boot():
             with self._in_table_namespace() as locked:
                 if locked:
-                    lock.close_silently(
-                        self.table, [process.pid for process in self.processes if process.state() not in "ZX"]
-                    )
+                    lock.close_silently(self.table, self._living_pids())
                 # cw-init first, or it would record that the job has ended.
                 init = [] if spare_init else [PausedProcess(self.init, self.init_starttime)]
                 _kill([*init, *self.processes], limit)
@@ -332,7 +343,8 @@ def _is_off_cpu(pid: int, tid: int) -> bool:
 def _cpu_ns(pid: int) -> int:
     """Return the CPU time of all threads of a process (clock_getcpuclockid(3)); -1 if it is gone."""
     try:
-        return time.clock_gettime_ns(~pid << 3 | _CPUCLOCK_SCHED)
+        clock_id = (~pid << 3) | _CPUCLOCK_SCHED  # as the kernel's make_process_cpuclock encodes it
+        return time.clock_gettime_ns(clock_id)
     except OSError:
         return -1
 

@@ -49,12 +49,10 @@ def describe(
     :param sent: the paths of libraries that the migration sends along.
     """
     written = {record.path for process in processes for record in writable_files(process)}
-    paths = (
-        {name for process in processes for name in process.files if name.startswith("/")}
-        - written
-        - set(sent)
-    )
+    used = {name for process in processes for name in process.files if name.startswith("/")}
+    paths = used - written - set(sent)
     travels = _travels_with_container(root)
+
     records = list[FileRecord]()
     for path in sorted(paths):
         if path.startswith(KERNEL_FS_PREFIXES) or travels(path):
@@ -105,10 +103,9 @@ def _travels_with_container(root: Root) -> Callable[[str], bool]:
             return True
         if not container_areas.is_stored(path):
             return False
-        return (
-            root.upper is None
-            or areas.innermost(path, container_areas.points) != "/"
-            or exists(path, root.upper)
-        )
+        if root.upper is None or areas.innermost(path, container_areas.points) != "/":
+            return True
+        # In an overlay root, the container has written only what is in the upper layer.
+        return exists(path, root.upper)
 
     return travels

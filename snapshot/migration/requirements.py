@@ -43,9 +43,11 @@ _CONNECTED = {*tcp_diag.RECEIVING, *tcp_diag.DELIVERING, tcp_diag.TcpState.CLOSE
 
 
 def _is_new_connection(socket: Any, earlier: set[tuple[int, int]]) -> bool:
-    """:param earlier: the local and the remote port of each connection that was there before."""
-    is_connection = socket["kind"] == "tcp" and bool(socket["remote"])
-    return is_connection and real_addresses.flow_of(socket)[2::2] not in earlier
+    """Return whether a socket is a TCP connection whose local and remote port are not among `earlier`."""
+    if socket["kind"] != "tcp" or not socket["remote"]:
+        return False
+    flow = real_addresses.flow_of(socket)
+    return (flow.local_port, flow.remote_port) not in earlier
 
 
 def describe_tree(
@@ -63,22 +65,23 @@ def describe_tree(
         libraries need not exist on the target.
     :param files_below: the tree's root folder, to describe the contents of the files that it reads too.
     """
-    with network_of(tree.root.pid):  # of a connection that is made while we look, we might see one end only
+    # Of a connection that is made while we look, we might see one end only. So only older ones count.
+    with network_of(tree.root.pid):
         earlier = {(socket.local_port, socket.remote_port) for socket in tcp_diag.sockets(*_CONNECTED)}
     processes = gather(tree)
     job = tree_size.read(tree)
+
+    # The target needs each mapped file that is neither sent along nor compared by its content. For a library
+    # that is sent along, it needs the folder.
     mapped = _needed_mappings(processes, tmpdirs)
     copies = predicted_copies({process.member.pid: process.mappings for process in processes}, library_bytes)
     folders = {str(Path(copy.path).parent) for copy in copies if copy.path in mapped and not copy.old_copy}
-    read_records = (
-        read_files.describe(processes, files_below, {copy.path for copy in copies}, tmpdirs)
-        if files_below
-        else []
-    )
-    mapped = (mapped - {copy.path for copy in copies} - {record.path for record in read_records}) | folders
-    sockets = live_sockets(
-        tree.root.pid, {descriptor.target for process in processes for descriptor in process.descriptors}
-    )
+    copied_paths = {copy.path for copy in copies}
+    read_records = read_files.describe(processes, files_below, copied_paths, tmpdirs) if files_below else []
+    mapped = (mapped - copied_paths - {record.path for record in read_records}) | folders
+
+    open_files = {descriptor.target for process in processes for descriptor in process.descriptors}
+    sockets = live_sockets(tree.root.pid, open_files)
     sockets = [socket for socket in sockets if not _is_new_connection(socket, earlier)]
     return {
         "read": [record.to_json() for record in read_records],
@@ -102,26 +105,31 @@ def _needed_mappings(processes: Sequence[ProcessInfo], tmpdirs: Collection[str])
 
 
 def _must_exist_on_target(name: str) -> bool:
-    carried = name.endswith((" (deleted)", "/native/cw-ranks"))
-    escaped = "\\012" in name  # perhaps a newline: proc(5)
-    return name.startswith("/") and not (carried or escaped or name.startswith(KERNEL_FS_PREFIXES))
+    if not name.startswith("/") or name.startswith(KERNEL_FS_PREFIXES):
+        return False
+    if name.endswith((" (deleted)", "/native/cw-ranks")):  # these are sent along
+        return False
+    # /proc/PID/maps shows a newline as \012 (proc(5)), so such a name may not be the file's real one.
+    return "\\012" not in name
 
 
 def _exclusive_files(processes: Sequence[ProcessInfo]) -> Iterator[dict[str, Any]]:
     """Yield the open files that source and target can't both hold: those with exclusive locks, and FIFOs."""
     for process in processes:
-        for d in (d for d in process.descriptors if d.target.startswith("/")):
+        for descriptor in process.descriptors:
+            if not descriptor.target.startswith("/"):
+                continue
             with suppress(OSError):
-                status = (procfs.PROC / f"{process.member.pid}/fd/{d.fd}").stat()
-                lines = procfs.fdinfo(process.member.pid, d.fd).splitlines()
+                status = (procfs.PROC / f"{process.member.pid}/fd/{descriptor.fd}").stat()
+                lines = procfs.fdinfo(process.member.pid, descriptor.fd).splitlines()
                 locked = any(line.startswith("lock:") and " WRITE " in line for line in lines)
                 if locked or stat.S_ISFIFO(status.st_mode):
                     yield {
-                        "path": d.target,
+                        "path": descriptor.target,
                         "dev": status.st_dev,
                         "ino": status.st_ino,
                         "locked": locked,
-                        "by": f"{process.who} fd {d.fd}",
+                        "by": f"{process.who} fd {descriptor.fd}",
                     }
 
 
@@ -153,9 +161,11 @@ def check_target(
 
 
 def _check_gpus(required: Mapping[str, Any], root: Root) -> Iterator[Finding]:
-    yield from check_gpus(required, root)[1]
+    _, warnings = check_gpus(required, root)
+    yield from warnings
     names = required["rdma_devices"]
-    if names and "rdma_rails" not in required and rdma.available(root) is None:
+    needs_same_names = names and "rdma_rails" not in required  # our net plugin accepts other names
+    if needs_same_names and rdma.available(root) is None:
         what = (
             "the names of the destination's RDMA devices can't be read; "
             "if the destination lacks the names that the job uses, the job is lost"
@@ -170,7 +180,8 @@ def _check_memory(required: Mapping[str, Any]) -> Iterator[Finding]:
     if "container" in required:  # its pages are not charged to our cgroup
         tightest = cgroups.machine()
         page_bytes = required["charged_bytes"]
-    if tightest.headroom < (needed := page_bytes + 2 * required["image_bytes"]):
+    needed = page_bytes + 2 * required["image_bytes"]
+    if tightest.headroom < needed:
         what = "the migrating processes do not fit into the destination's memory"
         yield Finding(
             "no-room",

@@ -100,6 +100,7 @@ class MigrationSource:
     _layouts: Future[dict[int, AddressSpace]]
     _changes: Future[CopyRound]
     _sending: Future[None]
+    """The background work that sends the changed pages in the pause."""
     _paused: PausedTree
 
     def __init__(
@@ -130,7 +131,8 @@ class MigrationSource:
         self._pre_copies = pre_copies and not gpu and self._first.container is None
         # criu must not let go by itself while we may still read pages.
         final_limits = replace(limits, hold=(limits.pause or limits.hold) + 2 * limits.give_up)
-        self._last = (GpuFinalDump if gpu else FinalDump)(
+        dump_class = GpuFinalDump if gpu else FinalDump
+        self._last = dump_class(
             tree,
             criu=criu,
             name=name,
@@ -204,8 +206,9 @@ class MigrationSource:
         )
         if container:
             required |= container_requirements.describe(container, gather(tree), tree_size.read(tree, 0))
-            required |= self._last.expected_files() | {"mapped": []}  # the others travel with the container
-            required["platform"].pop("container", None)  # the agent's own
+            # Mapped files are either compared as files that the job reads, or travel with the container.
+            required |= self._last.expected_files() | {"mapped": []}
+            required["platform"].pop("container", None)  # that is the agent's container, not the job's
             required["charged_bytes"] += self.gpus.gpu_bytes if self.gpus else 0
         if isinstance(self._last, GpuTreeTake):
             required |= self._last.gpu_requirements()
@@ -233,13 +236,20 @@ class MigrationSource:
 
         :param progress: called from the sender's threads with the bytes done and their total.
         """
-        self._sender, first = sender, self._first
+        self._sender = sender
+        first = self._first
         if not self._pre_copies:
             self._last.claim()
             return
+
         first.tree = self._tree_now()
-        for phase in (first.open, first.stop, first.skeleton, first.shadow, first.go, self._last.claim):
-            phase()
+        first.open()
+        first.stop()
+        first.skeleton()
+        first.shadow()
+        first.go()
+
+        self._last.claim()
         self._last.continue_from(first)
         self.stats["ahead_pause_seconds"] = first.times.went
         with self._translating_errors():
@@ -284,10 +294,10 @@ class MigrationSource:
             first = self._first if self._pre_copies else None
             bundle, sockets = self._last.image_bundle(self._await(self._layouts), first)
             if not self._baseline.covers(self._last.tree):
-                self._await(self._changes)  # the target needs the new processes' shares first
-            self._await(
-                in_daemon_thread(partial(self._send_message, bundle.to_message(BatchKind.LAST_SKELETON)))
-            )
+                # The target must first learn which pages the new processes share with their ancestors.
+                self._await(self._changes)
+            message = bundle.to_message(BatchKind.LAST_SKELETON)
+            self._await(in_daemon_thread(partial(self._send_message, message)))
         return sockets
 
     def drain(self) -> None:
@@ -327,7 +337,8 @@ class MigrationSource:
     def _close(self, last: Callable[[], None], first: Callable[[], None]) -> None:
         if not self._over:
             self._over = True
-            with ExitStack() as afterwards:  # freeing shadows takes time
+            # The final dump goes first: the job may be waiting for it, and freeing the shadows takes time.
+            with ExitStack() as afterwards:
                 afterwards.callback(self._baseline.close)
                 afterwards.callback(first)
                 last()
@@ -360,6 +371,7 @@ class MigrationSource:
         return copy_round
 
     def _finish_sending(self, sending_data: Future[None]) -> None:
+        """After the dump, send the pages of code, and then tell the target that all pages have been sent."""
         copy_round = self._changes.result()
         self._send_pages(copy_round.code, "changed_bytes")
         sending_data.result()
@@ -373,7 +385,8 @@ class MigrationSource:
     def _send_pages(
         self, sets: Sequence[PageSet], stat: str, progress: Callable[[int, int], None] = lambda *_: None
     ) -> None:
-        done, total = 0, sum(pages.bytes for pages in sets)
+        done = 0
+        total = sum(pages.bytes for pages in sets)
 
         def count(read: int, sent: int) -> None:
             nonlocal done
@@ -388,6 +401,7 @@ class MigrationSource:
             self._sender.send(interleaved(sets, count, self._sender.batch_bytes))
 
     def _await(self, work: Future[_T]) -> _T:
+        """Return the result of background work, but wait no longer than the pause may last."""
         try:
             work.exception(self._last.time_left().total_seconds())
         except TimeoutError as error:

@@ -66,7 +66,7 @@ class _TargetRestore(TreeRestore):
     """
 
     sockets: tuple[str, ...] = ()
-    made: tuple[CreatedPath, ...] = ()
+    created_paths: tuple[CreatedPath, ...] = ()
     into: Placeholder | None = None
     _record: Callable[[PausedTree], None]
 
@@ -111,24 +111,24 @@ class _TargetRestore(TreeRestore):
         needed to undo that if the migration aborts.
         """
         root = self._target.root
-        coming = [
-            CreatedPath(
-                d.record.path,
-                d.inode,
-                backup_name(d.record.path, self._name, root) if d.act is FileAction.REWRITE else "",
-            )
-            for d in (*self._files.decisions, *self._files.place_decisions, *self._files.closed.decisions)
-            if d.creates and d.act is not FileAction.REDIRECT
-        ]
+        planned = set()
+        for decision in (*self._files.decisions, *self._files.place_decisions, *self._files.closed.decisions):
+            if decision.creates and decision.act is not FileAction.REDIRECT:
+                path = decision.record.path
+                backup = backup_name(path, self._name, root) if decision.act is FileAction.REWRITE else ""
+                planned.add(CreatedPath(path, decision.inode, backup))
+
         self._files.reversible = True
         try:
             self.prepare(files.write_file, self._name)
         finally:
-            for one in set(coming):
+            # prepare() may have failed halfway. A path was really created if its inode has changed.
+            for candidate in planned:
                 with suppress(OSError):
-                    inode = lstat_path(one.path, root).st_ino
-                    if inode != one.inode:
-                        self.made += (one._replace(inode=inode),)
+                    inode = lstat_path(candidate.path, root).st_ino
+                    if inode != candidate.inode:
+                        self.created_paths += (candidate._replace(inode=inode),)
+
         self.sockets = tuple(place.path for place in self._files.places if place.need is PathKind.SOCKET)
         if self.sockets and isinstance(root, ContainerRoot):  # the source can share only its volumes
             container_areas = areas.of_container(root)
@@ -144,12 +144,11 @@ class _TargetRestore(TreeRestore):
         return session
 
     def _record_and_divert(self, launched: LaunchedTree) -> None:
-        if self.sockets or self.made:
+        """Save what an abort has to undo, then make criu bind the job's unix sockets beside their paths."""
+        if self.sockets or self.created_paths:
             init = procfs.read_stat(launched.init)
-            left = self.sockets, self.made, self._access.who
-            self._record(
-                PausedTree(procfs.boot_id(), init.pid, init.starttime, (), "", *left, into=self.into)
-            )
+            without_processes = PausedTree(procfs.boot_id(), init.pid, init.starttime, processes=())
+            self._record(self._with_file_changes(without_processes))
         for path in self.sockets:
             file_changes.divert_socket(path, self._access.who, self._target.root)
 
@@ -160,7 +159,12 @@ class _TargetRestore(TreeRestore):
             member.pid for member in tree.living if member.ns_pid in self._metadata["stopped_before"]
         )
         paused = PausedTree.of(replace(tree, stopped_before=stopped), self._limits.go, table=self._table)
-        return replace(paused, sockets=self.sockets, made=self.made, owner=self._access.who, into=self.into)
+        return self._with_file_changes(paused)
+
+    def _with_file_changes(self, paused: PausedTree) -> PausedTree:
+        return replace(
+            paused, sockets=self.sockets, made=self.created_paths, owner=self._access.who, into=self.into
+        )
 
     def undo_container_files(self) -> None:
         self._files.abort()
@@ -169,7 +173,7 @@ class _TargetRestore(TreeRestore):
         super().abort()
         root = self._target.root
         file_changes.drop_sockets(self.sockets, self._access.who, root)
-        as_its_user(root, partial(file_changes.undo, self.made, root))
+        as_its_user(root, partial(file_changes.undo, self.created_paths, root))
 
 
 class MigrationTarget:
@@ -294,13 +298,15 @@ class MigrationTarget:
         """
         if self._pre_copies:
             with self._recording_failure():
-                self._accept_pages(self._load(BatchKind.FIRST_SKELETON, None).start())
+                restore = self._load(BatchKind.FIRST_SKELETON, None)
+                self._accept_pages(restore.start())
                 self._await(BatchKind.FIRST_SHARES, None)
 
     def _load(self, kind: BatchKind, limit: timedelta | None) -> _TargetRestore:
         """Wait for a skeleton, and check the files that it names."""
         bundle = ImageBundle.from_message(self._await(kind, limit))
-        self.metadata, first = bundle.metadata, self._restore is None
+        self.metadata = bundle.metadata
+        first = self._restore is None
         if self._restore is None:
             self._restore = self._create_restore(bundle.metadata)
             self._restore.into = self._into
@@ -406,6 +412,7 @@ class MigrationTarget:
 
     @contextmanager
     def _stage(self) -> Iterator[PageStaging]:
+        """Wait until pages can be accepted, and count the caller as a writer for the length of the block."""
         with self._changed:
             self._changed.wait_for(lambda: self._staging is not None or self._error is not None)
             self._raise_if_failed()

@@ -12,6 +12,7 @@ import stat
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 from cw_snapshot.errors import CwError, ExitCode
@@ -48,7 +49,9 @@ def may_be_shared(boot: str, dev: int, ino: int, here: os.stat_result) -> bool:
     """
     if here.st_ino != ino:
         return False
-    return here.st_dev == dev if boot == procfs.boot_id() else here.st_dev not in tmpfs_devices(os.getpid())
+    if boot == procfs.boot_id():
+        return here.st_dev == dev
+    return here.st_dev not in tmpfs_devices(os.getpid())
 
 
 def raise_if_refused(decisions: Sequence[FileDecision]) -> None:
@@ -91,6 +94,7 @@ class TargetFiles:
             if primary.writable:
                 decision = self._decide_written(primary, metadata, running)
             else:
+                # Reuse the decision from before the pause if neither node's file has changed since.
                 key = (
                     primary.path,
                     primary.size,
@@ -101,12 +105,11 @@ class TargetFiles:
                     primary.carried,
                     _version(primary.path, self._root),
                 )
-                decision = self._checked[key] = self._checked.get(key) or self._decide_like_restore(
-                    primary, metadata
-                )
-            decisions += [
-                replace(decision, record=r) for r in (primary, *(r for r in group if r.id != primary.id))
-            ]
+                if key not in self._checked:
+                    self._checked[key] = self._decide_like_restore(primary, metadata)
+                decision = self._checked[key]
+            others = [record for record in group if record.id != primary.id]
+            decisions += [replace(decision, record=record) for record in (primary, *others)]
         return decisions
 
     def _decide_like_restore(self, record: FileRecord, metadata: Mapping[str, Any]) -> FileDecision:
@@ -123,47 +126,54 @@ class TargetFiles:
         return decision
 
     def _decide_written(self, record: FileRecord, metadata: Mapping[str, Any], running: bool) -> FileDecision:
-        shared = replaceable = False
+        """Decide about a file that the job has open for writing."""
+        replaceable = False
         with suppress(OSError), open_path(record.path, self._root) as file:
             if stat.S_ISREG(file.stat.st_mode) and not why_wrong_owner(record, file.stat):
                 # Opening makes NFS ask its server (nfs(5), close-to-open); the source's stat(2) has flushed.
                 os.close(os.open(file.path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
                 status = os.fstat(file.fd)
                 shared = may_be_shared(metadata["boot"], record.dev, record.ino, status)
-                if shared and (running or metadata["boot"] == procfs.boot_id()):
+                # The source's own file is used as it is. It can't be compared while the job writes to it,
+                # and need not be if both sides run on one kernel.
+                use_unchecked = shared and (running or metadata["boot"] == procfs.boot_id())
+                if use_unchecked:
                     return FileDecision(record, FileAction.APPEND, inode=status.st_ino)
-                if not record.append and (status.st_size, status.st_mode) == (record.size, record.mode):
-                    if record.carried:
-                        same = self.carried[record.carried].is_prefix_of(file.path)
-                    else:
-                        same = shared and status.st_mtime_ns == record.mtime_ns
-                    if same:
-                        return FileDecision(record, FileAction.USE, inode=status.st_ino)
-                if (
-                    not shared
-                    and record.path in metadata.get(locked_files.KEY, ())
-                    and locked_files.is_locked(record.path, self._root)
-                ):
+                if not record.append and self._has_same_content(record, file.path, status, shared=shared):
+                    return FileDecision(record, FileAction.USE, inode=status.st_ino)
+                needs_lock_here = not shared and record.path in metadata.get(locked_files.KEY, ())
+                if needs_lock_here and locked_files.is_locked(record.path, self._root):
                     return FileDecision(
                         record,
                         FileAction.REFUSE,
                         "the file differs, and a process on the target has locked it",
                     )
                 replaceable = bool(record.carried) and not shared
+
         decision = self._decide_like_restore(record, metadata)
-        if (
-            replaceable and decision.act is not FileAction.APPEND
-        ):  # such as what the tree left when it was here before
+        # This node has a file of its own there, such as one that the tree left when it was here before.
+        if replaceable and decision.act is not FileAction.APPEND:
             return replace(decision, act=FileAction.REWRITE, unproven=False)
-        if decision.act in (FileAction.REWIND, FileAction.REWRITE) or (
-            decision.act is FileAction.USE and record.carried
-        ):
+        # No other file is changed, since the source may still be using it.
+        would_change = decision.act in (FileAction.REWIND, FileAction.REWRITE)
+        differs_from_sent = decision.act is FileAction.USE and record.carried
+        if would_change or differs_from_sent:
             return replace(
                 decision,
                 act=FileAction.REFUSE,
                 why="the file's content differs from what the job has written",
             )
         return decision
+
+    def _has_same_content(
+        self, record: FileRecord, path: Path, status: os.stat_result, *, shared: bool
+    ) -> bool:
+        """Return whether this node's file at `path` is known to hold what the job has written."""
+        if (status.st_size, status.st_mode) != (record.size, record.mode):
+            return False
+        if record.carried:
+            return self.carried[record.carried].is_prefix_of(path)
+        return shared and status.st_mtime_ns == record.mtime_ns
 
     def write_file(self, record: FileRecord, fd: int) -> None:
         """Write the content that the source has sent for a file to `fd`."""
@@ -173,6 +183,7 @@ class TargetFiles:
 
 
 def _version(path: str, root: Root) -> object:
+    """Return a value that changes when the file at `path` is changed or replaced."""
     try:
         status = lstat_path(path, root)
     except OSError:
