@@ -197,7 +197,7 @@ class Guard:
         """
         now = time.monotonic()
         times = {"pause": now + pause.total_seconds(), "deadline": now + undone.total_seconds()}
-        self._file.write("".join(f"{key} {round(at * 1000)}\n" for key, at in times.items()))
+        self._file.write("".join(f"{key} {round(moment * 1000)}\n" for key, moment in times.items()))
         self._notify()
 
     @contextmanager
@@ -308,10 +308,10 @@ def check_no_overlap(tree: Tree) -> None:
     Takes are compared by pid, so the job id and the state directory don't matter. To register a take
     afterwards, call it under :func:`registration_lock`.
     """
-    related = {m.pid for m in tree.members} | set(procfs.ancestors(tree.root.pid))
+    related = {member.pid for member in tree.members} | set(procfs.ancestors(tree.root.pid))
     for folder in work_folders():  # even a dead take: somebody will repair the tree
-        output = read_guard_file(folder)
-        over = "went" in output and ("gpus held" not in output or "gpus back" in output)
+        lines = read_guard_file(folder)
+        over = "went" in lines and ("gpus held" not in lines or "gpus back" in lines)
         if not over and not related.isdisjoint(roots_of(folder)):
             raise TreeBusyError(folder=folder)
 
@@ -349,7 +349,7 @@ def stop_guarded(tree: Tree, guard: Guard | None, limits: TakeLimits, times: Pau
     """Begin a pause: set the guard's deadlines and stop the tree, in several tries if necessary."""
     if guard is None or not guard.alive():
         raise NoGuardError(why="it has exited")
-    tries = limits.stop_tries
+    tries_left = limits.stop_tries
     while True:
         if limits.pause is not None:
             guard.set_deadlines(limits.pause, limits.pause + 2 * limits.give_up)
@@ -358,8 +358,8 @@ def stop_guarded(tree: Tree, guard: Guard | None, limits: TakeLimits, times: Pau
             stopped = trees.stop(tree, limits.stop, guard.record_stopped_before, guard.record_orphan)
         except trees.StopTimeoutError:
             guard.raise_if_took_over()
-            tries = tries - 1
-            if not tries:
+            tries_left = tries_left - 1
+            if not tries_left:
                 raise
             time.sleep(limits.stop.total_seconds())
         else:
@@ -387,8 +387,8 @@ def repair_abandoned(folder: Path) -> None:
     :param folder: the operation's work folder in /dev/shm; nothing is done while a process still uses it.
     :raises JobHarmedError: when the job may have been harmed.
     """
-    with lock_if_abandoned(folder) as ours:
-        if not ours:
+    with lock_if_abandoned(folder) as is_abandoned:
+        if not is_abandoned:
             return
         if (folder / GUARD_FILE).exists():
             try:
@@ -410,7 +410,7 @@ def repair_job(folder: Path) -> list[str]:
     :raises JobHarmedError: when the job may have been harmed.
     :raises RepairKilledError: the guard program was killed too.
     """
-    done = subprocess.run(
+    process = subprocess.run(
         [program("cw-guard"), "--now", folder],
         capture_output=True,
         text=True,
@@ -418,9 +418,9 @@ def repair_job(folder: Path) -> list[str]:
         check=False,
         start_new_session=True,  # Ctrl-Z is meant for the command
     )
-    lines = (done.stdout + done.stderr).splitlines()
-    if done.returncode < 0:
-        raise RepairKilledError(how=signal.Signals(-done.returncode).name, evidence=lines)
-    if done.returncode:
+    lines = (process.stdout + process.stderr).splitlines()
+    if process.returncode < 0:
+        raise RepairKilledError(how=signal.Signals(-process.returncode).name, evidence=lines)
+    if process.returncode:
         raise JobHarmedError(evidence=lines)
     return lines

@@ -129,10 +129,10 @@ def _start(mode: str, options: Sequence[str], command: Sequence[str], **popen: o
     popen.setdefault("stdin", subprocess.DEVNULL)
     reader, writer = os.pipe()
     pass_fds = [writer, *popen.pop("pass_fds", [])]  # type: ignore[misc]
-    line = [program("cw-init"), mode, f"--ready={writer}", *options, "--", *command]
+    command_line = [program("cw-init"), mode, f"--ready={writer}", *options, "--", *command]
     try:
         outer = subprocess.Popen(
-            line,
+            command_line,
             pass_fds=pass_fds,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.PIPE,
@@ -146,16 +146,16 @@ def _start(mode: str, options: Sequence[str], command: Sequence[str], **popen: o
     with os.fdopen(reader) as ready:
         words = [text.strip().split(" ", 2) for text in ready]
     complaint = outer.communicate()[1].decode(errors="replace").strip()
-    values = {w[0]: w[1:] for w in words if w}
-    if "started" not in values or "init" not in values:
-        errno, what = values.get("error", ["0", complaint or "cw-init ended"])
+    reports = {w[0]: w[1:] for w in words if w}
+    if "started" not in reports or "init" not in reports:
+        errno, what = reports.get("error", ["0", complaint or "cw-init ended"])
         if what == "exec":
             search = (popen.get("env") or os.environ).get("PATH", "")  # type: ignore[attr-defined]
             raise CommandNotExecutedError(command=command[0], why=os.strerror(int(errno)), search=search)
         reason = f"{what}: {os.strerror(int(errno))}" if errno != "0" else what
         raise LaunchFailedError(command=command[0], why=reason)
-    init = int(values["init"][0])
-    return LaunchedTree(init, procfs.read_stat(init).starttime, int(values["started"][0]))
+    init = int(reports["init"][0])
+    return LaunchedTree(init, procfs.read_stat(init).starttime, int(reports["started"][0]))
 
 
 def launch_job(
@@ -192,7 +192,10 @@ def launch_job(
         options += inherited.options()
     if untrusted:
         assert user is not None
-        wrapped = {k if k == "PATH" else f"CW_SNAPSHOT_FOR_JOB_{k}": v for k, v in environment.items()}
+        wrapped = {
+            name if name == "PATH" else f"CW_SNAPSHOT_FOR_JOB_{name}": setting
+            for name, setting in environment.items()
+        }
         return _start("run", options, command, env=wrapped, cwd=folder)
     if stdin is None:
         return _start("run", options, command, env=dict(environment), cwd=folder)
@@ -234,12 +237,12 @@ def start_restorer(
         options.append(f"--owner={owner}")
     if inherited:
         options += inherited.for_restore().options()
-    values = {**_CRIU_ENVIRONMENT, **environment}
-    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    variables = {**_CRIU_ENVIRONMENT, **environment}
+    our_end, criu_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     opened = ExitStack()
     fds = []
 
-    def passed(fd: int) -> int:
+    def pass_to_criu(fd: int) -> int:
         """Duplicate a descriptor that criu is to inherit, and return the copy. Its number is above 102,
         because cw-init puts the job's stdio at 100-102.
         """
@@ -249,31 +252,31 @@ def start_restorer(
 
     try:
         opened.callback(os.close, folder_fd := os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
-        images_fd = passed(folder_fd)
+        images_fd = pass_to_criu(folder_fd)
         preload: Path | str | None = None
         if ARM:  # native/criu_cow/base/sve.h
             preload = remap_library()
         if steps is not None:
             preload = remap_library()
-            values |= {"CW_ADOPT": str(passed(steps)), "CW_ADOPT_KDAT": str(folder.parent)}
+            variables |= {"CW_ADOPT": str(pass_to_criu(steps)), "CW_ADOPT_KDAT": str(folder.parent)}
         if container:
             preload = f"{inside_library()}:{preload or ''}"
-            values["CRIU_LIBS_DIR"] = str(inside_library().parent)
-            for option, given in container.items():
-                options.append(f"--{option}={','.join(map(str, given))}")
-                fds += given
-        values["CW_IMAGES"] = str(images_fd)
+            variables["CRIU_LIBS_DIR"] = str(inside_library().parent)
+            for option, descriptors in container.items():
+                options.append(f"--{option}={','.join(map(str, descriptors))}")
+                fds += descriptors
+        variables["CW_IMAGES"] = str(images_fd)
         preload = f"{as_user_library()}:{orphans_library()}:{preload or ''}"
-        command = criu.command("swrk", str(passed(theirs.fileno())), preload=preload)
+        command = criu.command("swrk", str(pass_to_criu(criu_end.fileno())), preload=preload)
         session = CriuSession(
-            ours, what="restore the job", log=folder / "restore.log", death=RestoringCriuDiedError
+            our_end, what="restore the job", log=folder / "restore.log", death=RestoringCriuDiedError
         )
-        return _start("restore", options, command, env=values, cwd="/", pass_fds=fds), session, images_fd
+        return _start("restore", options, command, env=variables, cwd="/", pass_fds=fds), session, images_fd
     except BaseException:
-        ours.close()
+        our_end.close()
         raise
     finally:
-        theirs.close()
+        criu_end.close()
         opened.close()
 
 
@@ -297,9 +300,11 @@ def stopped_tree(launched: LaunchedTree, folder: Path, limit: timedelta) -> tree
     deadline = time.monotonic() + limit.total_seconds()
     try:
         restored = restored_tree(launched, folder)
-        while any(procfs.read_stat(m.pid).state not in "Tt" for m in restored.living):
+        while any(procfs.read_stat(member.pid).state not in "Tt" for member in restored.living):
             if time.monotonic() > deadline:
-                states = [f"pid {m.pid} is {procfs.read_stat(m.pid).state}" for m in restored.living]
+                states = [
+                    f"pid {member.pid} is {procfs.read_stat(member.pid).state}" for member in restored.living
+                ]
                 raise TasksNotStoppedError(evidence=states)
             time.sleep(0.0005)
     except procfs.ProcessGoneError as error:

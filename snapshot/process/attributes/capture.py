@@ -30,7 +30,7 @@ from cw_snapshot.snapshot.process.attributes.records import (
 
 _T = TypeVar("_T")
 _GONE = (procfs.ProcessGoneError, OSError)
-_SMALL = 64 << 20
+_SMALL_MAPPING_BYTES = 64 << 20
 """We read each thread's own NUMA policy only if the process's first memory mapping has at most this many
 bytes. Reading it from numa_maps makes the kernel walk that mapping's page tables, once for each thread.
 """
@@ -52,7 +52,7 @@ class _ProcessSample:
     sockets: dict[TcpOptions, int] = field(default_factory=dict)
 
 
-def _number(tid: int, name: str, base: int) -> int | None:
+def _read_number(tid: int, name: str, base: int) -> int | None:
     with suppress(OSError, ValueError):  # timerslack_ns needs CAP_SYS_NICE
         return int((procfs.PROC / str(tid) / name).read_text(), base)
     return None
@@ -60,7 +60,7 @@ def _number(tid: int, name: str, base: int) -> int | None:
 
 def _thread(tid: int, policy: NumaPolicy | None) -> ThreadTuning:
     priority = LIBC.syscall(call_number("ioprio_get"), IOPRIO_OF_THREAD, tid)
-    slack = _number(tid, "timerslack_ns", 10) or None  # the kernel gives 0 to real-time threads
+    slack = _read_number(tid, "timerslack_ns", 10) or None  # the kernel gives 0 to real-time threads
     return ThreadTuning((procfs.ns_pid(tid),), None, policy, priority if priority >= 0 else None, slack)
 
 
@@ -69,32 +69,38 @@ def _unless_inherited(value: _T, inherited: _T) -> _T | None:
 
 
 def _sample(member: TreeProcess) -> _ProcessSample:
-    seen = _ProcessSample(coredump_filter=_number(member.pid, "coredump_filter", 16))
+    sample = _ProcessSample(coredump_filter=_read_number(member.pid, "coredump_filter", 16))
     with suppress(*_GONE):
-        seen.sockets = tcp_options.read(member.pid)
-    main = None
-    each = False
+        sample.sockets = tcp_options.read(member.pid)
+    main_policy = None
+    reads_each_thread = False
     ends: dict[int, int] = {}
     with suppress(*_GONE):  # or the kernel has no NUMA
         mappings = procfs.mappings(member.pid)
-        shown = numa_policies.of_mappings(member.pid)
-        ends = {m.start: m.end for m in mappings}
+        policies = numa_policies.of_mappings(member.pid)
+        ends = {mapping.start: mapping.end for mapping in mappings}
         # Nobody binds the kernel's own code, so its line has the thread's policy.
-        main = next((shown.get(m.start) for m in mappings if m.name == "[vdso]"), None)
-        if main is not None:
-            seen.ranges = _ranges(shown, ends, main)
-            each = mappings[0].size <= _SMALL and shown.get(mappings[0].start) == main
+        main_policy = next(
+            (policies.get(mapping.start) for mapping in mappings if mapping.name == "[vdso]"), None
+        )
+        if main_policy is not None:
+            sample.ranges = _ranges(policies, ends, main_policy)
+            reads_each_thread = (
+                mappings[0].size <= _SMALL_MAPPING_BYTES and policies.get(mappings[0].start) == main_policy
+            )
     with suppress(*_GONE):
         for tid in procfs.thread_ids(member.pid):
             with suppress(*_GONE):
-                seen.threads[tid] = _thread(tid, numa_policies.of_first_mapping(tid) if each else main)
+                sample.threads[tid] = _thread(
+                    tid, numa_policies.of_first_mapping(tid) if reads_each_thread else main_policy
+                )
         # A range with the main thread's policy shows only through a thread that has another.
-        other = next((tid for tid, one in seen.threads.items() if one.policy not in (None, main)), 0)
-        if other and main != NumaPolicy():
-            seen.ranges += (
-                r for r in _ranges(numa_policies.of_mappings(other), ends, None) if r.policy == main
+        other = next((tid for tid, one in sample.threads.items() if one.policy not in (None, main_policy)), 0)
+        if other and main_policy != NumaPolicy():
+            sample.ranges += (
+                r for r in _ranges(numa_policies.of_mappings(other), ends, None) if r.policy == main_policy
             )
-    return seen
+    return sample
 
 
 def _ranges(shown: dict[int, NumaPolicy], ends: dict[int, int], but: NumaPolicy | None) -> list[PolicyRange]:
@@ -109,9 +115,9 @@ class TuningCapture:
     def __init__(self) -> None:
         self._origin: allocations.InheritanceSource | None = None
         self._inherited = ThreadTuning(policy=NumaPolicy())
-        self._filter: int | None = None
-        self._seen: dict[TreeProcess, _ProcessSample] = {}
-        self._given: set[int] = set()
+        self._inherited_coredump_filter: int | None = None
+        self._samples: dict[TreeProcess, _ProcessSample] = {}
+        self._allowed_cpus: set[int] = set()
         self._masks: dict[TreeProcess, dict[int, bytes]] = {}
 
     def read_before_pause(self, tree: Tree) -> None:
@@ -121,27 +127,27 @@ class TuningCapture:
         if self._origin is not None:
             return
         self._origin = origin = allocations.InheritanceSource(tree.root.pid)
-        self._filter = _number(origin.pid, "coredump_filter", 16)
+        self._inherited_coredump_filter = _read_number(origin.pid, "coredump_filter", 16)
         with suppress(*_GONE):
             self._inherited = _thread(origin.pid, NumaPolicy())  # stays if the kernel has no NUMA
             self._inherited = _thread(origin.pid, numa_policies.of_first_mapping(origin.pid))
         with ThreadPoolExecutor(_READER_THREADS) as pool:
-            self._seen = dict(zip(tree.living, pool.map(_sample, tree.living), strict=True))
+            self._samples = dict(zip(tree.living, pool.map(_sample, tree.living), strict=True))
 
     def read_cpus(self, tree: Tree) -> None:
         """Read each thread's CPU affinity. Call it in the pause: some libraries change a thread's affinity
         for a moment, so a value read earlier might no longer hold in the snapshot.
         """
         assert self._origin is not None
-        self._given, mask = self._origin.cpus(), ctypes.create_string_buffer(MAX_CPUS // 8)
+        self._allowed_cpus, mask = self._origin.cpus(), ctypes.create_string_buffer(MAX_CPUS // 8)
         for member in tree.living:
-            seen = self._seen.setdefault(member, _ProcessSample())
+            sample = self._samples.setdefault(member, _ProcessSample())
             masks = self._masks.setdefault(member, {})
             with suppress(*_GONE):
                 for tid in procfs.thread_ids(member.pid):
                     if not LIBC.sched_getaffinity(tid, len(mask), mask):
-                        if tid not in seen.threads:
-                            seen.threads[tid] = self._new_thread(member, tid)
+                        if tid not in sample.threads:
+                            sample.threads[tid] = self._new_thread(member, tid)
                         masks[tid] = mask.raw
 
     def _new_thread(self, member: TreeProcess, tid: int) -> ThreadTuning:
@@ -149,11 +155,12 @@ class TuningCapture:
         the others. Most likely it has inherited them from its process's main thread, or from the parent
         process.
         """
-        like = self._seen[member].threads.get(member.pid)
+        like = self._samples[member].threads.get(member.pid)
         if like is None:
             parent = procfs.read_stat(member.pid).ppid
             like = next(
-                (seen.threads[parent] for seen in self._seen.values() if parent in seen.threads), None
+                (sample.threads[parent] for sample in self._samples.values() if parent in sample.threads),
+                None,
             )
         return replace(like or ThreadTuning(), tids=(procfs.ns_pid(tid),))
 
@@ -164,42 +171,46 @@ class TuningCapture:
         :param folder: criu's images. Address ranges and sockets that are not in them any more are left out.
         """
         cpus = {mask: _cpus(mask) for mask in {m for masks in self._masks.values() for m in masks.values()}}
-        given = self._given.union(*cpus.values())
-        pinned = {mask: some for mask, some in cpus.items() if set(some) not in (given, self._given)}
+        all_cpus = self._allowed_cpus.union(*cpus.values())
+        pinned = {
+            mask: some for mask, some in cpus.items() if set(some) not in (all_cpus, self._allowed_cpus)
+        }
         processes = [self._process(member, pinned, folder) for member in self._masks]
-        tuned = tuple(p for p in processes if p != ProcessTuning(p.pid))
+        tuned = tuple(process for process in processes if process != ProcessTuning(process.pid))
         if not tuned:
             return {}
         assert self._origin is not None
-        return {"tuning": Tuning(allocations.describe(given, self._origin.nodes), tuned).to_json()}
+        return {"tuning": Tuning(allocations.describe(all_cpus, self._origin.nodes), tuned).to_json()}
 
     def _process(
         self, member: TreeProcess, pinned: dict[bytes, tuple[int, ...]], folder: Path | None
     ) -> ProcessTuning:
-        seen = self._seen[member]
-        usual = self._inherited
-        alike = defaultdict[ThreadTuning, list[int]](list)
+        sample = self._samples[member]
+        inherited = self._inherited
+        tids_by_tuning = defaultdict[ThreadTuning, list[int]](list)
         for tid, mask in self._masks[member].items():
-            one = seen.threads[tid]
-            own = ThreadTuning(
+            thread = sample.threads[tid]
+            tuning = ThreadTuning(
                 cpus=pinned.get(mask),
-                policy=_unless_inherited(one.policy, usual.policy),
-                io_priority=_unless_inherited(one.io_priority, usual.io_priority),
-                timer_slack=_unless_inherited(one.timer_slack, usual.timer_slack),
+                policy=_unless_inherited(thread.policy, inherited.policy),
+                io_priority=_unless_inherited(thread.io_priority, inherited.io_priority),
+                timer_slack=_unless_inherited(thread.timer_slack, inherited.timer_slack),
             )
-            alike[own] += one.tids
-        ranges = sorted(seen.ranges, key=lambda r: r.start)
+            tids_by_tuning[tuning] += thread.tids
+        ranges = sorted(sample.ranges, key=lambda r: r.start)
         if ranges and folder is not None:
             vmas = images.vmas(folder, member.ns_pid)
-            starts = {v.start for v in vmas}
-            ends = {v.end for v in vmas}
-            ranges = [r for r in ranges if r.start in starts and r.end in ends]
+            starts = {vma.start for vma in vmas}
+            ends = {vma.end for vma in vmas}
+            ranges = [span for span in ranges if span.start in starts and span.end in ends]
         threads = tuple(
-            replace(own, tids=tuple(tids)) for own, tids in alike.items() if own != ThreadTuning()
+            replace(tuning, tids=tuple(tids))
+            for tuning, tids in tids_by_tuning.items()
+            if tuning != ThreadTuning()
         )
-        sockets = tcp_options.still_in_images(folder, member.ns_pid, seen.sockets) if folder else ()
-        dumps = _unless_inherited(seen.coredump_filter, self._filter)
-        return ProcessTuning(member.ns_pid, threads, tuple(ranges), dumps, sockets)
+        sockets = tcp_options.still_in_images(folder, member.ns_pid, sample.sockets) if folder else ()
+        coredump_filter = _unless_inherited(sample.coredump_filter, self._inherited_coredump_filter)
+        return ProcessTuning(member.ns_pid, threads, tuple(ranges), coredump_filter, sockets)
 
 
 def tuning_of(tree: Tree) -> dict[str, Any]:

@@ -107,14 +107,14 @@ class _TuningFitter:
         return replace(process, threads=tuple(self._threads(process)), ranges=tuple(ranges))
 
     def _threads(self, process: ProcessTuning) -> Iterator[ThreadTuning]:
-        for one in process.threads:
-            priority = one.io_priority
+        for thread in process.threads:
+            priority = thread.io_priority
             if priority is not None and priority >> _CLASS_SHIFT not in _UNPRIVILEGED:
                 self.dropped.setdefault("io-priority", f"pid {process.pid}")
                 priority = None
-            cpus = _mapped(one.cpus or (), self._cpus or {}) or None
-            policy = one.policy and self._policy(process.pid, one.policy)
-            yield replace(one, cpus=cpus, policy=policy, io_priority=priority)
+            cpus = _mapped(thread.cpus or (), self._cpus or {}) or None
+            policy = thread.policy and self._policy(process.pid, thread.policy)
+            yield replace(thread, cpus=cpus, policy=policy, io_priority=priority)
 
     def _policy(self, pid: int, policy: NumaPolicy) -> NumaPolicy | None:
         if not policy.nodes:
@@ -138,7 +138,7 @@ def _mapped(ids: tuple[int, ...], counterparts: Mapping[int, int]) -> tuple[int,
     """Translate the numbers of CPUs or NUMA nodes from the snapshot's to this node's, by `counterparts`. The
     result is empty if any has no counterpart.
     """
-    return tuple(sorted(counterparts[one] for one in ids)) if counterparts.keys() >= set(ids) else ()
+    return tuple(sorted(counterparts[number] for number in ids)) if counterparts.keys() >= set(ids) else ()
 
 
 def _format_id_list(ids: Iterable[int]) -> str:

@@ -107,9 +107,12 @@ class InheritedSettings:
         added are ignored.
         """
         document = json.loads(text or "{}")
-        known = {field.name for field in fields(cls)}
-        values: dict[str, Any] = {k: tuple(v) if isinstance(v, list) else v for k, v in document.items()}
-        return cls(**{name: values[name] for name in known & values.keys()})
+        field_names = {field.name for field in fields(cls)}
+        values: dict[str, Any] = {
+            name: tuple(setting) if isinstance(setting, list) else setting
+            for name, setting in document.items()
+        }
+        return cls(**{name: values[name] for name in field_names & values.keys()})
 
 
 DEFAULT_SETTINGS = InheritedSettings()
@@ -124,33 +127,33 @@ def of_process(pid: int) -> InheritedSettings:
     status = procfs.status(pid)
     base = procfs.PROC / str(pid)
 
-    def number(name: str, radix: int, otherwise: int) -> int:
+    def read_number(name: str, radix: int, otherwise: int) -> int:
         with suppress(FileNotFoundError, PermissionError, ValueError):  # the kernel or our rights lack it
             return int((base / name).read_text(), radix)
         return otherwise
 
     # prlimit(2) would need CAP_SYS_RESOURCE.
     rows = [line[_LIMIT_COLUMN:].split()[:2] for line in (base / "limits").read_text().splitlines()[1:]]
-    cpus = sum(1 << cpu for cpu in os.sched_getaffinity(pid))
+    cpu_mask = sum(1 << cpu for cpu in os.sched_getaffinity(pid))
     numa: tuple[int, ...] = ()
     with suppress(OSError):  # the kernel has no NUMA
         policy = numa_policies.of_first_mapping(pid)
         if policy:
             numa = (policy.mode, *numa_policies.mask(policy))
     return InheritedSettings(
-        oom_score_adj=number("oom_score_adj", 10, DEFAULT_SETTINGS.oom_score_adj),
-        coredump_filter=number("coredump_filter", 16, DEFAULT_SETTINGS.coredump_filter),
+        oom_score_adj=read_number("oom_score_adj", 10, DEFAULT_SETTINGS.oom_score_adj),
+        coredump_filter=read_number("coredump_filter", 16, DEFAULT_SETTINGS.coredump_filter),
         io_priority=max(0, LIBC.syscall(call_number("ioprio_get"), 1, pid)),
-        timer_slack=number("timerslack_ns", 10, 0) or DEFAULT_SETTINGS.timer_slack,
-        loginuid=number("loginuid", 10, _NO_LOGIN),
+        timer_slack=read_number("timerslack_ns", 10, 0) or DEFAULT_SETTINGS.timer_slack,
+        loginuid=read_number("loginuid", 10, _NO_LOGIN),
         ignored_signals=int(status["SigIgn"], 16) & ~sum(1 << one - 1 for one in _SIGNALS_SET_BY_US),
         limits=tuple(-1 if word == "unlimited" else int(word) for row in rows for word in row),
         scheduler=(os.sched_getscheduler(pid), os.sched_getparam(pid).sched_priority),
         nice=os.getpriority(os.PRIO_PROCESS, pid),
         umask=int(status["Umask"], 8),
-        personality=number("personality", 16, 0),
+        personality=read_number("personality", 16, 0),
         thp_disabled=int(status.get("THP_enabled") == "0"),
         bounding_set=int(status["CapBnd"], 16),
-        cpus=tuple(cpus >> at & (1 << _WORD) - 1 for at in range(0, cpus.bit_length(), _WORD)),
+        cpus=tuple(cpu_mask >> at & (1 << _WORD) - 1 for at in range(0, cpu_mask.bit_length(), _WORD)),
         numa=numa,
     )

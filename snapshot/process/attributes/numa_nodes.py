@@ -39,8 +39,8 @@ def node_of_file(fd: int, runs: Runs) -> int | None:
 
 def usual_node(nodes: Sequence[int]) -> int | None:
     """Return the node that is more than two thirds of `nodes`, in which negative numbers are errors."""
-    found = Counter(node for node in nodes if node >= 0)
-    return next((node for node, count in found.items() if 3 * count > 2 * found.total()), None)
+    counts = Counter(node for node in nodes if node >= 0)
+    return next((node for node, count in counts.items() if 3 * count > 2 * counts.total()), None)
 
 
 def cpus_of(node: int) -> set[int]:

@@ -31,10 +31,10 @@ _Mask = ctypes.c_ulong * (MAX_NUMA_NODES // 64)
 
 def parse(line: str) -> tuple[int, NumaPolicy] | None:
     """Parse the address and policy from a line of numa_maps. Returns None for a mode that we don't know."""
-    found = _LINE.match(line)
-    if not found:
+    match = _LINE.match(line)
+    if not match:
         return None
-    address, mode, flags, nodes = found.groups("")
+    address, mode, flags, nodes = match.groups("")
     bits = sum({_FLAGS.get(flag, 0) for flag in flags.split("|")})
     return int(address, 16), NumaPolicy(_MODES.index(mode) | bits, parse_id_list(nodes))
 
@@ -73,16 +73,16 @@ def mask(policy: NumaPolicy) -> list[int]:
 @contextmanager
 def thread_policy(policy: NumaPolicy) -> Iterator[None]:
     """Give the calling thread this NUMA policy until the block ends, if the kernel allows it."""
-    mode = ctypes.c_int()
-    nodes = _Mask()
+    old_mode = ctypes.c_int()
+    old_nodes = _Mask()
     size = ctypes.c_ulong(MAX_NUMA_NODES + 1)
-    get = call_number("get_mempolicy")
-    put = call_number("set_mempolicy")
-    none = ctypes.c_ulong(0)
-    known = not LIBC.syscall(get, ctypes.byref(mode), nodes, size, none, none)
-    changed = known and not LIBC.syscall(put, policy.mode, _Mask(*mask(policy)), size)
+    get_mempolicy = call_number("get_mempolicy")
+    set_mempolicy = call_number("set_mempolicy")
+    zero = ctypes.c_ulong(0)
+    known = not LIBC.syscall(get_mempolicy, ctypes.byref(old_mode), old_nodes, size, zero, zero)
+    changed = known and not LIBC.syscall(set_mempolicy, policy.mode, _Mask(*mask(policy)), size)
     try:
         yield
     finally:
         if changed:
-            LIBC.syscall(put, mode, nodes, size)
+            LIBC.syscall(set_mempolicy, old_mode, old_nodes, size)

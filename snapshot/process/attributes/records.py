@@ -111,16 +111,16 @@ def _policy(document: Mapping[str, Any]) -> NumaPolicy:
 def _process(document: Mapping[str, Any]) -> ProcessTuning:
     threads = (
         ThreadTuning(
-            tuple(one["tids"]),
-            tuple(one["cpus"]) if "cpus" in one else None,
-            _policy(one["policy"]) if "policy" in one else None,
-            one.get("io_priority"),
-            one.get("timer_slack"),
+            tuple(thread["tids"]),
+            tuple(thread["cpus"]) if "cpus" in thread else None,
+            _policy(thread["policy"]) if "policy" in thread else None,
+            thread.get("io_priority"),
+            thread.get("timer_slack"),
         )
-        for one in document["threads"]
+        for thread in document["threads"]
     )
-    ranges = (PolicyRange(one["start"], one["end"], _policy(one["policy"])) for one in document["ranges"])
-    sockets = tuple(TcpOptions(**one) for one in document["sockets"])
+    ranges = (PolicyRange(span["start"], span["end"], _policy(span["policy"])) for span in document["ranges"])
+    sockets = tuple(TcpOptions(**options) for options in document["sockets"])
     return ProcessTuning(
         document["pid"], tuple(threads), tuple(ranges), document.get("coredump_filter"), sockets
     )

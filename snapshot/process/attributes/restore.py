@@ -52,19 +52,19 @@ class RestoredTuning:
         self._source_pid = source_pid
         self._processes: dict[int, ProcessTuning] = {}
         self._node_of: dict[int, int] = {}
-        self._usual: dict[int, NumaPolicy | None] = {}
+        self._default_policies: dict[int, NumaPolicy | None] = {}
         self.findings: list[Finding] = []
         """Warnings about the CPU affinity, NUMA policies and I/O priorities that can't be restored on this
         node.
         """
         if "tuning" in metadata:
-            new = allocations.describe(self._cpus, nodes)
+            allocation = allocations.describe(self._cpus, nodes)
             fitted, self.findings = fitting.fit(
-                Tuning.from_json(metadata["tuning"]), new, sve=bool(sve_bits())
+                Tuning.from_json(metadata["tuning"]), allocation, sve=bool(sve_bits())
             )
             self._processes = {process.pid: process for process in fitted}
-            if len(new.nodes) > 1:
-                self._node_of = dict(zip(new.cpus, new.cpu_nodes, strict=False))
+            if len(allocation.nodes) > 1:
+                self._node_of = dict(zip(allocation.cpus, allocation.cpu_nodes, strict=False))
 
     def write(self, pid: int, write: WritePieces, pieces: Sequence[Piece]) -> None:
         """Write restored pages into a process with the callback `write`, so that they land on the NUMA nodes
@@ -77,18 +77,18 @@ class RestoredTuning:
         if process is None:
             write(pid, pieces)
             return
-        if pid not in self._usual:
-            self._usual[pid] = self._default_policy(process)
-        usual = self._usual[pid]
-        if not (usual or process.ranges):
+        if pid not in self._default_policies:
+            self._default_policies[pid] = self._default_policy(process)
+        default_policy = self._default_policies[pid]
+        if not (default_policy or process.ranges):
             write(pid, pieces)
             return
         parts: dict[NumaPolicy | None, list[Piece]] = defaultdict(list)
         for policy, piece in _split_by_range(process, pieces):
-            parts[policy or usual].append(piece)
-        for policy, some in parts.items():
+            parts[policy or default_policy].append(piece)
+        for policy, policy_pieces in parts.items():
             with numa_policies.thread_policy(_without_oom(policy)) if policy else nullcontext():
-                write(pid, some)
+                write(pid, policy_pieces)
 
     def place(self, pid: int, memory: Destination) -> list[Destination]:
         """Divide a process's memory, as a destination for its own addresses, into one destination for each
@@ -97,29 +97,31 @@ class RestoredTuning:
         process = self._processes.get(pid)
         if process is None:
             return [memory]
-        left = Ranges.of(memory.spans[:, :2].tolist())
-        bound = defaultdict[NumaPolicy, list[tuple[int, int]]](list)
-        for one in process.ranges:
-            bound[one.policy].append((one.start, one.end - one.start))
+        remaining = Ranges.of(memory.spans[:, :2].tolist())
+        runs_by_policy = defaultdict[NumaPolicy, list[tuple[int, int]]](list)
+        for span in process.ranges:
+            runs_by_policy[span.policy].append((span.start, span.end - span.start))
         parts: list[tuple[NumaPolicy | None, Ranges]] = []
-        for own, runs in bound.items():
-            parts.append((own, left & Ranges.of(runs)))
-            left -= parts[-1][1]
-        placed = []
-        for policy, part in [*parts, (self._default_policy(process), left)]:
+        for range_policy, runs in runs_by_policy.items():
+            parts.append((range_policy, remaining & Ranges.of(runs)))
+            remaining -= parts[-1][1]
+        destinations = []
+        for policy, part in [*parts, (self._default_policy(process), remaining)]:
             words = (_without_oom(policy).mode, *numa_policies.mask(policy)) if policy else ()
             spans = spans_of(part.starts, part.ends - part.starts, part.starts)
-            placed.append(replace(memory, spans=spans, policy=words))
-        return placed
+            destinations.append(replace(memory, spans=spans, policy=words))
+        return destinations
 
     def _default_policy(self, process: ProcessTuning) -> NumaPolicy | None:
         """Return the NUMA policy for those pages of a process that have none from mbind(2): its main
         thread's, or else a preference for the node to which that thread is pinned.
         """
-        main = next((one for one in process.threads if process.pid in one.tids), ThreadTuning())
-        if main.policy and main.policy.nodes:
-            return main.policy
-        nodes = {self._node_of[cpu] for cpu in main.cpus or () if cpu in self._node_of}
+        main_thread = next(
+            (thread for thread in process.threads if process.pid in thread.tids), ThreadTuning()
+        )
+        if main_thread.policy and main_thread.policy.nodes:
+            return main_thread.policy
+        nodes = {self._node_of[cpu] for cpu in main_thread.cpus or () if cpu in self._node_of}
         return NumaPolicy(numa_policies.PREFER, tuple(nodes)) if len(nodes) == 1 else None
 
     def apply(self, init: int, tree: Tree, limit: timedelta) -> list[str]:
@@ -128,7 +130,7 @@ class RestoredTuning:
 
         :raises InjectedCallFailedError: a thread may have been left changed.
         """
-        failed: dict[str, str] = {}
+        failures: dict[str, str] = {}
         calls: list[injected_calls.InjectedCall] = []
         with suppress(OSError, procfs.ProcessGoneError):
             if self._source_pid and os.sched_getaffinity(init) != self._cpus:  # they have inherited ours
@@ -142,11 +144,11 @@ class RestoredTuning:
                     try:
                         change()
                     except OSError as error:
-                        failed.setdefault(what, f"pid {process.pid}: {error.strerror}")
+                        failures.setdefault(what, f"pid {process.pid}: {error.strerror}")
                 calls += _calls(process, member.pid, tids)
         if calls and not sve_bits() and (why := injected_calls.run(calls, limit)):
-            failed["NUMA policy"] = why
-        return [f"the job's {what} could not be restored ({why})" for what, why in failed.items()]
+            failures["NUMA policy"] = why
+        return [f"the job's {what} could not be restored ({why})" for what, why in failures.items()]
 
 
 class NumaPlacingSink:
@@ -174,17 +176,17 @@ def _split_by_range(
     """
     ranges = process.ranges
     for start, data in pieces:
-        at = start
+        address = start
         end = start + len(data)
-        while at < end:
-            index = bisect_right(ranges, at, key=lambda r: r.end)
+        while address < end:
+            index = bisect_right(ranges, address, key=lambda r: r.end)
             policy = None
             stop = end
-            if index < len(ranges) and (one := ranges[index]).end > at:
-                policy, stop = (one.policy, one.end) if one.start <= at else (None, one.start)
+            if index < len(ranges) and (one := ranges[index]).end > address:
+                policy, stop = (one.policy, one.end) if one.start <= address else (None, one.start)
             stop = min(stop, end)
-            yield policy, (at, memoryview(data)[at - start : stop - start])
-            at = stop
+            yield policy, (address, memoryview(data)[address - start : stop - start])
+            address = stop
 
 
 def _without_oom(policy: NumaPolicy) -> NumaPolicy:
@@ -206,14 +208,17 @@ def _changes(
         yield "coredump filter", partial(_write_proc_file, pid, "coredump_filter", process.coredump_filter)
     for options in process.sockets:
         yield "TCP options", partial(tcp_options.apply, pid, options)
-    for one in process.threads:
-        for tid in filter(None, map(tids.get, one.tids)):
-            if one.cpus:
-                yield "CPU affinity", partial(os.sched_setaffinity, tid, one.cpus)
-            if one.io_priority is not None:
-                yield "I/O priority", partial(_set_io_priority, tid, one.io_priority)
-            if one.timer_slack is not None:
-                yield "timer slack", partial(_write_proc_file, tid, "timerslack_ns", one.timer_slack)
+    for thread_tuning in process.threads:
+        for tid in filter(None, map(tids.get, thread_tuning.tids)):
+            if thread_tuning.cpus:
+                yield "CPU affinity", partial(os.sched_setaffinity, tid, thread_tuning.cpus)
+            if thread_tuning.io_priority is not None:
+                yield "I/O priority", partial(_set_io_priority, tid, thread_tuning.io_priority)
+            if thread_tuning.timer_slack is not None:
+                yield (
+                    "timer slack",
+                    partial(_write_proc_file, tid, "timerslack_ns", thread_tuning.timer_slack),
+                )
 
 
 def _write_proc_file(tid: int, name: str, value: int) -> None:
@@ -235,9 +240,11 @@ def _calls(
         words = numa_policies.mask(policy)
         return policy.mode, struct.pack(f"={len(words)}Q", *words), 64 * len(words) + 1
 
-    for r in process.ranges:
-        yield injected_calls.InjectedCall(pid, "mbind", (r.start, r.end - r.start, *arguments(r.policy)))
-    for one in process.threads:
-        for tid in filter(None, map(tids.get, one.tids)):
-            if one.policy:
-                yield injected_calls.InjectedCall(tid, "set_mempolicy", arguments(one.policy))
+    for span in process.ranges:
+        yield injected_calls.InjectedCall(
+            pid, "mbind", (span.start, span.end - span.start, *arguments(span.policy))
+        )
+    for thread_tuning in process.threads:
+        for tid in filter(None, map(tids.get, thread_tuning.tids)):
+            if thread_tuning.policy:
+                yield injected_calls.InjectedCall(tid, "set_mempolicy", arguments(thread_tuning.policy))

@@ -39,10 +39,10 @@ def _borrowed(pid: int, fd: int) -> Iterator[int]:
 
 def _get(fd: int, name: int) -> bytes:
     """Read a TCP option. The result is empty if the descriptor is not a TCP socket."""
-    value = ctypes.create_string_buffer(_NAME_BYTES)
+    buffer = ctypes.create_string_buffer(_NAME_BYTES)
     size = ctypes.c_uint(_NAME_BYTES)
-    failed = LIBC.getsockopt(fd, socket.SOL_TCP, name, value, ctypes.byref(size))
-    return b"" if failed else value.raw[: size.value]
+    failed = LIBC.getsockopt(fd, socket.SOL_TCP, name, buffer, ctypes.byref(size))
+    return b"" if failed else buffer.raw[: size.value]
 
 
 def _congestion(fd: int) -> str:
@@ -54,31 +54,35 @@ def read(pid: int) -> dict[TcpOptions, int]:
     TCP sockets. Returns a dict from each socket's options to its inode, without sockets that have only
     defaults. Call it before the pause.
     """
-    fds = [d.fd for d in procfs.descriptors(pid) if d.target.startswith("socket:[")]
+    fds = [
+        descriptor.fd for descriptor in procfs.descriptors(pid) if descriptor.target.startswith("socket:[")
+    ]
     if not fds:
         return {}
     with network_of(pid), socket.socket() as fresh:
-        usual = _congestion(fresh.fileno())
-    found = {}
+        default_algorithm = _congestion(fresh.fileno())
+    inode_by_options = {}
     for fd in fds:
         with suppress(OSError), _borrowed(pid, fd) as copy:
-            name = _congestion(copy)
-            if name:
+            algorithm = _congestion(copy)
+            if algorithm:
                 timeout, unsent = (
                     int.from_bytes(_get(copy, option), "little") or None
                     for option in (socket.TCP_USER_TIMEOUT, _TCP_NOTSENT_LOWAT)
                 )
-                one = TcpOptions(fd, timeout, unsent, None if name == usual else name)
+                one = TcpOptions(fd, timeout, unsent, None if algorithm == default_algorithm else algorithm)
                 if one != TcpOptions(fd):
-                    found[one] = os.fstat(copy).st_ino
-    return found
+                    inode_by_options[one] = os.fstat(copy).st_ino
+    return inode_by_options
 
 
-def still_in_images(folder: Path, ns_pid: int, seen: Mapping[TcpOptions, int]) -> tuple[TcpOptions, ...]:
+def still_in_images(
+    folder: Path, ns_pid: int, inode_by_options: Mapping[TcpOptions, int]
+) -> tuple[TcpOptions, ...]:
     """Return those TCP options, read before the pause, whose descriptor still refers to the same socket in
     criu's images.
     """
-    if not seen:
+    if not inode_by_options:
         return ()
     files = images.load(folder / "files.img", "fdinfo", "file_entry")
     inodes = {entry.id: entry.isk.ino for entry in files if entry.HasField("isk")}
@@ -89,7 +93,7 @@ def still_in_images(folder: Path, ns_pid: int, seen: Mapping[TcpOptions, int]) -
         if table.exists()
         else {}
     )
-    return tuple(one for one, inode in seen.items() if held.get(one.fd) == inode)
+    return tuple(one for one, inode in inode_by_options.items() if held.get(one.fd) == inode)
 
 
 def apply(pid: int, options: TcpOptions) -> None:
