@@ -1,12 +1,14 @@
 """The guard of a take or restore: a small program that resumes the job if we die.
 
-It follows the operation through the append-only file `guard` in the work folder (docs/internals/guard.md),
-and watches the other end of a pipe. The same program repairs a job immediately when criu has died
-(:func:`repair_job`), or when all our processes have (`doctor --fix`).
+Each operation has a work folder in /dev/shm. We append what the guard would have to undo to the file `guard`
+there (docs/internals/guard.md). The guard's stdin is a pipe from us, so it notices when we die. The same
+program repairs a job immediately when criu has died (:func:`repair_job`), or when all our processes have
+(`doctor --fix`).
 
-If somebody else has taken the name of the work folders' parent, root adds a random suffix. Every
-`cw-snapshot-0*` that is a folder, root's and private counts, checked on its descriptor. Work folders directly
-in /dev/shm, as 0.1.0 made them, are repaired if root owns them and nobody else can write them.
+Root's work folders lie in /dev/shm/cw-snapshot-0. If another user has taken that name, a random suffix is
+added. So work folders are looked for in every `cw-snapshot-0*` that is a private folder of root's, which is
+checked on its open descriptor. Version 0.1.0 made them directly in /dev/shm; those are repaired if root owns
+them and nobody else can write them.
 """
 
 from __future__ import annotations
@@ -131,6 +133,7 @@ class Guard:
         self._file.write(f"{key} {pid} {procfs.read_stat(pid).starttime}\n")
 
     def _notify(self) -> None:
+        """Wake the guard, so that it reads the file's new lines. This also serves as a heartbeat."""
         if self._process is not None and self._process.stdin is not None:
             with suppress(BrokenPipeError, ValueError):  # its death or dismissal changes nothing for the job
                 self._process.stdin.write(b"\n")
@@ -219,7 +222,7 @@ class Guard:
         try:
             yield
         except CwError:
-            self.raise_if_took_over()  # which looks like a dead criu, for example
+            self.raise_if_took_over()  # a takeover causes other errors, such as that of a dead criu
             raise
         finally:
             done.set()
@@ -238,7 +241,7 @@ class Guard:
         if not output.closed:
             poll = select.poll()
             poll.register(output, select.POLLIN)
-            # A killed guard's end is readable too, but empty.
+            # The guard announces a takeover on its stdout. If it was killed, the pipe is readable but empty.
             self._acted = bool(poll.poll(0)) and bool(os.read(output.fileno(), 64))
         if self._acted:
             self._process.wait()
@@ -255,7 +258,8 @@ class Guard:
             assert self._process is not None
             with suppress(OSError):
                 evidence = self._log.read_text(errors="replace").splitlines()
-                raise (JobHarmedError if self._process.returncode else GuardTookOverError)(evidence=evidence)
+                error_class = JobHarmedError if self._process.returncode else GuardTookOverError
+                raise error_class(evidence=evidence)
             raise GuardTookOverError()
 
     def record_resumed(self) -> None:
@@ -287,7 +291,7 @@ class Guard:
             with suppress(BrokenPipeError):
                 self._process.stdin.close()
             self._process.wait()
-            self.took_over()  # may be asked later
+            self.took_over()  # store the answer while the pipe is still open
             self._process.stdout.close()
 
 
@@ -311,8 +315,10 @@ def check_no_overlap(tree: Tree) -> None:
     related = {member.pid for member in tree.members} | set(procfs.ancestors(tree.root.pid))
     for folder in work_folders():  # even a dead take: somebody will repair the tree
         lines = read_guard_file(folder)
-        over = "went" in lines and ("gpus held" not in lines or "gpus back" in lines)
-        if not over and not related.isdisjoint(roots_of(folder)):
+        holds_gpus = "gpus held" in lines and "gpus back" not in lines
+        if "went" in lines and not holds_gpus:  # that operation has let go of its job
+            continue
+        if not related.isdisjoint(roots_of(folder)):
             raise TreeBusyError(folder=folder)
 
 
@@ -358,7 +364,7 @@ def stop_guarded(tree: Tree, guard: Guard | None, limits: TakeLimits, times: Pau
             stopped = trees.stop(tree, limits.stop, guard.record_stopped_before, guard.record_orphan)
         except trees.StopTimeoutError:
             guard.raise_if_took_over()
-            tries_left = tries_left - 1
+            tries_left -= 1
             if not tries_left:
                 raise
             time.sleep(limits.stop.total_seconds())
@@ -394,11 +400,11 @@ def repair_abandoned(folder: Path) -> None:
             try:
                 repair_job(folder)
             except RepairKilledError:
-                raise
+                raise  # the folder stays, so that the next repair can do the rest
             except JobHarmedError:
                 remove_folder(folder)
                 raise
-        remove_folder(folder)  # not when a repair was interrupted: the next one does the rest
+        remove_folder(folder)
 
 
 def repair_job(folder: Path) -> list[str]:

@@ -126,6 +126,10 @@ class LaunchedTree:
 
 
 def _start(mode: str, options: Sequence[str], command: Sequence[str], **popen: object) -> LaunchedTree:
+    """Start `command` under a new cw-init, and wait until it runs.
+
+    cw-init reports on a pipe, in the lines `init PID` and `started PID`, or `error ERRNO STEP`.
+    """
     popen.setdefault("stdin", subprocess.DEVNULL)
     reader, writer = os.pipe()
     pass_fds = [writer, *popen.pop("pass_fds", [])]  # type: ignore[misc]
@@ -143,10 +147,15 @@ def _start(mode: str, options: Sequence[str], command: Sequence[str], **popen: o
         raise LaunchFailedError(command=command[0], why=error.strerror) from error
     finally:
         os.close(writer)
+
+    reports = {}
     with os.fdopen(reader) as ready:
-        words = [text.strip().split(" ", 2) for text in ready]
-    complaint = outer.communicate()[1].decode(errors="replace").strip()
-    reports = {w[0]: w[1:] for w in words if w}
+        for line in ready:
+            key, *arguments = line.strip().split(" ", 2)
+            reports[key] = arguments
+    _, stderr = outer.communicate()
+    complaint = stderr.decode(errors="replace").strip()
+
     if "started" not in reports or "init" not in reports:
         errno, what = reports.get("error", ["0", complaint or "cw-init ended"])
         if what == "exec":
@@ -246,12 +255,14 @@ def start_restorer(
         """Duplicate a descriptor that criu is to inherit, and return the copy. Its number is above 102,
         because cw-init puts the job's stdio at 100-102.
         """
-        fds.append(copy := fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, OFFERED_STDIO + 3))
+        copy = fcntl.fcntl(fd, fcntl.F_DUPFD_CLOEXEC, OFFERED_STDIO + 3)
+        fds.append(copy)
         opened.callback(os.close, copy)
         return copy
 
     try:
-        opened.callback(os.close, folder_fd := os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC))
+        folder_fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        opened.callback(os.close, folder_fd)
         images_fd = pass_to_criu(folder_fd)
         preload: Path | str | None = None
         if ARM:  # native/criu_cow/base/sve.h
@@ -317,7 +328,8 @@ def _outputs(command: str, status: Path, log: Path) -> list[str]:
     link, so trusted links in these paths are resolved here.
     """
     try:
-        status, log = _resolved(status), _resolved(log)
+        status = _resolved(status)
+        log = _resolved(log)
         return [f"--status={status}", f"--stdout={log}", *disk_reserve.init_options(log, status)]
     except OSError as error:
         raise LaunchFailedError(command=command, why=str(error)) from error

@@ -60,10 +60,11 @@ class InheritanceSource:
         self.nodes = nodes_of(root)
         with suppress(procfs.ProcessGoneError):
             parent = procfs.read_stat(procfs.read_stat(root).ppid)
-            if parent.comm != "slurmstepd":  # it binds a task after the fork
+            if parent.comm != "slurmstepd":  # slurmstepd binds a task to its CPUs only after the fork
                 self.pid = parent.pid
-        own = _cpuset(root)
-        self._cpuset = own if own != _cpuset(self.pid) else None  # a container's monitor is outside of it
+        # A parent in another cpuset, such as a container's monitor, says nothing about the tree's CPUs.
+        root_cpuset = _cpuset(root)
+        self._cpuset = root_cpuset if root_cpuset != _cpuset(self.pid) else None
 
     def cpus(self) -> set[int]:
         """Return the CPUs that the tree is allowed right now by its cpuset or its parent's affinity. They are
@@ -75,6 +76,9 @@ class InheritanceSource:
 
 
 def _cpuset(pid: int) -> Path | None:
-    names = ("cpuset.cpus.effective", "cpuset.effective_cpus")
-    files = (folder / name for folder in cgroups.folders([pid], "cpuset") for name in names)
-    return next(filter(Path.exists, files), None)
+    """Return the file that lists the CPUs of a process's cpuset, if there is one."""
+    for folder in cgroups.folders([pid], "cpuset"):
+        for name in ("cpuset.cpus.effective", "cpuset.effective_cpus"):  # cgroup v2, v1
+            if (folder / name).exists():
+                return folder / name
+    return None

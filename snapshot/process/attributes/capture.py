@@ -72,6 +72,8 @@ def _sample(member: TreeProcess) -> _ProcessSample:
     sample = _ProcessSample(coredump_filter=_read_number(member.pid, "coredump_filter", 16))
     with suppress(*_GONE):
         sample.sockets = tcp_options.read(member.pid)
+
+    # numa_maps shows a mapping's own policy if it has one, and otherwise that of the thread whose file it is.
     main_policy = None
     reads_each_thread = False
     ends: dict[int, int] = {}
@@ -79,7 +81,7 @@ def _sample(member: TreeProcess) -> _ProcessSample:
         mappings = procfs.mappings(member.pid)
         policies = numa_policies.of_mappings(member.pid)
         ends = {mapping.start: mapping.end for mapping in mappings}
-        # Nobody binds the kernel's own code, so its line has the thread's policy.
+        # Nobody calls mbind(2) on the vdso, so its line has the main thread's policy.
         main_policy = next(
             (policies.get(mapping.start) for mapping in mappings if mapping.name == "[vdso]"), None
         )
@@ -88,23 +90,31 @@ def _sample(member: TreeProcess) -> _ProcessSample:
             reads_each_thread = (
                 mappings[0].size <= _SMALL_MAPPING_BYTES and policies.get(mappings[0].start) == main_policy
             )
+
     with suppress(*_GONE):
         for tid in procfs.thread_ids(member.pid):
             with suppress(*_GONE):
-                sample.threads[tid] = _thread(
-                    tid, numa_policies.of_first_mapping(tid) if reads_each_thread else main_policy
-                )
+                policy = numa_policies.of_first_mapping(tid) if reads_each_thread else main_policy
+                sample.threads[tid] = _thread(tid, policy)
         # A range with the main thread's policy shows only through a thread that has another.
-        other = next((tid for tid, one in sample.threads.items() if one.policy not in (None, main_policy)), 0)
-        if other and main_policy != NumaPolicy():
-            sample.ranges += (
-                r for r in _ranges(numa_policies.of_mappings(other), ends, None) if r.policy == main_policy
-            )
+        other_tids = [
+            tid for tid, thread in sample.threads.items() if thread.policy not in (None, main_policy)
+        ]
+        if other_tids and main_policy != NumaPolicy():
+            ranges = _ranges(numa_policies.of_mappings(other_tids[0]), ends, None)
+            sample.ranges += [span for span in ranges if span.policy == main_policy]
     return sample
 
 
-def _ranges(shown: dict[int, NumaPolicy], ends: dict[int, int], but: NumaPolicy | None) -> list[PolicyRange]:
-    return [PolicyRange(at, ends[at], policy) for at, policy in shown.items() if policy != but and at in ends]
+def _ranges(
+    policies: dict[int, NumaPolicy], ends: dict[int, int], excluded: NumaPolicy | None
+) -> list[PolicyRange]:
+    """Return a range for each mapping whose policy is not `excluded`. Both dicts are by start address."""
+    return [
+        PolicyRange(start, ends[start], policy)
+        for start, policy in policies.items()
+        if policy != excluded and start in ends
+    ]
 
 
 class TuningCapture:
@@ -129,7 +139,8 @@ class TuningCapture:
         self._origin = origin = allocations.InheritanceSource(tree.root.pid)
         self._inherited_coredump_filter = _read_number(origin.pid, "coredump_filter", 16)
         with suppress(*_GONE):
-            self._inherited = _thread(origin.pid, NumaPolicy())  # stays if the kernel has no NUMA
+            # The first value stays if the second line fails, as on a kernel without NUMA.
+            self._inherited = _thread(origin.pid, NumaPolicy())
             self._inherited = _thread(origin.pid, numa_policies.of_first_mapping(origin.pid))
         with ThreadPoolExecutor(_READER_THREADS) as pool:
             self._samples = dict(zip(tree.living, pool.map(_sample, tree.living), strict=True))
@@ -139,13 +150,14 @@ class TuningCapture:
         for a moment, so a value read earlier might no longer hold in the snapshot.
         """
         assert self._origin is not None
-        self._allowed_cpus, mask = self._origin.cpus(), ctypes.create_string_buffer(MAX_CPUS // 8)
+        self._allowed_cpus = self._origin.cpus()
+        mask = ctypes.create_string_buffer(MAX_CPUS // 8)
         for member in tree.living:
             sample = self._samples.setdefault(member, _ProcessSample())
             masks = self._masks.setdefault(member, {})
             with suppress(*_GONE):
                 for tid in procfs.thread_ids(member.pid):
-                    if not LIBC.sched_getaffinity(tid, len(mask), mask):
+                    if LIBC.sched_getaffinity(tid, len(mask), mask) == 0:
                         if tid not in sample.threads:
                             sample.threads[tid] = self._new_thread(member, tid)
                         masks[tid] = mask.raw
@@ -155,14 +167,14 @@ class TuningCapture:
         the others. Most likely it has inherited them from its process's main thread, or from the parent
         process.
         """
-        like = self._samples[member].threads.get(member.pid)
-        if like is None:
+        creator = self._samples[member].threads.get(member.pid)
+        if creator is None:
             parent = procfs.read_stat(member.pid).ppid
-            like = next(
-                (sample.threads[parent] for sample in self._samples.values() if parent in sample.threads),
-                None,
-            )
-        return replace(like or ThreadTuning(), tids=(procfs.ns_pid(tid),))
+            for sample in self._samples.values():
+                if parent in sample.threads:
+                    creator = sample.threads[parent]
+                    break
+        return replace(creator or ThreadTuning(), tids=(procfs.ns_pid(tid),))
 
     def metadata(self, folder: Path | None = None) -> dict[str, Any]:
         """Return the tree's CPU affinity, NUMA policies and similar settings as an addition to its metadata;
@@ -170,11 +182,13 @@ class TuningCapture:
 
         :param folder: criu's images. Address ranges and sockets that are not in them any more are left out.
         """
-        cpus = {mask: _cpus(mask) for mask in {m for masks in self._masks.values() for m in masks.values()}}
-        all_cpus = self._allowed_cpus.union(*cpus.values())
-        pinned = {
-            mask: some for mask, some in cpus.items() if set(some) not in (all_cpus, self._allowed_cpus)
-        }
+        distinct_masks = {mask for masks in self._masks.values() for mask in masks.values()}
+        cpus_by_mask = {mask: _cpus(mask) for mask in distinct_masks}
+        all_cpus = self._allowed_cpus.union(*cpus_by_mask.values())
+        # A thread that may run on all of the tree's CPUs is not pinned.
+        unpinned = (all_cpus, self._allowed_cpus)
+        pinned = {mask: cpus for mask, cpus in cpus_by_mask.items() if set(cpus) not in unpinned}
+
         processes = [self._process(member, pinned, folder) for member in self._masks]
         tuned = tuple(process for process in processes if process != ProcessTuning(process.pid))
         if not tuned:
@@ -185,6 +199,7 @@ class TuningCapture:
     def _process(
         self, member: TreeProcess, pinned: dict[bytes, tuple[int, ...]], folder: Path | None
     ) -> ProcessTuning:
+        """Return those settings of one process that differ from what the tree has inherited."""
         sample = self._samples[member]
         inherited = self._inherited
         tids_by_tuning = defaultdict[ThreadTuning, list[int]](list)
@@ -197,7 +212,8 @@ class TuningCapture:
                 timer_slack=_unless_inherited(thread.timer_slack, inherited.timer_slack),
             )
             tids_by_tuning[tuning] += thread.tids
-        ranges = sorted(sample.ranges, key=lambda r: r.start)
+
+        ranges = sorted(sample.ranges, key=lambda span: span.start)
         if ranges and folder is not None:
             vmas = images.vmas(folder, member.ns_pid)
             starts = {vma.start for vma in vmas}

@@ -14,10 +14,10 @@ from cw_snapshot.snapshot.process.attributes.records import (
     Tuning,
 )
 
-_CLASS_SHIFT, _UNPRIVILEGED = 13, (0, 2, 3)
-"""The bit at which an I/O priority's class begins, and the classes that need no privilege: none, best-effort
-and idle (linux/ioprio.h).
-"""
+_CLASS_SHIFT = 13
+"""The bit at which an I/O priority's class begins (linux/ioprio.h)."""
+_UNPRIVILEGED = (0, 2, 3)
+"""The I/O priority classes that need no privilege: none, best-effort and idle."""
 _WARNINGS = {
     "cpu-affinity": (
         "the job has pinned its threads to more CPUs than it gets here, "
@@ -46,8 +46,10 @@ def cpu_map(old: CpuAllocation, new: CpuAllocation, used: set[int]) -> dict[int,
     """
     if set(old.cpus) <= set(new.cpus):
         return {cpu: cpu for cpu in used}
+    # Match CPUs by position. Both lists are sorted by NUMA node and core, so neighbours stay neighbours.
     if len(old.cpus) <= len(new.cpus):
         return dict(zip(old.cpus, new.cpus, strict=False))
+    # The job gets fewer CPUs than it had, but they may be enough for its pinned threads.
     if used <= set(new.cpus):
         return {cpu: cpu for cpu in used}
     if len(used) <= len(new.cpus):
@@ -59,13 +61,20 @@ def node_map(old: CpuAllocation, new: CpuAllocation) -> dict[int, int]:
     """Map each NUMA node that the job had at the snapshot to its counterpart in the restore, if it has one:
     the node that has the job's corresponding CPUs now.
     """
-    before, now = (list(dict.fromkeys(one.cpu_nodes)) for one in (old, new))
+    old_cpu_nodes = list(dict.fromkeys(old.cpu_nodes))
+    new_cpu_nodes = list(dict.fromkeys(new.cpu_nodes))
     if set(old.cpus) <= set(new.cpus) and old.nodes == new.nodes:
         return {node: node for node in old.nodes}
-    if len(before) != len(now):
+    if len(old_cpu_nodes) != len(new_cpu_nodes):
         return {}
-    found = {node: node for node in old.nodes if node not in before + now} if old.nodes == new.nodes else {}
-    return found | {was: node for was, node in zip(before, now, strict=True) if node in new.nodes}
+
+    counterparts = {}
+    if old.nodes == new.nodes:  # nodes that give the job only memory keep their numbers
+        counterparts = {node: node for node in old.nodes if node not in old_cpu_nodes + new_cpu_nodes}
+    for old_node, new_node in zip(old_cpu_nodes, new_cpu_nodes, strict=True):
+        if new_node in new.nodes:
+            counterparts[old_node] = new_node
+    return counterparts
 
 
 def fit(
@@ -77,22 +86,30 @@ def fit(
     :param sve: the CPU has Arm's SVE, whose registers an injected system call would destroy, so NUMA policies
         can't be set.
     """
-    fitting = _TuningFitter(tuning, new)
-    processes = tuple(map(fitting.process, tuning.processes))
-    if sve and (some := [p for p in processes if p.ranges or any(t.policy for t in p.threads)]):
-        fitting.dropped["numa-policy-sve"] = f"pid {some[0].pid}"
-    dropped = fitting.dropped.items()
-    return processes, [
-        Finding(c, Severity.WARNING, _WARNINGS[c][0], why, _WARNINGS[c][1]) for c, why in dropped
-    ]
+    fitter = _TuningFitter(tuning, new)
+    processes = tuple(map(fitter.process, tuning.processes))
+    if sve:
+        for process in processes:
+            if process.ranges or any(thread.policy for thread in process.threads):
+                fitter.dropped.setdefault("numa-policy-sve", f"pid {process.pid}")
+
+    warnings = []
+    for code, evidence in fitter.dropped.items():
+        what, fix = _WARNINGS[code]
+        warnings.append(Finding(code, Severity.WARNING, what, evidence, fix))
+    return processes, warnings
 
 
 class _TuningFitter:
     def __init__(self, tuning: Tuning, new: CpuAllocation) -> None:
         self._old = tuning.allocation
         self._new = new
-        used = {cpu for process in tuning.processes for one in process.threads for cpu in one.cpus or ()}
-        self._cpus, self._nodes = cpu_map(self._old, new, used), node_map(self._old, new)
+        used: set[int] = set()
+        for process in tuning.processes:
+            for thread in process.threads:
+                used.update(thread.cpus or ())
+        self._cpus = cpu_map(self._old, new, used)
+        self._nodes = node_map(self._old, new)
         self.dropped: dict[str, str] = {}
         """The kinds of settings that can't be restored on this node. Each key is a warning's code, such as
         `cpu-affinity`, and its value is the evidence text about the first process affected.
@@ -103,8 +120,13 @@ class _TuningFitter:
             )
 
     def process(self, process: ProcessTuning) -> ProcessTuning:
-        ranges = (replace(r, policy=p) for r in process.ranges if (p := self._policy(process.pid, r.policy)))
-        return replace(process, threads=tuple(self._threads(process)), ranges=tuple(ranges))
+        threads = tuple(self._threads(process))
+        ranges = []
+        for span in process.ranges:
+            policy = self._policy(process.pid, span.policy)
+            if policy:
+                ranges.append(replace(span, policy=policy))
+        return replace(process, threads=threads, ranges=tuple(ranges))
 
     def _threads(self, process: ProcessTuning) -> Iterator[ThreadTuning]:
         for thread in process.threads:
@@ -113,10 +135,13 @@ class _TuningFitter:
                 self.dropped.setdefault("io-priority", f"pid {process.pid}")
                 priority = None
             cpus = _mapped(thread.cpus or (), self._cpus or {}) or None
-            policy = thread.policy and self._policy(process.pid, thread.policy)
+            policy = self._policy(process.pid, thread.policy) if thread.policy else None
             yield replace(thread, cpus=cpus, policy=policy, io_priority=priority)
 
     def _policy(self, pid: int, policy: NumaPolicy) -> NumaPolicy | None:
+        """Translate a policy to the new NUMA nodes, or return None if it must be dropped. A policy over all
+        of the job's old nodes becomes one over all of its new nodes, unless a single node has a counterpart.
+        """
         if not policy.nodes:
             return policy
         nodes = _mapped(policy.nodes, self._nodes)
@@ -143,6 +168,8 @@ def _mapped(ids: tuple[int, ...], counterparts: Mapping[int, int]) -> tuple[int,
 
 def _format_id_list(ids: Iterable[int]) -> str:
     """Format CPUs or NUMA nodes as a list such as `0-3,8`."""
-    known = set(ids)
-    firsts, lasts = (sorted(one for one in known if one + step not in known) for step in (-1, 1))
-    return ",".join(f"{a}-{b}" if a < b else str(a) for a, b in zip(firsts, lasts, strict=True))
+    numbers = set(ids)
+    firsts = sorted(number for number in numbers if number - 1 not in numbers)
+    lasts = sorted(number for number in numbers if number + 1 not in numbers)
+    spans = zip(firsts, lasts, strict=True)
+    return ",".join(f"{first}-{last}" if first < last else str(first) for first, last in spans)

@@ -21,7 +21,10 @@ from cw_snapshot.snapshot.kernel.architecture import call_number
 from cw_snapshot.snapshot.process.attributes import numa_policies
 
 _NO_LOGIN = 0xFFFFFFFF
-_WORD = 64
+_WORD_BITS = 64
+_WORD_MASK = (1 << _WORD_BITS) - 1
+_UNLIMITED = -1
+_IOPRIO_WHO_PROCESS = 1
 _LIMIT_COLUMN = 26
 """Where the numbers begin in /proc/PID/limits (fs/proc/base.c, proc_pid_limits)."""
 _SIGNALS_SET_BY_US = (signal.SIGPIPE, signal.SIGXFSZ, signal.SIGINT, signal.SIGTERM, signal.SIGCHLD)
@@ -64,11 +67,12 @@ class InheritedSettings:
         """Return the `--inherit=NAME=VALUE` options that make cw-init give the job these resource limits,
         umask, CPU affinity and other process settings.
         """
-        return [
-            f"--inherit={name}={value if isinstance(value, int) else ','.join(map(str, value))}"
-            for name, value in asdict(self).items()
-            if value not in (None, ())
-        ]
+        options = []
+        for name, setting in asdict(self).items():
+            if setting not in (None, ()):
+                text = setting if isinstance(setting, int) else ",".join(map(str, setting))
+                options.append(f"--inherit={name}={text}")
+        return options
 
     def for_restore(self) -> InheritedSettings:
         """Return a copy with only the settings that a restored job should inherit, because criu may not set
@@ -87,10 +91,13 @@ class InheritedSettings:
         agent's systemd unit raises these two for the sake of its jobs: under a login shell's limits, RDMA
         fails and rank 0 runs out of sockets.
         """
+        if not self.limits:
+            return self
         limits = list(self.limits)
-        for kind in (resource.RLIMIT_MEMLOCK, resource.RLIMIT_NOFILE) if limits else ():
-            for at, ours in enumerate(resource.getrlimit(kind), 2 * kind):
-                limits[at] = -1 if -1 in (limits[at], ours) else max(limits[at], ours)
+        for kind in (resource.RLIMIT_MEMLOCK, resource.RLIMIT_NOFILE):
+            for index, our_limit in enumerate(resource.getrlimit(kind), start=2 * kind):  # soft, then hard
+                both = (limits[index], our_limit)
+                limits[index] = _UNLIMITED if _UNLIMITED in both else max(both)
         return replace(self, limits=tuple(limits))
 
     def to_wire(self) -> str:
@@ -133,7 +140,12 @@ def of_process(pid: int) -> InheritedSettings:
         return otherwise
 
     # prlimit(2) would need CAP_SYS_RESOURCE.
-    rows = [line[_LIMIT_COLUMN:].split()[:2] for line in (base / "limits").read_text().splitlines()[1:]]
+    limits = []
+    for line in (base / "limits").read_text().splitlines()[1:]:
+        soft_and_hard = line[_LIMIT_COLUMN:].split()[:2]
+        limits += [_UNLIMITED if word == "unlimited" else int(word) for word in soft_and_hard]
+
+    our_signals = sum(1 << (number - 1) for number in _SIGNALS_SET_BY_US)
     cpu_mask = sum(1 << cpu for cpu in os.sched_getaffinity(pid))
     numa: tuple[int, ...] = ()
     with suppress(OSError):  # the kernel has no NUMA
@@ -143,17 +155,17 @@ def of_process(pid: int) -> InheritedSettings:
     return InheritedSettings(
         oom_score_adj=read_number("oom_score_adj", 10, DEFAULT_SETTINGS.oom_score_adj),
         coredump_filter=read_number("coredump_filter", 16, DEFAULT_SETTINGS.coredump_filter),
-        io_priority=max(0, LIBC.syscall(call_number("ioprio_get"), 1, pid)),
+        io_priority=max(0, LIBC.syscall(call_number("ioprio_get"), _IOPRIO_WHO_PROCESS, pid)),
         timer_slack=read_number("timerslack_ns", 10, 0) or DEFAULT_SETTINGS.timer_slack,
         loginuid=read_number("loginuid", 10, _NO_LOGIN),
-        ignored_signals=int(status["SigIgn"], 16) & ~sum(1 << one - 1 for one in _SIGNALS_SET_BY_US),
-        limits=tuple(-1 if word == "unlimited" else int(word) for row in rows for word in row),
+        ignored_signals=int(status["SigIgn"], 16) & ~our_signals,
+        limits=tuple(limits),
         scheduler=(os.sched_getscheduler(pid), os.sched_getparam(pid).sched_priority),
         nice=os.getpriority(os.PRIO_PROCESS, pid),
         umask=int(status["Umask"], 8),
         personality=read_number("personality", 16, 0),
         thp_disabled=int(status.get("THP_enabled") == "0"),
         bounding_set=int(status["CapBnd"], 16),
-        cpus=tuple(cpu_mask >> at & (1 << _WORD) - 1 for at in range(0, cpu_mask.bit_length(), _WORD)),
+        cpus=tuple((cpu_mask >> shift) & _WORD_MASK for shift in range(0, cpu_mask.bit_length(), _WORD_BITS)),
         numa=numa,
     )

@@ -30,9 +30,10 @@ def node_of_process(pid: int, runs: Runs) -> int | None:
 def node_of_file(fd: int, runs: Runs) -> int | None:
     """Return the node that has most of these pages of a file; None if they are spread, or unknown."""
     with suppress(OSError, ValueError), mmap.mmap(fd, 0, prot=mmap.PROT_READ) as mapped:
-        base, offsets = np.frombuffer(mapped, np.uint8).ctypes.data, _sample(runs)
+        base = np.frombuffer(mapped, np.uint8).ctypes.data
+        offsets = _sample(runs)
         for offset in offsets:
-            _ = mapped[offset]  # the kernel tells only of mapped pages
+            _ = mapped[offset]  # touch the page: the kernel reports only pages that are in our page tables
         return usual_node(_nodes_at(0, [base + offset for offset in offsets]))
     return None
 
@@ -52,8 +53,11 @@ def run_on(node: int | None) -> None:
     """Keep the calling thread, and those that it starts, on a node's CPUs, if it may use any of them. The
     memory that they touch first then comes from that node.
     """
+    if node is None:
+        return
     with suppress(OSError):
-        if node is not None and (cpus := cpus_of(node) & os.sched_getaffinity(0)):
+        cpus = cpus_of(node) & os.sched_getaffinity(0)
+        if cpus:
             os.sched_setaffinity(0, cpus)
 
 
@@ -62,10 +66,12 @@ def _sample(runs: Runs) -> list[int]:
     if not runs:
         return []
     starts, sizes = np.array(runs, np.int64).T
+    # Choose positions as if the runs lay end to end, then translate those back to addresses.
     ends = np.cumsum(sizes)
-    wanted = np.arange(_SAMPLES) * int(ends[-1]) // _SAMPLES
-    run = np.searchsorted(ends, wanted, side="right")
-    return list(map(int, starts[run] + wanted - (ends - sizes)[run]))
+    positions = np.arange(_SAMPLES) * int(ends[-1]) // _SAMPLES
+    run_indices = np.searchsorted(ends, positions, side="right")
+    offsets_in_run = positions - (ends - sizes)[run_indices]
+    return list(map(int, starts[run_indices] + offsets_in_run))
 
 
 def _nodes_at(pid: int, addresses: Sequence[int]) -> list[int]:

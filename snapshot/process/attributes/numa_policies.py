@@ -14,6 +14,7 @@ from cw_snapshot.snapshot.kernel.id_lists import parse_id_list
 from cw_snapshot.snapshot.process.attributes.records import MAX_NUMA_NODES, NumaPolicy
 
 _MODES = ("default", "prefer", "bind", "interleave", "local", "prefer (many)", "weighted interleave")
+"""The names of the modes in numa_maps. A name's index is its MPOL_ number."""
 PREFER = 1
 BIND = 2
 PREFER_MANY = 5
@@ -25,7 +26,9 @@ MODE_BITS = 0xFF
 _LINE = re.compile(
     rf"([0-9a-f]+) ({'|'.join(map(re.escape, reversed(_MODES)))})(?:=([a-z|]+))?(?::([0-9,-]+))?(?:\s|$)"
 )
+"""Matches `ADDRESS MODE[=FLAGS][:NODES]`. The modes are reversed to try `prefer (many)` before `prefer`."""
 _PAST_POLICY = re.compile(rb"\w+ .*(\n|(?<!weighted) [^(])")
+"""Matches once enough of a line has been read to hold the whole policy. Two modes' names contain a space."""
 _Mask = ctypes.c_ulong * (MAX_NUMA_NODES // 64)
 
 
@@ -56,18 +59,25 @@ def of_first_mapping(tid: int) -> NumaPolicy | None:
     fd = os.open(f"/proc/{tid}/numa_maps", os.O_RDONLY | os.O_CLOEXEC)
     try:
         text = os.read(fd, len("00400000 bind:0"))
-        while not _PAST_POLICY.match(text) and (more := os.read(fd, 1)):
+        while not _PAST_POLICY.match(text):
+            more = os.read(fd, 1)
+            if not more:
+                break
             text += more
     finally:
         os.close(fd)
-    found = parse(text.decode(errors="replace"))
-    return found[1] if found else None
+    parsed = parse(text.decode(errors="replace"))
+    if not parsed:
+        return None
+    _, policy = parsed
+    return policy
 
 
 def mask(policy: NumaPolicy) -> list[int]:
     """Return a policy's nodes as a mask in words of 64 bits, as the kernel takes it."""
     bits = sum(1 << node for node in set(policy.nodes))
-    return [bits >> at & (1 << 64) - 1 for at in range(0, MAX_NUMA_NODES, 64)]
+    word_mask = (1 << 64) - 1
+    return [(bits >> shift) & word_mask for shift in range(0, MAX_NUMA_NODES, 64)]
 
 
 @contextmanager
@@ -79,8 +89,8 @@ def thread_policy(policy: NumaPolicy) -> Iterator[None]:
     get_mempolicy = call_number("get_mempolicy")
     set_mempolicy = call_number("set_mempolicy")
     zero = ctypes.c_ulong(0)
-    known = not LIBC.syscall(get_mempolicy, ctypes.byref(old_mode), old_nodes, size, zero, zero)
-    changed = known and not LIBC.syscall(set_mempolicy, policy.mode, _Mask(*mask(policy)), size)
+    saved = LIBC.syscall(get_mempolicy, ctypes.byref(old_mode), old_nodes, size, zero, zero) == 0
+    changed = saved and LIBC.syscall(set_mempolicy, policy.mode, _Mask(*mask(policy)), size) == 0
     try:
         yield
     finally:

@@ -8,8 +8,10 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
 
-MAX_CPUS, MAX_NUMA_NODES = 8192, 1024
-"""The kernel's largest NR_CPUS and MAX_NUMNODES."""
+MAX_CPUS = 8192
+"""The kernel's largest NR_CPUS."""
+MAX_NUMA_NODES = 1024
+"""The kernel's largest MAX_NUMNODES."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +93,7 @@ class Tuning:
     processes: tuple[ProcessTuning, ...]
 
     def to_json(self) -> dict[str, Any]:
-        return asdict(self, dict_factory=lambda pairs: {k: _plain(v) for k, v in pairs if v is not None})
+        return asdict(self, dict_factory=_json_object)
 
     @classmethod
     def from_json(cls, document: Mapping[str, Any]) -> Tuning:
@@ -100,8 +102,13 @@ class Tuning:
         return cls(allocation, tuple(map(_process, document["processes"])))
 
 
-def _plain(value: object) -> object:
-    return list(value) if isinstance(value, tuple) else value
+def _json_object(fields: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Return a record's fields with lists for tuples, and without those that are None."""
+    return {
+        name: list(setting) if isinstance(setting, tuple) else setting
+        for name, setting in fields
+        if setting is not None
+    }
 
 
 def _policy(document: Mapping[str, Any]) -> NumaPolicy:

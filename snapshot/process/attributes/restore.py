@@ -43,12 +43,11 @@ class RestoredTuning:
 
     def __init__(self, metadata: Mapping[str, Any], source_pid: int = 0) -> None:
         try:
-            self._cpus, nodes = (
-                os.sched_getaffinity(source_pid),
-                allocations.nodes_of(source_pid or os.getpid()),
-            )
+            self._cpus = os.sched_getaffinity(source_pid)
+            nodes = allocations.nodes_of(source_pid or os.getpid())
         except (ProcessLookupError, procfs.ProcessGoneError):  # a restore outlives its caller
-            self._cpus, nodes = os.sched_getaffinity(0), allocations.nodes_of(os.getpid())
+            self._cpus = os.sched_getaffinity(0)
+            nodes = allocations.nodes_of(os.getpid())
         self._source_pid = source_pid
         self._processes: dict[int, ProcessTuning] = {}
         self._node_of: dict[int, int] = {}
@@ -97,14 +96,16 @@ class RestoredTuning:
         process = self._processes.get(pid)
         if process is None:
             return [memory]
-        remaining = Ranges.of(memory.spans[:, :2].tolist())
+        remaining = Ranges.of(memory.spans[:, :2].tolist())  # the columns for start and size
         runs_by_policy = defaultdict[NumaPolicy, list[tuple[int, int]]](list)
         for span in process.ranges:
             runs_by_policy[span.policy].append((span.start, span.end - span.start))
         parts: list[tuple[NumaPolicy | None, Ranges]] = []
         for range_policy, runs in runs_by_policy.items():
-            parts.append((range_policy, remaining & Ranges.of(runs)))
-            remaining -= parts[-1][1]
+            part = remaining & Ranges.of(runs)
+            parts.append((range_policy, part))
+            remaining -= part
+
         destinations = []
         for policy, part in [*parts, (self._default_policy(process), remaining)]:
             words = (_without_oom(policy).mode, *numa_policies.mask(policy)) if policy else ()
@@ -133,9 +134,12 @@ class RestoredTuning:
         failures: dict[str, str] = {}
         calls: list[injected_calls.InjectedCall] = []
         with suppress(OSError, procfs.ProcessGoneError):
-            if self._source_pid and os.sched_getaffinity(init) != self._cpus:  # they have inherited ours
-                for tid in (init, *(tid for m in tree.living for tid in procfs.thread_ids(m.pid))):
+            # The restored threads have inherited our affinity, but must get that of `source_pid`.
+            if self._source_pid and os.sched_getaffinity(init) != self._cpus:
+                all_tids = [tid for member in tree.living for tid in procfs.thread_ids(member.pid)]
+                for tid in (init, *all_tids):
                     os.sched_setaffinity(tid, self._cpus)
+
         for member in tree.living:
             process = self._processes.get(member.ns_pid)
             if process:
@@ -146,8 +150,11 @@ class RestoredTuning:
                     except OSError as error:
                         failures.setdefault(what, f"pid {process.pid}: {error.strerror}")
                 calls += _calls(process, member.pid, tids)
-        if calls and not sve_bits() and (why := injected_calls.run(calls, limit)):
-            failures["NUMA policy"] = why
+
+        if calls and not sve_bits():  # an injected call would destroy the registers of Arm's SVE
+            why = injected_calls.run(calls, limit)
+            if why:
+                failures["NUMA policy"] = why
         return [f"the job's {what} could not be restored ({why})" for what, why in failures.items()]
 
 
@@ -162,7 +169,10 @@ class NumaPlacingSink:
         self._sink = sink
 
     def destinations(self, data: RunArray) -> list[Destination]:
-        return [part for one in self._sink.destinations(data) for part in self._tuning.place(self._pid, one)]
+        destinations = []
+        for memory in self._sink.destinations(data):
+            destinations += self._tuning.place(self._pid, memory)
+        return destinations
 
     def zero(self, runs: RunArray) -> None:
         self._sink.zero(runs)
@@ -179,11 +189,16 @@ def _split_by_range(
         address = start
         end = start + len(data)
         while address < end:
-            index = bisect_right(ranges, address, key=lambda r: r.end)
+            index = bisect_right(ranges, address, key=lambda span: span.end)
             policy = None
             stop = end
-            if index < len(ranges) and (one := ranges[index]).end > address:
-                policy, stop = (one.policy, one.end) if one.start <= address else (None, one.start)
+            if index < len(ranges) and ranges[index].end > address:
+                span = ranges[index]
+                if span.start <= address:
+                    policy = span.policy
+                    stop = span.end
+                else:
+                    stop = span.start
             stop = min(stop, end)
             yield policy, (address, memoryview(data)[address - start : stop - start])
             address = stop
@@ -209,7 +224,7 @@ def _changes(
     for options in process.sockets:
         yield "TCP options", partial(tcp_options.apply, pid, options)
     for thread_tuning in process.threads:
-        for tid in filter(None, map(tids.get, thread_tuning.tids)):
+        for tid in _host_tids(thread_tuning, tids):
             if thread_tuning.cpus:
                 yield "CPU affinity", partial(os.sched_setaffinity, tid, thread_tuning.cpus)
             if thread_tuning.io_priority is not None:
@@ -219,6 +234,11 @@ def _changes(
                     "timer slack",
                     partial(_write_proc_file, tid, "timerslack_ns", thread_tuning.timer_slack),
                 )
+
+
+def _host_tids(thread_tuning: ThreadTuning, tids: Mapping[int, int]) -> list[int]:
+    """Return the ids, in our pid namespace, of the restored threads that have these settings."""
+    return [tids[ns_tid] for ns_tid in thread_tuning.tids if ns_tid in tids]
 
 
 def _write_proc_file(tid: int, name: str, value: int) -> None:
@@ -245,6 +265,6 @@ def _calls(
             pid, "mbind", (span.start, span.end - span.start, *arguments(span.policy))
         )
     for thread_tuning in process.threads:
-        for tid in filter(None, map(tids.get, thread_tuning.tids)):
+        for tid in _host_tids(thread_tuning, tids):
             if thread_tuning.policy:
                 yield injected_calls.InjectedCall(tid, "set_mempolicy", arguments(thread_tuning.policy))

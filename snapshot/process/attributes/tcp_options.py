@@ -45,6 +45,11 @@ def _get(fd: int, name: int) -> bytes:
     return b"" if failed else buffer.raw[: size.value]
 
 
+def _get_number(fd: int, name: int) -> int | None:
+    """Read a numeric TCP option. Return None for 0, its default."""
+    return int.from_bytes(_get(fd, name), "little") or None
+
+
 def _congestion(fd: int) -> str:
     return _get(fd, socket.TCP_CONGESTION).partition(b"\0")[0].decode(errors="replace")
 
@@ -65,14 +70,16 @@ def read(pid: int) -> dict[TcpOptions, int]:
     for fd in fds:
         with suppress(OSError), _borrowed(pid, fd) as copy:
             algorithm = _congestion(copy)
-            if algorithm:
-                timeout, unsent = (
-                    int.from_bytes(_get(copy, option), "little") or None
-                    for option in (socket.TCP_USER_TIMEOUT, _TCP_NOTSENT_LOWAT)
-                )
-                one = TcpOptions(fd, timeout, unsent, None if algorithm == default_algorithm else algorithm)
-                if one != TcpOptions(fd):
-                    inode_by_options[one] = os.fstat(copy).st_ino
+            if not algorithm:  # not a TCP socket
+                continue
+            options = TcpOptions(
+                fd,
+                user_timeout=_get_number(copy, socket.TCP_USER_TIMEOUT),
+                notsent_lowat=_get_number(copy, _TCP_NOTSENT_LOWAT),
+                congestion=None if algorithm == default_algorithm else algorithm,
+            )
+            if options != TcpOptions(fd):
+                inode_by_options[options] = os.fstat(copy).st_ino
     return inode_by_options
 
 
@@ -88,12 +95,11 @@ def still_in_images(
     inodes = {entry.id: entry.isk.ino for entry in files if entry.HasField("isk")}
     (ids,) = images.load(folder / f"ids-{ns_pid}.img", "core", "task_kobj_ids_entry")
     table = folder / f"fdinfo-{ids.files_id}.img"
-    held = (
-        {e.fd: inodes.get(e.id) for e in images.load(table, "fdinfo", "fdinfo_entry")}
-        if table.exists()
-        else {}
+    descriptors = images.load(table, "fdinfo", "fdinfo_entry") if table.exists() else []
+    inode_by_fd = {descriptor.fd: inodes.get(descriptor.id) for descriptor in descriptors}
+    return tuple(
+        options for options, inode in inode_by_options.items() if inode_by_fd.get(options.fd) == inode
     )
-    return tuple(one for one, inode in inode_by_options.items() if held.get(one.fd) == inode)
 
 
 def apply(pid: int, options: TcpOptions) -> None:
