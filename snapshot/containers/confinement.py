@@ -23,7 +23,7 @@ from cw_snapshot.snapshot.kernel.access.rights import SETGID, SETUID, ProcessRig
 
 _STRICT, _FILTER, _TSYNC = 1, 2, 1
 """seccomp's strict and filter modes, and its flag that applies a filter to all threads (linux/seccomp.h)."""
-_WORD = 32
+_WORD_BITS = 32
 _INET_SOCKET = 4
 """The type number of an IPv4 or IPv6 socket in criu's images (criu/images/fdinfo.proto, fd_types)."""
 
@@ -44,7 +44,7 @@ def required_rights(folder: Path) -> dict[str, Any]:
     creds = [core.thread_core.creds for task in images.tasks(folder) for _, core in _cores(folder, task)]
     capabilities = 0
     for one in creds:
-        capabilities |= sum(word << _WORD * index for index, word in enumerate(one.cap_prm))
+        capabilities |= sum(word << _WORD_BITS * index for index, word in enumerate(one.cap_prm))
     return {
         "uids": sorted({uid for c in creds for uid in (c.uid, c.euid, c.suid, c.fsuid)}),
         "gids": sorted({gid for c in creds for gid in (c.gid, c.egid, c.sgid, c.fsgid)}),
@@ -52,15 +52,15 @@ def required_rights(folder: Path) -> dict[str, Any]:
     }
 
 
-def check_container_rights(needed: Mapping[str, Any], given: ProcessRights) -> list[Finding]:
+def check_container_rights(needed: Mapping[str, Any], granted: ProcessRights) -> list[Finding]:
     """Return a refusal for each id or capability that the job needs and the new container can't give."""
     lines = [
         f"the job has {kind} {number}, the container {own}"
-        for kind, own, any_other in (("uid", given.uid, SETUID), ("gid", given.gid, SETGID))
+        for kind, own, any_other in (("uid", granted.uid, SETUID), ("gid", granted.gid, SETGID))
         for number in needed[f"{kind}s"]
-        if number != own and not given.permitted & any_other
+        if number != own and not granted.permitted & any_other
     ]
-    lacking = needed["capabilities"] & ~given.permitted
+    lacking = needed["capabilities"] & ~granted.permitted
     if lacking:
         lines.append(f"the container lacks the capabilities {lacking:#x} (`capsh --decode` names them)")
     what = "the job has rights that the new container does not give"
@@ -68,9 +68,9 @@ def check_container_rights(needed: Mapping[str, Any], given: ProcessRights) -> l
     return [Finding("container-rights", Severity.REFUSAL, what, line, fix) for line in lines]
 
 
-def check_own_capabilities(needed: Mapping[str, Any], ours: ProcessRights) -> list[Finding]:
+def check_own_capabilities(needed: Mapping[str, Any], our_rights: ProcessRights) -> list[Finding]:
     """Return a refusal if the job has capabilities that our criu would lack, and so could not restore."""
-    lacking = needed["capabilities"] & ~ours.reachable
+    lacking = needed["capabilities"] & ~our_rights.reachable
     if not lacking:
         return []
     what = "the job has capabilities that cw-snapshot itself lacks here"
@@ -83,7 +83,7 @@ def check_own_capabilities(needed: Mapping[str, Any], ours: ProcessRights) -> li
 
 
 def tighten(
-    folder: Path, given: ProcessRights, filters: Sequence[bytes], label: lsm.SecurityLabel | None
+    folder: Path, granted: ProcessRights, filters: Sequence[bytes], label: lsm.SecurityLabel | None
 ) -> None:
     """Edit criu's images so that every thread is as confined as the process that waits in the new container
     (the placeholder).
@@ -95,20 +95,20 @@ def tighten(
     _remove_labels(folder, label.name if label and label.module == lsm.SELINUX else "")
     (seccomp,) = images.load(folder / "seccomp.img", "seccomp", "seccomp_entry")
     for task in images.tasks(folder):
-        synced = False
+        covers_all_threads = False
         for path, core in _cores(folder, task):
-            _tighten_credentials(core.thread_core.creds, given, label.name if label else "")
-            if not synced:
-                synced = _add_filters(core.thread_core, seccomp.seccomp_filters, filters)
+            _tighten_credentials(core.thread_core.creds, granted, label.name if label else "")
+            if not covers_all_threads:
+                covers_all_threads = _add_filters(core.thread_core, seccomp.seccomp_filters, filters)
             if core.HasField("tc"):
-                core.tc.oom_score_adj = max(core.tc.oom_score_adj, given.oom_score_adj)
-                for limit, most in zip(core.tc.rlimits.rlimits, given.hard_limits, strict=False):
-                    limit.cur, limit.max = min(limit.cur, most), min(limit.max, most)
+                core.tc.oom_score_adj = max(core.tc.oom_score_adj, granted.oom_score_adj)
+                for limit, hard_limit in zip(core.tc.rlimits.rlimits, granted.hard_limits, strict=False):
+                    limit.cur, limit.max = min(limit.cur, hard_limit), min(limit.max, hard_limit)
             images.store(path, [core])
     images.store(folder / "seccomp.img", [seccomp])
 
 
-def _remove_labels(folder: Path, of_sockets: str) -> None:
+def _remove_labels(folder: Path, socket_label: str) -> None:
     """Remove the old node's AppArmor or SELinux labels from criu's images.
 
     Left in, they cause three problems. criu refuses to set a label of another security module than the one
@@ -121,20 +121,20 @@ def _remove_labels(folder: Path, of_sockets: str) -> None:
     (folder / "apparmor.img").unlink(missing_ok=True)
     for table in folder.glob("fdinfo-*.img"):
         descriptors = images.load(table, "fdinfo", "fdinfo_entry")
-        for one in descriptors:
-            one.ClearField("xattr_security_selinux")
-            if of_sockets and one.type == _INET_SOCKET:
-                one.xattr_security_selinux = of_sockets
+        for descriptor in descriptors:
+            descriptor.ClearField("xattr_security_selinux")
+            if socket_label and descriptor.type == _INET_SOCKET:
+                descriptor.xattr_security_selinux = socket_label
         images.store(table, descriptors)
 
 
-def _tighten_credentials(creds: Any, given: ProcessRights, label: str) -> None:
+def _tighten_credentials(creds: Any, granted: ProcessRights, label: str) -> None:
     for words in (creds.cap_bnd, creds.cap_inh):
-        words[:] = [word & given.bounding >> _WORD * index for index, word in enumerate(words)]
-    if given.no_new_privs:
+        words[:] = [word & granted.bounding >> _WORD_BITS * index for index, word in enumerate(words)]
+    if granted.no_new_privs:
         creds.no_new_privs = 1
-    if not given.permitted & SETGID:
-        creds.groups[:] = given.groups
+    if not granted.permitted & SETGID:
+        creds.groups[:] = granted.groups
     for name in ("lsm_profile", "lsm_sockcreate"):
         creds.ClearField(name)
     if label:
@@ -148,16 +148,16 @@ def _add_filters(thread: Any, table: Any, filters: Sequence[bytes]) -> bool:
     if thread.seccomp_mode == _STRICT:
         return False
     chain: dict[int, Any] = {}
-    first = at = thread.seccomp_filter if thread.seccomp_mode == _FILTER else None
-    while at is not None and at < len(table) and at not in chain:
-        chain[at] = table[at]
-        at = table[at].prev if table[at].HasField("prev") else None
+    first = index = thread.seccomp_filter if thread.seccomp_mode == _FILTER else None
+    while index is not None and index < len(table) and index not in chain:
+        chain[index] = table[index]
+        index = table[index].prev if table[index].HasField("prev") else None
     # The chain starts with the oldest filter, the runtime's. runc orders one profile differently at each
     # start; if we only added, the chain would grow with each restore until the kernel refuses it.
     if first in chain and filters and len(chain[first].filter) == len(filters[0]):
         chain[first].filter = filters[0]
-    present = {one.filter for one in chain.values()}
-    synced = bool(chain) and all(one.flags & _TSYNC for one in chain.values())
+    present = {entry.filter for entry in chain.values()}
+    synced = bool(chain) and all(entry.flags & _TSYNC for entry in chain.values())
     for program in reversed(filters):
         if program not in present:
             table.add(filter=program, prev=first, flags=_TSYNC if synced else 0)

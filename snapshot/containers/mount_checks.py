@@ -82,9 +82,9 @@ def has_container_root(init: int, root: Root) -> bool:
 
 def _has_nodes_root(pid: int) -> bool:
     """Return whether a process has our root folder, or that of pid 1."""
-    theirs = (PROC / str(pid) / "root").stat()
+    process_root = (PROC / str(pid) / "root").stat()
     with suppress(PermissionError):
-        return any(os.path.samestat(theirs, root.stat()) for root in (Path("/"), PROC / "1/root"))
+        return any(os.path.samestat(process_root, root.stat()) for root in (Path("/"), PROC / "1/root"))
     return False
 
 
@@ -100,8 +100,8 @@ def _has_proc(pid: int) -> bool:
 
 def paths_in_use(metadata: Mapping[str, Any]) -> list[str]:
     """Return the files, folders, FIFOs and sockets that a tree has open, mapped or bound, or works in."""
-    named = (one["path"] for one in (*metadata["files"], *metadata.get("places", ())))
-    return sorted({*named, *metadata["directories"]})
+    paths = (record["path"] for record in (*metadata["files"], *metadata.get("places", ())))
+    return sorted({*paths, *metadata["directories"]})
 
 
 def check_volumes(
@@ -139,9 +139,9 @@ def _resolve_mount_point(destination: str, root: Root) -> str:
     /var/run, when they mount a volume.
     """
     path = PurePosixPath(destination)
-    for known in (path, *path.parents):
+    for prefix in (path, *path.parents):
         with suppress(OSError):
-            return str(resolve(str(known), root) / path.relative_to(known))
+            return str(resolve(str(prefix), root) / path.relative_to(prefix))
     return destination
 
 
@@ -224,8 +224,8 @@ class MountNamespace(Namespace):
         if os.fstat(owner).st_ino != procfs.namespace(os.getpid(), "user"):
             return "the process's mounts belong to another user namespace"
         with ThreadPoolExecutor(1) as thread:
-            root, table = thread.submit(self._open_inside, opened).result()
-        with os.fdopen(table, "rb", closefd=False) as file:
+            root, mountinfo = thread.submit(self._open_inside, opened).result()
+        with os.fdopen(mountinfo, "rb", closefd=False) as file:
             mounts = parse_mounts(file.read())
         for path in _paths_to_compare(mounts):
             if _identity(f".{path}", root) != _identity(path, None):
@@ -262,14 +262,14 @@ def _paths_to_compare(mounts: Iterable[Mount]) -> list[str]:
     criu = find_criu()
     places = {criu.binary, plugin_dir(), *map(Path, _SYSTEM), *([criu.loader.parent] if criu.loader else [])}
     places = {name for place in places for name in (place.absolute(), place.resolve())}
-    within = tuple(f"{place}/" for place in places)
+    prefixes = tuple(f"{place}/" for place in places)
     paths = {str(path) for place in places for path in (place, *place.parents)}
-    return sorted(paths | {mount.point for mount in mounts if mount.point.startswith(within)})
+    return sorted(paths | {mount.point for mount in mounts if mount.point.startswith(prefixes)})
 
 
 def _identity(path: str, root: int | None) -> tuple[int, int] | None:
     try:
-        found = os.lstat(path, dir_fd=root)
+        status = os.lstat(path, dir_fd=root)
     except (FileNotFoundError, NotADirectoryError):
         return None
-    return found.st_dev, found.st_ino
+    return status.st_dev, status.st_ino

@@ -42,10 +42,10 @@ def hard_refusals(pid: int) -> list[Finding]:
 
 
 def _refusal_reasons(pid: int) -> Iterator[tuple[str, str]]:
-    foreign = namespaces.UserNamespace(pid).why_untrusted()
-    if foreign and (why := _id_mapping_problem(pid)):
-        yield f"{foreign}, {why}", _OWN_IDS
-    elif problem := mount_checks.container_mount_problem(pid, foreign or "it is a sandbox"):
+    other_user_namespace = namespaces.UserNamespace(pid).why_untrusted()
+    if other_user_namespace and (why := _id_mapping_problem(pid)):
+        yield f"{other_user_namespace}, {why}", _OWN_IDS
+    elif problem := mount_checks.container_mount_problem(pid, other_user_namespace or "it is a sandbox"):
         yield problem
     if not symlink_ban.available():
         yield f"kernel {os.uname().release} can't ban symbolic links for a restore", "use Linux 5.14 or later"
@@ -74,13 +74,13 @@ def can_trace_us(pid: int) -> bool:
     We also read the runtime's configuration, because that process may have dropped a capability that others
     in the container still have.
     """
-    space = procfs.namespace(pid, "pid")
-    if space == procfs.own_pid_namespace():
+    pid_namespace = procfs.namespace(pid, "pid")
+    if pid_namespace == procfs.own_pid_namespace():
         return False  # it gains nothing: root's processes are in its sight anyway
     for bundle in bundles.running():
         with suppress(*bundles.UNREADABLE):
             granted = bundle.config["process"].get("capabilities", {}).get("bounding") or ()
-            if "CAP_SYS_PTRACE" in granted and procfs.namespace(bundle.init, "pid") == space:
+            if "CAP_SYS_PTRACE" in granted and procfs.namespace(bundle.init, "pid") == pid_namespace:
                 return True
     return bool(rights.of_process(pid).reachable & rights.SYS_PTRACE)
 
@@ -102,13 +102,13 @@ def findings(init: int, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
     if facts and facts[0].own_ipc:
         with suppress(OSError):  # it has exited, or the kernel has no SysV IPC
             yield from _check_sysv_ipc(facts[0].member.pid)
-    for one in facts:
-        if one.own_ipc and (segments := [m.name for m in one.mappings if m.name.startswith("/SYSV")]):
+    for process in facts:
+        if process.own_ipc and (segments := [m.name for m in process.mappings if m.name.startswith("/SYSV")]):
             yield Finding(
                 "sysv-shm",
                 Severity.REFUSAL,
                 "the job uses SysV shared memory, which stays behind in its container's ipc namespace",
-                f"{one.who} {segments[0]}",
+                f"{process.who} {segments[0]}",
                 "use POSIX shared memory (UCX_TLS=tcp,self,posix)",
             )
 

@@ -50,11 +50,11 @@ def find_streams(tree: Tree, init: int) -> ContainerStdio:
     """Find the pipes and files that a running tree has open from outside its container, such as its stdout.
     `init` is the container's first process.
     """
-    found = ContainerStdio()
-    table = b""
+    stdio = ContainerStdio()
+    mountinfo = b""
     with suppress(*_GONE):
-        table = (procfs.PROC / str(tree.root.pid) / "mountinfo").read_bytes()
-    mounts = {mount.id for mount in parse_mounts(table)}
+        mountinfo = (procfs.PROC / str(tree.root.pid) / "mountinfo").read_bytes()
+    mounts = {mount.id for mount in parse_mounts(mountinfo)}
     members = [member.pid for member in tree.living]
     # Slurm opens a task's output file on the same mounts. Others write to it too, so it is never rewound.
     task_wrapper = 0
@@ -65,13 +65,13 @@ def find_streams(tree: Tree, init: int) -> ContainerStdio:
             # A new container's input file would start over.
             stream = descriptor.fd in (1, 2) or (descriptor.fd == 0 and stat.S_ISFIFO(file.st_mode))
             if stat.S_ISCHR(file.st_mode) and file.st_rdev == _NULL_DEVICE:
-                found.streams[name] = NULL
+                stdio.streams[name] = NULL
             elif stream and pid in (init, tree.root.pid):
-                found.streams.setdefault(name, descriptor.fd)
+                stdio.streams.setdefault(name, descriptor.fd)
                 if pid == task_wrapper and descriptor.target.startswith("/dev/pts/"):
-                    found.streams.setdefault(_terminal_name(file.st_rdev, file.st_dev), descriptor.fd)
-            elif pid in members and name.startswith("file[") and name not in found.streams:
-                found.findings.append(
+                    stdio.streams.setdefault(_terminal_name(file.st_rdev, file.st_dev), descriptor.fd)
+            elif pid in members and name.startswith("file[") and name not in stdio.streams:
+                stdio.findings.append(
                     Finding(
                         "outside-file",
                         Severity.REFUSAL,
@@ -80,7 +80,7 @@ def find_streams(tree: Tree, init: int) -> ContainerStdio:
                         "mount the file into the container, and open it there",
                     )
                 )
-    return found
+    return stdio
 
 
 def _terminal_name(number: int, device: int) -> str:
@@ -103,7 +103,7 @@ def output_terminals(container: Container | None) -> set[str]:
     """Return the terminal through which `srun --unbuffered` passes a task's output. It controls nothing."""
     if container is None or container.runtime != SLURM:
         return set()
-    streams = {held.fd: held.target for held in procfs.descriptors(container.init)}
+    streams = {descriptor.fd: descriptor.target for descriptor in procfs.descriptors(container.init)}
     return {streams.get(1, "")} - {streams.get(0, "")}
 
 
@@ -116,17 +116,17 @@ def _external_descriptors(
     :param outputs: also yield its stdout and stderr, wherever they are.
     """
     with suppress(*_GONE):
-        for one in sorted(procfs.descriptors(pid), key=lambda d: d.fd):
-            link = procfs.PROC / str(pid) / "fd" / str(one.fd)
+        for descriptor in sorted(procfs.descriptors(pid), key=lambda d: d.fd):
+            link = procfs.PROC / str(pid) / "fd" / str(descriptor.fd)
             with suppress(*_GONE):
-                if one.target.startswith("pipe:["):
-                    yield one, one.target, link.stat()
-                elif one.target.startswith("/") and not one.target.startswith("/memfd:"):
-                    match = re.search(r"^mnt_id:\s*(\d+)", procfs.fdinfo(pid, one.fd), re.MULTILINE)
-                    is_output = outputs and one.fd in (1, 2)
+                if descriptor.target.startswith("pipe:["):
+                    yield descriptor, descriptor.target, link.stat()
+                elif descriptor.target.startswith("/") and not descriptor.target.startswith("/memfd:"):
+                    match = re.search(r"^mnt_id:\s*(\d+)", procfs.fdinfo(pid, descriptor.fd), re.MULTILINE)
+                    is_output = outputs and descriptor.fd in (1, 2)
                     if match and (is_output or int(match[1]) not in mounts):
                         file = link.stat()
-                        yield one, f"file[{int(match[1]):x}:{file.st_ino:x}]", file
+                        yield descriptor, f"file[{int(match[1]):x}:{file.st_ino:x}]", file
 
 
 def reconnect(folder: Path, streams: Mapping[str, int]) -> dict[str, int]:
@@ -138,28 +138,39 @@ def reconnect(folder: Path, streams: Mapping[str, int]) -> dict[str, int]:
     the job write access to a file that the container may only read.
     """
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    external = {e.id: (e.reg.name, e.reg) for e in entries if e.reg.ext}
-    fifos = {e.id: external[e.fifo.regf_id] for e in entries if e.fifo.regf_id in external}
+    external = {entry.id: (entry.reg.name, entry.reg) for entry in entries if entry.reg.ext}
+    fifos = {entry.id: external[entry.fifo.regf_id] for entry in entries if entry.fifo.regf_id in external}
     names = _remove_terminals(folder, streams)
-    terminals = {e.id: (names.get(e.tty.tty_info_id, ""), e.tty) for e in entries if e.HasField("tty")}
-    ends = {(e.pipe.pipe_id, e.pipe.flags & images.O_ACCMODE) for e in entries if e.HasField("pipe")}
-    pipes = {
-        e.id: (f"pipe:[{e.pipe.pipe_id}]", e.pipe)
-        for e in entries
-        if e.HasField("pipe") and not {(e.pipe.pipe_id, os.O_RDONLY), (e.pipe.pipe_id, os.O_WRONLY)} <= ends
+    terminals = {
+        entry.id: (names.get(entry.tty.tty_info_id, ""), entry.tty)
+        for entry in entries
+        if entry.HasField("tty")
     }
-    keys = {}
-    plain = {}
+    ends = {
+        (entry.pipe.pipe_id, entry.pipe.flags & images.O_ACCMODE)
+        for entry in entries
+        if entry.HasField("pipe")
+    }
+    pipes = {
+        entry.id: (f"pipe:[{entry.pipe.pipe_id}]", entry.pipe)
+        for entry in entries
+        if entry.HasField("pipe")
+        and not {(entry.pipe.pipe_id, os.O_RDONLY), (entry.pipe.pipe_id, os.O_WRONLY)} <= ends
+    }
+    inherit_fds = {}
+    replacements = {}
     for file_id, (name, old) in (external | fifos | terminals | pipes).items():
-        number = streams.get(name)
-        if number is None:
+        stream = streams.get(name)
+        if stream is None:
             continue
-        path = os.devnull if number == NULL else f"/proc/cw-stdio/{number}"
+        path = os.devnull if stream == NULL else f"/proc/cw-stdio/{stream}"
         reg = {"id": file_id, "flags": old.flags, "pos": 0, "fown": old.fown, "name": path}
-        plain[file_id] = images.message("fdinfo", "file_entry")(type=images.FD_REG, id=file_id, reg=reg)
-        if number != NULL:
-            plain[file_id].reg.ext = True
-            keys[path[1:]] = number
-    images.store(folder / "files.img", [plain.get(e.id, e) for e in entries])
-    images.set_descriptor_type(folder, plain, images.FD_REG)
-    return keys
+        replacements[file_id] = images.message("fdinfo", "file_entry")(
+            type=images.FD_REG, id=file_id, reg=reg
+        )
+        if stream != NULL:
+            replacements[file_id].reg.ext = True
+            inherit_fds[path[1:]] = stream
+    images.store(folder / "files.img", [replacements.get(entry.id, entry) for entry in entries])
+    images.set_descriptor_type(folder, replacements, images.FD_REG)
+    return inherit_fds

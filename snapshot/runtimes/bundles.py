@@ -47,26 +47,26 @@ class RuntimeMonitor:
         """The path through which we reach the root folder of conmon or the shim, which may be in another
         mount namespace than ours.
         """
-        ours = procfs.namespace(self.pid, "mnt") == procfs.namespace(os.getpid(), "mnt")
-        return Path("/") if ours else PROC / str(self.pid) / "root"
+        has_our_mounts = procfs.namespace(self.pid, "mnt") == procfs.namespace(os.getpid(), "mnt")
+        return Path("/") if has_our_mounts else PROC / str(self.pid) / "root"
 
     def resolve(self, path: str | Path) -> str:
         """Resolve the symbolic links in a path as conmon or the shim sees it. Unresolved, they could lead out
         of that process's root folder.
         """
-        with trusted_paths.open_path(path, self.root) as held:
-            return os.readlink(f"/proc/self/fd/{held.fd}")
+        with trusted_paths.open_path(path, self.root) as file:
+            return os.readlink(f"/proc/self/fd/{file.fd}")
 
     def read(self, path: str | Path) -> Any:
         """Read and parse a JSON file at a path as conmon or the shim sees it.
 
         :raises PermissionError: a user could have written it.
         """
-        with trusted_paths.open_path(path, self.root) as held:
-            seen = held.stat
+        with trusted_paths.open_path(path, self.root) as file:
+            seen = file.stat
             if seen.st_uid or seen.st_mode & stat.S_IWOTH or not stat.S_ISREG(seen.st_mode):
                 raise PermissionError(errno.EPERM, "not a file that only root can write", str(path))
-            return json.loads(Path(f"/proc/self/fd/{held.fd}").read_bytes())
+            return json.loads(Path(f"/proc/self/fd/{file.fd}").read_bytes())
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,17 +93,17 @@ def running() -> list[OciBundle]:
     """Return all running containers except pods' pause containers. It costs one readlink of /proc/PID/exe for
     each process of the machine.
     """
-    found: list[OciBundle] = []
+    bundles: list[OciBundle] = []
     for name in filter(str.isdigit, os.listdir(PROC)):
         with suppress(*UNREADABLE):
             program = program_of(int(name))
             if (program == "conmon" or program.startswith(_SHIM)) and _is_root(int(name)):
                 words = os.fsdecode((PROC / name / "cmdline").read_bytes()).split("\0")
                 monitor = RuntimeMonitor(int(name), dict(reversed(list(pairwise(words)))))
-                found += _of_conmon(monitor) if program == "conmon" else _of_shim(monitor)
+                bundles += _of_conmon(monitor) if program == "conmon" else _of_shim(monitor)
     with suppress(OSError):
-        found += _of_runc({bundle.id for bundle in found})
-    return [bundle for bundle in found if bundle.name]
+        bundles += _of_runc({bundle.id for bundle in bundles})
+    return [bundle for bundle in bundles if bundle.name]
 
 
 def program_of(pid: int) -> str:
@@ -139,16 +139,16 @@ def _of_shim(monitor: RuntimeMonitor) -> Iterator[OciBundle]:
     """
     bundles = (PROC / str(monitor.pid) / "cwd").readlink().parent
     children = procfs.children(monitor.pid)
-    seen = monitor.root / bundles.relative_to("/")
-    for name in os.listdir(seen):
+    reachable_folder = monitor.root / bundles.relative_to("/")
+    for name in os.listdir(reachable_folder):
         with suppress(*UNREADABLE):
-            init = int((seen / name / "init.pid").read_bytes())
+            init = int((reachable_folder / name / "init.pid").read_bytes())
             if init not in children:
                 continue
             config = monitor.read(bundles / name / "config.json")
             # The bundle of a container that has ended may name a pid that is in use again.
-            group = config.get("annotations", {}).get(f"{_CRI}sandbox-id")
-            if monitor.options["-id"] in (name, group):
+            pod_id = config.get("annotations", {}).get(f"{_CRI}sandbox-id")
+            if monitor.options["-id"] in (name, pod_id):
                 yield with_names(OciBundle("containerd", name, name, init, monitor, bundles / name, config))
 
 
@@ -156,14 +156,16 @@ def _of_runc(claimed: set[str]) -> Iterator[OciBundle]:
     """Yield the containers of plain runc. No conmon or shim supervises them, so they are found only in runc's
     default state folder.
     """
-    us = RuntimeMonitor(os.getpid(), {})
+    this_process = RuntimeMonitor(os.getpid(), {})
     for name in set(os.listdir(_RUNC_STATE)) - claimed:
         with suppress(*UNREADABLE):
-            state = us.read(_RUNC_STATE / name / "state.json")
+            state = this_process.read(_RUNC_STATE / name / "state.json")
             init = state["init_process_pid"]
             if procfs.read_stat(init).starttime == state["init_process_start"]:
                 folder = Path(dict(label.split("=", 1) for label in state["config"]["labels"])["bundle"])
-                yield OciBundle("runc", name, name, init, us, folder, us.read(folder / "config.json"))
+                yield OciBundle(
+                    "runc", name, name, init, this_process, folder, this_process.read(folder / "config.json")
+                )
 
 
 def with_names(bundle: OciBundle) -> OciBundle:
@@ -175,7 +177,7 @@ def with_names(bundle: OciBundle) -> OciBundle:
     be forged: podman copies them from the image, and CRI-O from the pod's annotations and labels.
     """
     options = bundle.monitor.options
-    notes = bundle.config.get("annotations", {})
+    annotations = bundle.config.get("annotations", {})
     if bundle.runtime == "podman":
         # Only podman asks for an API version. CRI-O builds the name from what the kubelet says.
         if "--api-version" in options or not (match := _CRIO_NAME.fullmatch(bundle.name)):
@@ -188,14 +190,14 @@ def with_names(bundle: OciBundle) -> OciBundle:
         return replace(
             bundle, runtime="docker", name=docker_record(bundle).get("Name", bundle.id).lstrip("/")
         )
-    if options["-namespace"] == "k8s.io" and f"{_CRI}container-type" in notes:
-        if notes[f"{_CRI}container-type"] != "container":
+    if options["-namespace"] == "k8s.io" and f"{_CRI}container-type" in annotations:
+        if annotations[f"{_CRI}container-type"] != "container":
             return replace(bundle, name="")
         # containerd writes these after whatever it passes on from the pod.
         keys = ("container-name", "image-name", "sandbox-name", "sandbox-namespace")
-        name, image, pod, namespace = (notes[_CRI + key] for key in keys)
+        name, image, pod, namespace = (annotations[_CRI + key] for key in keys)
         return replace(bundle, name=name, image=image, pod=pod, namespace=namespace)
-    return replace(bundle, name=notes.get("nerdctl/name") or bundle.id)
+    return replace(bundle, name=annotations.get("nerdctl/name") or bundle.id)
 
 
 def docker_record(bundle: OciBundle) -> dict[str, Any]:

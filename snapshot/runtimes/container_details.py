@@ -43,32 +43,32 @@ def describe(bundle: OciBundle) -> Container:
 def host_uid(config: dict[str, Any]) -> int:
     """Return the uid on the host with which an OCI configuration starts its process."""
     uid = int(config["process"]["user"].get("uid", 0))
-    for mapped in config["linux"].get("uidMappings", ()):
-        if 0 <= uid - mapped["containerID"] < mapped["size"]:
-            return int(mapped["hostID"] + uid - mapped["containerID"])
+    for id_range in config["linux"].get("uidMappings", ()):
+        if 0 <= uid - id_range["containerID"] < id_range["size"]:
+            return int(id_range["hostID"] + uid - id_range["containerID"])
     return uid
 
 
 def volumes(config: dict[str, Any]) -> tuple[Volume, ...]:
     """Return the bind mounts that the user asked for, sorted by destination."""
-    found = {}
+    by_point = {}
     for mount in config.get("mounts", ()):
         options = {mount.get("type"), *mount.get("options", ())}
         point = os.path.normpath("/" + mount["destination"].lstrip("/"))
         if options & {"bind", "rbind"} and not is_runtime_mount(point):
-            found[point] = Volume(point, mount["source"], "ro" in options)
-    return tuple(found[point] for point in sorted(found))
+            by_point[point] = Volume(point, mount["source"], "ro" in options)
+    return tuple(by_point[point] for point in sorted(by_point))
 
 
 def limits(config: dict[str, Any]) -> dict[str, float]:
     """Return the memory, CPU and pids limits that an OCI configuration sets."""
     memory, cpu, pids = (config["linux"].get("resources", {}).get(n, {}) for n in ("memory", "cpu", "pids"))
-    found = {
+    configured = {
         "memory_bytes": memory.get("limit", 0),
         "cpus": cpu.get("quota", 0) / (cpu.get("period") or _CPU_PERIOD),
         "pids": pids.get("limit", 0),
     }
-    return {name: value for name, value in found.items() if value > 0}
+    return {name: limit for name, limit in configured.items() if limit > 0}
 
 
 def _upper(bundle: OciBundle) -> Path | None:
@@ -95,10 +95,10 @@ def _image(bundle: OciBundle) -> tuple[str, str]:
     if bundle.runtime == "runc":
         return "", ""
     # podman and CRI-O share a storage library, which lists its containers two folders above their data.
-    for data in (bundle.folder, Path(monitor.options.get("--persist-dir", bundle.folder))):
+    for data_folder in (bundle.folder, Path(monitor.options.get("--persist-dir", bundle.folder))):
         for name in ("containers.json", "volatile-containers.json"):
             with suppress(FileNotFoundError):
-                for record in monitor.read(data.parent.parent / name):
+                for record in monitor.read(data_folder.parent.parent / name):
                     if record["id"] == bundle.id and record.get("image"):
                         return json.loads(record["metadata"]).get(
                             "image-name", ""

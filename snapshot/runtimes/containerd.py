@@ -27,12 +27,12 @@ def image(socket: Path, namespace: str, container: str) -> tuple[str, str]:
     :raises OSError: containerd doesn't answer, or doesn't know the container.
     """
     command = [sys.executable, "-I", __file__, str(socket), namespace, container]
-    done = subprocess.run(
+    process = subprocess.run(
         command, stdin=subprocess.DEVNULL, capture_output=True, text=True, errors="replace", check=False
     )
-    if done.returncode:
-        raise OSError(errno.EIO, done.stderr.strip().rpartition("\n")[2], str(socket))
-    name, digest = json.loads(done.stdout)
+    if process.returncode:
+        raise OSError(errno.EIO, process.stderr.strip().rpartition("\n")[2], str(socket))
+    name, digest = json.loads(process.stdout)
     return name, digest
 
 
@@ -43,8 +43,8 @@ def _ask(socket: str, namespace: str, container: str) -> tuple[str, str]:
     from google.protobuf.unknown_fields import UnknownFieldSet
 
     def fields(message: bytes) -> dict[int, bytes]:
-        found = UnknownFieldSet(Empty.FromString(message))
-        return {found[n].field_number: found[n].data for n in range(len(found))}
+        parsed = UnknownFieldSet(Empty.FromString(message))
+        return {parsed[index].field_number: parsed[index].data for index in range(len(parsed))}
 
     def call(method: str, first: str, second: bytes = b"") -> dict[int, bytes]:
         request = TwoStrings(type_url=first, value=second).SerializeToString()

@@ -87,8 +87,8 @@ def of_pid(pid: int) -> Container | None:
         if sandboxes.identity(pid) == sandboxes.identity(os.getpid()):
             return slurm_tasks.of_pid(pid)
         bundle = _bundle_of(pid, bundles.running())
-        found = container_details.describe(bundle) if bundle else sandboxes.of_pid(pid)
-        return found and _refuse_unclaimed_pod(found)
+        container = container_details.describe(bundle) if bundle else sandboxes.of_pid(pid)
+        return container and _refuse_unclaimed_pod(container)
 
 
 def bundle_of_pid(pid: int) -> OciBundle | None:
@@ -138,9 +138,11 @@ def by_pod(text: str) -> Container:
     if len(parts) not in (2, 3) or not all(parts):
         raise UsageError(what=f"A pod is named NAMESPACE/POD or NAMESPACE/POD/CONTAINER, not {text!r}.")
     running = bundles.running()
-    found = [b for b in running if [b.namespace, b.pod, b.name][: len(parts)] == parts]
-    fronted = [b for b in found if any(w.endswith("/cw-standby") for w in b.config["process"]["args"])]
-    return _single_match(text, fronted or found, running)
+    matches = [
+        bundle for bundle in running if [bundle.namespace, bundle.pod, bundle.name][: len(parts)] == parts
+    ]
+    fronted = [b for b in matches if any(w.endswith("/cw-standby") for w in b.config["process"]["args"])]
+    return _single_match(text, fronted or matches, running)
 
 
 def job_root(container: Container) -> int:
@@ -175,16 +177,16 @@ def refuse_exec_sessions(container: Container, root: int) -> None:
     """
     with _translate_read_errors(container.init):
         mounts = procfs.namespace(container.init, "mnt")
-        found = []
+        sessions = []
     for pid in sorted({int(name) for name in os.listdir(PROC) if name.isdigit()} - {container.init}):
         with suppress(*UNREADABLE):
             if procfs.namespace(pid, "mnt") == mounts:
-                seen = procfs.read_stat(pid)
-                if procfs.namespace(seen.ppid, "mnt") != mounts:
-                    found.append(f"pid {pid}: {seen.comm!r}")
-    if found:
-        own = f"pid {root}: {procfs.read_stat(root).comm!r}, the container's command"
-        raise ExecSessionsError(container=container, evidence=[*found[:_MAX_LISTED], own])
+                process = procfs.read_stat(pid)
+                if procfs.namespace(process.ppid, "mnt") != mounts:
+                    sessions.append(f"pid {pid}: {process.comm!r}")
+    if sessions:
+        main_command = f"pid {root}: {procfs.read_stat(root).comm!r}, the container's command"
+        raise ExecSessionsError(container=container, evidence=[*sessions[:_MAX_LISTED], main_command])
 
 
 @contextmanager
@@ -197,31 +199,33 @@ def _translate_read_errors(pid: int) -> Iterator[None]:
         raise UnknownContainerError(pid=pid, why=str(error).rstrip(".")) from error
 
 
-def _refuse_unclaimed_pod(found: Container) -> Container:
+def _refuse_unclaimed_pod(container: Container) -> Container:
     """Return the container, or raise `UnknownContainerError` if it is in a Kubernetes cgroup but no runtime
     reports it as a pod. Without a Kubernetes namespace we would derive its owner from its uid, which a pod
     can choose freely to pose as another user.
     """
     with cgroups.node_cgroup_view():
-        ours = _cgroups(os.getpid())
-        theirs = _cgroups(found.init)
-    if not found.pod and any("kubepods" in str(path) and path != ours[n] for n, path in theirs.items()):
+        our_groups = _cgroups(os.getpid())
+        container_groups = _cgroups(container.init)
+    if not container.pod and any(
+        "kubepods" in str(path) and path != our_groups[n] for n, path in container_groups.items()
+    ):
         raise UnknownContainerError(
-            pid=found.init,
+            pid=container.init,
             why="the process is in a pod of a container runtime that cw-snapshot does not know",
         )
-    return found
+    return container
 
 
-def _single_match(text: str, found: Sequence[OciBundle], running: Sequence[OciBundle]) -> Container:
-    if len(found) != 1:
-        names = (("/".join(filter(None, (b.namespace, b.pod, b.name))), b) for b in found or running)
+def _single_match(text: str, matches: Sequence[OciBundle], running: Sequence[OciBundle]) -> Container:
+    if len(matches) != 1:
+        names = (("/".join(filter(None, (b.namespace, b.pod, b.name))), b) for b in matches or running)
         lines = sorted(f"running: {name} ({b.runtime}, id {b.id[:12]}, pid {b.init})" for name, b in names)
-        raise (AmbiguousContainerError if found else NoSuchContainerError)(
+        raise (AmbiguousContainerError if matches else NoSuchContainerError)(
             name=text, evidence=lines[:_MAX_LISTED]
         )
-    with _translate_read_errors(found[0].init):
-        return _refuse_unclaimed_pod(container_details.describe(found[0]))
+    with _translate_read_errors(matches[0].init):
+        return _refuse_unclaimed_pod(container_details.describe(matches[0]))
 
 
 def _cgroups(pid: int) -> dict[str, PurePosixPath]:
@@ -243,13 +247,13 @@ def _runtime_cgroups(bundle: OciBundle) -> Iterator[tuple[str, PurePosixPath]]:
     """Yield the hierarchy number and path of each cgroup that the runtime created for a container. The
     container's first process may be in a cgroup below that one by now.
     """
-    asked = bundle.config["linux"].get("cgroupsPath") or bundle.id
+    configured_path = bundle.config["linux"].get("cgroupsPath") or bundle.id
     # systemd's form is SLICE:PREFIX:NAME.
-    names = (asked.rpartition("/")[2], "-".join(asked.split(":")[1:]) + ".scope")
+    names = (configured_path.rpartition("/")[2], "-".join(configured_path.split(":")[1:]) + ".scope")
     for number, path in _cgroups(bundle.init).items():
-        made = [group for group in (path, *path.parents) if group.name in names]
-        if made:
-            yield number, made[0]
+        matching = [group for group in (path, *path.parents) if group.name in names]
+        if matching:
+            yield number, matching[0]
 
 
 def _bundle_of(pid: int, running: Sequence[OciBundle]) -> OciBundle | None:
@@ -259,12 +263,12 @@ def _bundle_of(pid: int, running: Sequence[OciBundle]) -> OciBundle | None:
     parents than its container. Where containers have no cgroup or share one, the process's ancestors decide.
     """
     groups = _cgroups(pid)
-    found = []
+    matches = []
     for bundle in running:
         with suppress(*UNREADABLE):
             if any(groups[number].is_relative_to(group) for number, group in _runtime_cgroups(bundle)):
-                found.append(bundle)
-    if len(found) == 1:
-        return found[0]
-    inits = {bundle.init: bundle for bundle in found or running}
+                matches.append(bundle)
+    if len(matches) == 1:
+        return matches[0]
+    inits = {bundle.init: bundle for bundle in matches or running}
     return next((inits[one] for one in (pid, *procfs.ancestors(pid)) if one in inits), None)

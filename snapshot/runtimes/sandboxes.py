@@ -38,12 +38,14 @@ def of_pid(pid: int) -> Container | None:
     differs from ours. Returns None for a plain chroot, and for a process of the host as seen from a pod.
     """
     pid = placeholder_of(pid) or pid
-    there = identity(pid)
+    sandbox_identity = identity(pid)
     creator = creator_of(pid)
     # The link gives the path from the root of the process's mount namespace.
-    if creator is None and (os.readlink(f"/proc/{pid}/root") != "/" or _has_identity(1, there)):
+    if creator is None and (os.readlink(f"/proc/{pid}/root") != "/" or _has_identity(1, sandbox_identity)):
         return None
-    first = procfs.read_stat([pid, *takewhile(lambda p: _has_identity(p, there), procfs.ancestors(pid))][-1])
+    first = procfs.read_stat(
+        [pid, *takewhile(lambda p: _has_identity(p, sandbox_identity), procfs.ancestors(pid))][-1]
+    )
     name = f"{first.pid}-{first.starttime}"
     return Container(
         SANDBOX,
@@ -63,14 +65,14 @@ def placeholder_of(pid: int) -> int | None:
     Such a job runs outside the sandbox's user namespace, so its namespaces don't lead there. Instead its
     cw-init, which runs as root, holds a pidfd of that process.
     """
-    for one in (pid, *procfs.ancestors(pid)):
+    for candidate in (pid, *procfs.ancestors(pid)):
         with suppress(PermissionError):
-            if program_of(one) != "cw-init" or procfs.status(one)["Uid"].split()[0] != "0":
+            if program_of(candidate) != "cw-init" or procfs.status(candidate)["Uid"].split()[0] != "0":
                 continue
-            options = (PROC / str(one) / "cmdline").read_bytes().partition(b"\0--\0")[0]
+            options = (PROC / str(candidate) / "cmdline").read_bytes().partition(b"\0--\0")[0]
             fd = re.search(rb"\0--placeholder[=\0](\d+)", options)
             if fd:
-                return int(procfs.fdinfo(one, int(fd[1])).partition("\nPid:")[2].partition("\n")[0])
+                return int(procfs.fdinfo(candidate, int(fd[1])).partition("\nPid:")[2].partition("\n")[0])
     return None
 
 
@@ -79,12 +81,12 @@ def _volumes(pid: int) -> tuple[Volume, ...]:
     at its user's request. Mounts below one of them are left out: they come along with a recursive bind mount,
     and differ between nodes.
     """
-    found: list[Volume] = []
+    volumes: list[Volume] = []
     for point, mount in sorted(mounts.visible_to(pid).items()):
-        within = any(point.startswith(f"{volume.destination}/") for volume in found)
+        within = any(point.startswith(f"{volume.destination}/") for volume in volumes)
         if not within and not is_runtime_mount(point) and (mount.kind, mount.source) != ("tmpfs", "/"):
-            found.append(Volume(point, mount.source, mount.read_only))
-    return tuple(found)
+            volumes.append(Volume(point, mount.source, mount.read_only))
+    return tuple(volumes)
 
 
 def creator_of(pid: int) -> int | None:
@@ -92,12 +94,12 @@ def creator_of(pid: int) -> int | None:
     nested namespaces, the outermost below ours counts, since an inner one may have been created by one of
     that user's subordinate uids.
     """
-    ours = procfs.namespace(os.getpid(), "user")
+    our_namespace = procfs.namespace(os.getpid(), "user")
     uid = None
     with ExitStack() as opened:
         fd = os.open(f"/proc/{pid}/ns/user", os.O_RDONLY)
         opened.callback(os.close, fd)
-        while os.fstat(fd).st_ino != ours:
+        while os.fstat(fd).st_ino != our_namespace:
             uid = int.from_bytes(fcntl.ioctl(fd, _NS_GET_OWNER_UID, bytes(4)), sys.byteorder)
             fd = fcntl.ioctl(fd, _NS_GET_PARENT)
             opened.callback(os.close, fd)

@@ -61,11 +61,11 @@ def has_mpi_client(pid: int, variables: Mapping[str, str]) -> bool:
 
 def of_pid(pid: int) -> Container | None:
     """Describe the task of which a process is the wrapper or the root; None for any other process."""
-    ours = sandboxes.identity(os.getpid())
+    our_identity = sandboxes.identity(os.getpid())
     reaper = _reaper_of(pid)
     step = step_of(reaper) if reaper else None
     # In our user namespace, only root can have made its mounts.
-    if step is None or not ours == sandboxes.identity(reaper) == sandboxes.identity(pid):
+    if step is None or not our_identity == sandboxes.identity(reaper) == sandboxes.identity(pid):
         return None
     return Container(SLURM, f"{step}-{reaper}", str(step), reaper, uid=uid_of(reaper))
 
