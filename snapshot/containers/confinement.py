@@ -21,9 +21,12 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel.access import lsm
 from cw_snapshot.snapshot.kernel.access.rights import SETGID, SETUID, ProcessRights
 
-_STRICT, _FILTER, _TSYNC = 1, 2, 1
-"""seccomp's strict and filter modes, and its flag that applies a filter to all threads (linux/seccomp.h)."""
+# seccomp's strict and filter modes, and its flag that applies a filter to all threads (linux/seccomp.h).
+_STRICT = 1
+_FILTER = 2
+_TSYNC = 1
 _WORD_BITS = 32
+"""criu stores a set of capabilities as a list of words of this size, the lowest first."""
 _INET_SOCKET = 4
 """The type number of an IPv4 or IPv6 socket in criu's images (criu/images/fdinfo.proto, fd_types)."""
 
@@ -33,7 +36,8 @@ def _cores(folder: Path, task: images.DumpedTask) -> Iterator[tuple[Path, Any]]:
     if not images.has_memory(folder, task.ns_pid):
         return
     for tid in dict.fromkeys((task.ns_pid, *task.threads)):
-        (core,) = images.load(path := folder / f"core-{tid}.img", "core", "core_entry")
+        path = folder / f"core-{tid}.img"
+        (core,) = images.load(path, "core", "core_entry")
         yield path, core
 
 
@@ -41,25 +45,26 @@ def required_rights(folder: Path) -> dict[str, Any]:
     """Return the uids, gids and capabilities that any thread in criu's images has, as a dict for the tree's
     metadata. A container must grant all of them for the job to be restored into it.
     """
-    creds = [core.thread_core.creds for task in images.tasks(folder) for _, core in _cores(folder, task)]
+    uids = set()
+    gids = set()
     capabilities = 0
-    for one in creds:
-        capabilities |= sum(word << _WORD_BITS * index for index, word in enumerate(one.cap_prm))
-    return {
-        "uids": sorted({uid for c in creds for uid in (c.uid, c.euid, c.suid, c.fsuid)}),
-        "gids": sorted({gid for c in creds for gid in (c.gid, c.egid, c.sgid, c.fsgid)}),
-        "capabilities": capabilities,
-    }
+    for task in images.tasks(folder):
+        for _, core in _cores(folder, task):
+            creds = core.thread_core.creds
+            uids |= {creds.uid, creds.euid, creds.suid, creds.fsuid}
+            gids |= {creds.gid, creds.egid, creds.sgid, creds.fsgid}
+            capabilities |= sum(word << (_WORD_BITS * index) for index, word in enumerate(creds.cap_prm))
+    return {"uids": sorted(uids), "gids": sorted(gids), "capabilities": capabilities}
 
 
 def check_container_rights(needed: Mapping[str, Any], granted: ProcessRights) -> list[Finding]:
     """Return a refusal for each id or capability that the job needs and the new container can't give."""
-    lines = [
-        f"the job has {kind} {number}, the container {own}"
-        for kind, own, any_other in (("uid", granted.uid, SETUID), ("gid", granted.gid, SETGID))
-        for number in needed[f"{kind}s"]
-        if number != own and not granted.permitted & any_other
-    ]
+    lines = []
+    for kind, container_id, capability in (("uid", granted.uid, SETUID), ("gid", granted.gid, SETGID)):
+        other_ids = [job_id for job_id in needed[f"{kind}s"] if job_id != container_id]
+        # With CAP_SETUID or CAP_SETGID, the container could take any such id by itself.
+        if not granted.permitted & capability:
+            lines += [f"the job has {kind} {job_id}, the container {container_id}" for job_id in other_ids]
     lacking = needed["capabilities"] & ~granted.permitted
     if lacking:
         lines.append(f"the container lacks the capabilities {lacking:#x} (`capsh --decode` names them)")
@@ -100,10 +105,11 @@ def tighten(
             _tighten_credentials(core.thread_core.creds, granted, label.name if label else "")
             if not covers_all_threads:
                 covers_all_threads = _add_filters(core.thread_core, seccomp.seccomp_filters, filters)
-            if core.HasField("tc"):
+            if core.HasField("tc"):  # the settings of the whole process, in its main thread's image
                 core.tc.oom_score_adj = max(core.tc.oom_score_adj, granted.oom_score_adj)
                 for limit, hard_limit in zip(core.tc.rlimits.rlimits, granted.hard_limits, strict=False):
-                    limit.cur, limit.max = min(limit.cur, hard_limit), min(limit.max, hard_limit)
+                    limit.cur = min(limit.cur, hard_limit)
+                    limit.max = min(limit.max, hard_limit)
             images.store(path, [core])
     images.store(folder / "seccomp.img", [seccomp])
 
@@ -115,7 +121,8 @@ def _remove_labels(folder: Path, socket_label: str) -> None:
     that the images name (criu/lsm.c, validate_lsm). It loads the policies of apparmor.img into the kernel.
     And it gives sockets their old SELinux context, which is another pod's.
     """
-    (inventory,) = images.load(path := folder / "inventory.img", "inventory", "inventory_entry")
+    path = folder / "inventory.img"
+    (inventory,) = images.load(path, "inventory", "inventory_entry")
     inventory.ClearField("lsmtype")
     images.store(path, [inventory])
     (folder / "apparmor.img").unlink(missing_ok=True)
@@ -130,7 +137,7 @@ def _remove_labels(folder: Path, socket_label: str) -> None:
 
 def _tighten_credentials(creds: Any, granted: ProcessRights, label: str) -> None:
     for words in (creds.cap_bnd, creds.cap_inh):
-        words[:] = [word & granted.bounding >> _WORD_BITS * index for index, word in enumerate(words)]
+        words[:] = [word & (granted.bounding >> (_WORD_BITS * index)) for index, word in enumerate(words)]
     if granted.no_new_privs:
         creds.no_new_privs = 1
     if not granted.permitted & SETGID:
@@ -141,21 +148,33 @@ def _tighten_credentials(creds: Any, granted: ProcessRights, label: str) -> None
         creds.lsm_profile = label
 
 
+def _filter_chain(table: Any, first: int | None) -> dict[int, Any]:
+    """Return the seccomp filters that are linked from `first`, by their index in criu's `table`."""
+    chain: dict[int, Any] = {}
+    index = first
+    while index is not None:
+        if index >= len(table) or index in chain:  # a damaged or forged image
+            break
+        chain[index] = table[index]
+        index = table[index].prev if table[index].HasField("prev") else None
+    return chain
+
+
 def _add_filters(thread: Any, table: Any, filters: Sequence[bytes]) -> bool:
     """Add seccomp filters to a thread's image. Return whether criu applies them to the process's other
     threads too (criu/seccomp.c, try_use_tsync).
     """
-    if thread.seccomp_mode == _STRICT:
+    if thread.seccomp_mode == _STRICT:  # a thread in strict mode can't have filters
         return False
-    chain: dict[int, Any] = {}
-    first = index = thread.seccomp_filter if thread.seccomp_mode == _FILTER else None
-    while index is not None and index < len(table) and index not in chain:
-        chain[index] = table[index]
-        index = table[index].prev if table[index].HasField("prev") else None
+    first = thread.seccomp_filter if thread.seccomp_mode == _FILTER else None
+    chain = _filter_chain(table, first)
+
     # The chain starts with the oldest filter, the runtime's. runc orders one profile differently at each
     # start; if we only added, the chain would grow with each restore until the kernel refuses it.
-    if first in chain and filters and len(chain[first].filter) == len(filters[0]):
-        chain[first].filter = filters[0]
+    if first in chain and filters:
+        oldest = chain[first]
+        if len(oldest.filter) == len(filters[0]):
+            oldest.filter = filters[0]
     present = {entry.filter for entry in chain.values()}
     synced = bool(chain) and all(entry.flags & _TSYNC for entry in chain.values())
     for program in reversed(filters):

@@ -53,7 +53,7 @@ def container_mount_problem(pid: int, description: str) -> tuple[str, str] | Non
 
     :param description: the words for the container in the message that says it shares the node's root folder.
     """
-    # Restored, it would pass for a job whose mounts root has made.
+    # Once restored, such a container would pass for a job on the host, whose mounts we trust as root's.
     if _has_nodes_root(pid) and not slurm_tasks.of_pid(pid):
         return f"{description}, on the node's root folder", "give the container a root folder of its own"
     if not MountNamespace(pid).is_root_of(pid):
@@ -139,6 +139,7 @@ def _resolve_mount_point(destination: str, root: Root) -> str:
     /var/run, when they mount a volume.
     """
     path = PurePosixPath(destination)
+    # Resolve the longest part of the path that exists.
     for prefix in (path, *path.parents):
         with suppress(OSError):
             return str(resolve(str(prefix), root) / path.relative_to(prefix))
@@ -150,7 +151,8 @@ def why_untrusted(pid: int) -> str | None:
     may.
     """
     try:
-        users, mounts = UserNamespace(pid), MountNamespace(pid)
+        users = UserNamespace(pid)
+        mounts = MountNamespace(pid)
         return users.why_untrusted() or mounts.why_untrusted()
     except PermissionError:
         return (
@@ -221,6 +223,7 @@ class MountNamespace(Namespace):
 
     def _difference(self, opened: ExitStack) -> str | None:
         owner = _close_later(opened, fcntl.ioctl(self._fd, _NS_GET_USERNS))
+        # Whoever is root in the owning user namespace could change the mounts after our check.
         if os.fstat(owner).st_ino != procfs.namespace(os.getpid(), "user"):
             return "the process's mounts belong to another user namespace"
         with ThreadPoolExecutor(1) as thread:
@@ -260,7 +263,9 @@ def _paths_to_compare(mounts: Iterable[Mount]) -> list[str]:
     load, the folders that lead there, and the mounts within. Parents come first.
     """
     criu = find_criu()
-    places = {criu.binary, plugin_dir(), *map(Path, _SYSTEM), *([criu.loader.parent] if criu.loader else [])}
+    places = {criu.binary, plugin_dir(), *map(Path, _SYSTEM)}
+    if criu.loader:
+        places.add(criu.loader.parent)
     places = {name for place in places for name in (place.absolute(), place.resolve())}
     prefixes = tuple(f"{place}/" for place in places)
     paths = {str(path) for place in places for path in (place, *place.parents)}

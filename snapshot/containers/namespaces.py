@@ -35,14 +35,15 @@ def running_in_container() -> bool:
     them too.
     """
 
-    def root(pid: str) -> list[tuple[int, str]]:
+    def root_mount(pid: str) -> tuple[int, str] | None:
         mounts = parse_mounts((PROC / pid / "mountinfo").read_bytes())
-        return [(m.device, m.source) for m in mounts if m.point == "/"][-1:]
+        at_root = [(mount.device, mount.source) for mount in mounts if mount.point == "/"]
+        return at_root[-1] if at_root else None  # the last one covers the others
 
     if procfs.own_pid_namespace() != _HOST_PIDS:
         return True
     with suppress(OSError):
-        return root("self") != root("1")
+        return root_mount("self") != root_mount("1")
     return False
 
 
@@ -62,8 +63,10 @@ def root_of(pid: int, container: Container) -> ContainerRoot:
     """
     root = ContainerRoot(pid, container.upper)
     root.is_nodes = container.runtime == SLURM
-    if container.runtime == SANDBOX and (user := rights.of_process(pid)).uid:
-        root.user = user.uid, user.gid, list(user.groups)
+    if container.runtime == SANDBOX:
+        user = rights.of_process(pid)
+        if user.uid != 0:
+            root.user = user.uid, user.gid, list(user.groups)
     return root
 
 

@@ -43,10 +43,13 @@ def hard_refusals(pid: int) -> list[Finding]:
 
 def _refusal_reasons(pid: int) -> Iterator[tuple[str, str]]:
     other_user_namespace = namespaces.UserNamespace(pid).why_untrusted()
-    if other_user_namespace and (why := _id_mapping_problem(pid)):
-        yield f"{other_user_namespace}, {why}", _OWN_IDS
-    elif problem := mount_checks.container_mount_problem(pid, other_user_namespace or "it is a sandbox"):
-        yield problem
+    mapping_problem = _id_mapping_problem(pid) if other_user_namespace else ""
+    if mapping_problem:
+        yield f"{other_user_namespace}, {mapping_problem}", _OWN_IDS
+    else:
+        mount_problem = mount_checks.container_mount_problem(pid, other_user_namespace or "it is a sandbox")
+        if mount_problem:
+            yield mount_problem
     if not symlink_ban.available():
         yield f"kernel {os.uname().release} can't ban symbolic links for a restore", "use Linux 5.14 or later"
 
@@ -76,7 +79,7 @@ def can_trace_us(pid: int) -> bool:
     """
     pid_namespace = procfs.namespace(pid, "pid")
     if pid_namespace == procfs.own_pid_namespace():
-        return False  # it gains nothing: root's processes are in its sight anyway
+        return False  # criu gives it nothing new: in our pid namespace, it sees root's processes anyway
     for bundle in bundles.running():
         with suppress(*bundles.UNREADABLE):
             granted = bundle.config["process"].get("capabilities", {}).get("bounding") or ()
@@ -103,7 +106,10 @@ def findings(init: int, facts: Sequence[ProcessInfo]) -> Iterator[Finding]:
         with suppress(OSError):  # it has exited, or the kernel has no SysV IPC
             yield from _check_sysv_ipc(facts[0].member.pid)
     for process in facts:
-        if process.own_ipc and (segments := [m.name for m in process.mappings if m.name.startswith("/SYSV")]):
+        if not process.own_ipc:
+            continue
+        segments = [mapping.name for mapping in process.mappings if mapping.name.startswith("/SYSV")]
+        if segments:
             yield Finding(
                 "sysv-shm",
                 Severity.REFUSAL,
@@ -119,7 +125,8 @@ def _check_sysv_ipc(pid: int) -> list[Finding]:
     They are no refusals, because the kernel does not say who uses an object, and a pod's containers share the
     namespace.
     """
-    with in_namespace("ipc", PROC / f"{pid}/ns/ipc"):  # the tables show the reader's (proc_sysvipc(5))
+    # /proc/sysvipc shows the objects of the reader's own ipc namespace (proc_sysvipc(5)).
+    with in_namespace("ipc", PROC / f"{pid}/ns/ipc"):
         tables = {kind: (PROC / "sysvipc" / kind).read_text().splitlines()[1:] for kind in _SYSV}
     what = (
         "the container's SysV IPC objects are not saved: a restored job that uses such an object gets EINVAL"

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import Any
 
 from cw_snapshot.snapshot.criu import images
 from cw_snapshot.snapshot.findings import Finding, Severity
@@ -56,21 +57,24 @@ def find_streams(tree: Tree, init: int) -> ContainerStdio:
         mountinfo = (procfs.PROC / str(tree.root.pid) / "mountinfo").read_bytes()
     mounts = {mount.id for mount in parse_mounts(mountinfo)}
     members = [member.pid for member in tree.living]
-    # Slurm opens a task's output file on the same mounts. Others write to it too, so it is never rewound.
+    # Slurm opens a task's output file on the task's own mounts. It still counts as external: others write to
+    # it too, so a restore must never rewind it.
     task_wrapper = 0
     with suppress(*_GONE):
         task_wrapper = init if slurm_tasks.of_pid(init) else 0
     for pid in dict.fromkeys([init, *members]):
         for descriptor, name, file in _external_descriptors(pid, mounts, outputs=pid == task_wrapper):
-            # A new container's input file would start over.
-            stream = descriptor.fd in (1, 2) or (descriptor.fd == 0 and stat.S_ISFIFO(file.st_mode))
+            # stdin can be replaced only if it is a pipe: a new container's input file would start over.
+            is_piped_input = descriptor.fd == 0 and stat.S_ISFIFO(file.st_mode)
+            is_replaceable = descriptor.fd in (1, 2) or is_piped_input
+            is_other_file = name.startswith("file[") and name not in stdio.streams
             if stat.S_ISCHR(file.st_mode) and file.st_rdev == _NULL_DEVICE:
                 stdio.streams[name] = NULL
-            elif stream and pid in (init, tree.root.pid):
+            elif is_replaceable and pid in (init, tree.root.pid):
                 stdio.streams.setdefault(name, descriptor.fd)
                 if pid == task_wrapper and descriptor.target.startswith("/dev/pts/"):
                     stdio.streams.setdefault(_terminal_name(file.st_rdev, file.st_dev), descriptor.fd)
-            elif pid in members and name.startswith("file[") and name not in stdio.streams:
+            elif is_other_file and pid in members:
                 stdio.findings.append(
                     Finding(
                         "outside-file",
@@ -100,7 +104,9 @@ def _remove_terminals(folder: Path, streams: Mapping[str, int]) -> dict[int, str
 
 
 def output_terminals(container: Container | None) -> set[str]:
-    """Return the terminal through which `srun --unbuffered` passes a task's output. It controls nothing."""
+    """Return the terminal through which `srun --unbuffered` passes a task's output. It is no process's
+    controlling terminal.
+    """
     if container is None or container.runtime != SLURM:
         return set()
     streams = {descriptor.fd: descriptor.target for descriptor in procfs.descriptors(container.init)}
@@ -116,17 +122,33 @@ def _external_descriptors(
     :param outputs: also yield its stdout and stderr, wherever they are.
     """
     with suppress(*_GONE):
-        for descriptor in sorted(procfs.descriptors(pid), key=lambda d: d.fd):
+        for descriptor in sorted(procfs.descriptors(pid), key=lambda descriptor: descriptor.fd):
             link = procfs.PROC / str(pid) / "fd" / str(descriptor.fd)
             with suppress(*_GONE):
                 if descriptor.target.startswith("pipe:["):
                     yield descriptor, descriptor.target, link.stat()
                 elif descriptor.target.startswith("/") and not descriptor.target.startswith("/memfd:"):
                     match = re.search(r"^mnt_id:\s*(\d+)", procfs.fdinfo(pid, descriptor.fd), re.MULTILINE)
+                    if not match:
+                        continue
+                    mount_id = int(match[1])
                     is_output = outputs and descriptor.fd in (1, 2)
-                    if match and (is_output or int(match[1]) not in mounts):
+                    if is_output or mount_id not in mounts:
                         file = link.stat()
-                        yield descriptor, f"file[{int(match[1]):x}:{file.st_ino:x}]", file
+                        yield descriptor, f"file[{mount_id:x}:{file.st_ino:x}]", file
+
+
+def _one_ended_pipes(entries: list[Any]) -> dict[int, tuple[str, Any]]:
+    """Return criu's name and record, by file id, for each pipe of which the job does not hold both ends."""
+    pipes = {entry.id: entry.pipe for entry in entries if entry.HasField("pipe")}
+    readable = {pipe.pipe_id for pipe in pipes.values() if (pipe.flags & images.O_ACCMODE) == os.O_RDONLY}
+    writable = {pipe.pipe_id for pipe in pipes.values() if (pipe.flags & images.O_ACCMODE) == os.O_WRONLY}
+    internal = readable & writable
+    return {
+        file_id: (f"pipe:[{pipe.pipe_id}]", pipe)
+        for file_id, pipe in pipes.items()
+        if pipe.pipe_id not in internal
+    }
 
 
 def reconnect(folder: Path, streams: Mapping[str, int]) -> dict[str, int]:
@@ -138,6 +160,7 @@ def reconnect(folder: Path, streams: Mapping[str, int]) -> dict[str, int]:
     the job write access to a file that the container may only read.
     """
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
+    # Collect what may be a stream. Each dict maps a file's id to criu's name for it, and its record.
     external = {entry.id: (entry.reg.name, entry.reg) for entry in entries if entry.reg.ext}
     fifos = {entry.id: external[entry.fifo.regf_id] for entry in entries if entry.fifo.regf_id in external}
     names = _remove_terminals(folder, streams)
@@ -146,17 +169,8 @@ def reconnect(folder: Path, streams: Mapping[str, int]) -> dict[str, int]:
         for entry in entries
         if entry.HasField("tty")
     }
-    ends = {
-        (entry.pipe.pipe_id, entry.pipe.flags & images.O_ACCMODE)
-        for entry in entries
-        if entry.HasField("pipe")
-    }
-    pipes = {
-        entry.id: (f"pipe:[{entry.pipe.pipe_id}]", entry.pipe)
-        for entry in entries
-        if entry.HasField("pipe")
-        and not {(entry.pipe.pipe_id, os.O_RDONLY), (entry.pipe.pipe_id, os.O_WRONLY)} <= ends
-    }
+    pipes = _one_ended_pipes(entries)
+
     inherit_fds = {}
     replacements = {}
     for file_id, (name, old) in (external | fifos | terminals | pipes).items():
@@ -170,7 +184,7 @@ def reconnect(folder: Path, streams: Mapping[str, int]) -> dict[str, int]:
         )
         if stream != NULL:
             replacements[file_id].reg.ext = True
-            inherit_fds[path[1:]] = stream
+            inherit_fds[path.removeprefix("/")] = stream
     images.store(folder / "files.img", [replacements.get(entry.id, entry) for entry in entries])
     images.set_descriptor_type(folder, replacements, images.FD_REG)
     return inherit_fds

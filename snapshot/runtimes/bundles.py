@@ -63,8 +63,8 @@ class RuntimeMonitor:
         :raises PermissionError: a user could have written it.
         """
         with trusted_paths.open_path(path, self.root) as file:
-            seen = file.stat
-            if seen.st_uid or seen.st_mode & stat.S_IWOTH or not stat.S_ISREG(seen.st_mode):
+            users_may_write = file.stat.st_uid != 0 or file.stat.st_mode & stat.S_IWOTH
+            if users_may_write or not stat.S_ISREG(file.stat.st_mode):
                 raise PermissionError(errno.EPERM, "not a file that only root can write", str(path))
             return json.loads(Path(f"/proc/self/fd/{file.fd}").read_bytes())
 
@@ -97,9 +97,13 @@ def running() -> list[OciBundle]:
     for name in filter(str.isdigit, os.listdir(PROC)):
         with suppress(*UNREADABLE):
             program = program_of(int(name))
-            if (program == "conmon" or program.startswith(_SHIM)) and _is_root(int(name)):
+            is_named_like_monitor = program == "conmon" or program.startswith(_SHIM)
+            if is_named_like_monitor and _is_root(int(name)):
                 words = os.fsdecode((PROC / name / "cmdline").read_bytes()).split("\0")
-                monitor = RuntimeMonitor(int(name), dict(reversed(list(pairwise(words)))))
+                options: dict[str, str] = {}
+                for word, next_word in pairwise(words):
+                    options.setdefault(word, next_word)
+                monitor = RuntimeMonitor(int(name), options)
                 bundles += _of_conmon(monitor) if program == "conmon" else _of_shim(monitor)
     with suppress(OSError):
         bundles += _of_runc({bundle.id for bundle in bundles})
@@ -114,17 +118,21 @@ def program_of(pid: int) -> str:
 
 
 def _is_root(pid: int) -> bool:
+    """Return whether a process has the rights of the node's root, so that no user can have forged it."""
     status = procfs.status(pid)
-    return (
-        set(status["Uid"].split()) == {"0"}
-        and bool(int(status["CapEff"], 16) >> _CAP_SYS_ADMIN & 1)
-        and all(procfs.namespace(pid, n) == procfs.namespace(os.getpid(), n) for n in ("user", "pid"))
-    )
+    # All four uids count: a setuid program that a user has started keeps that user's real uid.
+    if set(status["Uid"].split()) != {"0"}:
+        return False
+    # A container's root has uid 0 too, but lacks this capability, or has namespaces of its own.
+    if not int(status["CapEff"], 16) & (1 << _CAP_SYS_ADMIN):
+        return False
+    return all(procfs.namespace(pid, kind) == procfs.namespace(os.getpid(), kind) for kind in ("user", "pid"))
 
 
 def _of_conmon(monitor: RuntimeMonitor) -> Iterator[OciBundle]:
+    """Yield a conmon's container. Its options give the pid file (-p), bundle (-b), id (-c) and name (-n)."""
     options = monitor.options
-    if "--exec-process-spec" in options:
+    if "--exec-process-spec" in options:  # this conmon serves an `exec`, not a container
         return
     init = monitor.read(options["-p"])
     folder = Path(options["-b"])
@@ -162,7 +170,8 @@ def _of_runc(claimed: set[str]) -> Iterator[OciBundle]:
             state = this_process.read(_RUNC_STATE / name / "state.json")
             init = state["init_process_pid"]
             if procfs.read_stat(init).starttime == state["init_process_start"]:
-                folder = Path(dict(label.split("=", 1) for label in state["config"]["labels"])["bundle"])
+                labels = dict(label.split("=", 1) for label in state["config"]["labels"])
+                folder = Path(labels["bundle"])
                 yield OciBundle(
                     "runc", name, name, init, this_process, folder, this_process.read(folder / "config.json")
                 )
@@ -179,8 +188,10 @@ def with_names(bundle: OciBundle) -> OciBundle:
     options = bundle.monitor.options
     annotations = bundle.config.get("annotations", {})
     if bundle.runtime == "podman":
-        # Only podman asks for an API version. CRI-O builds the name from what the kubelet says.
-        if "--api-version" in options or not (match := _CRIO_NAME.fullmatch(bundle.name)):
+        if "--api-version" in options:  # only podman passes this option
+            return bundle
+        match = _CRIO_NAME.fullmatch(bundle.name)  # CRI-O builds the name from what the kubelet says
+        if not match:
             return bundle
         name, pod, namespace = match.groups()
         return replace(
@@ -193,7 +204,7 @@ def with_names(bundle: OciBundle) -> OciBundle:
     if options["-namespace"] == "k8s.io" and f"{_CRI}container-type" in annotations:
         if annotations[f"{_CRI}container-type"] != "container":
             return replace(bundle, name="")
-        # containerd writes these after whatever it passes on from the pod.
+        # A pod can't forge these: containerd writes them after the annotations that it passes on.
         keys = ("container-name", "image-name", "sandbox-name", "sandbox-namespace")
         name, image, pod, namespace = (annotations[_CRI + key] for key in keys)
         return replace(bundle, name=name, image=image, pod=pod, namespace=namespace)

@@ -62,7 +62,10 @@ def volumes(config: dict[str, Any]) -> tuple[Volume, ...]:
 
 def limits(config: dict[str, Any]) -> dict[str, float]:
     """Return the memory, CPU and pids limits that an OCI configuration sets."""
-    memory, cpu, pids = (config["linux"].get("resources", {}).get(n, {}) for n in ("memory", "cpu", "pids"))
+    resources = config["linux"].get("resources", {})
+    memory = resources.get("memory", {})
+    cpu = resources.get("cpu", {})
+    pids = resources.get("pids", {})
     configured = {
         "memory_bytes": memory.get("limit", 0),
         "cpus": cpu.get("quota", 0) / (cpu.get("period") or _CPU_PERIOD),
@@ -77,7 +80,8 @@ def _upper(bundle: OciBundle) -> Path | None:
     overlay with forged options.
     """
     monitor = bundle.monitor
-    mount = mounts.visible_to(monitor.pid).get(monitor.resolve(bundle.folder / bundle.config["root"]["path"]))
+    root_folder = monitor.resolve(bundle.folder / bundle.config["root"]["path"])
+    mount = mounts.visible_to(monitor.pid).get(root_folder)
     if mount is None or not mount.upper:
         return None
     # With many layers, podman shortens the options to paths relative to the folder of all layers.
@@ -85,6 +89,7 @@ def _upper(bundle: OciBundle) -> Path | None:
 
 
 def _image(bundle: OciBundle) -> tuple[str, str]:
+    """Return the name and the digest of a container's image; each is empty if the runtime doesn't say."""
     monitor = bundle.monitor
     if bundle.runtime == "containerd":
         socket = monitor.root / monitor.resolve(monitor.options["-address"]).lstrip("/")
@@ -100,7 +105,6 @@ def _image(bundle: OciBundle) -> tuple[str, str]:
             with suppress(FileNotFoundError):
                 for record in monitor.read(data_folder.parent.parent / name):
                     if record["id"] == bundle.id and record.get("image"):
-                        return json.loads(record["metadata"]).get(
-                            "image-name", ""
-                        ), f"sha256:{record['image']}"
+                        image_name = json.loads(record["metadata"]).get("image-name", "")
+                        return image_name, f"sha256:{record['image']}"
     return "", ""

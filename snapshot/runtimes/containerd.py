@@ -18,6 +18,13 @@ from pathlib import Path
 _PATIENCE = 60
 """The timeout of each gRPC call to containerd, in seconds."""
 
+# Protobuf field numbers. Each response has one field, which holds a container or a snapshot's description.
+_RESPONSE_BODY = 1
+_CONTAINER_IMAGE = 3
+_CONTAINER_SNAPSHOTTER = 6
+_CONTAINER_SNAPSHOT_KEY = 7
+_SNAPSHOT_PARENT = 2
+
 
 @lru_cache(maxsize=256)
 def image(socket: Path, namespace: str, container: str) -> tuple[str, str]:
@@ -43,22 +50,30 @@ def _ask(socket: str, namespace: str, container: str) -> tuple[str, str]:
     from google.protobuf.unknown_fields import UnknownFieldSet
 
     def fields(message: bytes) -> dict[int, bytes]:
+        # `Empty` declares no fields, so protobuf keeps all of them as unknown ones, by number.
         parsed = UnknownFieldSet(Empty.FromString(message))
         return {parsed[index].field_number: parsed[index].data for index in range(len(parsed))}
 
     def call(method: str, first: str, second: bytes = b"") -> dict[int, bytes]:
+        # Our requests have strings in the fields 1 and 2, so protobuf's `Any` encodes them too.
         request = TwoStrings(type_url=first, value=second).SerializeToString()
         send: grpc.UnaryUnaryMultiCallable[bytes, bytes]
         send = channel.unary_unary(f"/containerd.services.{method}")
-        return fields(fields(send(request, _PATIENCE, (("containerd-namespace", namespace),)))[1])
+        response = send(request, _PATIENCE, (("containerd-namespace", namespace),))
+        return fields(fields(response)[_RESPONSE_BODY])
 
     # A socket's address holds only 107 bytes.
     address = f"unix:/proc/self/fd/{os.open(socket, os.O_PATH)}"
     with grpc.insecure_channel(address, [("grpc.default_authority", "localhost")]) as channel:
         try:
             record = call("containers.v1.Containers/Get", container)
-            name, snapshotter, key = (record.get(number, b"") for number in (3, 6, 7))
-            parent = key and call("snapshots.v1.Snapshots/Stat", snapshotter.decode(), key).get(2, b"")
+            name = record.get(_CONTAINER_IMAGE, b"")
+            snapshotter = record.get(_CONTAINER_SNAPSHOTTER, b"")
+            key = record.get(_CONTAINER_SNAPSHOT_KEY, b"")
+            parent = b""
+            if key:  # the parent of the container's writable layer is named by the image's chain id
+                layer = call("snapshots.v1.Snapshots/Stat", snapshotter.decode(), key)
+                parent = layer.get(_SNAPSHOT_PARENT, b"")
         except grpc.RpcError as error:
             sys.exit(f"containerd: {error.details()}")
     return name.decode(), parent.decode()

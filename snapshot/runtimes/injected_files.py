@@ -74,7 +74,8 @@ def is_hook_file(path: str, link: str) -> bool:
 
     :param link: the file's target if it is a symbolic link, else "". Hooks make only relative links.
     """
-    is_driver_link = link[:1] not in ("", "/") and re.fullmatch(_DRIVER_LIBRARY, path)
+    is_relative_link = link != "" and not link.startswith("/")
+    is_driver_link = is_relative_link and re.fullmatch(_DRIVER_LIBRARY, path)
     return bool(is_driver_link or _HOOK_FILES.fullmatch(path))
 
 

@@ -88,7 +88,7 @@ def of_pid(pid: int) -> Container | None:
             return slurm_tasks.of_pid(pid)
         bundle = _bundle_of(pid, bundles.running())
         container = container_details.describe(bundle) if bundle else sandboxes.of_pid(pid)
-        return container and _refuse_unclaimed_pod(container)
+        return _refuse_unclaimed_pod(container) if container else None
 
 
 def bundle_of_pid(pid: int) -> OciBundle | None:
@@ -121,11 +121,10 @@ def by_name(text: str) -> Container:
     running = bundles.running()
     if text.startswith("/"):
         return _single_match(text, [bundle for bundle in running if _is_below(bundle.init, text)], running)
-    prefix = text.rpartition("://")[2]  # as in a pod's status
+    exact = [bundle for bundle in running if text in (bundle.name, bundle.id)]
+    prefix = text.rpartition("://")[2]  # a pod's status shows ids as RUNTIME://ID
     by_id = [bundle for bundle in running if len(prefix) >= _SHORTEST_ID and bundle.id.startswith(prefix)]
-    return _single_match(
-        text, [bundle for bundle in running if text in (bundle.name, bundle.id)] or by_id, running
-    )
+    return _single_match(text, exact or by_id, running)
 
 
 def by_pod(text: str) -> Container:
@@ -141,8 +140,12 @@ def by_pod(text: str) -> Container:
     matches = [
         bundle for bundle in running if [bundle.namespace, bundle.pod, bundle.name][: len(parts)] == parts
     ]
-    fronted = [b for b in matches if any(w.endswith("/cw-standby") for w in b.config["process"]["args"])]
-    return _single_match(text, fronted or matches, running)
+    with_standby = [bundle for bundle in matches if _starts_standby(bundle)]
+    return _single_match(text, with_standby or matches, running)
+
+
+def _starts_standby(bundle: OciBundle) -> bool:
+    return any(word.endswith("/cw-standby") for word in bundle.config["process"]["args"])
 
 
 def job_root(container: Container) -> int:
@@ -152,21 +155,33 @@ def job_root(container: Container) -> int:
     :raises NoJobInContainerError: an init has no child, or has other children that a take would lose.
     """
     pid = container.init
-    while (name := procfs.read_stat(pid).comm) in orphans.CONTAINER_INITS:
+    name = procfs.read_stat(pid).comm
+    while name in orphans.CONTAINER_INITS:
         children = []
         for child in orphans.living(orphans.children_by_age(pid)):
             with suppress(ProcessGoneError):
                 children.append(procfs.read_stat(child))
-        if not children or (
-            children[1:]
-            and (children[0].comm in orphans.CONTAINER_INITS or not orphans.reaper_of(children[0].pid))
-        ):
+        if not _oldest_covers_all(children):
             evidence = [f"pid {child.pid}: {child.comm!r}" for child in children[:_MAX_LISTED]]
             raise NoJobInContainerError(
                 container=container, init=name, count=len(children), evidence=evidence
             )
         pid = children[0].pid
+        name = procfs.read_stat(pid).comm
     return pid
+
+
+def _oldest_covers_all(children: Sequence[procfs.ProcessStat]) -> bool:
+    """Return whether an init has an oldest child, and a take from there would lose none of the others."""
+    if not children:
+        return False
+    oldest, *others = children
+    if not others:
+        return True
+    if oldest.comm in orphans.CONTAINER_INITS:  # the job is further down, so the others are not its orphans
+        return False
+    # The others are taken as the job's orphans, if this init counts as the job's reaper.
+    return bool(orphans.reaper_of(oldest.pid))
 
 
 def refuse_exec_sessions(container: Container, root: int) -> None:
@@ -177,7 +192,9 @@ def refuse_exec_sessions(container: Container, root: int) -> None:
     """
     with _translate_read_errors(container.init):
         mounts = procfs.namespace(container.init, "mnt")
-        sessions = []
+
+    # A process has entered from outside if it has the container's mounts, and its parent has not.
+    sessions = []
     for pid in sorted({int(name) for name in os.listdir(PROC) if name.isdigit()} - {container.init}):
         with suppress(*UNREADABLE):
             if procfs.namespace(pid, "mnt") == mounts:
@@ -207,9 +224,11 @@ def _refuse_unclaimed_pod(container: Container) -> Container:
     with cgroups.node_cgroup_view():
         our_groups = _cgroups(os.getpid())
         container_groups = _cgroups(container.init)
-    if not container.pod and any(
-        "kubepods" in str(path) and path != our_groups[n] for n, path in container_groups.items()
-    ):
+    if container.pod:
+        return container
+    pod_groups = {hierarchy: path for hierarchy, path in container_groups.items() if "kubepods" in str(path)}
+    # Our own cgroup does not count: we may run in a pod ourselves.
+    if any(path != our_groups[hierarchy] for hierarchy, path in pod_groups.items()):
         raise UnknownContainerError(
             pid=container.init,
             why="the process is in a pod of a container runtime that cw-snapshot does not know",
@@ -219,11 +238,12 @@ def _refuse_unclaimed_pod(container: Container) -> Container:
 
 def _single_match(text: str, matches: Sequence[OciBundle], running: Sequence[OciBundle]) -> Container:
     if len(matches) != 1:
-        names = (("/".join(filter(None, (b.namespace, b.pod, b.name))), b) for b in matches or running)
-        lines = sorted(f"running: {name} ({b.runtime}, id {b.id[:12]}, pid {b.init})" for name, b in names)
-        raise (AmbiguousContainerError if matches else NoSuchContainerError)(
-            name=text, evidence=lines[:_MAX_LISTED]
-        )
+        lines = []
+        for bundle in matches or running:
+            name = "/".join(filter(None, (bundle.namespace, bundle.pod, bundle.name)))
+            lines.append(f"running: {name} ({bundle.runtime}, id {bundle.id[:12]}, pid {bundle.init})")
+        error_class = AmbiguousContainerError if matches else NoSuchContainerError
+        raise error_class(name=text, evidence=sorted(lines)[:_MAX_LISTED])
     with _translate_read_errors(matches[0].init):
         return _refuse_unclaimed_pod(container_details.describe(matches[0]))
 
@@ -248,8 +268,10 @@ def _runtime_cgroups(bundle: OciBundle) -> Iterator[tuple[str, PurePosixPath]]:
     container's first process may be in a cgroup below that one by now.
     """
     configured_path = bundle.config["linux"].get("cgroupsPath") or bundle.id
-    # systemd's form is SLICE:PREFIX:NAME.
-    names = (configured_path.rpartition("/")[2], "-".join(configured_path.split(":")[1:]) + ".scope")
+    plain_name = configured_path.rpartition("/")[2]
+    # With systemd, the path has the form SLICE:PREFIX:NAME, and the cgroup is PREFIX-NAME.scope.
+    systemd_name = "-".join(configured_path.split(":")[1:]) + ".scope"
+    names = (plain_name, systemd_name)
     for number, path in _cgroups(bundle.init).items():
         matching = [group for group in (path, *path.parents) if group.name in names]
         if matching:
@@ -271,4 +293,7 @@ def _bundle_of(pid: int, running: Sequence[OciBundle]) -> OciBundle | None:
     if len(matches) == 1:
         return matches[0]
     inits = {bundle.init: bundle for bundle in matches or running}
-    return next((inits[one] for one in (pid, *procfs.ancestors(pid)) if one in inits), None)
+    for candidate in (pid, *procfs.ancestors(pid)):
+        if candidate in inits:
+            return inits[candidate]
+    return None

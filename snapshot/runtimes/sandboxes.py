@@ -9,7 +9,6 @@ import os
 import re
 import sys
 from contextlib import ExitStack, suppress
-from itertools import takewhile
 
 from cw_snapshot.snapshot.kernel import mounts, procfs
 from cw_snapshot.snapshot.kernel.procfs import PROC, ProcessGoneError
@@ -17,8 +16,9 @@ from cw_snapshot.snapshot.runtimes.bundles import program_of
 from cw_snapshot.snapshot.runtimes.container import SANDBOX, Container, Volume
 from cw_snapshot.snapshot.runtimes.injected_files import is_runtime_mount
 
-_NS_GET_PARENT, _NS_GET_OWNER_UID = 0xB702, 0xB704
-"""The ioctls that return a user namespace's parent, and the uid that created it (ioctl_nsfs(2))."""
+# The ioctls that return a user namespace's parent, and the uid that created it (ioctl_nsfs(2)).
+_NS_GET_PARENT = 0xB702
+_NS_GET_OWNER_UID = 0xB704
 
 
 def identity(pid: int) -> tuple[int, int, int]:
@@ -40,12 +40,20 @@ def of_pid(pid: int) -> Container | None:
     pid = placeholder_of(pid) or pid
     sandbox_identity = identity(pid)
     creator = creator_of(pid)
-    # The link gives the path from the root of the process's mount namespace.
-    if creator is None and (os.readlink(f"/proc/{pid}/root") != "/" or _has_identity(1, sandbox_identity)):
-        return None
-    first = procfs.read_stat(
-        [pid, *takewhile(lambda p: _has_identity(p, sandbox_identity), procfs.ancestors(pid))][-1]
-    )
+    if creator is None:
+        # A plain chroot: this link gives the path from the root of the process's mount namespace.
+        if os.readlink(f"/proc/{pid}/root") != "/":
+            return None
+        # A process of the host: it differs from us only because we run in a pod.
+        if _has_identity(1, sandbox_identity):
+            return None
+
+    first_pid = pid
+    for ancestor in procfs.ancestors(pid):
+        if not _has_identity(ancestor, sandbox_identity):
+            break
+        first_pid = ancestor
+    first = procfs.read_stat(first_pid)
     name = f"{first.pid}-{first.starttime}"
     return Container(
         SANDBOX,
@@ -67,12 +75,14 @@ def placeholder_of(pid: int) -> int | None:
     """
     for candidate in (pid, *procfs.ancestors(pid)):
         with suppress(PermissionError):
+            # Anybody can start a program of that name, so believe only root's.
             if program_of(candidate) != "cw-init" or procfs.status(candidate)["Uid"].split()[0] != "0":
                 continue
             options = (PROC / str(candidate) / "cmdline").read_bytes().partition(b"\0--\0")[0]
             fd = re.search(rb"\0--placeholder[=\0](\d+)", options)
             if fd:
-                return int(procfs.fdinfo(candidate, int(fd[1])).partition("\nPid:")[2].partition("\n")[0])
+                fdinfo = procfs.fdinfo(candidate, int(fd[1]))  # a pidfd's has the line `Pid: NUMBER`
+                return int(fdinfo.partition("\nPid:")[2].partition("\n")[0])
     return None
 
 
@@ -83,8 +93,10 @@ def _volumes(pid: int) -> tuple[Volume, ...]:
     """
     volumes: list[Volume] = []
     for point, mount in sorted(mounts.visible_to(pid).items()):
-        within = any(point.startswith(f"{volume.destination}/") for volume in volumes)
-        if not within and not is_runtime_mount(point) and (mount.kind, mount.source) != ("tmpfs", "/"):
+        if any(point.startswith(f"{volume.destination}/") for volume in volumes):
+            continue
+        is_whole_tmpfs = mount.kind == "tmpfs" and mount.source == "/"
+        if not is_runtime_mount(point) and not is_whole_tmpfs:
             volumes.append(Volume(point, mount.source, mount.read_only))
     return tuple(volumes)
 
@@ -113,5 +125,10 @@ def _starting_uid(first: procfs.ProcessStat) -> int:
     That is the uid of the parent of the sandbox's first process. If that parent is root, as slurmstepd is, it
     is the uid of the first process itself, which only the host's root could have chosen.
     """
-    uids = (int(procfs.status(pid)["Uid"].split()[0]) for pid in (first.ppid, first.pid) if pid)
-    return next(filter(None, uids), 0)
+    for pid in (first.ppid, first.pid):
+        if pid == 0:  # the parent is outside our pid namespace
+            continue
+        uid = int(procfs.status(pid)["Uid"].split()[0])
+        if uid != 0:
+            return uid
+    return 0

@@ -1,4 +1,4 @@
-"""Describes Slurm's tasks by what the kernel reports. Their users can forge any variable."""
+"""Describes Slurm's tasks by what the kernel reports, since users can forge any environment variable."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ from cw_snapshot.snapshot.runtimes.container import SLURM, Container
 
 BATCH = "batch"
 REAPER = "cw-reaper"
+"""The name of our wrapper process, the parent of a task's root process."""
+# A socket's state, and the address 127.0.0.1, as /proc/net/tcp shows them.
 _ESTABLISHED = "01"
 _LOOPBACK = "0100007F"
 _TITLE = re.compile(r"slurmstepd: \[([0-9]+)\.([^\] ]+)")
@@ -30,7 +32,7 @@ class SlurmStepId(NamedTuple):
 
 
 def served_by(pid: int) -> SlurmStepId | None:
-    """Return the step of which a process is root's slurmstepd; None for any other process."""
+    """If a process is a slurmstepd that runs as root, return the step that it serves; else None."""
     with suppress(OSError, procfs.ProcessGoneError):
         # Debian's is slurmstepd-wlm.
         if program_of(pid).startswith("slurmstepd") and uid_of(pid) == 0:
@@ -55,7 +57,7 @@ def has_mpi_client(pid: int, variables: Mapping[str, str]) -> bool:
     """
     ports = {uri.rpartition(":")[2] for name, uri in variables.items() if name.startswith("PMIX_SERVER_URI")}
     rows = procfs.socket_rows(pid, "tcp") if ports else []
-    peers = [row[2].split(":") for row in rows if row[3] == _ESTABLISHED]
+    peers = [remote.split(":") for _slot, _local, remote, state, *_ in rows if state == _ESTABLISHED]
     return any(address == _LOOPBACK and str(int(port, 16)) in ports for address, port in peers)
 
 
@@ -64,13 +66,16 @@ def of_pid(pid: int) -> Container | None:
     our_identity = sandboxes.identity(os.getpid())
     reaper = _reaper_of(pid)
     step = step_of(reaper) if reaper else None
-    # In our user namespace, only root can have made its mounts.
-    if step is None or not our_identity == sandboxes.identity(reaper) == sandboxes.identity(pid):
+    if step is None:
+        return None
+    # Both must have our root folder and user namespace. There, only root can have made their mounts.
+    if sandboxes.identity(reaper) != our_identity or sandboxes.identity(pid) != our_identity:
         return None
     return Container(SLURM, f"{step}-{reaper}", str(step), reaper, uid=uid_of(reaper))
 
 
 def _reaper_of(pid: int) -> int:
+    """Return the pid of the wrapper of the task of which a process is the wrapper or the root; else 0."""
     process = procfs.read_stat(pid)
     if process.comm == REAPER:
         return pid
@@ -79,5 +84,6 @@ def _reaper_of(pid: int) -> int:
         if parent.comm == REAPER:
             return parent.pid
         if parent.comm == "cw-init":
+            # A restored task. The pid is -1 if its placeholder has exited.
             return max(0, sandboxes.placeholder_of(parent.pid) or 0)
     return 0
