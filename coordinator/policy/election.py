@@ -77,9 +77,9 @@ class Election:
         """
         self._store: ClusterStore | None = None
         self._hold: ExitStack | None = None
-        self._policy = ""
-        self._heals = False
-        self._cleaned = False
+        self._policy_digest = ""
+        self._heals_jobs = False
+        self._has_deleted_old_state = False
         self.status = ElectionStatus()
         self.documents: PolicyStateStorage | None = self._local
         """The saved state of the jobs on several nodes and of prunes; None unless this runner serves them. It
@@ -97,8 +97,8 @@ class Election:
         text = f"{repository}\n{document.model_dump_json(exclude_defaults=True, warnings=False)}"
         for policy in document.policies:  # the dump leaves nulls out
             text += "".join(f"\n{policy.name}.{key}" for key in policy.turned_off(document.defaults))
-        self._policy = sha256(text.encode(errors="replace")).hexdigest()
-        self._heals = any(rules.heals_jobs for rules in rules_of(document).values())
+        self._policy_digest = sha256(text.encode(errors="replace")).hexdigest()
+        self._heals_jobs = any(rules.heals_jobs for rules in rules_of(document).values())
 
     async def run(self, on_change: Callable[[], None]) -> None:
         """Take part in the election until cancelled. A leader then still leads, until `close`."""
@@ -107,7 +107,9 @@ class Election:
             await asyncio.to_thread(self.vote)
             if (self.status, self.documents) != before:
                 on_change()
-            slow = not self.status.shared or ("KUBERNETES_SERVICE_HOST" in os.environ and not self._heals)
+            slow = not self.status.shared or (
+                "KUBERNETES_SERVICE_HOST" in os.environ and not self._heals_jobs
+            )
             await asyncio.sleep(_LONG_INTERVAL if slow else _INTERVAL)
 
     def close(self) -> None:
@@ -162,18 +164,23 @@ class Election:
         documents = self.documents
         if not (isinstance(documents, SharedPolicyState) and document.get("term") == documents.term):
             documents = SharedPolicyState(store, runtime.token_hex(16))
-            self._cleaned = False
-        wanted = {"schema": SCHEMA, "term": documents.term, "who": self._who, "policy": self._policy}
-        if wanted != document:
-            store.put(KEY, wanted, version)
+            self._has_deleted_old_state = False
+        own_document = {
+            "schema": SCHEMA,
+            "term": documents.term,
+            "who": self._who,
+            "policy": self._policy_digest,
+        }
+        if own_document != document:
+            store.put(KEY, own_document, version)
         documents.away = None
         if documents is not self.documents:
             self.documents = documents
             with dropping(OSError):
                 write_json(self._term_file, {"term": documents.term})
-        elif not self._cleaned:  # not in the first round: a job may be waiting for its recovery
+        elif not self._has_deleted_old_state:  # not in the first round: a job may be waiting for its recovery
             documents.delete_old()
-            self._cleaned = True
+            self._has_deleted_old_state = True
         if self.status.leader != self._who:
             self._log(f"this runner leads ({self._who}): it serves the jobs on several nodes, and prunes")
         self.status = replace(self.status, leader=self._who, differs=False)
@@ -184,7 +191,7 @@ class Election:
             self._term_file.unlink(missing_ok=True)
         if leader and leader != self.status.leader:
             self._log(f"another runner leads ({leader}): this runner serves only the jobs of its own machine")
-        differs = document.get("who") == leader and document.get("policy") != self._policy
+        differs = document.get("who") == leader and document.get("policy") != self._policy_digest
         if differs and (leader, differs) != (self.status.leader, self.status.differs):
             self._log(
                 f"warning: the leader ({leader}) has another policy file or repository. Jobs on several "
@@ -217,7 +224,7 @@ class Election:
 def _read(store: ClusterStore) -> tuple[Document, str | None]:
     """Return the leader's document and its version. A missing or damaged one is empty."""
     try:
-        found = store.get(KEY)
+        entry = store.get(KEY)
     except StateDamagedError as error:
         return {}, str(error.fields["version"])
-    return (found.document, found.version) if found else ({}, None)
+    return (entry.document, entry.version) if entry else ({}, None)

@@ -16,11 +16,11 @@ _ESCAPES = str.maketrans({"&": "&amp;", "<": "&lt;", ">": "&gt;"})
 
 def event_text(event: Mapping[str, Any]) -> str:
     """Return one line that says what has happened to which job."""
-    line = f"cw-snapshot: job {event['job']}: {_what(event)}"
+    line = f"cw-snapshot: job {event['job']}: {_description(event)}"
     return " ".join(line.split()).translate(_ESCAPES)
 
 
-def _what(event: Mapping[str, Any]) -> str:
+def _description(event: Mapping[str, Any]) -> str:
     kind = event["event"]
     if kind == "lost":
         return f"down: {'; '.join(first_lines(merge_lines(event['evidence']), _MOST_CAUSES))}"

@@ -43,29 +43,29 @@ def apply_retention(
     repository: Repository, job: str, policy: RetentionPolicy, owner: str = ""
 ) -> list[SnapshotRef]:
     """Delete the snapshots of a job that no rule keeps, and return them."""
-    gone = [
+    expired = [
         decision.ref for decision in retention_decisions(repository, job, policy, owner) if not decision.stays
     ]
-    for ref in list(gone):
+    for ref in list(expired):
         with dropping(SnapshotNotFoundError):  # already deleted
             if not delete_unless_pinned(repository, ref):
-                gone.remove(ref)
-    return gone
+                expired.remove(ref)
+    return expired
 
 
 def main(arguments: Sequence[str]) -> int:
     """Apply retention to the job named in `arguments`, and print the result as JSON."""
     try:
         settings = load_settings(os.environ, {})
-        given: dict[str, Any] = json.load(sys.stdin)
-        policy = retention_policy(RetentionConfig.model_validate(given["retention"]), given["timezone"])
+        request: dict[str, Any] = json.load(sys.stdin)
+        policy = retention_policy(RetentionConfig.model_validate(request["retention"]), request["timezone"])
         repository = audit.audit_deletions(settings, open_repository(settings))
         leader.require_leader(settings)
-        gone = apply_retention(repository, arguments[0], policy, given.get("owner", ""))
+        deleted = apply_retention(repository, arguments[0], policy, request.get("owner", ""))
     except CwError as error:
         print(json.dumps({"code": error.code, "message": error.message, "evidence": error.evidence}))
         return int(error.exit_code)
-    print(json.dumps({"deleted": [ref.snapshot for ref in gone]}))
+    print(json.dumps({"deleted": [ref.snapshot for ref in deleted]}))
     return int(ExitCode.OK)
 
 

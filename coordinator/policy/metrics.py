@@ -196,15 +196,18 @@ def _network_families(reading: LatestVerdict) -> Iterator[Metric]:
         return
     text = "The share of a faulty link's probes that are lost or late."
     faults = gauge("fault_ratio", text, "source", "target", "port", "symptom")
-    shares = {(f.link.source, f.link.target, f.link.port or "", f.symptom): f.share for f in verdict.faults}
+    shares = {
+        (fault.link.source, fault.link.target, fault.link.port or "", fault.symptom): fault.share
+        for fault in verdict.faults
+    }
     for labels, share in shares.items():
         faults.add_metric(labels, share)
     links = gauge("links", "Links that the probes have seen, and those with too few probes.", "state")
     links.add_metric(["seen"], verdict.seen)
     links.add_metric(["unknown"], verdict.unknown_count)
-    read = gauge("read_timestamp_seconds", "When the fabric probes were read.")
-    read.add_metric([], reading.at)
-    yield from (faults, links, read)
+    read_at = gauge("read_timestamp_seconds", "When the fabric probes were read.")
+    read_at.add_metric([], reading.at)
+    yield from (faults, links, read_at)
 
 
 def _values(job_state: PolicyJobState, stats: JobStats) -> dict[str, float]:
@@ -242,7 +245,7 @@ def _healing_families(supervisors: Iterable[JobSupervisor]) -> Iterator[Metric]:
     """Yield the Prometheus metrics about automatic recovery and migration. Unlike a job's other metrics, they
     are still exported while it is down.
     """
-    found: dict[str, Metric] = {}
+    families: dict[str, Metric] = {}
     for supervisor in supervisors:
         if (
             not (supervisor.whole or supervisor.issues or supervisor.lost)
@@ -253,13 +256,13 @@ def _healing_families(supervisors: Iterable[JobSupervisor]) -> Iterator[Metric]:
             continue  # another runner may export them by now
         for name, labels, value in _healing_samples(supervisor):
             family = name.removesuffix("_total")
-            if name not in found:
-                found[name] = Metric(
+            if name not in families:
+                families[name] = Metric(
                     f"cw_snapshot_{family}", _HEALING_HELP[name], "gauge" if family == name else "counter"
                 )
-            known = {"job_id": supervisor.job, "policy": supervisor.rules.policy}
-            found[name].add_sample(f"cw_snapshot_{name}", known | labels, value)
-    yield from found.values()
+            job_labels = {"job_id": supervisor.job, "policy": supervisor.rules.policy}
+            families[name].add_sample(f"cw_snapshot_{name}", job_labels | labels, value)
+    yield from families.values()
 
 
 def _healing_samples(supervisor: JobSupervisor) -> Iterator[tuple[str, dict[str, str], float]]:
@@ -278,12 +281,17 @@ def _healing_samples(supervisor: JobSupervisor) -> Iterator[tuple[str, dict[str,
         for result in ("moved", "restarted", "failed"):
             yield "moves_total", {"result": result}, state.counts.get(f"migrate:{result}", 0)
         yield "moves_left", {}, migrations_left(state, rules.migrate, supervisor.ticks)
-    for node, sign, fatal in sorted({(s.node, s.sign, s.fatal) for s in supervisor.issues}):
+    for node, sign, fatal in sorted({(issue.node, issue.sign, issue.fatal) for issue in supervisor.issues}):
         yield "sick_node", {"node": node, "sign": sign, "fatal": str(fatal).lower()}, 1
-    slow = supervisor.straggler
-    if slow:
-        named = {"kind": slow.kind, "node": slow.node, "rank": slow.rank, "link": slow.link}
-        yield "straggler", {label: "" if value is None else str(value) for label, value in named.items()}, 1
+    straggler = supervisor.straggler
+    if straggler:
+        culprit = {
+            "kind": straggler.kind,
+            "node": straggler.node,
+            "rank": straggler.rank,
+            "link": straggler.link,
+        }
+        yield "straggler", {label: "" if value is None else str(value) for label, value in culprit.items()}, 1
     totals: Counter[tuple[str, str, str]] = Counter()
     for use in supervisor.rails:
         totals["rail_connections", use.node, use.nic] += use.lanes_up

@@ -172,11 +172,11 @@ class PolicyRunner:
     `time.monotonic`.
     """
     _reload: bool = False
-    _outdated: bool = False
+    _poll_requested: bool = False
     _ending: bool = False
     _begun: float = field(init=False)
     """When the runner started, on the monotonic clock."""
-    _noticed: bool = False
+    _has_early_notice: bool = False
     """Whether a preemption notice arrived before the runner had first listed the running jobs. If so, it is
     handled as soon as that list is there.
     """
@@ -187,7 +187,7 @@ class PolicyRunner:
     _taking_since: dict[str, float] = field(default_factory=dict)
     """By job id, when its take in progress began, on the monotonic clock."""
     _selectors_saved: tuple[PolicyStateStorage, PolicyDocument] | None = None
-    _crowded: bool = False
+    _takes_are_late: bool = False
     """Whether takes are starting late because too many are due at once."""
     _problems: list[str] = field(default_factory=list)
     """The error messages of the last poll of the jobs, kept so that the next poll does not log them again."""
@@ -209,8 +209,8 @@ class PolicyRunner:
         preemption may be what shuts the runner down.
         """
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self.shut_down)
+        for signal_number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(signal_number, self.shut_down)
         loop.add_signal_handler(signal.SIGHUP, self.reload)
         loop.add_signal_handler(signal.SIGUSR1, self.notice)
         if self.deps.healer:
@@ -222,10 +222,10 @@ class PolicyRunner:
         try:
             while not self._ending:
                 self._woken.clear()
-                wanted = self._reload or self._outdated or runtime.monotonic() >= self._next_poll
-                if wanted and not self._polling:
+                is_poll_due = self._reload or self._poll_requested or runtime.monotonic() >= self._next_poll
+                if is_poll_due and not self._polling:
                     self._polling = True
-                    self._outdated = False
+                    self._poll_requested = False
                     self._spawn(self._poll())  # nodes may answer slowly; due work does not wait for them
                 self._start_due()
                 await self._sleep()
@@ -251,19 +251,19 @@ class PolicyRunner:
         """Handle a preemption notice for this node: make a take due at once for each job whose policy has the
         trigger `on_signal`.
         """
-        self._noticed = self._next_poll == 0  # the jobs are not known yet
-        if self._noticed:
+        self._has_early_notice = self._next_poll == 0  # the jobs are not known yet
+        if self._has_early_notice:
             return
-        noticed = self._tables[PolicyTask.TAKE].notice(self.deps.now())
+        jobs_to_take = self._tables[PolicyTask.TAKE].notice(self.deps.now())
         follows = self.deps.election and not self.deps.election.leads
         why = "no policy of this machine's own jobs has" if follows else "no policy has"
-        self.deps.log(f"notice: taking {', '.join(noticed) or f'no job; {why} the trigger on_signal'}")
+        self.deps.log(f"notice: taking {', '.join(jobs_to_take) or f'no job; {why} the trigger on_signal'}")
         self._woken.set()
 
     # -- the loop ------------------------------------------------------------------------------
 
     def _poll_soon(self) -> None:
-        self._outdated = True
+        self._poll_requested = True
         self._woken.set()
 
     def _on_election(self) -> None:
@@ -275,8 +275,8 @@ class PolicyRunner:
         for task in filter(which, self._tasks):
             task.cancel()
 
-    def _spawn(self, executor: Coroutine[Any, Any, None], name: str | None = None) -> None:
-        task = asyncio.create_task(executor, name=name)
+    def _spawn(self, coroutine: Coroutine[Any, Any, None], name: str | None = None) -> None:
+        task = asyncio.create_task(coroutine, name=name)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         task.add_done_callback(log_failure_of_task)
@@ -285,16 +285,16 @@ class PolicyRunner:
         """Reload the policy file if it has changed, list the running jobs, and set the time of the
         next poll.
         """
-        begun = runtime.process_time() - self.deps.background_cpu()
+        cpu_before = runtime.process_time() - self.deps.background_cpu()
         try:
             await self._poll_once()
         finally:
-            spent = (runtime.process_time() - self.deps.background_cpu() - begun) * _POLL_CPU_DIVISOR
+            spent = (runtime.process_time() - self.deps.background_cpu() - cpu_before) * _POLL_CPU_DIVISOR
             if self.deps.healer and self.deps.healer.active:  # its CPU time was counted too
                 spent = min(spent, 3 * self.deps.poll_interval.total_seconds())
             self._next_poll = runtime.monotonic() + max(self.deps.poll_interval.total_seconds(), spent)
             self._polling = False
-            if self._noticed:
+            if self._has_early_notice:
                 self.notice()
             self._woken.set()
 
@@ -349,22 +349,32 @@ class PolicyRunner:
         """Match the running jobs to their policies, and update the queues of planned takes, verifications,
         drills and prunes.
         """
-        before = set(self._tables[PolicyTask.TAKE].jobs)
-        own = self.deps.state_store.documents
-        led = self.deps.election.documents if self.deps.election else own
-        shared = led if led and led.term else None
+        protected_before = set(self._tables[PolicyTask.TAKE].jobs)
+        local_documents = self.deps.state_store.documents
+        leader_documents = self.deps.election.documents if self.deps.election else local_documents
+        shared_documents = leader_documents if leader_documents and leader_documents.term else None
         # The jobs in the cluster's store are the leader's alone.
-        jobs = [job for job in jobs if shared or not job.shared]
-        handed_over = {name for name in before if not shared and self._saved_in[name].documents.term}
+        jobs = [job for job in jobs if shared_documents or not job.shared]
+        handed_over = {
+            name for name in protected_before if not shared_documents and self._saved_in[name].documents.term
+        }
         self._rules = assign_rules(self._document, jobs)
-        plan = _TaskPlan(schedules={name: {} for name in before - handed_over})
+        plan = _TaskPlan(schedules={name: {} for name in protected_before - handed_over})
         for job in jobs:
             if job.id in self._rules:
-                self._plan_job(plan, job, shared if shared and job.shared else own, now, log)
-        if led and self._document.prune:
-            self._plan_prune(plan, shared or own, now, for_all_runners=bool(shared))
-        self._apply_plan(plan, before, now, log)
-        for name in sorted(before - set(self._tables[PolicyTask.TAKE].jobs) - handed_over):
+                self._plan_job(
+                    plan,
+                    job,
+                    shared_documents if shared_documents and job.shared else local_documents,
+                    now,
+                    log,
+                )
+        if leader_documents and self._document.prune:
+            self._plan_prune(
+                plan, shared_documents or local_documents, now, for_all_runners=bool(shared_documents)
+            )
+        self._apply_plan(plan, protected_before, now, log)
+        for name in sorted(protected_before - set(self._tables[PolicyTask.TAKE].jobs) - handed_over):
             self.deps.log(f"{name}: no longer protected; the job is down, or no policy selects it")
         self._forget_unused_jobs()
 
@@ -395,11 +405,11 @@ class PolicyRunner:
         self, plan: _TaskPlan, documents: PolicyStateStorage, now: Instant, *, for_all_runners: bool
     ) -> None:
         """Plan an hourly prune, if any policy deletes snapshots."""
-        applied = rules_of(self._document) if for_all_runners else self._rules
-        keeping = [rules for rules in applied.values() if rules.retention]
-        if keeping:
+        rules_in_use = rules_of(self._document) if for_all_runners else self._rules
+        with_retention = [rules for rules in rules_in_use.values() if rules.retention]
+        if with_retention:
             self._load_state(REPOSITORY, documents, now)
-            self._rules[REPOSITORY] = keeping[0]
+            self._rules[REPOSITORY] = with_retention[0]
             hourly = JobTiming(every=PRUNE_INTERVAL.total_seconds(), start_after=0.0)
             plan.jobs[PolicyTask.PRUNE][REPOSITORY] = ScheduledJob(REPOSITORY, 0, 0.0, hourly)
 
@@ -411,15 +421,19 @@ class PolicyRunner:
         :param before: the jobs that had takes planned until now.
         """
         for task, table in self._tables.items():
-            last_runs = {job: m.last_runs[task] for job, m in self._job_states.items() if task in m.last_runs}
+            last_runs = {
+                job: job_state.last_runs[task]
+                for job, job_state in self._job_states.items()
+                if task in job_state.last_runs
+            }
             table.set_jobs(plan.jobs[task], last_runs, now, log)
-        new = set(self._tables[PolicyTask.TAKE].jobs) - before
-        for name in sorted(new):
+        newly_protected = set(self._tables[PolicyTask.TAKE].jobs) - before
+        for name in sorted(newly_protected):
             self.deps.log(f"{name}: protected by policy {self._rules[name].policy}")
         for name, schedule in plan.schedules.items():
             stats = self._job_states[name].stats
             obstacles = plan.obstacles.get(name, [])
-            if name in new or stats.schedule != schedule or stats.obstacles != obstacles:
+            if name in newly_protected or stats.schedule != schedule or stats.obstacles != obstacles:
                 stats.schedule = schedule
                 stats.obstacles = obstacles
                 self._save(name, now)
@@ -440,12 +454,12 @@ class PolicyRunner:
         take = ScheduledJob(
             job.id, job.incarnation, job.begun, job_timing(rules, job, stats.measured()), job.limit
         )
-        healed = healer.healed_at(job) if healer and not rules.stop else None
+        healed_at = healer.healed_at(job) if healer and not rules.stop else None
         take = replace(take, unskippable_step=job.unskippable_step and not rules.stop)
-        tasks = {PolicyTask.TAKE: replace(take, healed=healed, grace=grace_of(rules, job))}
-        for task, wanted in ((PolicyTask.VERIFY, rules.verify), (PolicyTask.DRILL, rules.drill)):
-            if wanted and not rules.paused:
-                tasks[task] = replace(take, timing=JobTiming(every=wanted.every.total_seconds()))
+        tasks = {PolicyTask.TAKE: replace(take, healed=healed_at, grace=grace_of(rules, job))}
+        for task, config in ((PolicyTask.VERIFY, rules.verify), (PolicyTask.DRILL, rules.drill)):
+            if config and not rules.paused:
+                tasks[task] = replace(take, timing=JobTiming(every=config.every.total_seconds()))
         return tasks
 
     def _notice_pods(self, jobs: Sequence[RunningJob]) -> None:
@@ -475,13 +489,13 @@ class PolicyRunner:
                 if not self._save(start.job, now):  # before anything happens
                     table.finish_run(start.job, RunOutcome.GONE, now)
                     continue
-                last = _LAST_TAKE if start.why in URGENT_REASONS else None
+                task_name = _LAST_TAKE if start.why in URGENT_REASONS else None
                 rules = replace(self._rules[start.job], term=self._saved_in[start.job].documents.term)
                 if task is PolicyTask.TAKE:
                     self._taking_since[start.job] = now.ticks
                 elif task is PolicyTask.PRUNE:
                     rules = replace(rules, free_after=rules.free_after + self._longest_take(now))
-                self._spawn(self._run_task(task, start, rules), last)
+                self._spawn(self._run_task(task, start, rules), task_name)
 
     def _longest_take(self, now: Instant) -> timedelta:
         """Return the full hours for which the oldest take in progress has run. A prune waits that much
@@ -492,12 +506,12 @@ class PolicyRunner:
 
     def _warn_if_queueing(self, start: StartedRun, now: Instant) -> None:
         late = min(start.late, now.ticks - self._begun)  # earlier misses are not queueing
-        if late > _LATE and not self._crowded:
+        if late > _LATE and not self._takes_are_late:
             self.deps.log(
                 f"{start.job} is taken {late:.0f} s late: at most {self._document.parallel} takes run at "
                 "once; raise `parallel`, or the intervals"
             )
-        self._crowded = late > _LATE
+        self._takes_are_late = late > _LATE
 
     async def _run_task(self, task: PolicyTask, start: StartedRun, rules: JobRules) -> None:
         stats = self._job_states[start.job].stats
@@ -551,8 +565,8 @@ class PolicyRunner:
 def _file_stamp(path: Path) -> tuple[int, int, int] | None:
     """Return a value that changes whenever the file does."""
     try:
-        found = path.stat()
+        status = path.stat()
     except OSError as error:
         log_dropped(error)
         return None
-    return found.st_mtime_ns, found.st_size, found.st_ino
+    return status.st_mtime_ns, status.st_size, status.st_ino

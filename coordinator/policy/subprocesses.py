@@ -63,8 +63,8 @@ class CommandResult:
 
     @property
     def message(self) -> str:
-        said = [self.document.get("message"), *self.document.get("evidence", [])]
-        lines = [str(line) for line in said if line] or self.stderr_tail.splitlines()[-3:]
+        reported = [self.document.get("message"), *self.document.get("evidence", [])]
+        lines = [str(line) for line in reported if line] or self.stderr_tail.splitlines()[-3:]
         if self.code < 0 and not (self.document or self.timed_out):
             lines.insert(0, f"killed by signal {-self.code}")
         return "; ".join(merge_lines(lines)) or f"exit status {self.code}"
@@ -84,11 +84,11 @@ class _OutputCollector(asyncio.SubprocessProtocol):
         """An event that is set once the subprocess has exited and its stdout and stderr pipes are closed."""
 
     def pipe_data_received(self, fd: int, data: bytes) -> None:
-        said = self._logged[fd]
+        buffer = self._logged[fd]
         most = _MAX_STDOUT if fd == 1 else _MAX_STDERR
-        said += data
-        if len(said) > 2 * most:
-            del said[:-most]
+        buffer += data
+        if len(buffer) > 2 * most:
+            del buffer[:-most]
 
     def process_exited(self) -> None:
         self.exited.set()
@@ -97,10 +97,10 @@ class _OutputCollector(asyncio.SubprocessProtocol):
         self.silent.set()
 
     def result(self, code: int, *, timed_out: bool) -> CommandResult:
-        out = self._logged[1]
+        stdout = self._logged[1]
         stderr_tail = self._logged[2] or self._logged[1]
         said = stderr_tail[-_MAX_STDERR:].decode(errors="replace")
-        return CommandResult(code, _document(bytes(out)), said, timed_out, out.decode(errors="replace"))
+        return CommandResult(code, _document(bytes(stdout)), said, timed_out, stdout.decode(errors="replace"))
 
 
 async def run(
@@ -152,16 +152,16 @@ async def _wait_for(event: asyncio.Event, limit: timedelta) -> bool:
 
 async def _terminate(group: int, output: _OutputCollector, patience: timedelta) -> None:
     """Send SIGTERM to a subprocess's process group, and SIGKILL if it has not ended within `patience`."""
-    for number, limit in ((signal.SIGTERM, patience), (signal.SIGKILL, deadlines.GO)):
+    for signal_number, limit in ((signal.SIGTERM, patience), (signal.SIGKILL, deadlines.GO)):
         with dropping(ProcessLookupError):
-            os.killpg(group, number)
+            os.killpg(group, signal_number)
         if await _wait_for(output.silent, limit):
             return
 
 
-def _document(out: bytes) -> Mapping[str, Any]:
+def _document(stdout: bytes) -> Mapping[str, Any]:
     with dropping(ValueError):
-        document = json.loads(out)
+        document = json.loads(stdout)
         if isinstance(document, dict):
             return document
     return {}

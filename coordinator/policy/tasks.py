@@ -80,8 +80,8 @@ class _TaskRun:
 
     def event(self, event: str, **more: Any) -> dict[str, Any]:
         """Build the JSON document that tells the policy's hooks and webhook about an event of this task."""
-        known = {"job": self.job, "policy": self.rules.policy, "why": self.why}
-        return {"schema": SCHEMA, "event": event, **known, **more}
+        common_fields = {"job": self.job, "policy": self.rules.policy, "why": self.why}
+        return {"schema": SCHEMA, "event": event, **common_fields, **more}
 
 
 class TaskExecutor(ABC):
@@ -152,8 +152,8 @@ class CommandTaskExecutor(TaskExecutor):
         """Run a user's command from the policy file, a hook or a health check, with `given` as JSON on its
         stdin.
         """
-        words = ["/bin/sh", "-c", hook] if isinstance(hook, str) else hook
-        return await subprocesses.run(words, self._environment, rules.hooks.deadline, given, _HOOK_KILL_DELAY)
+        argv = ["/bin/sh", "-c", hook] if isinstance(hook, str) else hook
+        return await subprocesses.run(argv, self._environment, rules.hooks.deadline, given, _HOOK_KILL_DELAY)
 
     async def send_event(
         self, job: str, rules: JobRules, event: str, why: str, more: Mapping[str, Any]
@@ -171,31 +171,33 @@ class CommandTaskExecutor(TaskExecutor):
     async def _take(self, run: _TaskRun, why: RunReason) -> RunOutcome:
         job = run.job
         rules = run.rules
-        failed = await self._hooks(rules.hooks.before, run, run.event("before"))
-        if failed:
-            return await self._report_failure(run, "hook-failed", failed)
-        noticed = why in URGENT_REASONS
-        words = ["take", job, "--json"]
-        if rules.stop_on_notice if noticed else rules.stop:
-            words.append("--stop")
+        hook_error = await self._hooks(rules.hooks.before, run, run.event("before"))
+        if hook_error:
+            return await self._report_failure(run, "hook-failed", hook_error)
+        is_urgent = why in URGENT_REASONS
+        arguments = ["take", job, "--json"]
+        if rules.stop_on_notice if is_urgent else rules.stop:
+            arguments.append("--stop")
         if rules.gpu:
-            words.append("--gpu")
-        begun = runtime.time()
-        ended = await self.run_command(words, rules, urgent=noticed)
-        if ended.code < 0:  # killed, perhaps with its guard
+            arguments.append("--gpu")
+        begun_at = runtime.time()
+        completed = await self.run_command(arguments, rules, urgent=is_urgent)
+        if completed.code < 0:  # killed, perhaps with its guard
             await asyncio.to_thread(recover_dead_operations)
-        if ended.code != ExitCode.OK or not ended.document.get("snapshot"):
-            if ended.error in _JOB_GONE or ended.error == "busy":
-                busy = ended.error == "busy"
-                what = "another operation is under way; trying again soon" if busy else ended.message
+        if completed.code != ExitCode.OK or not completed.document.get("snapshot"):
+            if completed.error in _JOB_GONE or completed.error == "busy":
+                busy = completed.error == "busy"
+                what = "another operation is under way; trying again soon" if busy else completed.message
                 self._log(f"{job}: {what}")
                 if rules.hooks.before:  # what these hooks started still has to be ended
-                    await self._on_error(run, run.event("error", code=ended.error, message=ended.message))
+                    await self._on_error(
+                        run, run.event("error", code=completed.error, message=completed.message)
+                    )
                 return RunOutcome.BUSY if busy else RunOutcome.GONE
-            await self._report_failure(run, ended.error, ended.message)
-            return RunOutcome.HARMED if ended.code == ExitCode.HARMED else RunOutcome.FAILED
-        await self._after_take(run, ended.document, begun)
-        if self._must_repeat(job, ended.document):
+            await self._report_failure(run, completed.error, completed.message)
+            return RunOutcome.HARMED if completed.code == ExitCode.HARMED else RunOutcome.FAILED
+        await self._after_take(run, completed.document, begun_at)
+        if self._must_repeat(job, completed.document):
             self._log(f"{job}: it was in the middle of a save, so it is taken again soon")
             return RunOutcome.IN_SAVE  # without retention: an older snapshot may be the only good one
         if rules.retention is not None:
@@ -203,11 +205,11 @@ class CommandTaskExecutor(TaskExecutor):
         return RunOutcome.GOOD
 
     def _must_repeat(self, job: str, report: Mapping[str, Any]) -> bool:
-        earlier = self._takes_in_saves.pop(job, 0)
+        earlier_count = self._takes_in_saves.pop(job, 0)
         if all(finding["code"] != HALF_WRITTEN for finding in report.get("findings", [])):
             return False
-        self._takes_in_saves[job] = earlier + 1
-        return earlier < REPEATS_IN_SAVE
+        self._takes_in_saves[job] = earlier_count + 1
+        return earlier_count < REPEATS_IN_SAVE
 
     async def _after_take(self, run: _TaskRun, report: Mapping[str, Any], begun: float) -> None:
         stats = run.stats
@@ -225,37 +227,37 @@ class CommandTaskExecutor(TaskExecutor):
         paused = "" if pause is None else f", paused {pause * 1e3:.0f} ms"
         self._log(f"{run.job}: took {report['snapshot']} ({run.why}{paused})")
         self._warn(run.job, report)
-        failed = await self._hooks(run.rules.hooks.after, run, run.event("after", take=report))
-        if failed:
-            self._log(f"{run.job}: {failed}")
+        hook_error = await self._hooks(run.rules.hooks.after, run, run.event("after", take=report))
+        if hook_error:
+            self._log(f"{run.job}: {hook_error}")
         await self._report_success(run, take=report)
 
     def _warn(self, job: str, report: Mapping[str, Any]) -> None:
         """Log the preflight findings in a take's report. Those whose code the job's previous take also
         reported are left out, so that the log does not repeat them at every take.
         """
-        found = merge_similar(map(Finding.from_json, report.get("findings", [])))
-        for finding in found:
+        findings = merge_similar(map(Finding.from_json, report.get("findings", [])))
+        for finding in findings:
             if finding.code not in self._warned.get(job, ()):
                 self._log(f"{job}: {label(finding)}: {finding}")
-        self._warned[job] = {finding.code for finding in found}
+        self._warned[job] = {finding.code for finding in findings}
 
     async def _apply_retention(self, run: _TaskRun, retention: RetentionConfig) -> None:
         run = replace(run, task=_RETENTION, why=_RETENTION)
-        given = {"retention": retention.model_dump(mode="json"), "timezone": run.rules.zone}
-        given["owner"] = run.stats.owner
-        ended = await subprocesses.run(
-            [*_RETENTION_ARGV, run.job], self._environment_for(run.rules), _RETENTION_TIMEOUT, given
+        request = {"retention": retention.model_dump(mode="json"), "timezone": run.rules.zone}
+        request["owner"] = run.stats.owner
+        completed = await subprocesses.run(
+            [*_RETENTION_ARGV, run.job], self._environment_for(run.rules), _RETENTION_TIMEOUT, request
         )
-        if ended.error == NotLeaderError.code:
+        if completed.error == NotLeaderError.code:
             return
-        if ended.code != ExitCode.OK:
-            await self._report_failure(run, ended.error, ended.message)
+        if completed.code != ExitCode.OK:
+            await self._report_failure(run, completed.error, completed.message)
             return
-        gone = ended.document.get("deleted", [])
-        run.stats.deleted += len(gone)
-        if gone:
-            self._log(f"{run.job}: deleted {', '.join(gone)}")
+        deleted = completed.document.get("deleted", [])
+        run.stats.deleted += len(deleted)
+        if deleted:
+            self._log(f"{run.job}: deleted {', '.join(deleted)}")
         await self._report_success(run)
 
     # -- looking after snapshots --------------------------------------------------------------
@@ -263,18 +265,18 @@ class CommandTaskExecutor(TaskExecutor):
     async def _verify_or_drill(self, run: _TaskRun) -> RunOutcome:
         stats = run.stats
         rules = run.rules
-        words = [*LOW_PRIORITY_CLI_ARGV, run.task, latest(run.job, stats.owner), "--json"]
+        argv = [*LOW_PRIORITY_CLI_ARGV, run.task, latest(run.job, stats.owner), "--json"]
         if run.task == PolicyTask.VERIFY.value:
             # Pick different chunks each time, so that all are read eventually.
             sample = rules.verify.sample if rules.verify else 1.0
-            words += ["--sample", str(sample), "--seed", str(int(runtime.time())), "--mark"]
+            argv += ["--sample", str(sample), "--seed", str(int(runtime.time())), "--mark"]
         elif rules.drill is not None:
-            words += ["--for", f"{rules.drill.run_for.total_seconds():f}"]
-        ended = await subprocesses.run(words, self._environment, _MAINTENANCE_TIMEOUT)
-        if ended.error == "snapshot-not-found":
+            argv += ["--for", f"{rules.drill.run_for.total_seconds():f}"]
+        completed = await subprocesses.run(argv, self._environment, _MAINTENANCE_TIMEOUT)
+        if completed.error == "snapshot-not-found":
             return RunOutcome.GOOD  # no snapshot yet; wait for the next turn
-        snapshot = str(ended.document.get("snapshot", ""))
-        if ended.code == ExitCode.OK:
+        snapshot = str(completed.document.get("snapshot", ""))
+        if completed.code == ExitCode.OK:
             if run.task == PolicyTask.VERIFY.value:
                 stats.verified_at = runtime.time()
                 if snapshot and not stats.newest:  # a newer one was found damaged
@@ -284,16 +286,20 @@ class CommandTaskExecutor(TaskExecutor):
             self._log(f"{run.job}: {run.task} of {snapshot} succeeded")
             await self._report_success(run)
             return RunOutcome.GOOD
-        message = "; ".join(ended.document.get("problems", [])) or ended.message
+        message = "; ".join(completed.document.get("problems", [])) or completed.message
         if snapshot and snapshot == stats.newest and run.task == PolicyTask.VERIFY.value:
             stats.newest = ""
             stats.newest_at = 0.0
-        tried = ended.code in _SNAPSHOT_FAULTS and not ended.timed_out and ended.error not in _MACHINE_FAULTS
-        code = f"{run.task}-failed" if tried else ended.error
+        is_snapshot_bad = (
+            completed.code in _SNAPSHOT_FAULTS
+            and not completed.timed_out
+            and completed.error not in _MACHINE_FAULTS
+        )
+        code = f"{run.task}-failed" if is_snapshot_bad else completed.error
         return await self._report_failure(run, code, message)
 
     async def _prune(self, stats: JobStats, rules: JobRules) -> RunOutcome:
-        words = [
+        arguments = [
             "repo",
             "prune",
             "--json",
@@ -301,19 +307,19 @@ class CommandTaskExecutor(TaskExecutor):
             "--free-after",
             f"{rules.free_after.total_seconds():.0f}",
         ]
-        ended = await subprocesses.run(
-            [*LOW_PRIORITY_CLI_ARGV, *words], self._environment_for(rules), _MAINTENANCE_TIMEOUT
+        completed = await subprocesses.run(
+            [*LOW_PRIORITY_CLI_ARGV, *arguments], self._environment_for(rules), _MAINTENANCE_TIMEOUT
         )
-        if ended.code != ExitCode.OK:
-            message = "; ".join(ended.document.get("problems", [])) or ended.message
-            stats.record_failure(PolicyTask.PRUNE.value, ended.error, message)
-            self._log(f"repository: not pruned ({ended.error}): {message}")
+        if completed.code != ExitCode.OK:
+            message = "; ".join(completed.document.get("problems", [])) or completed.message
+            stats.record_failure(PolicyTask.PRUNE.value, completed.error, message)
+            self._log(f"repository: not pruned ({completed.error}): {message}")
             return RunOutcome.FAILED
         stats.failing.clear()
-        if not ended.document.get("skipped"):
-            freed = ended.document.get("freed_bytes", 0)
+        if not completed.document.get("skipped"):
+            freed = completed.document.get("freed_bytes", 0)
             self._log(f"repository: pruned, {freed / (1 << 30):.1f} GiB freed")
-        behind = ended.document.get("behind")
+        behind = completed.document.get("behind")
         if behind:
             self._log(f"repository: warning: {behind}")
         return RunOutcome.GOOD
@@ -326,16 +332,16 @@ class CommandTaskExecutor(TaskExecutor):
         self._log(f"{run.job}: {what} ({code}): {message}")
         event = run.event("error", code=code, message=message)
         await self._on_error(run, event)
-        known = run.task in run.stats.told
+        was_reported = run.task in run.stats.told
         always = run.rules.notify is not None and run.rules.notify.always
-        if (not known or always) and await self._notify(run, event) and not known:
+        if (not was_reported or always) and await self._notify(run, event) and not was_reported:
             run.stats.told.append(run.task)
         return RunOutcome.FAILED
 
     async def _on_error(self, run: _TaskRun, event: Mapping[str, Any]) -> None:
-        failed = await self._hooks(run.rules.hooks.on_error, run, event)
-        if failed:
-            self._log(f"{run.job}: {failed}")
+        hook_error = await self._hooks(run.rules.hooks.on_error, run, event)
+        if hook_error:
+            self._log(f"{run.job}: {hook_error}")
 
     async def _report_success(self, run: _TaskRun, **more: Any) -> None:
         """Note that a task, such as a take, has succeeded. If the webhook was told that it was failing, tell
@@ -356,9 +362,9 @@ class CommandTaskExecutor(TaskExecutor):
         """
         deadline = run.rules.hooks.deadline
         for hook in hooks:
-            ended = await self.run_hook(hook, run.rules, event)
-            if ended.timed_out or ended.code:
-                how = f"took longer than {deadline}" if ended.timed_out else ended.message
+            completed = await self.run_hook(hook, run.rules, event)
+            if completed.timed_out or completed.code:
+                how = f"took longer than {deadline}" if completed.timed_out else completed.message
                 return f"hook {hook!r} failed: {how}"
         return ""
 
@@ -368,12 +374,12 @@ class CommandTaskExecutor(TaskExecutor):
         """
         if run.rules.notify is None:
             return False
-        given = {"url": run.rules.notify.webhook, "event": {**event, "text": event_text(event)}}
-        ended = await subprocesses.run(
-            _WEBHOOK_ARGV, self._environment, _WEBHOOK_TIMEOUT, given, _HOOK_KILL_DELAY
+        request = {"url": run.rules.notify.webhook, "event": {**event, "text": event_text(event)}}
+        completed = await subprocesses.run(
+            _WEBHOOK_ARGV, self._environment, _WEBHOOK_TIMEOUT, request, _HOOK_KILL_DELAY
         )
-        if ended.timed_out or ended.code:
-            how = "it did not answer" if ended.timed_out else ended.message
+        if completed.timed_out or completed.code:
+            how = "it did not answer" if completed.timed_out else completed.message
             self._log(f"{run.job}: the webhook was not notified: {how}")
             return False
         return True

@@ -82,23 +82,23 @@ class Timetable:
         :param log: gets the error of a job whose due time can't be computed, and which is therefore left out.
         """
         self._detect_clock_change(now)
-        known = self.jobs
+        previous_jobs = self.jobs
         self.jobs = dict(jobs)
-        gone = known.keys() - jobs.keys()
-        for job, watched in jobs.items():
-            if known.get(job) == watched:
+        to_remove = previous_jobs.keys() - jobs.keys()
+        for job, scheduled in jobs.items():
+            if previous_jobs.get(job) == scheduled:
                 continue
-            gone.add(job)
+            to_remove.add(job)
             with isolate_job_errors(job, log):
                 last_run = self.last_runs.get(job) or last_runs.get(job)
-                if last_run is None or last_run.incarnation != watched.incarnation:
-                    last_run = LastRun.initial(watched, now)
-                elif job not in known:
-                    last_run = due.after_clock_change(watched, last_run, now)
+                if last_run is None or last_run.incarnation != scheduled.incarnation:
+                    last_run = LastRun.initial(scheduled, now)
+                elif job not in previous_jobs:
+                    last_run = due.after_clock_change(scheduled, last_run, now)
                 self.last_runs[job] = last_run
                 self._schedule(job, now)
-                gone.remove(job)
-        for job in gone:
+                to_remove.remove(job)
+        for job in to_remove:
             self._unschedule(job)
             self.jobs.pop(job, None)
             self._first_try.pop(job, None)
@@ -109,12 +109,12 @@ class Timetable:
         """Return the takes or other tasks that are due, most overdue first, and mark them as running."""
         self._detect_clock_change(now)
         started = []
-        for job, found in [*self._urgent.items()]:
-            if found.ticks <= now.ticks:
-                started.append(self._begin(job, found.why, found.ticks, now))
+        for job, urgent in [*self._urgent.items()]:
+            if urgent.ticks <= now.ticks:
+                started.append(self._begin(job, urgent.why, urgent.ticks, now))
         while len(self.running) < self.parallel:
-            following = self._next()
-            if following is None or following > now.ticks:
+            next_ticks = self._next()
+            if next_ticks is None or next_ticks > now.ticks:
                 break
             ticks, _, job, why = heappop(self._heap)
             started.append(self._begin(job, why, ticks, now))
@@ -147,7 +147,7 @@ class Timetable:
         """Handle a preemption notice: make a take due now for every job whose policy has the trigger
         `on_signal`, and return the ids of these jobs.
         """
-        noticed = [job for job, watched in self.jobs.items() if watched.timing.on_notice]
+        noticed = [job for job, scheduled in self.jobs.items() if scheduled.timing.on_notice]
         for job in noticed:
             self.take_now(job, now)
         return noticed
@@ -161,7 +161,7 @@ class Timetable:
         """Return the monotonic time at which the next take or other task is due, or None if none is planned
         or too many are running.
         """
-        times = [found.ticks for found in self._urgent.values()]
+        times = [urgent.ticks for urgent in self._urgent.values()]
         if len(self.running) < self.parallel and (ticks := self._next()) is not None:
             times.append(ticks)
         return min(times, default=None)
@@ -188,22 +188,22 @@ class Timetable:
         urgent = due.urgent_run(self.jobs[job], self.last_runs[job], now)
         if urgent is not None:
             self._urgent[job] = urgent
-        found = due.next_run(self.jobs[job], self.last_runs[job], now)
-        if found is None or found == urgent:
+        next_run = due.next_run(self.jobs[job], self.last_runs[job], now)
+        if next_run is None or next_run == urgent:
             return
         self._count += 1
         self._current[job] = self._count
-        heappush(self._heap, (found.ticks, self._count, job, found.why))
+        heappush(self._heap, (next_run.ticks, self._count, job, next_run.why))
 
     def _detect_clock_change(self, now: Instant) -> None:
         offset = now.wall - now.ticks
         if self._offset is not None and abs(offset - self._offset) < _CLOCK_JUMP_SECONDS:
             return
-        first = self._offset is None
+        is_first_call = self._offset is None
         self._offset = offset
-        if first:
+        if is_first_call:
             return
         self._heap.clear()
-        for job, watched in self.jobs.items():
-            self.last_runs[job] = due.after_clock_change(watched, self.last_runs[job], now)
+        for job, scheduled in self.jobs.items():
+            self.last_runs[job] = due.after_clock_change(scheduled, self.last_runs[job], now)
             self._schedule(job, now)

@@ -12,9 +12,9 @@ import urllib.request
 
 def main() -> None:
     """Post the event from stdin to its URL. Errors go to stderr."""
-    given = json.load(sys.stdin)  # not in argv: a URL may hold a secret
+    delivery = json.load(sys.stdin)  # not in argv: a URL may hold a secret
     request = urllib.request.Request(  # noqa: S310  # the policy file allows no other addresses
-        given["url"], json.dumps(given["event"]).encode(), {"Content-Type": "application/json"}
+        delivery["url"], json.dumps(delivery["event"]).encode(), {"Content-Type": "application/json"}
     )
     try:
         with urllib.request.urlopen(request):  # noqa: S310

@@ -167,8 +167,8 @@ class JobSelector(_Section):
 
     @model_validator(mode="after")
     def _check_not_empty(self) -> JobSelector:
-        of_pods = self.namespace is not None or self.pod_labels or self.pod_owner is not None
-        if of_pods and self.scheduler != "kubernetes":
+        has_pod_fields = self.namespace is not None or self.pod_labels or self.pod_owner is not None
+        if has_pod_fields and self.scheduler != "kubernetes":
             raise ValueError("namespace, pod_labels and pod_owner need `scheduler: kubernetes`")
         if (self.partition, self.account, self.user) != (None, None, None) and self.scheduler != "slurm":
             raise ValueError("partition, account and user need `scheduler: slurm`")
@@ -204,8 +204,8 @@ class ScheduleConfig(_Section):
 
     @model_validator(mode="after")
     def _check_exactly_one(self) -> ScheduleConfig:
-        given = [self.every, self.cron, self.optimal]
-        if sum(value is not None for value in given) != 1:
+        alternatives = [self.every, self.cron, self.optimal]
+        if sum(alternative is not None for alternative in alternatives) != 1:
             raise ValueError("give exactly one of every, cron and optimal")
         if self.cron is not None:
             Cron(self.cron, self.timezone).next_after(0.0)

@@ -161,61 +161,61 @@ def rules_of(document: PolicyDocument) -> dict[str, JobRules]:
     }
 
 
-def _first(default: T, *given: T | None) -> T:
-    return next((value for value in given if value is not None), default)
+def _first_set(default: T, *candidates: T | None) -> T:
+    return next((value for value in candidates if value is not None), default)
 
 
-def _rules(name: str, own: PolicyOptions, defaults: PolicyOptions) -> JobRules:
-    shared = own.inherited(defaults)
-    triggers = _first([], own.triggers, shared.triggers)
-    grace = _first(_GRACE, own.grace, shared.grace)
-    schedule = own.schedule or shared.schedule
-    recovers = (own.on_node_loss or shared.on_node_loss) == "recover"
-    mirror = _first(0, own.mirror, shared.mirror)
-    same_step = _first(mirror > 0, own.same_step, True if own.mirror else None, shared.same_step)
+def _rules(name: str, policy: PolicyOptions, defaults: PolicyOptions) -> JobRules:
+    inherited = policy.inherited(defaults)
+    triggers = _first_set([], policy.triggers, inherited.triggers)
+    grace = _first_set(_GRACE, policy.grace, inherited.grace)
+    schedule = policy.schedule or inherited.schedule
+    recovers = (policy.on_node_loss or inherited.on_node_loss) == "recover"
+    mirror = _first_set(0, policy.mirror, inherited.mirror)
+    same_step = _first_set(mirror > 0, policy.same_step, True if policy.mirror else None, inherited.same_step)
     return JobRules(
         policy=name,
         schedule=schedule,
         before_limit=grace.total_seconds() if "before_time_limit" in triggers else None,
         on_notice="on_signal" in triggers,
         grace=grace,
-        stop=_first("resume", own.after, shared.after) == "stop",
-        stop_on_notice=_first("resume", own.after_notice, shared.after_notice) == "stop",
-        queue=_first("forbid", own.concurrency, shared.concurrency) == "queue",
-        timeout=_first(_TIMEOUT, own.timeout, shared.timeout),
-        max_pause=own.max_pause or shared.max_pause,
-        carry_size=shared.carry_size if own.carry_size is None else own.carry_size,
-        gpu=_first(False, own.gpu, shared.gpu),
-        retention=own.retention or shared.retention,
+        stop=_first_set("resume", policy.after, inherited.after) == "stop",
+        stop_on_notice=_first_set("resume", policy.after_notice, inherited.after_notice) == "stop",
+        queue=_first_set("forbid", policy.concurrency, inherited.concurrency) == "queue",
+        timeout=_first_set(_TIMEOUT, policy.timeout, inherited.timeout),
+        max_pause=policy.max_pause or inherited.max_pause,
+        carry_size=inherited.carry_size if policy.carry_size is None else policy.carry_size,
+        gpu=_first_set(False, policy.gpu, inherited.gpu),
+        retention=policy.retention or inherited.retention,
         zone=schedule.timezone if schedule else "UTC",
-        verify=own.verify or shared.verify,
-        drill=own.drill or shared.drill,
-        hooks=_first(HooksConfig(), own.hooks, shared.hooks),
-        notify=own.notify or shared.notify,
-        paused=_first(False, own.paused, shared.paused),
+        verify=policy.verify or inherited.verify,
+        drill=policy.drill or inherited.drill,
+        hooks=_first_set(HooksConfig(), policy.hooks, inherited.hooks),
+        notify=policy.notify or inherited.notify,
+        paused=_first_set(False, policy.paused, inherited.paused),
         pod_triggers=frozenset({"on_eviction", "on_drain"}.intersection(triggers)),
-        recover=_first(RecoverConfig(), own.recover, shared.recover) if recovers else None,
-        migrate=own.migrate or shared.migrate,
+        recover=_first_set(RecoverConfig(), policy.recover, inherited.recover) if recovers else None,
+        migrate=policy.migrate or inherited.migrate,
         same_step=same_step,
         mirror=mirror if same_step else 0,
-        spares=tuple(_first([], own.spares, shared.spares)),
+        spares=tuple(_first_set([], policy.spares, inherited.spares)),
     )
 
 
-def retention_policy(given: RetentionConfig | None, zone: str) -> RetentionPolicy:
+def retention_policy(config: RetentionConfig | None, zone: str) -> RetentionPolicy:
     """Convert a policy's `retention` section, which says which snapshots to keep, to the form that the
     repository code takes. Without that section, every snapshot is kept.
     """
-    if given is None:
+    if config is None:
         return RetentionPolicy()
     return RetentionPolicy(
-        last=given.keep_last,
-        hourly=given.keep_hourly,
-        daily=given.keep_daily,
-        weekly=given.keep_weekly,
-        monthly=given.keep_monthly,
-        yearly=given.keep_yearly,
-        within=given.keep_within,
+        last=config.keep_last,
+        hourly=config.keep_hourly,
+        daily=config.keep_daily,
+        weekly=config.keep_weekly,
+        monthly=config.keep_monthly,
+        yearly=config.keep_yearly,
+        within=config.keep_within,
         zone=ZoneInfo(zone),
     )
 
@@ -223,8 +223,8 @@ def retention_policy(given: RetentionConfig | None, zone: str) -> RetentionPolic
 def _any_matches(patterns: str | list[str] | None, *names: str) -> bool:
     if patterns is None:
         return True
-    listed = [patterns] if isinstance(patterns, str) else patterns
-    return any(fnmatchcase(name, pattern) for pattern in listed for name in names)
+    pattern_list = [patterns] if isinstance(patterns, str) else patterns
+    return any(fnmatchcase(name, pattern) for pattern in pattern_list for name in names)
 
 
 def _all_match(patterns: Mapping[str, str], labels: Mapping[str, str]) -> bool:
@@ -235,14 +235,14 @@ def selects(selector: JobSelector, job: RunningJob) -> bool | None:
     """Return whether a job matches every field of a policy's selector; None if that depends on the job's pod,
     which Kubernetes has not described yet.
     """
-    scheduled = {
+    runs_under = {
         None: True,
         "local": not job.namespace,
         "slurm": slurm_allocation.JOB_LABEL in job.labels,
         "kubernetes": bool(job.namespace),
     }
     if not (
-        scheduled[selector.scheduler]
+        runs_under[selector.scheduler]
         and _any_matches(selector.job_id, job.id)
         and _any_matches(selector.namespace, job.namespace)
         and _any_matches(selector.partition, job.labels.get("slurm.partition", ""))
@@ -270,7 +270,7 @@ def assign_rules(document: PolicyDocument, jobs: Iterable[RunningJob]) -> dict[s
         for policy in (policy for policy in document.policies if _may_apply(policy, job)):
             selected = selects(policy.selector, job)
             if selected and policy.unchanged_jobs in (None, "protect"):
-                assigned[job.id] = _fitted(rules[policy.name], job)
+                assigned[job.id] = _adapted_to_job(rules[policy.name], job)
             if selected is not False:
                 break
     return assigned
@@ -285,7 +285,7 @@ def _may_apply(policy: JobPolicy, job: RunningJob) -> bool:
     return policy.unchanged_jobs in (None, "protect")
 
 
-def _fitted(rules: JobRules, job: RunningJob) -> JobRules:
+def _adapted_to_job(rules: JobRules, job: RunningJob) -> JobRules:
     """Return the rules without what does not apply to this kind of job."""
     if slurm_allocation.UNCHANGED_LABEL in job.labels:  # Slurm replaces its nodes, and a time limit ends it
         rules = replace(rules, recover=None, migrate=None, same_step=False, stop=False, stop_on_notice=False)
@@ -300,14 +300,14 @@ def optimal_interval(rules: JobRules, job: RunningJob, measured: TakeTimes) -> I
     """
     if rules.schedule is None or rules.schedule.optimal is None:
         return None
-    wanted = rules.schedule.optimal
+    optimal = rules.schedule.optimal
     return choose_interval(
         pause=measured.pause,
         durable=measured.durable,
-        mtbf_per_node=wanted.mtbf_per_node.total_seconds(),
+        mtbf_per_node=optimal.mtbf_per_node.total_seconds(),
         nodes=job.nodes,
-        least=wanted.least.total_seconds(),
-        most=wanted.most.total_seconds(),
+        least=optimal.least.total_seconds(),
+        most=optimal.most.total_seconds(),
     )
 
 
@@ -318,15 +318,15 @@ def job_timing(rules: JobRules, job: RunningJob, measured: TakeTimes) -> JobTimi
     if rules.paused:
         return JobTiming()
     schedule = rules.schedule
-    chosen = optimal_interval(rules, job, measured)
-    triggered = JobTiming(
+    optimal = optimal_interval(rules, job, measured)
+    triggers_only = JobTiming(
         before_limit=rules.before_limit, on_notice=rules.on_notice, on_pod_notice=bool(rules.pod_triggers)
     )
     if schedule is None:
-        return triggered
-    every = schedule.every.total_seconds() if schedule.every else chosen.seconds if chosen else None
+        return triggers_only
+    every = schedule.every.total_seconds() if schedule.every else optimal.seconds if optimal else None
     return replace(
-        triggered,
+        triggers_only,
         every=every,
         cron=Cron(schedule.cron, schedule.timezone) if schedule.cron else None,
         start_after=None if schedule.start_after is None else schedule.start_after.total_seconds(),
@@ -342,16 +342,16 @@ def grace_of(rules: JobRules, job: RunningJob) -> float:
     return math.inf if "on_eviction" in job.notices & rules.pod_triggers else rules.grace.total_seconds()
 
 
-def schedule_summary(rules: JobRules, when: JobTiming) -> dict[str, Any]:
+def schedule_summary(rules: JobRules, timing: JobTiming) -> dict[str, Any]:
     """Return a job's schedule of takes as a dict, which is saved for the status page. Empty if it
     has none.
     """
     if rules.paused or rules.schedule is None:
         return {}
     return {
-        "every": when.every,
+        "every": timing.every,
         "cron": rules.schedule.cron,
         "timezone": rules.schedule.timezone,
-        "start_after": when.start_after or 0.0,
-        "jitter": when.jitter,
+        "start_after": timing.start_after or 0.0,
+        "jitter": timing.jitter,
     }

@@ -81,18 +81,18 @@ class PolicyExplanation:
     """The error messages of the job's policy tasks (take, verification, ...) that failed last time."""
 
     def to_json(self) -> dict[str, Any]:
-        chosen = self.interval
+        interval = self.interval
         return {
             "job": self.job,
             "policy": self.policy,
             "paused": self.paused,
-            "runs": [{"at": r.at.isoformat(timespec="seconds"), "why": r.why.value} for r in self.runs],
-            "interval": {"seconds": chosen.seconds, "why": chosen.why} if chosen else None,
+            "runs": [{"at": run.at.isoformat(timespec="seconds"), "why": run.why.value} for run in self.runs],
+            "interval": {"seconds": interval.seconds, "why": interval.why} if interval else None,
             "costs": self.costs,
             "own_checkpoints": asdict(self.own_checkpoints) if self.own_checkpoints else None,
             "retention": [
-                {"snapshot": v.ref.snapshot, "keep": v.stays, "reasons": list(v.reasons)}
-                for v in self.verdicts
+                {"snapshot": verdict.ref.snapshot, "keep": verdict.stays, "reasons": list(verdict.reasons)}
+                for verdict in self.verdicts
             ],
             "notes": self.notes,
             "message": self.message,
@@ -114,16 +114,16 @@ def explain(
     :param repository: holds the jobs' snapshots; with None, the result does not say which will be kept.
     """
     rules = assign_rules(document, jobs)
-    found = [
+    explanations = [
         _explain_job(job, rules.get(job.id), job_state(job.id).for_owner(job.owner), repository, now)
         for job in jobs
     ]
-    for job, one in zip(jobs, found, strict=True):
+    for job, explanation in zip(jobs, explanations, strict=True):
         if job.id in rules and rules[job.id].heals_jobs:
-            one.notes += _healing_notes(
+            explanation.notes += _healing_notes(
                 rules[job.id], job, state_store.load(job.id, now) if state_store else HealingState(), now
             )
-    return found
+    return explanations
 
 
 def _explain_job(
@@ -136,30 +136,32 @@ def _explain_job(
     if rules is None:
         return PolicyExplanation(job.id, None)
     measured = job_state.stats.measured()
-    watched = ScheduledJob(job.id, job.incarnation, job.begun, job_timing(rules, job, measured), job.limit)
-    found = PolicyExplanation(job.id, rules.policy, rules.paused, message=job_state.stats.message)
-    found.runs = next_runs(watched, job_state.last_runs.get(PolicyTask.TAKE), now)
-    found.notes = [*_trigger_notes(rules, job)]
-    found.interval = optimal_interval(rules, job, measured)
+    scheduled_job = ScheduledJob(
+        job.id, job.incarnation, job.begun, job_timing(rules, job, measured), job.limit
+    )
+    explanation = PolicyExplanation(job.id, rules.policy, rules.paused, message=job_state.stats.message)
+    explanation.runs = next_runs(scheduled_job, job_state.last_runs.get(PolicyTask.TAKE), now)
+    explanation.notes = [*_trigger_notes(rules, job)]
+    explanation.interval = optimal_interval(rules, job, measured)
     if rules.schedule is not None and rules.schedule.optimal is not None and measured.pause is not None:
         mtbf = rules.schedule.optimal.mtbf_per_node.total_seconds() / job.nodes
-        found.measured = (measured.pause, mtbf)
-        found.costs = [_cost(seconds, measured.pause, mtbf) for seconds in INTERVALS]
-        assert found.interval is not None
-        found.own_checkpoints = compare_with_checkpoints(
+        explanation.measured = (measured.pause, mtbf)
+        explanation.costs = [_cost(seconds, measured.pause, mtbf) for seconds in INTERVALS]
+        assert explanation.interval is not None
+        explanation.own_checkpoints = compare_with_checkpoints(
             rules.schedule.optimal,
             pause=measured.pause,
-            interval=found.interval.seconds,
+            interval=explanation.interval.seconds,
             durable=measured.durable,
             mtbf=mtbf,
             seen_bytes=job_state.stats.seen_bytes,
         )
     if repository is not None:
-        found.notes += notes_of_job(repository, job.id)
+        explanation.notes += notes_of_job(repository, job.id)
     if repository is not None and rules.retention is not None:
         policy = retention_policy(rules.retention, rules.zone)
-        found.verdicts = retention_decisions(repository, job.id, policy, job.owner)
-    return found
+        explanation.verdicts = retention_decisions(repository, job.id, policy, job.owner)
+    return explanation
 
 
 def _trigger_notes(rules: JobRules, job: RunningJob) -> Iterator[str]:
@@ -169,8 +171,8 @@ def _trigger_notes(rules: JobRules, job: RunningJob) -> Iterator[str]:
         yield "also at once when the runner gets SIGUSR1"
     for trigger, event in (("on_eviction", "its pod is deleted"), ("on_drain", "its node is cordoned")):
         if trigger in rules.pod_triggers:
-            idle = f"its pod is not known: the trigger {trigger} does nothing"
-            yield f"also at once when {event}" if job.pod else idle
+            no_effect_note = f"its pod is not known: the trigger {trigger} does nothing"
+            yield f"also at once when {event}" if job.pod else no_effect_note
     if rules.before_limit is not None and job.limit is None:
         yield "its time limit is not known: the trigger before_time_limit does nothing"
 
@@ -183,8 +185,8 @@ def _healing_notes(rules: JobRules, job: RunningJob, state: HealingState, now: I
     if recover and not job.namespace:
         left = max(0, recover.tries - state.tries)
         causes = "a node loss or a GPU's failure" if recover.failed_gpus else "a node loss"
-        given = ", if all its containers have --stay" if job.in_container else ""
-        yield f"would be recovered after {causes}{given}; {left} of {recover.tries} tries left"
+        condition = ", if all its containers have --stay" if job.in_container else ""
+        yield f"would be recovered after {causes}{condition}; {left} of {recover.tries} tries left"
         if job.in_container:
             yield "no policy gives containers a lease: node states or `cw-standby --lease` prove a death"
         elif recover.lease:
@@ -194,8 +196,8 @@ def _healing_notes(rules: JobRules, job: RunningJob, state: HealingState, now: I
     migrate = rules.migrate
     if migrate:
         left = migrations_left(state, migrate, now.ticks)
-        signs = ", ".join(migrate.on)
-        yield f"would be migrated on {signs}; {left} of {migrate.per_hour} migrations left this hour"
+        health_signals = ", ".join(migrate.on)
+        yield f"would be migrated on {health_signals}; {left} of {migrate.per_hour} migrations left this hour"
         if migrate.live_gpu:
             yield (
                 "on GPUs it would migrate live once it has a snapshot; if the migration fails, the "
@@ -204,13 +206,15 @@ def _healing_notes(rules: JobRules, job: RunningJob, state: HealingState, now: I
         elif rules.gpu:
             how = "not be migrated" if job.in_container else "be stopped and restored"
             yield f"on GPUs it would {how}; `live_gpu` would migrate it live"
-    named = nodes_text(rules.spares)
+    spare_names = nodes_text(rules.spares)
     if job.namespace:
         yield "spares: Kubernetes chooses the new pod's node"
     elif job.in_container:
-        yield "spares: the containers that wait for it" + (f"; for a migration, on {named}" if named else "")
+        yield "spares: the containers that wait for it" + (
+            f"; for a migration, on {spare_names}" if spare_names else ""
+        )
     else:
-        yield f"spares: {named or 'from the scheduler'}"
+        yield f"spares: {spare_names or 'from the scheduler'}"
 
 
 def _cost(seconds: float, pause: float, mtbf: float) -> dict[str, float]:
@@ -225,11 +229,11 @@ def next_runs(
     if last_run is None or last_run.incarnation != job.incarnation:
         last_run = LastRun.initial(job, now)
     runs: list[PlannedRun] = []
-    while len(runs) < count and (found := due.next_run(job, last_run, now)) is not None:
-        ticks = max(found.ticks, now.ticks)
+    while len(runs) < count and (next_run := due.next_run(job, last_run, now)) is not None:
+        ticks = max(next_run.ticks, now.ticks)
         now = Instant(now.wall_at(ticks), ticks)
-        runs.append(PlannedRun(datetime.fromtimestamp(now.wall, UTC), found.why))
+        runs.append(PlannedRun(datetime.fromtimestamp(now.wall, UTC), next_run.why))
         last_run = due.end_run(
-            job, due.begin_run(job, last_run, found.why, now), found.why, RunOutcome.GOOD, now
+            job, due.begin_run(job, last_run, next_run.why, now), next_run.why, RunOutcome.GOOD, now
         )
     return runs

@@ -12,7 +12,7 @@ from cw_snapshot.coordinator.policy.config.model import OptimalInterval
 from cw_snapshot.coordinator.policy.schedule.interval import daly_interval, lost_fractions
 
 FORMULA = "pause / interval + (interval / 2 + durable) / mtbf"
-_HALVINGS = 60
+_BISECTION_STEPS = 60
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,27 +38,27 @@ class CheckpointComparison:
 
 
 def compare_with_checkpoints(
-    wanted: OptimalInterval, *, pause: float, interval: float, durable: float, mtbf: float, seen_bytes: int
+    optimal: OptimalInterval, *, pause: float, interval: float, durable: float, mtbf: float, seen_bytes: int
 ) -> CheckpointComparison:
     """Find how long a checkpoint written by the job's training code may take, to cost the job as much time as
     our snapshots do.
 
     Times are in seconds. Such checkpoints are assumed to be written at the interval that is best for them,
-    within the policy's shortest and longest interval (`wanted`).
+    within the policy's shortest and longest interval (`optimal`).
     """
-    ours = _lost_fraction(pause, interval, durable, mtbf)
-    least = wanted.least.total_seconds()
-    most = wanted.most.total_seconds()
+    snapshot_cost = _lost_fraction(pause, interval, durable, mtbf)
+    least = optimal.least.total_seconds()
+    most = optimal.most.total_seconds()
     cheaper = 0.0
-    dearer = ours * most
-    for _ in range(_HALVINGS):
+    dearer = snapshot_cost * most
+    for _ in range(_BISECTION_STEPS):
         own = (cheaper + dearer) / 2
-        if _lost_fraction(own, min(max(daly_interval(own, mtbf), least), most), own, mtbf) < ours:
+        if _lost_fraction(own, min(max(daly_interval(own, mtbf), least), most), own, mtbf) < snapshot_cost:
             cheaper = own
         else:
             dearer = own
     size = round(cheaper * seen_bytes / (durable - pause)) if seen_bytes and durable > pause else None
-    return CheckpointComparison(pause, interval, durable, mtbf, seen_bytes, ours, cheaper, size)
+    return CheckpointComparison(pause, interval, durable, mtbf, seen_bytes, snapshot_cost, cheaper, size)
 
 
 def _lost_fraction(pause: float, interval: float, durable: float, mtbf: float) -> float:

@@ -44,13 +44,13 @@ def plot(target: Path, jobs: dict[str, tuple[float, float]]) -> None:
     ratio = (_LONGEST / _SHORTEST) ** (1 / (_POINTS - 1))
     intervals = [_SHORTEST * ratio**step for step in range(_POINTS)]
     for job, (pause, mtbf) in jobs.items():
-        drawn = axes.plot(
+        curves = axes.plot(
             [seconds / 60 for seconds in intervals],
             [100 * sum(lost_fractions(seconds, pause, mtbf)) for seconds in intervals],
             label=f"{job}: pause {pause:.3g} s, a failure in {mtbf / 3600:.0f} h",
         )
-        ideal = daly_interval(pause, mtbf)
-        axes.axvline(ideal / 60, color=drawn[0].get_color(), linestyle=":")
+        best_interval = daly_interval(pause, mtbf)
+        axes.axvline(best_interval / 60, color=curves[0].get_color(), linestyle=":")
     axes.set(xscale="log", yscale="log", xlabel="minutes between two snapshots")
     axes.set_ylabel("% of the time lost to pauses and to repeated work")
     axes.legend()

@@ -18,12 +18,14 @@ def fleet_families(view: FleetView | None) -> list[Metric]:
     for job in view.jobs:
         jobs[job.code or "protected"] += 1
         gpus[job.code or "protected"] += job.gpus
-    text = "by `protected`, or the reason why they are not."
+    label_help = "by `protected`, or the reason why they are not."
     families = [
         GaugeMetricFamily(
-            "cw_snapshot_fleet_jobs", f"The scheduler's running jobs, {text}", labels=["state"]
+            "cw_snapshot_fleet_jobs", f"The scheduler's running jobs, {label_help}", labels=["state"]
         ),
-        GaugeMetricFamily("cw_snapshot_fleet_gpus", f"The GPUs of those jobs, {text}", labels=["state"]),
+        GaugeMetricFamily(
+            "cw_snapshot_fleet_gpus", f"The GPUs of those jobs, {label_help}", labels=["state"]
+        ),
     ]
     for family, counts in zip(families, (jobs, gpus), strict=True):
         for state, number in counts.items():

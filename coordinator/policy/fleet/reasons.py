@@ -14,13 +14,13 @@ MOST_TASKS = 4096
 MOST_STEPS = 1000
 MOST_STEPS_AT_ONCE = 64
 _GUIDE = "docs/guides/slurm-cluster.md"
-_OWN_WAY = "docs/reference/slurm-scripts.md"
-_ANYWHERE = {
+_SCRIPTS_REFERENCE = "docs/reference/slurm-scripts.md"
+_COMMON_TEXTS = {
     "observed": ("it would be protected, but its policy only observes", "write `unchanged_jobs: protect`"),
     "too-young": ("it has no snapshot yet", "wait for its first take"),
     "takes-fail": ("its takes fail", "`cw-snapshot take --plan` with its id gives the fix"),
 }
-SLURM_TEXTS = _ANYWHERE | {
+SLURM_TEXTS = _COMMON_TEXTS | {
     "not-selected": ("no policy selects it", f"add a policy with `unchanged_jobs: protect`; see {_GUIDE}"),
     "no-runner": (
         "no policy runner leads, or its store is away",
@@ -53,7 +53,7 @@ SLURM_TEXTS = _ANYWHERE | {
     "heterogeneous": ("it is heterogeneous", "submit it as one component, without `:` or hetjob"),
     "terminal": ("it has a terminal", "leave out --pty"),
     "mpi": ("its tasks are connected to Slurm's MPI server", "give srun --mpi=none, unless it uses MPI"),
-    "container": ("it runs in a container", f"start it through cw-standby; see {_OWN_WAY}"),
+    "container": ("it runs in a container", f"start it through cw-standby; see {_SCRIPTS_REFERENCE}"),
     "input": ("srun passes it input, which would begin again", "let the program open the file itself"),
     "output": ("its script would empty the file with its results", "write `>>`, or name the file *.log"),
     "piped-output": (
@@ -67,7 +67,7 @@ SLURM_TEXTS = _ANYWHERE | {
         "start one task for each node, or use an array",
     ),
 }
-KUBERNETES_TEXTS = _ANYWHERE | {
+KUBERNETES_TEXTS = _COMMON_TEXTS | {
     "not-selected": (
         "no policy selects it",
         "add one to the chart's `policy`; the job's next run is protected",

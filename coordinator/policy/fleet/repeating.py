@@ -17,19 +17,19 @@ async def repeat(
     log: Callable[[str], None],
 ) -> None:
     """Repeat the work while `when` holds, until cancelled. A lasting error is logged once."""
-    logged = ""
+    last_error_line = ""
     while True:
         if not when():
             await asyncio.sleep(1)
             continue
         try:
             await work()
-            logged = ""
+            last_error_line = ""
         except Exception as error:  # the next round may work
             log_unexpected(error)
             why = [error.message, *error.evidence] if isinstance(error, CwError) else [repr(error)]
             line = " ".join([f"{failure}:", *why])
-            if line != logged:
+            if line != last_error_line:
                 log(line)
-            logged = line
+            last_error_line = line
         await asyncio.sleep(seconds)

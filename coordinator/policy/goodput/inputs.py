@@ -144,7 +144,7 @@ class GoodputInputs:
     values: Mapping[str, GoodputInput]
 
     def fleet(self) -> Fleet:
-        parsed = {name: _parse(name, given.value) for name, given in self.values.items()}
+        parsed = {name: _parse(name, goodput_input.value) for name, goodput_input in self.values.items()}
         nodes = parsed["gpus"] / parsed["gpus_per_node"]
         for name in ("coordinator_pause", "coordinator_restart"):
             seconds, size = parsed[name]
@@ -156,31 +156,43 @@ class GoodputInputs:
 
     def with_measured(self, measured: Mapping[str, GoodputInput]) -> GoodputInputs:
         """Return these inputs with the measured ones in place of all that the user has not changed."""
-        own = {name: given for name, given in self.values.items() if given.origin == "yours"}
-        return GoodputInputs(self.example, {**self.values, **measured, **own})
+        users_inputs = {
+            name: goodput_input
+            for name, goodput_input in self.values.items()
+            if goodput_input.origin == "yours"
+        }
+        return GoodputInputs(self.example, {**self.values, **measured, **users_inputs})
 
     def published(self) -> tuple[PublishedResult, ...]:
         """Return the results that others have published for this built-in example; none if the user has
         changed any input but the random seed.
         """
-        changed = {name for name, given in self.values.items() if given.origin in ("yours", "measured")}
+        changed = {
+            name
+            for name, goodput_input in self.values.items()
+            if goodput_input.origin in ("yours", "measured")
+        }
         return () if changed - {"seed"} else PUBLISHED.get(self.example, ())
 
     def without_unit(self) -> list[str]:
         """Return the names of the simulator's inputs that are durations and were given without a unit. They
         are read as seconds, which the user may not have meant.
         """
-        plain = {name: given.value.partition("@")[0] for name, given in self.values.items()}
-        return [name for name, text in plain.items() if _is_plain_time(name, text)]
+        texts_without_size = {
+            name: goodput_input.value.partition("@")[0] for name, goodput_input in self.values.items()
+        }
+        return [name for name, text in texts_without_size.items() if _is_duration_without_unit(name, text)]
 
     def to_yaml(self) -> str:
         lines = [
             "# Edit, then run: cw-snapshot goodput FILE",
             f"\n# {_FIELDS['example'][1]}\nexample: {self.example}",
         ]
-        for name, given in self.values.items():
-            entry = f"{name}: {given.value}"
-            lines.append(f"\n# {_FIELDS[name][1]}\n{entry:29} # {given.origin}: {given.source}")
+        for name, goodput_input in self.values.items():
+            entry = f"{name}: {goodput_input.value}"
+            lines.append(
+                f"\n# {_FIELDS[name][1]}\n{entry:29} # {goodput_input.origin}: {goodput_input.source}"
+            )
         return "\n".join(lines)
 
 
@@ -204,47 +216,49 @@ def parse_inputs(text: str, path: Path) -> GoodputInputs:
     :raises GoodputInputsError: lists all errors.
     """
 
-    def told(line: int | None, *words: object) -> str:
+    def error_line(line: int | None, *words: object) -> str:
         return ": ".join(map(str, (f"{path}:{line}" if line else path, *words)))
 
     try:
-        root, data = read_yaml(text)
+        root, fields = read_yaml(text)
     except YamlError as error:
-        mistakes = [told(line, *place, what) for line, place, what in error.mistakes]
+        mistakes = [error_line(line, *place, what) for line, place, what in error.mistakes]
         raise GoodputInputsError(path=path, evidence=mistakes) from error
-    if not isinstance(data, dict):
-        raise GoodputInputsError(path=path, evidence=[told(1, "must have lines such as `gpus: 512`")])
-    lines = key_lines(root)
+    if not isinstance(fields, dict):
+        raise GoodputInputsError(path=path, evidence=[error_line(1, "must have lines such as `gpus: 512`")])
+    line_numbers = key_lines(root)
     mistakes = []
-    for name, value in data.items():
+    for name, value in fields.items():
         try:
             _parse(str(name), value)
         except ValueError as error:
-            mistakes.append(told(lines.get(name), name, error))
+            mistakes.append(error_line(line_numbers.get(name), name, error))
     if mistakes:
         raise GoodputInputsError(path=path, evidence=mistakes)
-    example = data.pop("example", "fleet")
+    example = fields.pop("example", "fleet")
     values = dict(EXAMPLES[example])
-    for name, value in data.items():
+    for name, value in fields.items():
         if _parse(name, value) != _parse(name, values[name].value):
             values[name] = GoodputInput("".join(value.split()), "yours", f"instead of {values[name].value}")
     inputs = GoodputInputs(example, values)
     problem = _problem(inputs.fleet())
     if problem:
-        raise GoodputInputsError(path=path, evidence=[told(None, problem)])
+        raise GoodputInputsError(path=path, evidence=[error_line(None, problem)])
     return inputs
 
 
 def _parse(name: str, value: object) -> Any:
     if name not in _FIELDS:
-        alike = get_close_matches(name, _FIELDS, 1)
-        raise ValueError("there is no such field here" + (f"; is {alike[0]} meant?" if alike else ""))
+        similar_names = get_close_matches(name, _FIELDS, 1)
+        raise ValueError(
+            "there is no such field here" + (f"; is {similar_names[0]} meant?" if similar_names else "")
+        )
     if not isinstance(value, str):
         raise ValueError("must be one plain value")
     return _FIELDS[name][0](value)
 
 
-def _is_plain_time(name: str, text: str) -> bool:
+def _is_duration_without_unit(name: str, text: str) -> bool:
     try:
         return float(text) > 0 and _parse(name, text) == _parse(name, f"{text}s")
     except ValueError:

@@ -18,17 +18,17 @@ def inputs_from_recoveries(recoveries: Sequence[SameStepCosts]) -> dict[str, Goo
     if not recoveries:
         return {}
     count = len(recoveries)
-    rollbacks = sum(one.rolled_back for one in recoveries)
-    mean = f"mean of {_recoveries_text(count)}"
+    rollbacks = sum(recovery.rolled_back for recovery in recoveries)
+    source = f"mean of {_recoveries_text(count)}"
     return {
         # Laplace's rule of succession: three good recoveries do not show that none rolls back.
         "same_step_rollbacks": _share(
             (rollbacks + 1) / (count + 2),
             f"{rollbacks} of {_recoveries_text(count)}; with a margin: {rollbacks + 1} of {count + 2}",
         ),
-        "snapshot_restart": _time(fmean(one.restart_seconds for one in recoveries), mean),
+        "snapshot_restart": _time(fmean(recovery.restart_seconds for recovery in recoveries), source),
         "coordinator_restart": GoodputInput("0s", "measured", "counted in snapshot_restart"),
-        "same_step_rescue": _time(fmean(one.rescue_seconds for one in recoveries), mean),
+        "same_step_rescue": _time(fmean(recovery.rescue_seconds for recovery in recoveries), source),
         **_inputs_from_replays([one for one in recoveries if one.skipped_steps and not one.rolled_back]),
     }
 
@@ -38,30 +38,32 @@ def inputs_from_mirrors(mirrors: Sequence[MirrorState], step: float | None) -> d
 
     :param step: the seconds of a step; None if they are only assumed. A stall is then of an unknown share.
     """
-    working = [one for one in mirrors if one.every_steps and not one.problem]
+    working = [mirror for mirror in mirrors if mirror.every_steps and not mirror.problem]
     if not working:
         return {}
-    behind = max(one.most_steps_again for one in working)
-    stall = max(one.stall_seconds / one.every_steps for one in working)
-    found = {"mirror_steps": GoodputInput(str(behind), "measured", "the most that `ps` names")}
+    steps_behind = max(mirror.most_steps_again for mirror in working)
+    stall = max(mirror.stall_seconds / mirror.every_steps for mirror in working)
+    inputs = {"mirror_steps": GoodputInput(str(steps_behind), "measured", "the most that `ps` names")}
     if step:
-        found["mirror_overhead"] = _share(stall / step, f"stalls of {stall * 1e3:.1f} ms a step, as in `ps`")
-    return found
+        inputs["mirror_overhead"] = _share(stall / step, f"stalls of {stall * 1e3:.1f} ms a step, as in `ps`")
+    return inputs
 
 
 def _inputs_from_replays(replays: Sequence[SameStepCosts]) -> dict[str, GoodputInput]:
-    worked = sum(one.since_snapshot_seconds for one in replays)
-    if not worked:
+    work_seconds = sum(replay.since_snapshot_seconds for replay in replays)
+    if not work_seconds:
         return {}
-    redone = sum(one.redone_steps for one in replays)
-    steps = redone + sum(one.skipped_steps for one in replays)
+    redone_steps = sum(replay.redone_steps for replay in replays)
+    steps = redone_steps + sum(replay.skipped_steps for replay in replays)
     source = f"{count_text(len(replays), 'replay')} of {count_text(steps, 'step')}"
-    computing = worked * redone / steps
-    skipping = sum(one.replay_seconds for one in replays) - computing
+    computing_seconds = work_seconds * redone_steps / steps
+    skipping_seconds = sum(replay.replay_seconds for replay in replays) - computing_seconds
     return {
-        "step": _time(worked / steps, source),
-        "same_step_recomputed": _share(redone / steps, source),
-        "same_step_catch_up": _share(skipping / (worked - computing), f"{source}, with installing the state"),
+        "step": _time(work_seconds / steps, source),
+        "same_step_recomputed": _share(redone_steps / steps, source),
+        "same_step_catch_up": _share(
+            skipping_seconds / (work_seconds - computing_seconds), f"{source}, with installing the state"
+        ),
         "mirror_steps": GoodputInput("0", "measured", "counted in same_step_recomputed"),
     }
 

@@ -38,7 +38,7 @@ MAX_FAILURES = 5000
 mean time between failures. It bounds the computing time: a whole simulation then has at most a million
 failures.
 """
-_SLOWEST = 10
+_MAX_SLOWDOWN = 10
 _FEWEST_RUNS = 20
 _SAMPLE = 20_000
 _HOURS_A_MONTH = 730
@@ -160,9 +160,12 @@ def compare_strategies(fleet: Fleet) -> list[StrategyResult]:
     """
     return [
         StrategyResult(
-            s.name, s.interval if s.interval < fleet.work else None, _simulate(fleet, s), _linear(fleet, s)
+            strategy.name,
+            strategy.interval if strategy.interval < fleet.work else None,
+            _simulate(fleet, strategy),
+            _linear(fleet, strategy),
         )
-        for s in _strategies(fleet)
+        for strategy in _strategies(fleet)
     ]
 
 
@@ -190,133 +193,150 @@ def _snapshots(fleet: Fleet) -> _Strategy:
     )
 
 
-def _strategies(f: Fleet) -> Iterator[_Strategy]:
-    checkpoints = _Strategy("checkpoints", 0, f.checkpoint_pause, f.checkpoint_lag, f.checkpoint_restart, 0)
-    snapshots = _snapshots(f)
+def _strategies(fleet: Fleet) -> Iterator[_Strategy]:
+    checkpoints = _Strategy(
+        "checkpoints", 0, fleet.checkpoint_pause, fleet.checkpoint_lag, fleet.checkpoint_restart, 0
+    )
+    snapshots = _snapshots(fleet)
     same_step = replace(
         snapshots,
         name="same-step",
-        restart=snapshots.restart + f.same_step_rescue,
-        replayed=1 - f.same_step_rollbacks,
-        overhead=f.same_step_overhead + f.mirror_overhead,
+        restart=snapshots.restart + fleet.same_step_rescue,
+        replayed=1 - fleet.same_step_rollbacks,
+        overhead=fleet.same_step_overhead + fleet.mirror_overhead,
     )
-    for s, wanted in (
-        (checkpoints, f.checkpoint_interval),
-        (snapshots, f.snapshot_interval),
-        (same_step, f.snapshot_interval if same_step.replayed else "off"),
+    for strategy, interval_input in (
+        (checkpoints, fleet.checkpoint_interval),
+        (snapshots, fleet.snapshot_interval),
+        (same_step, fleet.snapshot_interval if same_step.replayed else "off"),
     ):
-        if wanted == "off":
+        if interval_input == "off":
             continue
-        for moved in sorted({0.0, f.migration_share}):
+        for moved in sorted({0.0, fleet.migration_share}):
             # A save does not begin before the last one has ended.
-            every = _optimal(f, s, moved) if wanted == "optimal" else max(wanted, s.lag)
-            name = f"{s.name}+migration" if moved else s.name
-            yield replace(s, name=name, interval=min(every, f.work), moved=moved)
-    if f.migration_share:
-        yield _Strategy("migration", f.work, 0, 0, f.checkpoint_restart, f.migration_share)
+            interval = (
+                _optimal_interval(fleet, strategy, moved)
+                if interval_input == "optimal"
+                else max(interval_input, strategy.lag)
+            )
+            name = f"{strategy.name}+migration" if moved else strategy.name
+            yield replace(strategy, name=name, interval=min(interval, fleet.work), moved=moved)
+    if fleet.migration_share:
+        yield _Strategy("migration", fleet.work, 0, 0, fleet.checkpoint_restart, fleet.migration_share)
 
 
-def _optimal(fleet: Fleet, s: _Strategy, moved: float) -> float:
+def _optimal_interval(fleet: Fleet, strategy: _Strategy, moved: float) -> float:
     """Return the best interval between saves. Failures that cost only a share of the work since the last save
     count as that many fewer failures.
     """
-    share = (1 - moved) * s.redone_share(fleet)
+    share = (1 - moved) * strategy.redone_share(fleet)
     if not share:
         return fleet.work
     return choose_interval(
-        pause=s.pause, durable=s.lag, mtbf_per_node=fleet.mtbf / share, nodes=1, least=1, most=fleet.work
+        pause=strategy.pause,
+        durable=strategy.lag,
+        mtbf_per_node=fleet.mtbf / share,
+        nodes=1,
+        least=1,
+        most=fleet.work,
     ).seconds
 
 
-def _linear(fleet: Fleet, s: _Strategy) -> LossEstimate | None:
+def _linear(fleet: Fleet, strategy: _Strategy) -> LossEstimate | None:
     """Estimate the lost GPU time as failure rate times mean cost of a failure, as vendors' published
     calculators do.
     """
-    share = (1 - s.moved) * s.redone_share(fleet)
-    paused, redone = lost_fractions(s.interval, s.pause, fleet.mtbf / share if share else math.inf)
-    saves = s.interval < fleet.work
-    redone += share * s.lag / fleet.mtbf if saves else 0
-    restarts = (1 - s.moved) / fleet.mtbf
+    share = (1 - strategy.moved) * strategy.redone_share(fleet)
+    paused, redone = lost_fractions(
+        strategy.interval, strategy.pause, fleet.mtbf / share if share else math.inf
+    )
+    saves = strategy.interval < fleet.work
+    redone += share * strategy.lag / fleet.mtbf if saves else 0
+    restarts = (1 - strategy.moved) / fleet.mtbf
     load = fleet.spare_refill / fleet.mtbf
-    empty = 1.0
+    no_spare_chance = 1.0
     for count in range(1, fleet.spares + 1):  # Erlang's loss formula
-        empty = load * empty / (count + load * empty)
+        no_spare_chance = load * no_spare_chance / (count + load * no_spare_chance)
     shares = {
         "pauses": paused if saves else 0,
-        "redone": redone + restarts * s.replayed * fleet.last_steps,
-        "restarts": restarts * s.restart,
-        "moves": s.moved * fleet.migration_pause / fleet.mtbf,
-        "waiting": empty * fleet.wait_without_spare / fleet.mtbf,
+        "redone": redone + restarts * strategy.replayed * fleet.last_steps,
+        "restarts": restarts * strategy.restart,
+        "moves": strategy.moved * fleet.migration_pause / fleet.mtbf,
+        "waiting": no_spare_chance * fleet.wait_without_spare / fleet.mtbf,
     }
-    useful = (1 - sum(shares.values())) / (1 + s.overhead)
-    shares["hook"] = useful * s.overhead
-    return None if useful < 1 / _SLOWEST else _estimate(fleet, shares, 0, fleet.work / useful / fleet.mtbf)
+    useful = (1 - sum(shares.values())) / (1 + strategy.overhead)
+    shares["hook"] = useful * strategy.overhead
+    return (
+        None if useful < 1 / _MAX_SLOWDOWN else _estimate(fleet, shares, 0, fleet.work / useful / fleet.mtbf)
+    )
 
 
-def _simulate(fleet: Fleet, s: _Strategy) -> LossEstimate | None:
+def _simulate(fleet: Fleet, strategy: _Strategy) -> LossEstimate | None:
     """Estimate the lost GPU time by simulating the whole job repeatedly, until about `_SAMPLE` failures have
     occurred. Return None if over 90% is lost.
     """
     random = Random(fleet.seed)  # noqa: S311
     runs = max(_FEWEST_RUNS, round(_SAMPLE / max(1, fleet.work / fleet.mtbf)))
-    budget = runs * fleet.work * _SLOWEST
+    budget = runs * fleet.work * _MAX_SLOWDOWN
     lost = dict.fromkeys(("pauses", "redone", "restarts", "moves", "waiting", "hook"), 0.0)
-    walls = []
+    wall_times = []
     failures = 0
     for _ in range(runs):
-        wall, count = _run(fleet, s, random, budget, lost)
+        wall, count = _run(fleet, strategy, random, budget, lost)
         budget -= wall
         if budget < 0:
             return None
-        walls.append(wall)
+        wall_times.append(wall)
         failures += count
-    mean = fmean(walls)
-    margin = 2 * stdev(walls) / math.sqrt(runs) * fleet.work / mean**2
-    return _estimate(fleet, {k: v / runs / mean for k, v in lost.items()}, margin, failures / runs)
+    mean_wall = fmean(wall_times)
+    margin = 2 * stdev(wall_times) / math.sqrt(runs) * fleet.work / mean_wall**2
+    return _estimate(
+        fleet, {cause: seconds / runs / mean_wall for cause, seconds in lost.items()}, margin, failures / runs
+    )
 
 
 def _run(
-    fleet: Fleet, s: _Strategy, random: Random, budget: float, lost: dict[str, float]
+    fleet: Fleet, strategy: _Strategy, random: Random, budget: float, lost: dict[str, float]
 ) -> tuple[float, int]:
     """Simulate one run of the job with random failures. Return its wall time in seconds (infinite if it
     exceeds `budget`) and its number of failures.
 
     The seconds that it loses are added to `lost`, by cause.
     """
-    pauses = (math.ceil(fleet.work / s.interval) - 1) * s.pause
+    pauses = (math.ceil(fleet.work / strategy.interval) - 1) * strategy.pause
     lost["pauses"] += pauses
-    lost["hook"] += fleet.work * s.overhead
+    lost["hook"] += fleet.work * strategy.overhead
     # `done` and `saved` are times in an undisturbed run, which includes the pauses and the hook.
-    end = fleet.work * (1 + s.overhead) + pauses
-    cycle = s.interval * (1 + s.overhead) + s.pause
-    now = failure = done = saved = 0.0
+    end = fleet.work * (1 + strategy.overhead) + pauses
+    cycle = strategy.interval * (1 + strategy.overhead) + strategy.pause
+    now = failure_time = done = saved = 0.0
     failures = 0
-    refills = deque[float]()
+    refill_times = deque[float]()
     while now <= budget:
         gap = random.uniform(0.75, 1.25) if fleet.arrivals == "uniform" else random.expovariate(1)
-        failure += gap * fleet.mtbf
-        if failure < now:  # the job is down already
+        failure_time += gap * fleet.mtbf
+        if failure_time < now:  # the job is down already
             continue
-        if failure - now >= end - done:
+        if failure_time - now >= end - done:
             return now + end - done, failures
         failures += 1
-        done += failure - now
-        now = failure
-        while refills and refills[0] <= now:
-            refills.popleft()
-        if len(refills) < fleet.spares:
-            refills.append(now + fleet.spare_refill)
+        done += failure_time - now
+        now = failure_time
+        while refill_times and refill_times[0] <= now:
+            refill_times.popleft()
+        if len(refill_times) < fleet.spares:
+            refill_times.append(now + fleet.spare_refill)
         else:
             lost["waiting"] += fleet.wait_without_spare
             now += fleet.wait_without_spare
-        if random.random() < s.moved:
+        if random.random() < strategy.moved:
             lost["moves"] += fleet.migration_pause
             now += fleet.migration_pause
         else:
-            saved = max(saved, (done - s.lag) // cycle * cycle)
-            lost["restarts"] += s.restart
-            now += s.restart
-            if s.replayed and random.random() < s.replayed:
+            saved = max(saved, (done - strategy.lag) // cycle * cycle)
+            lost["restarts"] += strategy.restart
+            now += strategy.restart
+            if strategy.replayed and random.random() < strategy.replayed:
                 catching_up = fleet.replay_share * (done - saved) + fleet.last_steps
                 lost["redone"] += catching_up
                 now += catching_up
@@ -330,9 +350,11 @@ def _estimate(fleet: Fleet, shares: dict[str, float], margin: float, failures: f
     """Build a loss estimate: convert the lost fractions of the job's time into fractions of all paid GPU
     time, which includes the spares.
     """
-    working = fleet.gpus / fleet.paid_gpus
-    parts = {name: share * working for name, share in shares.items()} | {"spares": 1 - working}
+    working_share = fleet.gpus / fleet.paid_gpus
+    parts = {name: share * working_share for name, share in shares.items()} | {"spares": 1 - working_share}
     loss = sum(parts.values())
     hours = loss * fleet.paid_gpus * _HOURS_A_MONTH
     wall = fleet.work / (1 - sum(shares.values()))
-    return LossEstimate(loss, margin * working, parts, wall, failures, hours, hours * fleet.gpu_hour_price)
+    return LossEstimate(
+        loss, margin * working_share, parts, wall, failures, hours, hours * fleet.gpu_hour_price
+    )

@@ -24,10 +24,10 @@ from cw_snapshot.coordinator.schedulers.host_lists import nodes_argument
 
 HOUR = 3600.0
 _DAY = 24 * HOUR
-_REFRESH = 300.0
+_WATCH_REFRESH_SECONDS = 300.0
 """Seconds between saves of the timestamp that says that a policy runner still watches a job for node loss."""
-_FIRST_RETRY = 10.0
-_LAST_RETRY = 600.0
+_FIRST_RETRY_SECONDS = 10.0
+_LONGEST_RETRY_SECONDS = 600.0
 _FIXES = {
     "busy": "wait for that operation, or abort it",
     "cool-down": "wait, or migrate it by hand",
@@ -123,9 +123,9 @@ class HealingState:
             self,
             watched_at=self.watched_at + seconds,
             tried_at=self.tried_at + seconds,
-            moves=[at + seconds for at in self.moves],
-            left={node: at + seconds for node, at in self.left.items()},
-            slow_trees={tree: at + seconds for tree, at in self.slow_trees.items()},
+            moves=[ticks + seconds for ticks in self.moves],
+            left={node: ticks + seconds for node, ticks in self.left.items()},
+            slow_trees={tree: ticks + seconds for tree, ticks in self.slow_trees.items()},
             healed=self.healed and (self.healed[0], self.healed[1] + seconds),
         )
 
@@ -165,20 +165,22 @@ def pair_with_standbys(
     :param nodes: the node of each tree.
     """
     # Trees in the network of one node can't be told apart by address.
-    usable = [one for one in standbys if one.node not in nodes or one.target.interfaces is not None]
-    free = sorted({one.node for one in usable} - set(sources))
+    usable = [
+        standby for standby in standbys if standby.node not in nodes or standby.target.interfaces is not None
+    ]
+    free_nodes = sorted({standby.node for standby in usable} - set(sources))
     pairs = {}
     for source in sources:
         trees = {tree for tree, node in enumerate(nodes) if node == source}
         costs = {}
-        for node in free:
-            there = [one for one in usable if one.node == node]
-            needed = len(trees - {one.tree for one in there})
-            if needed <= sum(one.spare for one in there):
-                costs[node] = (node in nodes, needed)
+        for node in free_nodes:
+            on_node = [standby for standby in usable if standby.node == node]
+            spares_needed = len(trees - {standby.tree for standby in on_node})
+            if spares_needed <= sum(standby.spare for standby in on_node):
+                costs[node] = (node in nodes, spares_needed)
         if costs:
             pairs[source] = min(costs, key=costs.__getitem__)
-            free.remove(pairs[source])
+            free_nodes.remove(pairs[source])
     return pairs
 
 
@@ -191,7 +193,7 @@ def note_all_running(state: HealingState, incarnation: int, rules: RecoverConfig
 
 
 def refresh_watch(state: HealingState, now: float) -> HealingState:
-    return state if now - state.watched_at < _REFRESH else replace(state, watched_at=now)
+    return state if now - state.watched_at < _WATCH_REFRESH_SECONDS else replace(state, watched_at=now)
 
 
 def recovery_blocker(
@@ -204,7 +206,7 @@ def recovery_blocker(
         return Blocker("not-watched", "it was not running under this policy when it lost its nodes")
     if state.tries >= rules.tries:
         return Blocker("out-of-tries", f"it has used its {rules.tries} recovery tries without staying up")
-    if now - state.watched_at > HOUR + _REFRESH:
+    if now - state.watched_at > HOUR + _WATCH_REFRESH_SECONDS:
         return Blocker("not-watched", "no runner has watched it for over an hour; it may have ended since")
     return None
 
@@ -213,14 +215,16 @@ def reserves_nodes(state: HealingState, now: float) -> bool:
     """Return whether a job's nodes must be kept free, because the job may yet be recovered on them. Once its
     ranks have crashed the nodes look idle, and could be chosen as spares for another job.
     """
-    return (state.watched is not None or state.unfinished) and now - state.watched_at <= HOUR + _REFRESH
+    return (
+        state.watched is not None or state.unfinished
+    ) and now - state.watched_at <= HOUR + _WATCH_REFRESH_SECONDS
 
 
 def retry_at(state: HealingState) -> float:
     """Return the earliest monotonic time for the next recovery attempt. The wait grows with each
     failed one.
     """
-    wait = min(_FIRST_RETRY * 4.0 ** min(state.tries - 1, 8), _LAST_RETRY)
+    wait = min(_FIRST_RETRY_SECONDS * 4.0 ** min(state.tries - 1, 8), _LONGEST_RETRY_SECONDS)
     return state.tried_at + (wait if state.recovering else 0.0)
 
 
@@ -247,15 +251,17 @@ def nodes_to_migrate_from(
     :param issues: the health issues of the job's nodes; at least one.
     :param nodes: the node of each tree.
     """
-    failed_nodes = {s.node for s in issues if s.fatal}
-    movable = [s for s in issues if s.node not in failed_nodes or s.sign == "command"]
+    failed_nodes = {issue.node for issue in issues if issue.fatal}
+    movable = [issue for issue in issues if issue.node not in failed_nodes or issue.sign == "command"]
     if not movable:
         fix = f"`recover --broken {nodes_argument(sorted(failed_nodes))}` rolls the job back onto spares"
         return Blocker("gpu-failed", f"the GPU's state can't be saved; {fix}")
     again = {
         n for tree, n in enumerate(nodes) if now - state.slow_trees.get(str(tree), now - 2 * _DAY) < _DAY
     }
-    sources = list(dict.fromkeys(s.node for s in movable if s.sign != "slow" or s.node not in again))
+    sources = list(
+        dict.fromkeys(issue.node for issue in movable if issue.sign != "slow" or issue.node not in again)
+    )
     if not sources:
         return Blocker(
             "slow-again", "these ranks were slow on their last node too; look for the cause in the job"
@@ -268,11 +274,11 @@ def nodes_to_migrate_from(
 
 
 def migrations_left(state: HealingState, rules: MigrateConfig, now: float) -> int:
-    return max(0, rules.per_hour - sum(now - at < HOUR for at in state.moves))
+    return max(0, rules.per_hour - sum(now - ticks < HOUR for ticks in state.moves))
 
 
 def begin_migration(state: HealingState, attempt: MigrationAttempt, now: float) -> HealingState:
-    moves = [*(at for at in state.moves if now - at < HOUR), now]
+    moves = [*(ticks for ticks in state.moves if now - ticks < HOUR), now]
     return replace(state, moves=moves, moving=True, watched_at=now, attempt=attempt)
 
 
@@ -281,13 +287,16 @@ def end_migration(state: HealingState, attempt: MigrationAttempt, result: str, n
 
     :param result: `moved`, `restarted` or `failed`.
     """
-    left = [] if result == "failed" else attempt.issues
-    slow = {s.node for s in left if s.sign == "slow"}
-    sick = [s.node for s in left if s.sign != "drain"]  # the scheduler says when a drain ends
+    escaped_issues = [] if result == "failed" else attempt.issues
+    slow_nodes = {issue.node for issue in escaped_issues if issue.sign == "slow"}
+    sick_nodes = [
+        issue.node for issue in escaped_issues if issue.sign != "drain"
+    ]  # the scheduler says when a drain ends
     return replace(
-        quarantine(state, sick, now).with_count(f"migrate:{result}"),
+        quarantine(state, sick_nodes, now).with_count(f"migrate:{result}"),
         moves=[*state.moves[:-1], now],
-        slow_trees=state.slow_trees | {tree: now for tree, node in attempt.trees.items() if node in slow},
+        slow_trees=state.slow_trees
+        | {tree: now for tree, node in attempt.trees.items() if node in slow_nodes},
         attempt=None,
     )
 
@@ -296,4 +305,4 @@ def quarantined_nodes(state: HealingState, now: float) -> set[str]:
     """Return the unhealthy nodes that the job has left within the last hour. They must not become spares:
     without load, a hot or slow node looks healthy.
     """
-    return {node for node, at in state.left.items() if now - at < HOUR}
+    return {node for node, ticks in state.left.items() if now - ticks < HOUR}

@@ -58,14 +58,14 @@ class Healer:
         self._election = election
         self.pods = shared.pods = PodHealing(settings, shared.log)
         self._woken = asyncio.Event()
-        self._recent = RecentRecords()
+        self._recent_records = RecentRecords()
         self._policy: tuple[PolicyDocument, CommandTaskExecutor] | None = None
-        self._left: set[str] | None = None
+        self._dropped_jobs: set[str] | None = None
         """The ids of the jobs that are no longer watched for node loss, but whose saved state may still say
         that they are, and must be corrected. None until those states have been read.
         """
         self._tasks: set[asyncio.Task[None]] = set()
-        self._read_at: dict[str, float] = {}
+        self._sensors_read_at: dict[str, float] = {}
 
     def set_policy(self, document: PolicyDocument, executor: CommandTaskExecutor) -> None:
         """Use this policy file from now on to decide which jobs are recovered or migrated automatically."""
@@ -80,9 +80,9 @@ class Healer:
         supervisor = self._shared.supervisors.get(job.id)
         if supervisor is None or supervisor.healed is None:
             return None
-        incarnation, at = supervisor.healed
+        incarnation, healed_at = supervisor.healed
         # An earlier job may have had this id. The start is known to a second.
-        return at if incarnation == job.incarnation and at >= job.begun - 1 else None
+        return healed_at if incarnation == job.incarnation and healed_at >= job.begun - 1 else None
 
     def sees_running(self, job: ClusterJob) -> bool:
         """Return whether the agents keep confirming that all trees of this job run. Thread-safe."""
@@ -132,7 +132,7 @@ class Healer:
         state_store = self._shared.state_store
         documents = self._election.documents if self._election else state_store.documents
         if documents is not state_store.documents:
-            self._left, self._recent = None, RecentRecords()
+            self._dropped_jobs, self._recent_records = None, RecentRecords()
             for supervisor in self._shared.supervisors.values():
                 supervisor.open = False
             if documents:
@@ -145,49 +145,49 @@ class Healer:
         document, executor = self._policy
         supervisors = self._shared.supervisors
         term = self._shared.state_store.documents.term
-        wanted: dict[str, JobRules] = {}
-        listed: dict[str, ClusterJob | None] = {}
+        rules_by_job: dict[str, JobRules] = {}
+        records: dict[str, ClusterJob | None] = {}
         were_down: set[str] = set()
-        if self._left is None:
-            self._left, were_down = await asyncio.to_thread(self._saved_jobs)
-        left = set(self._left)
+        if self._dropped_jobs is None:
+            self._dropped_jobs, were_down = await asyncio.to_thread(self._saved_jobs)
+        dropped_jobs = set(self._dropped_jobs)
         if any(rules.heals_jobs for rules in rules_of(document).values()):
             for record in filter(None, (supervisor.listed for supervisor in supervisors.values())):
-                self._recent.note(record)
+                self._recent_records.note(record)
             jobs = await asyncio.to_thread(
                 healable_jobs,
                 self._settings,
                 self._shared.over,
-                {*left, *supervisors},
-                self._recent,
+                {*dropped_jobs, *supervisors},
+                self._recent_records,
                 were_down,
             )
             if any(bool(job.shared) != bool(term) for job in jobs):
                 return  # the election has yet to see that the cluster file has gained or lost its store
-            listed = {job.id: job.shared for job in jobs}
+            records = {job.id: job.shared for job in jobs}
             in_pods = {job.id for job in jobs if job.namespace}
             if in_pods:
                 jobs = await asyncio.to_thread(self.pods.annotate, jobs)
             for job, rules in assign_rules(document, jobs).items():
                 # Kubernetes replaces a lost pod, and the standbys restore the job.
-                own = replace(rules, recover=None) if job in in_pods else rules
-                if own.heals_jobs:
-                    wanted[job] = own
-        for job in supervisors.keys() - wanted.keys():
+                job_rules = replace(rules, recover=None) if job in in_pods else rules
+                if job_rules.heals_jobs:
+                    rules_by_job[job] = job_rules
+        for job in supervisors.keys() - rules_by_job.keys():
             supervisors[job].open = False
             supervisors[job].released = True
-        for job, rules in wanted.items():
-            self._apply_rules(job, rules, executor, listed[job], term)
-        self._mark_unsupervised(left - supervisors.keys())
-        self._left -= left
+        for job, rules in rules_by_job.items():
+            self._apply_rules(job, rules, executor, records[job], term)
+        self._mark_unsupervised(dropped_jobs - supervisors.keys())
+        self._dropped_jobs -= dropped_jobs
 
     def _saved_jobs(self) -> tuple[set[str], set[str]]:
         """Return the jobs that an earlier runner was watching, and those of them that were down. One of these
         that has been stopped since is watched once more, to report the end of its outage.
         """
-        saved = self._shared.state_store.load_all(self._shared.now())
-        watched = {job for job, state in saved.items() if state != _unsupervised(state)}
-        return watched, {job for job, state in saved.items() if state.outage}
+        states = self._shared.state_store.load_all(self._shared.now())
+        watched = {job for job, state in states.items() if state != _unsupervised(state)}
+        return watched, {job for job, state in states.items() if state.outage}
 
     def _apply_rules(
         self, job: str, rules: JobRules, executor: CommandTaskExecutor, record: ClusterJob | None, term: str
@@ -225,7 +225,12 @@ class Healer:
         from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker
 
         supervisor = JobSupervisor(
-            job, rules, executor, HealthChecker(self._settings, self._read_at), self._shared, HealingState()
+            job,
+            rules,
+            executor,
+            HealthChecker(self._settings, self._sensors_read_at),
+            self._shared,
+            HealingState(),
         )
         try:
             supervisor.state = self._shared.state_store.load(job, self._shared.now())
@@ -260,8 +265,8 @@ class Healer:
         await _resolve_unrecorded_loss(supervisor)
         await supervisor.in_thread(supervisor.checker.close)
         del self._shared.supervisors[supervisor.job]
-        if self._left is not None:
-            self._left.add(supervisor.job)
+        if self._dropped_jobs is not None:
+            self._dropped_jobs.add(supervisor.job)
 
 
 def _unsupervised(state: HealingState) -> HealingState:
@@ -297,8 +302,8 @@ async def _repeat(
             failed_at = supervisor.ticks
             # Migrations, too, depend on the loop that looks for lost nodes.
             needed_for = (why or "node loss") if supervisor.rules.recover else "sick node"
-            new = supervisor.report_obstacle(topic, needed_for, "healing is held up", blocker)
-            if new and why and (supervisor.whole or supervisor.state.watched is not None):
+            is_new = supervisor.report_obstacle(topic, needed_for, "healing is held up", blocker)
+            if is_new and why and (supervisor.whole or supervisor.state.watched is not None):
                 supervisor.announce_error(why, blocker, ())
             await asyncio.sleep(_AFTER_ERROR.total_seconds())
         with dropping(TimeoutError):
@@ -332,7 +337,7 @@ async def _resolve_unrecorded_loss(supervisor: JobSupervisor) -> None:
             return
         liveness = await supervisor.in_thread(supervisor.checker.liveness, job)
         if liveness.whole or liveness.ended:
-            more = {"nodes": list(supervisor.unrecorded_loss), "running": liveness.whole}
+            fields = {"nodes": list(supervisor.unrecorded_loss), "running": liveness.whole}
             await supervisor.executor.send_event(
-                supervisor.job, supervisor.rules, "resolved", "node loss", more
+                supervisor.job, supervisor.rules, "resolved", "node loss", fields
             )

@@ -125,13 +125,13 @@ class HealthChecker:
         self._open = ExitStack()
         self._kept = KeptConnections()
         self._clients: dict[str, AgentClient] = {}
-        self._states: dict[int, wire.JobFacts] = {}
+        self._tree_facts: dict[int, wire.JobFacts] = {}
         """The state of each tree at the last poll."""
-        self._trees: TreeWatch | None = None
+        self._tree_watch: TreeWatch | None = None
         self.on_change: Callable[[], object] = lambda: None
         """Called, on another thread, when `liveness` may have news about a job that was whole."""
-        self._watch: tuple[object, StragglerMonitor] | None = None
-        self._without_rails: object = None
+        self._straggler_monitor: tuple[object, StragglerMonitor] | None = None
+        self._placement_without_rdma: object = None
         self._has_gpus = False
         """Whether the job's nodes have GPUs. If so, a node whose GPUs can't be queried through NVIDIA's
         management library (NVML) can't be a spare.
@@ -170,9 +170,9 @@ class HealthChecker:
         return self._jobs.is_changing(job)
 
     def close(self) -> None:
-        if self._trees:
-            self._trees.close()
-        self._trees = None
+        if self._tree_watch:
+            self._tree_watch.close()
+        self._tree_watch = None
         self._kept.close()
         self._kept = KeptConnections()
         self._stop_polling()
@@ -196,13 +196,13 @@ class HealthChecker:
         if down:
             return down
         self._clients = self._open.enter_context(cluster.connect(job.nodes))
-        found = self._poll_trees(job, deadlines.SILENCE)
-        if found.whole:
-            self._trees = TreeWatch(job, cluster, self._states, self.on_change)
-            return found
+        liveness = self._poll_trees(job, deadlines.SILENCE)
+        if liveness.whole:
+            self._tree_watch = TreeWatch(job, cluster, self._tree_facts, self.on_change)
+            return liveness
         self.close()
         has_ended = job.stop_asked or job.exit_code == 0  # its nodes may be gone
-        return Liveness(ended=True) if has_ended else found
+        return Liveness(ended=True) if has_ended else liveness
 
     def _if_down(self, job: ClusterJob, cluster: Cluster) -> Liveness | None:
         """Ask the job's own nodes, and return its state if a recovery has anything to do.
@@ -214,66 +214,70 @@ class HealthChecker:
         answers.raise_agent_errors(job.nodes)
         survey = JobSurvey.of_record(job, answers.seen, answers.awake, migrating)
         survey = replace(survey, migration_undecided=bool(migrating))
-        known = Knowledge.of_record(job, assess(survey), may_wait=True)
-        decision = next_action(known, runtime.monotonic())
+        knowledge = Knowledge.of_record(job, assess(survey), may_wait=True)
+        decision = next_action(knowledge, runtime.monotonic())
         _log.debug("job %s: %s, because %s", job.id, decision.action.name.lower(), decision.reason)
         if decision.action is Action.RECORD_STOP:
             self._jobs.mark_stop_requested(job)
             return Liveness(ended=True)
-        stop_unconfirmed = known.stopping and known.loss.is_stopped
+        stop_unconfirmed = knowledge.stopping and knowledge.loss.is_stopped
         if (decision.action is Action.NOTHING and not stop_unconfirmed) or self.find_job(job.id) != job:
             return None
-        causes = dict.fromkeys(known.loss.suspects, "silent")
+        causes = dict.fromkeys(knowledge.loss.suspects, "silent")
         # During a start, migration or restore, trees are missing for a good reason.
         if not self._jobs.is_changing(job.id):
-            causes = loss_causes(survey, known.loss) | causes
+            causes = loss_causes(survey, knowledge.loss) | causes
             if stop_unconfirmed:
                 causes = {node: "silent" if node in survey.silent else "vanished" for node in job.nodes}
         return Liveness(lost=[*causes], causes=causes, stop_unconfirmed=stop_unconfirmed) if causes else None
 
     def is_watched(self, job: ClusterJob) -> bool:
         """Return whether all trees of the job run, as their agents keep confirming. Asks no node."""
-        watch = self._trees
+        watch = self._tree_watch
         if watch is None or watch.changed or not (watch.complete and watch.covers(job)):
             return False
         return watch.all_running
 
     def findings(self, job: ClusterJob) -> list[Finding]:
         """Return what the checks of a watched job have found. Asks no node: the agents report changes."""
-        return findings_of(job, {t: one for t, one in self._states.copy().items() if t < len(job.nodes)})
+        return findings_of(
+            job, {tree: one for tree, one in self._tree_facts.copy().items() if tree < len(job.nodes)}
+        )
 
     def _is_still_whole(self, job: ClusterJob) -> bool:
-        if self._trees is None or self._trees.changed or not self._trees.covers(job):
+        if self._tree_watch is None or self._tree_watch.changed or not self._tree_watch.covers(job):
             return False
-        if self._trees.complete:
+        if self._tree_watch.complete:
             if self._clients:
                 self._stop_polling()
             return True
         return self._poll_trees(job, _FAST_POLL_TIMEOUT).whole
 
     def _poll_trees(self, job: ClusterJob, limit: timedelta) -> Liveness:
-        calls = {t: self._clients[node].job_call(job.id, t, limit) for t, node in enumerate(job.nodes)}
+        calls = {
+            tree: self._clients[node].job_call(job.id, tree, limit) for tree, node in enumerate(job.nodes)
+        }
         answers = ask_all(calls)
         for number, tree in answers.items():
             if isinstance(tree, CwError) or tree.incarnation != job.incarnation:
                 return Liveness()
-            self._states[number] = tree
+            self._tree_facts[number] = tree
             if tree.state not in (wire.JobFacts.RUNNING, wire.JobFacts.ENDED):
                 return Liveness()  # only a survey of all nodes can tell a loss from a migration
-        found = assess(survey_of_answers(job, answers))
-        if found.verdict is JobVerdict.WHOLE:
+        assessment = assess(survey_of_answers(job, answers))
+        if assessment.verdict is JobVerdict.WHOLE:
             return Liveness(whole=True)
         is_changing = self._jobs.is_changing(job.id) or undecided_migration_nodes(self._jobs, job.id)
         if is_changing or self.find_job(job.id) != job:
             return Liveness()
         record_end(self._jobs, job, answers)
         # A stop from another machine leaves no trace in our record, only SIGTERM's exit status.
-        stopped = found.is_stopped or 128 + signal.SIGTERM in found.exit_codes.values()
-        failed = bool(found.exit_codes) and not stopped
+        stopped = assessment.is_stopped or 128 + signal.SIGTERM in assessment.exit_codes.values()
+        failed = bool(assessment.exit_codes) and not stopped
         repeating = (
             finding for finding in findings_of(job, answers) if failed and finding.code == lost_work.CODE
         )
-        return Liveness(ended=found.is_over, failed=failed, failed_repeating=next(repeating, None))
+        return Liveness(ended=assessment.is_over, failed=failed, failed_repeating=next(repeating, None))
 
     def arm_lease(self, job: ClusterJob, term: timedelta) -> None:
         leases.add_lease(self._jobs, job, self._cluster(), term, self._settings)
@@ -296,39 +300,39 @@ class HealthChecker:
         :param failed: the job has failed. A GPU that needs a reset is then taken for the cause, and reported
             as a fatal issue.
         """
-        found = HealthReport()
+        report = HealthReport()
         for node, answer in self._read_sensors(nodes, rules, listen=job.nodes).items():
             readings = (
                 SensorReadings(problems=[answer.message], complete=False)
                 if isinstance(answer, CwError)
                 else answer
             )
-            found.issues += issues_from_readings(
+            report.issues += issues_from_readings(
                 node, readings, rules, spare=node not in job.nodes, failed=failed
             )
-            found.problems += [
+            report.problems += [
                 f"{node}: {problem}" for problem in (*readings.problems, *unchecked_warnings(readings, rules))
             ]
             if not readings.complete or (readings.problems and node not in job.nodes and self._has_gpus):
-                found.unknown.add(node)
+                report.unknown.add(node)
             elif readings.problems:
-                found.without_nvml.add(node)
+                report.without_nvml.add(node)
             self._has_gpus |= bool(readings.gpus) and node in job.nodes
         if "drain" in rules.on and nodes:
             try:
                 states = scheduler_of(job, self._settings).states(nodes)
             except CwError as error:
-                found.problems.append(error.message)
-                found.failed = True
+                report.problems.append(error.message)
+                report.failed = True
             else:
-                found.issues += [
+                report.issues += [
                     HealthIssue(
                         node, "drain", f"the scheduler drains it: {state.reason or 'no reason given'}"
                     )
                     for node, state in states.items()
                     if state.draining and not state.off
                 ]
-        return found
+        return report
 
     def _read_sensors(
         self, nodes: Sequence[str], rules: MigrateConfig, listen: Collection[str] = ()
@@ -338,11 +342,11 @@ class HealthChecker:
             return {}
 
         def question_for(node: str) -> HealthQuestion:
-            stay = (rules.every + _XID_LISTEN_MARGIN).total_seconds() if node in listen else 0
+            listen_seconds = (rules.every + _XID_LISTEN_MARGIN).total_seconds() if node in listen else 0
             return {
                 "sensors": sensors,
                 "window": rules.window.total_seconds(),
-                "stay": stay,
+                "stay": listen_seconds,
             }
 
         self._read_at.update(dict.fromkeys(nodes, runtime.monotonic()))
@@ -360,26 +364,28 @@ class HealthChecker:
         """Have the agents of spare nodes read their NIC and GPU error counters, unless they did so recently.
         When a spare is needed, its recent errors can be told only by comparing with an earlier reading.
         """
-        old = runtime.monotonic() - rules.window.total_seconds() / _SPARE_READINGS
+        stale_before = runtime.monotonic() - rules.window.total_seconds() / _SPARE_READINGS
         nodes = [node for node in self.nodes() if node in named or not named]
-        self._read_sensors([node for node in nodes if self._read_at.get(node, old) <= old], rules)
+        self._read_sensors(
+            [node for node in nodes if self._read_at.get(node, stale_before) <= stale_before], rules
+        )
 
     def straggler(self, job: ClusterJob) -> Straggler:
         placed = (job.incarnation, job.nodes)
-        if self._watch is None or self._watch[0] != placed:
-            self._watch = placed, StragglerMonitor(job, self._own_cluster())
-        return self._watch[1].check()
+        if self._straggler_monitor is None or self._straggler_monitor[0] != placed:
+            self._straggler_monitor = placed, StragglerMonitor(job, self._own_cluster())
+        return self._straggler_monitor[1].check()
 
     def rails(self, job: ClusterJob, silent: Collection[str] = ()) -> list[NicUse]:
         """Return how the ranks use their RDMA ports, without the nodes that are `silent` or do not answer.
 
         A job that has shown another transport is not asked again in this incarnation.
         """
-        if self._without_rails == (placed := (job.incarnation, job.nodes)):
+        if self._placement_without_rdma == (placed := (job.incarnation, job.nodes)):
             return []
         trees = {tree: node for tree, node in enumerate(job.nodes) if node not in silent}
         with self._own_cluster().connect(list(trees.values())) as clients:
-            answers = ask_all({t: clients[node].links_call(job.id, t) for t, node in trees.items()})
+            answers = ask_all({tree: clients[node].links_call(job.id, tree) for tree, node in trees.items()})
         found = [
             use
             for tree, answer in answers.items()
@@ -387,7 +393,7 @@ class HealthChecker:
             for use in nic_usage.uses(job.nodes[tree], process)
         ]
         if found and all(use.transport != "rdma" for use in found):
-            self._without_rails = placed
+            self._placement_without_rdma = placed
         return [use for use in found if use.transport == "rdma" and use.lanes]
 
     def spare_candidates(self, job: ClusterJob, named: Sequence[str]) -> dict[str, str]:
@@ -404,19 +410,23 @@ class HealthChecker:
 
     def waiting_standbys(self, job: ClusterJob) -> list[Standby]:
         """Return the containers that wait for a tree of this job."""
-        found = waiting_standbys(job.id, self._cluster())
-        return [one for one in found if (one.target.owner, one.trees) == (job.owner, len(job.nodes))]
+        standbys = waiting_standbys(job.id, self._cluster())
+        return [
+            standby
+            for standby in standbys
+            if (standby.target.owner, standby.trees) == (job.owner, len(job.nodes))
+        ]
 
     def out_of_service(self, job: ClusterJob, nodes: Sequence[str]) -> dict[str, str]:
         """Return those of the nodes that the job's scheduler has drained or knows to be off, or that lack the
         verdict of `gpu-check` that the job needs; and why.
         """
         states = scheduler_of(job, self._settings).states(nodes) if nodes else {}
-        checked = choice.checked_abilities(job.labels)
-        lacking = (
-            gpu_nodes.lacking_verdict(checked, self._cluster(), nodes, self._settings) if checked else {}
+        abilities = choice.checked_abilities(job.labels)
+        without_verdict = (
+            gpu_nodes.lacking_verdict(abilities, self._cluster(), nodes, self._settings) if abilities else {}
         )
-        return lacking | {
+        return without_verdict | {
             node: f"is {'off' if state.off else 'drained'} ({state.reason})"
             for node, state in states.items()
             if state.draining or state.off
@@ -460,11 +470,13 @@ class HealthChecker:
             unfit = self.out_of_service(job, healthy)
             return [node for node in healthy if node not in unfit][:count], unfit
         scheduler = scheduler_of(job, self._settings)
-        for fewer in range(min(count, len(healthy)), 0, -1):
+        for spare_count in range(min(count, len(healthy)), 0, -1):
             try:
-                return [n for n in scheduler.spares(fewer, idle=healthy, plan_only=True) if n in healthy], {}
+                return [
+                    n for n in scheduler.spares(spare_count, idle=healthy, plan_only=True) if n in healthy
+                ], {}
             except NoSparesError:
-                if fewer == 1:
+                if spare_count == 1:
                     raise
         return [], {}
 
@@ -472,6 +484,6 @@ class HealthChecker:
         """Return a message for each spare that the policy names and the cluster file lacks. Such a mistake
         would otherwise show only when a spare is needed. Asks no node.
         """
-        known = self.nodes()
+        cluster_nodes = self.nodes()
         Membership.of(self._settings).pool()  # it warns if the cluster file differs from the store
-        return [f"the spare {node} is not in the cluster file" for node in named if node not in known]
+        return [f"the spare {node} is not in the cluster file" for node in named if node not in cluster_nodes]

@@ -190,28 +190,28 @@ def _gpu_issues(
         yield f"the driver asks for {_ACTIONS[gpu.action]}", failed and gpu.action != _END_PEER_TRAFFIC
 
 
-def issues_from_command(printed: str, nodes: Collection[str]) -> Iterator[HealthIssue]:
+def issues_from_command(output: str, nodes: Collection[str]) -> Iterator[HealthIssue]:
     """Yield a health issue for each line `NODE [REASON]` that the policy's health check command has printed.
     Lines about nodes outside `nodes` are ignored, since the command may print one list for several clusters.
     """
-    for line in printed.replace(_BOM, "").splitlines():
+    for line in output.replace(_BOM, "").splitlines():
         node, *words = line.split() or [""]
         if node in nodes:
             reason = "".join(filter(str.isprintable, " ".join(words)))[:200]
             yield HealthIssue(node, "command", reason or "the health command reports this node")
 
 
-def misspelled_node_warnings(printed: str, nodes: Collection[str]) -> Iterator[str]:
+def misspelled_node_warnings(output: str, nodes: Collection[str]) -> Iterator[str]:
     """Yield a warning for each output line of the policy's health check command whose first word is almost a
     node's name. The node does not count as unhealthy: a line such as `n1: ok` may mean the opposite.
     """
     by_stem = {_stem(node): node for node in nodes}
-    found = dict[str, str]()
-    for line in printed.replace(_BOM, "").splitlines():
+    misspellings = dict[str, str]()
+    for line in output.replace(_BOM, "").splitlines():
         word, *_ = line.split() or ["#"]
         if word not in nodes and not word.startswith("#") and (node := by_stem.get(_stem(word))):
-            found.setdefault(node, word[:80])
-    for node, word in found.items():
+            misspellings.setdefault(node, word[:80])
+    for node, word in misspellings.items():
         yield f"the health command's {word!r} does not name {node}; print `{node} REASON`"
 
 
@@ -219,8 +219,8 @@ def _stem(word: str) -> str:
     """Normalise a host name from a health check command's output, so that near misses compare equal: drop
     case, quotes, domain, punctuation and the zero bytes of UTF-16.
     """
-    found = re.search(r"[\w-]+", word.replace("\0", ""))
-    return found[0].casefold() if found else word
+    match = re.search(r"[\w-]+", word.replace("\0", ""))
+    return match[0].casefold() if match else word
 
 
 @dataclass(frozen=True, slots=True)

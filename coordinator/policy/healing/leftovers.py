@@ -28,7 +28,7 @@ class CommandLeftovers:
     def __init__(self, jobs: ClusterJobStore, cluster: Callable[[], Cluster]) -> None:
         self._jobs = jobs
         self._cluster = cluster
-        self._look_at = runtime.monotonic() + _MIGRATION_INTERVAL
+        self._next_check_at = runtime.monotonic() + _MIGRATION_INTERVAL
         self._applied_migration = ""
         self._abandoned: ClusterJob | None = None
         """The record whose intents no command has been seen to work on since `_abandoned_at`."""
@@ -40,9 +40,9 @@ class CommandLeftovers:
 
         A paused tree asks only the deciding node for the outcome, and that may be dead.
         """
-        if runtime.monotonic() < self._look_at:
+        if runtime.monotonic() < self._next_check_at:
             return False
-        self._look_at = runtime.monotonic() + _MIGRATION_INTERVAL
+        self._next_check_at = runtime.monotonic() + _MIGRATION_INTERVAL
         migration = self._jobs.open_migration(job.id)
         if migration is None or migration.operation == self._applied_migration:
             return False

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 UNEXAMINED = "unexamined"
 """The topic of the obstacle that a health check does not work."""
 _REASON = "sick node"
-_SHOWN = 4
+_MOST_PROBLEMS_SHOWN = 4
 _NEW_POD = "a new pod"
 _LOCK_WAIT_ALERT = 600.0
 """How many seconds a migration waits for the job's lock before an alert is sent."""
@@ -40,10 +40,10 @@ class AutoMigration:
     def __init__(self, supervisor: JobSupervisor) -> None:
         self._supervisor = supervisor
         self._streak = SlowStreak()
-        self._excused: dict[tuple[str, str], float] = {}
+        self._excused_at: dict[tuple[str, str], float] = {}
         """By node and sign: when a faulty link between switches last explained it."""
         self._poll_at = self._sick_at = 0.0
-        self._ran = self._waits = False
+        self._was_whole = self._waits_for_lock = False
         self._locked_out = False
         """Whether a migration had to wait because another operation holds the job's lock. If so, the nodes
         are checked again as soon as the lock is free.
@@ -56,11 +56,11 @@ class AutoMigration:
             not self._locked_out or supervisor.checker.is_locked(supervisor.job)
         ):
             return
-        self._waits = self._locked_out = False
+        self._waits_for_lock = self._locked_out = False
         try:
             await self._check_nodes()
         finally:
-            if not self._waits:
+            if not self._waits_for_lock:
                 supervisor.queued_at = None
                 supervisor.reset_log_topics("wait")
 
@@ -68,32 +68,32 @@ class AutoMigration:
         """Ask the sensors and the schedulers, and put what they say into the supervisor."""
         supervisor = self._supervisor
         nodes = list(dict.fromkeys(job.nodes))
-        found = await supervisor.check_health(job, nodes, rules)
+        report = await supervisor.check_health(job, nodes, rules)
         if "drain" in rules.on and supervisor.shared.pods:
-            found.issues += [
+            report.issues += [
                 HealthIssue(node, "drain", f"Kubernetes drains it: {taint}")
                 for node, taint in sorted(supervisor.shared.pods.drained(job.id).items())
                 if node in nodes
             ]
-        issues = await self._without_foreign_errors(found.issues, rules)
+        issues = await self._without_foreign_errors(report.issues, rules)
         supervisor.issues = [*issues, *await self._straggler_issues(job, rules)]
         if supervisor.whole and ("nic" in rules.on or "slow" in rules.on):
-            supervisor.rails = await supervisor.in_thread(supervisor.checker.rails, job, found.unknown)
+            supervisor.rails = await supervisor.in_thread(supervisor.checker.rails, job, report.unknown)
         else:
             supervisor.rails = ()
         if not supervisor.whole:
             supervisor.issues = [issue for issue in supervisor.issues if issue.fatal]
-        return found
+        return report
 
     async def _check_nodes(self) -> None:
         supervisor = self._supervisor
         rules = self._supervisor.rules.migrate
         # One more check after the job's end, to report a fatal Xid that caused it.
-        ran = self._ran
-        self._ran = supervisor.whole
+        was_whole = self._was_whole
+        self._was_whole = supervisor.whole
         if (
             rules is None
-            or not (supervisor.whole or ran)
+            or not (supervisor.whole or was_whole)
             or (job := await supervisor.in_thread(supervisor.checker.find_job, supervisor.job)) is None
         ):
             recent = rules and supervisor.ticks - self._sick_at < rules.window.total_seconds()
@@ -101,8 +101,8 @@ class AutoMigration:
             supervisor.straggler, supervisor.rails, self._streak = None, (), SlowStreak()
             return
         self._poll_at = supervisor.ticks + rules.every.total_seconds()
-        found = await self._find_issues(job, rules)
-        self._report_unexamined(found)
+        report = await self._find_issues(job, rules)
+        self._report_unexamined(report)
         if supervisor.issues:
             self._sick_at = supervisor.ticks
             await self._handle_issues(job, rules)
@@ -111,17 +111,19 @@ class AutoMigration:
         if not namespace_of(job.owner):
             await supervisor.in_thread(supervisor.checker.read_spares, supervisor.rules.spares, rules)
         if supervisor.whole:
-            blind = "".join(f"; warning: {problem}" for problem in merge_lines(found.problems))
-            supervisor.log_once("sensors", f"examining its nodes for {', '.join(rules.on)}{blind}")
+            warnings = "".join(f"; warning: {problem}" for problem in merge_lines(report.problems))
+            supervisor.log_once("sensors", f"examining its nodes for {', '.join(rules.on)}{warnings}")
 
-    def _report_unexamined(self, found: HealthReport) -> None:
+    def _report_unexamined(self, report: HealthReport) -> None:
         """Report the checks that do not work. Nodes without NVML count only if the policy is for GPU jobs."""
         supervisor = self._supervisor
-        nodes = sorted(found.unknown | (found.without_nvml if supervisor.rules.gpu else set()))
-        if supervisor.whole and (nodes or found.failed):
+        nodes = sorted(report.unknown | (report.without_nvml if supervisor.rules.gpu else set()))
+        if supervisor.whole and (nodes or report.failed):
             silent = [f"no readings from {nodes_text(nodes)}"] if nodes else []
             fix = "repair that check, or remove it from `migrate.on`"
-            blocker = Blocker("not-examined", "; ".join([*silent, *found.problems[-_SHOWN:]]), fix)
+            blocker = Blocker(
+                "not-examined", "; ".join([*silent, *report.problems[-_MOST_PROBLEMS_SHOWN:]]), fix
+            )
             supervisor.report_obstacle(UNEXAMINED, _REASON, "a sick node may go unnoticed", blocker)
         else:
             supervisor.reset_log_topics(UNEXAMINED)
@@ -132,9 +134,9 @@ class AutoMigration:
             supervisor.straggler = None
             return []
         straggler = await supervisor.in_thread(supervisor.checker.straggler, job)
-        blamed = straggler.node if straggler.kind == "link" else None
-        if blamed and (fault := await self._fault_beyond(blamed, rules)):
-            self._excuse(blamed, "slow", f"the job waits for {straggler.link}", fault, rules)
+        blamed_node = straggler.node if straggler.kind == "link" else None
+        if blamed_node and (fault := await self._fault_beyond(blamed_node, rules)):
+            self._excuse(blamed_node, "slow", f"the job waits for {straggler.link}", fault, rules)
             supervisor.straggler, self._streak = straggler, SlowStreak()
         elif straggler.kind != "unknown":
             supervisor.straggler, self._streak = (
@@ -154,7 +156,7 @@ class AutoMigration:
         """Leave out the errors of NICs that a lossy link between switches explains. They are counted over
         `rules.window`, so that holds as long after the link's repair.
         """
-        kept = []
+        own_issues = []
         for issue in issues:
             if issue.counts_bad_frames:
                 fault = await self._fault_beyond(issue.node, rules)
@@ -162,8 +164,8 @@ class AutoMigration:
                     self._excuse(issue.node, issue.sign, issue.evidence, fault, rules)
                 if self._is_excused(issue.node, issue.sign, rules):
                     continue
-            kept.append(issue)
-        return kept
+            own_issues.append(issue)
+        return own_issues
 
     async def _fault_beyond(self, node: str, rules: MigrateConfig) -> FabricFault | None:
         supervisor = self._supervisor
@@ -173,15 +175,15 @@ class AutoMigration:
         return reading.verdict.fault_beyond(node) if reading.verdict else None
 
     def _is_excused(self, node: str, sign: str, rules: MigrateConfig) -> bool:
-        at = self._excused.get((node, sign))
-        return at is not None and self._supervisor.ticks - at <= rules.window.total_seconds()
+        excused_at = self._excused_at.get((node, sign))
+        return excused_at is not None and self._supervisor.ticks - excused_at <= rules.window.total_seconds()
 
     def _excuse(self, node: str, sign: str, what: str, fault: FabricFault, rules: MigrateConfig) -> None:
         supervisor = self._supervisor
         topic = f"fabric {node} {sign}"
         if not self._is_excused(node, sign, rules):
             supervisor.reset_log_topics(topic)
-        self._excused[node, sign] = supervisor.ticks
+        self._excused_at[node, sign] = supervisor.ticks
         why = f"the probes find no fault of that node, but a fault on the link {fault.link}: {fault.evidence}"
         supervisor.log_once(topic, f"not migrating from {node} ({sign}): {what}, but {why}", True)
 
@@ -191,7 +193,7 @@ class AutoMigration:
         supervisor.log_once(
             "issues",
             f"sick: {'; '.join(merge_lines(evidence))}",
-            {(s.node, s.sign, s.fatal) for s in supervisor.issues},
+            {(issue.node, issue.sign, issue.fatal) for issue in supervisor.issues},
         )
         sources = decisions.nodes_to_migrate_from(
             supervisor.state, supervisor.issues, job.nodes, rules, supervisor.ticks
@@ -228,12 +230,12 @@ class AutoMigration:
         in_pods = bool(namespace_of(job.owner))
         if supervisor.rules.gpu and not rules.live_gpu:
             kind = "container"
-            other = "have the scheduler restart the job"
+            alternative = "have the scheduler restart the job"
             if in_pods:
                 kind = "pod"
-                other = "use `triggers: [on_drain]` with `after_notice: stop`"
+                alternative = "use `triggers: [on_drain]` with `after_notice: stop`"
             what = f"{kind}s with GPUs can only migrate live"
-            return Blocker(f"{kind}-gpus", what, f"set `migrate.live_gpu`, or {other}")
+            return Blocker(f"{kind}-gpus", what, f"set `migrate.live_gpu`, or {alternative}")
         is_live_gpu = supervisor.rules.gpu and rules.live_gpu
         if is_live_gpu and not await supervisor.in_thread(supervisor.checker.has_snapshot, job):
             what = "a live migration of GPUs may lose the job, and the job has no snapshot yet"
@@ -251,7 +253,7 @@ class AutoMigration:
 
     def _wait_for_lock(self) -> Blocker | None:
         supervisor = self._supervisor
-        self._waits = True
+        self._waits_for_lock = True
         if supervisor.queued_at is None:
             supervisor.queued_at = supervisor.ticks
         supervisor.log_once("wait", "the migration waits for a running take or another operation")
@@ -265,57 +267,57 @@ class AutoMigration:
     ) -> list[str]:
         """Return the arguments of the `cw-snapshot` command that migrates the job."""
         supervisor = self._supervisor
-        words = ["migrate", job.id, "--from", ",".join(spares)]
-        words += [] if namespace_of(job.owner) else ["--to", ",".join(spares.values())]
-        words += ["--or-restart"] if job.in_containers else ["--if-idle", "--or-restart"]
-        words += ["--json", "--gpu"] if supervisor.rules.gpu else ["--json"]
+        arguments = ["migrate", job.id, "--from", ",".join(spares)]
+        arguments += [] if namespace_of(job.owner) else ["--to", ",".join(spares.values())]
+        arguments += ["--or-restart"] if job.in_containers else ["--if-idle", "--or-restart"]
+        arguments += ["--json", "--gpu"] if supervisor.rules.gpu else ["--json"]
         is_live_gpu = supervisor.rules.gpu and rules.live_gpu
         if is_live_gpu and await supervisor.in_thread(supervisor.checker.has_snapshot, job):
             limit = rules.gpu_max_pause or GPU_PAUSE_LIMIT
-            words += ["--live-gpu", "--max-pause", f"{limit.total_seconds():f}"]
-        if rules.drain_source and (ours := [str(s) for s in issues if s.sign != "drain"]):
-            words += ["--drain", ours[0]]
-        return words
+            arguments += ["--live-gpu", "--max-pause", f"{limit.total_seconds():f}"]
+        if rules.drain_source and (ours := [str(issue) for issue in issues if issue.sign != "drain"]):
+            arguments += ["--drain", ours[0]]
+        return arguments
 
     async def _migrate(
         self, job: ClusterJob, spares: Mapping[str, str], rules: MigrateConfig
     ) -> Blocker | None:
         supervisor = self._supervisor
-        before = self._supervisor.state.moves
+        earlier_moves = self._supervisor.state.moves
         issues = [issue for issue in supervisor.issues if issue.node in spares]
         evidence = [str(issue) for issue in issues]
-        words = await self._command(job, spares, issues, rules)
+        arguments = await self._command(job, spares, issues, rules)
         trees = {str(tree): node for tree, node in enumerate(job.nodes) if node in spares}
         attempt = MigrationAttempt(job.incarnation, trees, issues)
-        unsaved = supervisor.save_state(
+        save_failure = supervisor.save_state(
             decisions.begin_migration(supervisor.state, attempt, supervisor.ticks)
         )
-        if unsaved:
-            supervisor.state = replace(supervisor.state, moves=before, attempt=None)
-            return unsaved
+        if save_failure:
+            supervisor.state = replace(supervisor.state, moves=earlier_moves, attempt=None)
+            return save_failure
         route = moves_text(spares)
         supervisor.log_once("move", f"migrating {route}: {'; '.join(merge_lines(evidence))}", route)
-        ended = await supervisor.executor.run_command(words, supervisor.rules)
-        if ended.error == "busy":  # a take is under way; the job was not touched
-            supervisor.save_state(replace(supervisor.state, moves=before, attempt=None))
+        outcome = await supervisor.executor.run_command(arguments, supervisor.rules)
+        if outcome.error == "busy":  # a take is under way; the job was not touched
+            supervisor.save_state(replace(supervisor.state, moves=earlier_moves, attempt=None))
             return self._wait_for_lock()
-        if ended.error in ("no-spare", "no-standby"):  # it has gone meanwhile; the job was not touched
-            supervisor.save_state(replace(supervisor.state, moves=before, attempt=None))
+        if outcome.error in ("no-spare", "no-standby"):  # it has gone meanwhile; the job was not touched
+            supervisor.save_state(replace(supervisor.state, moves=earlier_moves, attempt=None))
             supervisor.failed_on |= dict.fromkeys(spares.values(), supervisor.ticks)
-            return Blocker(ended.error, ended.message, ended.fix)
+            return Blocker(outcome.error, outcome.message, outcome.fix)
         supervisor.reset_log_topics("move", _REASON)
-        result = "failed" if ended.code else "restarted" if ended.document.get("restarted") else "moved"
+        result = "failed" if outcome.code else "restarted" if outcome.document.get("restarted") else "moved"
         state = decisions.end_migration(supervisor.state, attempt, result, supervisor.ticks)
-        if ended.code:
+        if outcome.code:
             supervisor.save_state(state)
             supervisor.failed_on |= dict.fromkeys(spares.values(), supervisor.ticks)
-            return Blocker(ended.error, ended.message, ended.fix)
+            return Blocker(outcome.error, outcome.message, outcome.fix)
         supervisor.issues, supervisor.straggler, self._streak = (), None, SlowStreak()
-        pause = ended.document.get("pause_seconds")
-        left = decisions.migrations_left(state, rules, supervisor.ticks)
+        pause = outcome.document.get("pause_seconds")
+        budget = decisions.migrations_left(state, rules, supervisor.ticks)
         paused = "" if pause is None else f", paused {pause:.2f} s"
-        supervisor.log(f"{result} {route}{paused}; migrations left this hour: {left}")
-        supervisor.report_success(state, _REASON, evidence, "migrate", ended.document)
+        supervisor.log(f"{result} {route}{paused}; migrations left this hour: {budget}")
+        supervisor.report_success(state, _REASON, evidence, "migrate", outcome.document)
         return None
 
 
@@ -324,12 +326,14 @@ def report_interrupted(supervisor: JobSupervisor, job: ClusterJob, attempt: Migr
 
     Call this once no command works on the job.
     """
-    trees = [{"tree": int(t), "from": node, "to": job.nodes[int(t)]} for t, node in attempt.trees.items()]
+    trees = [
+        {"tree": int(tree), "from": node, "to": job.nodes[int(tree)]} for tree, node in attempt.trees.items()
+    ]
     moved = supervisor.whole and all(tree["from"] != tree["to"] for tree in trees)
     restarted = job.incarnation != attempt.incarnation
     result = "failed" if not moved else "restarted" if restarted else "moved"
-    begun = max(supervisor.state.moves, default=supervisor.ticks)
-    state = decisions.end_migration(supervisor.state, attempt, result, begun)
+    begun_at = max(supervisor.state.moves, default=supervisor.ticks)
+    state = decisions.end_migration(supervisor.state, attempt, result, begun_at)
     evidence = [str(issue) for issue in attempt.issues]
     if not moved:
         supervisor.save_state(state)

@@ -64,33 +64,33 @@ class Outage:
         :param broken: the lost nodes that answer, but have a failed GPU.
         """
         silent = [node for node in self.nodes if node not in broken]
-        words = ["cw-snapshot", "recover", job, *(["--broken", nodes_text(broken, ",")] if broken else [])]
+        command = ["cw-snapshot", "recover", job, *(["--broken", nodes_text(broken, ",")] if broken else [])]
         if code in NO_PROOF:
             waits_for = f"proof that {nodes_text(silent)} {'is' if len(silent) == 1 else 'are'} dead"
-            words += ["--assume-dead", nodes_text(silent, ",")]
+            command += ["--assume-dead", nodes_text(silent, ",")]
         elif code in NO_SPARE:
             waits_for = "a spare" if len(self.nodes) == 1 else "spares"
-            words += [
+            command += [
                 "--spares",
                 ",".join(["NODE"] * len(self.nodes)) if len(self.nodes) <= SPELLED_OUT else "NODES",
             ]
         elif code == NO_CONTAINER:
             waits_for = "a container for each lost rank"
-            words = []
+            command = []
         elif code == CANNOT_STAY:
             waits_for = "new containers for all ranks"
-            words = []
+            command = []
         elif code == "stop-unconfirmed":
             waits_for = "you, because the job may have been stopped"
-            words = ["cw-snapshot", "stop", job, "--assume-dead", nodes_text(silent, ",")]
+            command = ["cw-snapshot", "stop", job, "--assume-dead", nodes_text(silent, ",")]
         elif code in _GIVEN_UP:
             waits_for = "you, because it will not try again"
         elif code in NO_REPOSITORY:
             waits_for = "the repository"
-            words = []
+            command = []
         elif code == "nothing-to-recover-from":
             waits_for = "a snapshot of this run"
-            words = []
+            command = []
         else:
             waits_for = "its next try"
-        return replace(self, code=code, message=message, waits_for=waits_for, command=shlex.join(words))
+        return replace(self, code=code, message=message, waits_for=waits_for, command=shlex.join(command))

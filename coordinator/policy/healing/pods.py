@@ -39,19 +39,19 @@ class PodHealing:
 
     def drained(self, job: str) -> dict[str, str]:
         """Return the job's nodes that Kubernetes is draining, each with the taint that says so."""
-        known = self._jobs.get(job)
-        return self._tracker.drained(known) if known else {}
+        running_job = self._jobs.get(job)
+        return self._tracker.drained(running_job) if running_job else {}
 
     def report_obstacle(self, job: RunningJob | str, text: str) -> None:
         """Post in the background, on a job's first pod if it has one, why it can't be healed."""
-        known = self._jobs.get(job) if isinstance(job, str) else job
-        if known is None or not known.namespace:
+        running_job = self._jobs.get(job) if isinstance(job, str) else job
+        if running_job is None or not running_job.namespace:
             return
 
         def post() -> None:
             with dropping(CwError):
-                api, pod = kubernetes_api(self._settings), known.labels.get(POD_LABEL, "")
-                post_event(api, known.namespace, pod, EventReason.CANNOT_HEAL, text)
+                api, pod = kubernetes_api(self._settings), running_job.labels.get(POD_LABEL, "")
+                post_event(api, running_job.namespace, pod, EventReason.CANNOT_HEAL, text)
 
         asyncio.get_running_loop().run_in_executor(None, post)
 

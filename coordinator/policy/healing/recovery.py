@@ -75,15 +75,15 @@ class AutoRecovery:
     def __init__(self, supervisor: JobSupervisor) -> None:
         self._supervisor = supervisor
         self._job: ClusterJob | None = None
-        self._alive_at = self._poll_at = self._check_at = 0.0
-        self._clear_at = 0.0
+        self._alive_at = self._poll_at = self._slow_checks_at = 0.0
+        self._state_known_at = 0.0
         """When the job's state was last known, or an operation was changing it."""
         self._faults: list[HealthIssue] = []
         """The fatal GPU faults found on the job's nodes. A recovery replaces these nodes although their
         agents answer.
         """
-        self._unread_since: float | None = None
-        self._ran = False
+        self._gpus_unread_since: float | None = None
+        self._has_run = False
         self._witnesses = WitnessWatch(supervisor)
         self._unproven: tuple[float, Blocker] | None = None
         """When `recover` last gave up waiting for proof of death, and its reason."""
@@ -107,9 +107,9 @@ class AutoRecovery:
             job = supervisor.listed = await supervisor.in_thread(supervisor.checker.find_job, supervisor.job)
         if job != self._job:
             self._job = job
-            self._alive_at = self._clear_at = supervisor.ticks
+            self._alive_at = self._state_known_at = supervisor.ticks
             self._poll_at = 0.0
-            self._unread_since = self._unproven = self._cannot_stay = None
+            self._gpus_unread_since = self._unproven = self._cannot_stay = None
             supervisor.nodes = job.nodes if job else ()
         return job
 
@@ -154,8 +154,8 @@ class AutoRecovery:
             self._on_all_running(job, rules, now)
         elif liveness.lost and supervisor.open:
             await self._on_nodes_lost(job, liveness, rules)
-        if liveness.whole and now >= self._check_at:
-            self._check_at = now + _SLOW_INTERVAL
+        if liveness.whole and now >= self._slow_checks_at:
+            self._slow_checks_at = now + _SLOW_INTERVAL
             await supervisor.check_spares(job)
             await self._check_stay(job)
             await self._check_replay(job, rules)
@@ -199,16 +199,16 @@ class AutoRecovery:
         """Report the states of a job in which neither loop does anything for it."""
         supervisor = self._supervisor
         blocker = None
-        known = liveness.whole or liveness.ended or liveness.lost
-        if known or not job.in_containers or supervisor.checker.is_locked(job.id):
-            self._clear_at = supervisor.ticks
+        is_state_known = liveness.whole or liveness.ended or liveness.lost
+        if is_state_known or not job.in_containers or supervisor.checker.is_locked(job.id):
+            self._state_known_at = supervisor.ticks
         # Containers under `cw-standby --stay` roll themselves back, so they get time for that.
         may_roll_back = job.in_containers and supervisor.ticks - self._alive_at < _UNCLEAR_ALERT
-        if liveness.lost and self._ran and not (recovers or may_roll_back):
+        if liveness.lost and self._has_run and not (recovers or may_roll_back):
             what = f"the job does not run on {nodes_text(liveness.lost)}, or no agent answers there"
             fix = f"start the agent; or `cw-snapshot recover {job.id}`, or `cw-snapshot stop {job.id}`"
             blocker = Blocker("nodes-lost", what, fix)
-        elif supervisor.ticks - self._clear_at > _UNCLEAR_ALERT:
+        elif supervisor.ticks - self._state_known_at > _UNCLEAR_ALERT:
             what = "what runs in its containers differs from this machine's record of the job"
             fix = "run the policy on the node of rank 0, or set up a cluster store; then restart the job"
             blocker = Blocker("state-unclear", what, fix)
@@ -228,8 +228,8 @@ class AutoRecovery:
         """
         if liveness.whole or (watched and not liveness.lost):
             self._alive_at = now
-            self._ran = True
-        elif liveness.ended and not (self._ran and now - self._alive_at < decisions.HOUR):
+            self._has_run = True
+        elif liveness.ended and not (self._has_run and now - self._alive_at < decisions.HOUR):
             self._supervisor.shared.over[job.id] = job  # until then, metrics show a GPU's fault that ended it
         self._poll_at = now + (
             min((now - self._alive_at) / 10, _SLOW_INTERVAL) if recovers else _RETRY_INTERVAL
@@ -240,7 +240,7 @@ class AutoRecovery:
         outage = self._supervisor.state.outage
         self._unproven = self._cannot_stay = None
         if outage and job.incarnation > outage.incarnation and job.restored_from:
-            self._report_found(job, outage)
+            self._report_unseen_recovery(job, outage)
         state = supervisor.state
         if state.recovering:
             state = supervisor.note_healed(state, job)
@@ -255,23 +255,23 @@ class AutoRecovery:
         that fails on its node may belong to another job, and an unreachable node may still come back.
         """
         supervisor = self._supervisor
-        sensors = self._supervisor.rules.migrate
-        assert sensors is not None, "the policy file was checked"
+        migrate = self._supervisor.rules.migrate
+        assert migrate is not None, "the policy file was checked"
         # After a failed try, the broken nodes are among the lost.
         nodes = [
             node for node in dict.fromkeys(job.nodes) if node not in liveness.lost or node in job.leaving
         ]
-        gpus = sensors.model_copy(update={"on": ["gpu"]})
-        found = await supervisor.in_thread(
-            partial(supervisor.checker.check_health, failed=True), job, nodes, gpus
+        gpus_only = migrate.model_copy(update={"on": ["gpu"]})
+        report = await supervisor.in_thread(
+            partial(supervisor.checker.check_health, failed=True), job, nodes, gpus_only
         )
-        self._faults = [issue for issue in found.issues if issue.fatal]
+        self._faults = [issue for issue in report.issues if issue.fatal]
         lost = list(dict.fromkeys([*liveness.lost, *(fault.node for fault in self._faults)]))
         if lost:
             return replace(liveness, ended=False, lost=lost)
-        self._unread_since = self._unread_since or supervisor.ticks
+        self._gpus_unread_since = self._gpus_unread_since or supervisor.ticks
         return replace(
-            liveness, ended=not found.unknown or supervisor.ticks - self._unread_since > _SENSOR_TIMEOUT
+            liveness, ended=not report.unknown or supervisor.ticks - self._gpus_unread_since > _SENSOR_TIMEOUT
         )
 
     async def _roll_back(self, job: ClusterJob) -> bool:
@@ -281,8 +281,8 @@ class AutoRecovery:
         A failure on nodes that all answer would otherwise count as the job's own end.
         """
         supervisor = self._supervisor
-        moves = self._supervisor.rules.migrate
-        if not (moves and moves.live_gpu) or job.in_containers:  # the next containers restore it
+        migrate = self._supervisor.rules.migrate
+        if not (migrate and migrate.live_gpu) or job.in_containers:  # the next containers restore it
             return False
         supervisor.log_once("state", "it has failed in its migration; its newest snapshot will be restored")
         await supervisor.in_thread(supervisor.checker.mark_unfinished, job)
@@ -320,22 +320,26 @@ class AutoRecovery:
         await self._witnesses.poll(self._job)
 
     @property
-    def _broken(self) -> list[str]:
+    def _broken_nodes(self) -> list[str]:
         return list(dict.fromkeys(fault.node for fault in self._faults))
 
     def _broken_option(self) -> list[str]:
-        return ["--broken", ",".join(self._broken)] if self._faults else []
+        return ["--broken", ",".join(self._broken_nodes)] if self._faults else []
 
     async def _on_nodes_lost(self, job: ClusterJob, liveness: Liveness, rules: RecoverConfig) -> None:
         supervisor = self._supervisor
         lost = liveness.lost
-        gone = [node for node in lost if node not in self._broken]
-        causes = await self._witnesses.explain(job, gone)
-        evidence = list(dict.fromkeys(causes.values()))
-        evidence += [f"{n} {LOSS_CAUSES[liveness.causes.get(n, 'silent')]}" for n in gone if n not in causes]
+        down_nodes = [node for node in lost if node not in self._broken_nodes]
+        lease_causes = await self._witnesses.explain(job, down_nodes)
+        evidence = list(dict.fromkeys(lease_causes.values()))
+        evidence += [
+            f"{n} {LOSS_CAUSES[liveness.causes.get(n, 'silent')]}"
+            for n in down_nodes
+            if n not in lease_causes
+        ]
         evidence += map(str, self._faults)
         supervisor.log_once(
-            "state", f"{'down' if causes else 'lost nodes'}: {'; '.join(merge_lines(evidence))}"
+            "state", f"{'down' if lease_causes else 'lost nodes'}: {'; '.join(merge_lines(evidence))}"
         )
         supervisor.announce_loss(lost, evidence)
         outage = supervisor.state.outage or Outage(
@@ -365,7 +369,7 @@ class AutoRecovery:
         if blocker is None:
             return
         if state.outage:
-            outage = state.outage.blocked(job.id, blocker.code, blocker.text, self._broken)
+            outage = state.outage.blocked(job.id, blocker.code, blocker.text, self._broken_nodes)
             supervisor.save_state(replace(state, outage=outage))
         self._poll_at = max(self._poll_at, supervisor.ticks + _RETRY_INTERVAL)
         if supervisor.lost:
@@ -396,7 +400,7 @@ class AutoRecovery:
         if (
             unproven
             and not (job.lease and supervisor.ticks - unproven[0] > _PROOF_RETRY)
-            and await supervisor.in_thread(supervisor.checker.lacks_proof, job, self._broken)
+            and await supervisor.in_thread(supervisor.checker.lacks_proof, job, self._broken_nodes)
         ):
             return unproven[1]
         self._unproven = None
@@ -405,7 +409,7 @@ class AutoRecovery:
     def _command(self, job: ClusterJob, spares: Sequence[str], rules: RecoverConfig) -> list[str]:
         """Return the arguments of the `cw-snapshot` command that recovers the job."""
         supervisor = self._supervisor
-        words = [
+        arguments = [
             "recover",
             job.id,
             "--json",
@@ -414,12 +418,12 @@ class AutoRecovery:
             *self._broken_option(),
         ]
         if self._faults and supervisor.rules.migrate and supervisor.rules.migrate.drain_source:
-            words += ["--drain", str(self._faults[0])]
-        words += ["--to", ",".join(spares), "--if-idle"] if spares else []
+            arguments += ["--drain", str(self._faults[0])]
+        arguments += ["--to", ",".join(spares), "--if-idle"] if spares else []
         if job.in_containers and supervisor.rules.spares:
-            words += ["--spares", ",".join(supervisor.rules.spares)]
+            arguments += ["--spares", ",".join(supervisor.rules.spares)]
         # Unlike a person's command, a policy moves nothing unasked.
-        return [*words, "--files", rules.files or "rewind"]
+        return [*arguments, "--files", rules.files or "rewind"]
 
     async def _recover(
         self, job: ClusterJob, evidence: Sequence[str], rules: RecoverConfig
@@ -427,52 +431,54 @@ class AutoRecovery:
         supervisor = self._supervisor
         # Containers go into those that wait for them, which `recover` finds.
         spares = list[str]()
-        too_few = None
+        shortage = None
         if not job.in_containers:
-            spares, too_few = await supervisor.choose_spares(job, len(supervisor.lost))
+            spares, shortage = await supervisor.choose_spares(job, len(supervisor.lost))
         with supervisor.reserve(spares):
             # A node that has rebooted needs no spare.
-            if too_few and len(spares) < len(supervisor.lost):
+            if shortage and len(spares) < len(supervisor.lost):
                 silent = await supervisor.in_thread(supervisor.checker.silent_nodes, job)
-                if len(spares) < len({*silent, *self._broken}):
-                    return too_few
-            words = self._command(job, spares, rules)
-            before = supervisor.state
+                if len(spares) < len({*silent, *self._broken_nodes}):
+                    return shortage
+            arguments = self._command(job, spares, rules)
+            state_before = supervisor.state
             waited = supervisor.ticks - self._alive_at
-            outage = before.outage and before.outage.recovering(before.tries + 1, rules.tries)
-            begun = replace(decisions.begin_recovery(before, supervisor.ticks), outage=outage)
-            unsaved = supervisor.save_state(begun)
-            if unsaved and supervisor.shared.state_store.documents.term:
-                supervisor.state = before  # the next leader would not know of this try
-                return unsaved
+            outage = state_before.outage and state_before.outage.recovering(
+                state_before.tries + 1, rules.tries
+            )
+            state_with_try = replace(decisions.begin_recovery(state_before, supervisor.ticks), outage=outage)
+            save_failure = supervisor.save_state(state_with_try)
+            if save_failure and supervisor.shared.state_store.documents.term:
+                supervisor.state = state_before  # the next leader would not know of this try
+                return save_failure
             supervisor.log_once("try", f"recovering, try {supervisor.state.tries} of {rules.tries}")
-            ended = await supervisor.executor.run_command(words, supervisor.rules)
-        recovered = ended.document.get("recovered")
-        blocker = Blocker(ended.error, ended.message, ended.fix)
+            outcome = await supervisor.executor.run_command(arguments, supervisor.rules)
+        recovered = outcome.document.get("recovered")
+        blocker = Blocker(outcome.error, outcome.message, outcome.fix)
         # That command may have waited long for proof, while another node or a spare has died. Only spares
         # that were chosen after the wait show that a person must find more.
-        chooses_again = ended.error == "no-spare" and bool(spares) and not self._spares_were_refused
+        chooses_again = outcome.error == "no-spare" and bool(spares) and not self._spares_were_refused
         self._remember_refusal(blocker, spares)
-        waits = ended.error in (*_TRANSIENT_REFUSALS, *STORE_FAULTS)
-        if not recovered and (ended.code == 0 or ended.error == "busy" or waits):
+        is_transient = outcome.error in (*_TRANSIENT_REFUSALS, *STORE_FAULTS)
+        if not recovered and (outcome.code == 0 or outcome.error == "busy" or is_transient):
             supervisor.save_state(
                 replace(
                     supervisor.state,
-                    tries=before.tries,
-                    tried_at=before.tried_at,
-                    recovering=before.recovering or ended.error in STORE_FAULTS,
-                    attempt=before.attempt,
+                    tries=state_before.tries,
+                    tried_at=state_before.tried_at,
+                    recovering=state_before.recovering or outcome.error in STORE_FAULTS,
+                    attempt=state_before.attempt,
                 )
             )
-            return blocker if waits and not chooses_again else None
+            return blocker if is_transient and not chooses_again else None
         supervisor.reset_log_topics("try", _REASON)
         state = replace(supervisor.state, tried_at=supervisor.ticks)
         if not recovered:
             supervisor.save_state(state.with_count("recover:failed"))
             supervisor.failed_on |= dict.fromkeys(spares, supervisor.ticks)
             return blocker
-        state = decisions.quarantine(state.with_count("recover:ok"), self._broken, supervisor.ticks)
-        self._report(state, ended.document, evidence, waited)
+        state = decisions.quarantine(state.with_count("recover:ok"), self._broken_nodes, supervisor.ticks)
+        self._report(state, outcome.document, evidence, waited)
         return None
 
     def _remember_refusal(self, refusal: Blocker, spares: Sequence[str]) -> None:
@@ -485,7 +491,7 @@ class AutoRecovery:
         elif refusal.code == CANNOT_STAY:
             self._cannot_stay = refusal
 
-    def _report_found(self, job: ClusterJob, outage: Outage) -> None:
+    def _report_unseen_recovery(self, job: ClusterJob, outage: Outage) -> None:
         """Report a recovery whose command this runner did not see end: that of a runner that was killed, or a
         user's. The job's record tells most of what the command's report would.
         """
@@ -509,8 +515,8 @@ class AutoRecovery:
             report.death_to_running_seconds = down
             state = replace(state, redone_seconds=redone, outage_seconds=down)
             parts += [f"down for at least {down:.1f} s", f"about {redone_text(redone, None)} of work to redo"]
-        others = "by its containers, or by hand" if job.in_containers else "by hand"
-        parts.append("by an earlier runner's command, or by hand" if state.recovering else others)
+        other_actors = "by its containers, or by hand" if job.in_containers else "by hand"
+        parts.append("by an earlier runner's command, or by hand" if state.recovering else other_actors)
         supervisor.log(f"recovered from the snapshot {job.restored_from}: {'; '.join(parts)}")
         state = state.with_count("recover:ok") if state.recovering else state
         supervisor.report_success(state, _REASON, outage.evidence, "recover", asdict(report))
@@ -521,19 +527,19 @@ class AutoRecovery:
         supervisor = self._supervisor
         redone = report["redone_seconds"]
         steps = report["redone_steps"]
-        outage = report["death_to_first_step_seconds"] or report["death_to_running_seconds"]
-        least = "at least " if report.get("death_timed_by") in ("command", "log") else ""
+        outage_seconds = report["death_to_first_step_seconds"] or report["death_to_running_seconds"]
+        qualifier = "at least " if report.get("death_timed_by") in ("command", "log") else ""
         if report.get("death_timed_by") == "command":  # we have known of it for longer
-            outage += waited
-        state = replace(state, redone_seconds=redone, outage_seconds=outage)
+            outage_seconds += waited
+        state = replace(state, redone_seconds=redone, outage_seconds=outage_seconds)
         parts = merge_lines(f"{node} is dead ({proof})" for node, proof in report["proofs"].items())
         parts += _routes(report["trees"])
-        parts.append(f"down for {least}{outage:.1f} s")
+        parts.append(f"down for {qualifier}{outage_seconds:.1f} s")
         replay = report.get("same_step")
         if replay:
-            lost = replay["steps_lost"]
-            counts = f"{lost} steps lost, {replay['computed_steps']} computed again"
-            parts.append(f"a rollback: {replay['reason']}" if lost is None else counts)
+            steps_lost = replay["steps_lost"]
+            counts = f"{steps_lost} steps lost, {replay['computed_steps']} computed again"
+            parts.append(f"a rollback: {replay['reason']}" if steps_lost is None else counts)
         parts.append(f"{redone_text(redone, steps)} of work to redo")
         supervisor.lost = ()
         supervisor.log(
@@ -543,4 +549,6 @@ class AutoRecovery:
 
 
 def _routes(trees: Sequence[Mapping[str, Any]]) -> list[str]:
-    return merge_lines(dict.fromkeys(f"{t['from']} -> {t['to']}" for t in trees if t["from"] != t["to"]))
+    return merge_lines(
+        dict.fromkeys(f"{tree['from']} -> {tree['to']}" for tree in trees if tree["from"] != tree["to"])
+    )

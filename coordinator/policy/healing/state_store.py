@@ -39,11 +39,11 @@ class HealingStateStore:
 
     def load_all(self, now: Instant) -> dict[str, HealingState]:
         """Load the histories of all jobs. A damaged one is left out; `load` reports it."""
-        found = {}
+        states = {}
         for job, document in self.documents.read_all(HEALING).items():
             with dropping(StateDamagedError):
-                found[job] = self._parse(job, document, now)
-        return found
+                states[job] = self._parse(job, document, now)
+        return states
 
     def load(self, job: str, now: Instant) -> HealingState:
         """Load a job's history of automatic recoveries and migrations. It is empty if the job has none.

@@ -144,8 +144,8 @@ class JobSupervisor:
     _obstacles: dict[str, Obstacle] = field(default_factory=dict)
     """By topic, what keeps the job from being healed. A new runner finds them anew."""
     _logged: dict[str, object] = field(default_factory=dict)
-    _named: list[HealthIssue] = field(default_factory=list)
-    _unsaved: Blocker | None = None
+    _command_issues: list[HealthIssue] = field(default_factory=list)
+    _save_failure: Blocker | None = None
     """Why the last save has failed."""
 
     @property
@@ -164,9 +164,9 @@ class JobSupervisor:
         """
         return self.acting > 0 or self.queued_at is not None
 
-    async def in_thread(self, call: Callable[_P, _T], *arguments: _P.args, **named: _P.kwargs) -> _T:
+    async def in_thread(self, call: Callable[_P, _T], *arguments: _P.args, **keywords: _P.kwargs) -> _T:
         loop = asyncio.get_running_loop()
-        return await loop.run_in_executor(self.shared.threads, partial(call, *arguments, **named))
+        return await loop.run_in_executor(self.shared.threads, partial(call, *arguments, **keywords))
 
     def save_state(self, state: HealingState) -> Blocker | None:
         """Replace the job's history of recoveries and migrations, and save it. If that fails, return why; the
@@ -175,20 +175,20 @@ class JobSupervisor:
         if self.state.outage and not state.outage:
             state = self._announce_end_of_outage(state)
         state = replace(state, obstacles=self.obstacles)
-        if state != self.state or self._unsaved:
+        if state != self.state or self._save_failure:
             self.state = state
-            self._unsaved = None
+            self._save_failure = None
             try:
                 self.shared.state_store.save(self.job, state, self.shared.now())
                 self.unrecorded_loss = ()
                 self.reset_log_topics("save")
             except (NotLeaderError, ClusterStoreUnreachableError) as error:  # the election logs these
                 self.open &= not isinstance(error, NotLeaderError)
-                self._unsaved = blocker_from_error(error)
+                self._save_failure = blocker_from_error(error)
             except (CwError, OSError) as error:
                 self.log_once("save", f"its recoveries and migrations can't be recorded: {error}")
-                self._unsaved = Blocker("not-recorded", f"the attempt can't be counted: {error}")
-        return self._unsaved
+                self._save_failure = Blocker("not-recorded", f"the attempt can't be counted: {error}")
+        return self._save_failure
 
     def log(self, line: str) -> None:
         self.shared.log(f"{self.job}: {line}")
@@ -199,12 +199,12 @@ class JobSupervisor:
 
         :param gist: a value to compare instead of the line's text, to tell whether it is a repeat.
         """
-        new = self._logged.get(topic) != (gist or line)
-        if new:
+        is_new = self._logged.get(topic) != (gist or line)
+        if is_new:
             self._logged[topic] = gist or line
             self.log(line)
             self.clear_obstacles(topic)
-        return new
+        return is_new
 
     def reset_log_topics(self, *topics: str) -> None:
         for topic in topics:
@@ -223,7 +223,9 @@ class JobSupervisor:
     @property
     def obstacles(self) -> list[Obstacle]:
         """What keeps the job from being healed as its policy asks; one for each action and code."""
-        return list({(one.action, one.code): one for one in self._obstacles.values()}.values())
+        return list(
+            {(obstacle.action, obstacle.code): obstacle for obstacle in self._obstacles.values()}.values()
+        )
 
     def report_obstacle(self, topic: str, why: str, what: str, blocker: Blocker) -> bool:
         """Show in the metrics, `status` and the status page that the job can't be healed, until `topic` is
@@ -235,13 +237,13 @@ class JobSupervisor:
         """
         obstacle = blocker.obstacle(_ACTIONS.get(why, MIGRATE))
         line = f"{what} ({blocker.code}): {obstacle.message.rstrip('.')}. Fix: {obstacle.fix}"
-        new = self.log_once(topic, line, blocker.code)
-        if new and self.shared.pods:
+        is_new = self.log_once(topic, line, blocker.code)
+        if is_new and self.shared.pods:
             self.shared.pods.report_obstacle(self.job, f"{self.job}: {line}")
         if topic not in self._obstacles:  # its details may change at every poll
             self._obstacles[topic] = obstacle
             self.save_state(self.state)
-        return new
+        return is_new
 
     def clear_obstacles(self, *topics: str) -> None:
         if [topic for topic in topics if self._obstacles.pop(topic, None)]:
@@ -249,11 +251,13 @@ class JobSupervisor:
 
     def keep_obstacles(self, actions: Collection[str]) -> None:
         """Clear the obstacles to all other kinds of healing, which the policy no longer asks for."""
-        self.clear_obstacles(*(topic for topic, one in self._obstacles.items() if one.action not in actions))
+        self.clear_obstacles(
+            *(topic for topic, obstacle in self._obstacles.items() if obstacle.action not in actions)
+        )
 
     def announce_error(self, why: str, blocker: Blocker, evidence: Sequence[str]) -> None:
-        more = {"code": blocker.code, "message": blocker.text, "evidence": list(evidence)}
-        self.events.put_nowait(("error", why, more))
+        fields = {"code": blocker.code, "message": blocker.text, "evidence": list(evidence)}
+        self.events.put_nowait(("error", why, fields))
 
     def announce_loss(self, nodes: Sequence[str], evidence: Sequence[str]) -> None:
         """Queue the event `lost`, unless this outage is already known.
@@ -276,15 +280,15 @@ class JobSupervisor:
         is_healed = state.unsent is not None and state.unsent is not self.state.unsent
         if outage is None or is_healed or self.state.outage_is_unannounced:
             return state
-        more = {"nodes": outage.nodes, "running": state.watched is not None}
-        self.events.put_nowait(("resolved", "node loss", more))
-        return replace(state, unsent=("node loss", more))
+        fields = {"nodes": outage.nodes, "running": state.watched is not None}
+        self.events.put_nowait(("resolved", "node loss", fields))
+        return replace(state, unsent=("node loss", fields))
 
     def queue_unsent(self) -> None:
         """Queue the event that an earlier runner may not have sent."""
         if self.state.unsent:
-            why, more = self.state.unsent
-            self.events.put_nowait(("resolved" if "running" in more else "healed", why, more))
+            why, fields = self.state.unsent
+            self.events.put_nowait(("resolved" if "running" in fields else "healed", why, fields))
 
     def note_healed(self, state: HealingState, job: ClusterJob) -> HealingState:
         """Return `state` for a job that runs again after a recovery or migration, and have the runner make a
@@ -312,31 +316,33 @@ class JobSupervisor:
             job = self.checker.find_job(self.job)
             if job:
                 state = self.note_healed(state, job)
-        more = {"evidence": list(evidence), command: report}
+        fields = {"evidence": list(evidence), command: report}
         moved = [tree for tree in report.get("trees", ()) if tree["from"] != tree["to"]]
-        brief = more | {command: {**report, "trees": moved, "notes": []}}  # a job has thousands of trees
-        self.save_state(replace(state, outage=None, unsent=(why, brief)))
-        self.events.put_nowait(("healed", why, more))
+        brief_fields = fields | {
+            command: {**report, "trees": moved, "notes": []}
+        }  # a job has thousands of trees
+        self.save_state(replace(state, outage=None, unsent=(why, brief_fields)))
+        self.events.put_nowait(("healed", why, fields))
 
     async def check_health(self, job: ClusterJob, nodes: Sequence[str], rules: MigrateConfig) -> HealthReport:
         """Check nodes for the faults that the policy lists as reasons to migrate (`migrate.on`), except for
         slow ranks. If the policy has a health check command and that command fails, its last successful
         output is used.
         """
-        found = await self.in_thread(self.checker.check_health, job, nodes, rules)
+        report = await self.in_thread(self.checker.check_health, job, nodes, rules)
         if rules.command and nodes:
-            ended = await self.executor.run_hook(
+            outcome = await self.executor.run_hook(
                 rules.command, self.rules, {"job": job.id, "nodes": list(nodes)}
             )
-            if ended.code or ended.timed_out:
-                found.problems.append(f"the health command failed ({ended.error}): {ended.message}")
-                found.failed = True
+            if outcome.code or outcome.timed_out:
+                report.problems.append(f"the health command failed ({outcome.error}): {outcome.message}")
+                report.failed = True
             else:
-                others = [issue for issue in self._named if issue.node not in nodes]
-                self._named = [*others, *issues_from_command(ended.printed, set(nodes))]
-                found.problems += misspelled_node_warnings(ended.printed, set(nodes))
-            found.issues += [issue for issue in self._named if issue.node in nodes]
-        return found
+                others = [issue for issue in self._command_issues if issue.node not in nodes]
+                self._command_issues = [*others, *issues_from_command(outcome.printed, set(nodes))]
+                report.problems += misspelled_node_warnings(outcome.printed, set(nodes))
+            report.issues += [issue for issue in self._command_issues if issue.node in nodes]
+        return report
 
     async def check_spares(self, job: ClusterJob) -> None:
         try:
@@ -355,36 +361,37 @@ class JobSupervisor:
         The caller must :meth:`reserve` them before its next `await`, or they could be chosen for another job
         too.
         """
-        named = self.rules.spares
-        asked = self.ticks
-        candidates = await self.in_thread(self.checker.spare_candidates, job, named)
+        named_spares = self.rules.spares
+        asked_at = self.ticks
+        candidates = await self.in_thread(self.checker.spare_candidates, job, named_spares)
         idle = [node for node, why in candidates.items() if not why]
-        taken = {node: why for node, why in candidates.items() if why}
-        unfit, others = (taken, []) if named else ({}, reasons_by_node(taken))
+        unavailable = {node: why for node, why in candidates.items() if why}
+        unfit, other_reasons = (unavailable, []) if named_spares else ({}, reasons_by_node(unavailable))
         unfit |= await self._unhealthy(job, idle)
         async with self.shared.choosing:
             unfit |= dict.fromkeys(sorted(self.shared.reserved), "is about to get a job")
             for supervisor in self.shared.supervisors.values():
-                if supervisor._needs_nodes(asked):
+                if supervisor._needs_nodes(asked_at):
                     unfit |= {
                         node: f"belongs to job {supervisor.job}" for node in supervisor.nodes if node in idle
                     }
             healthy = sorted((n for n in idle if n not in unfit), key=lambda n: self.failed_on.get(n, 0.0))
             try:
-                chosen, out = await self.in_thread(
-                    self.checker.choose_spares, job, count, healthy, named=bool(named)
+                chosen, out_of_service = await self.in_thread(
+                    self.checker.choose_spares, job, count, healthy, named=bool(named_spares)
                 )
             except CwError as error:
                 return [], Blocker(
-                    error.code, "; ".join([blocker_from_error(error).message, *_reasons(unfit), *others])
+                    error.code,
+                    "; ".join([blocker_from_error(error).message, *_reasons(unfit), *other_reasons]),
                 )
-        unfit |= out
-        why = _reasons(unfit)
-        if chosen and why:
-            self.log_once("spares", f"passing over spares: {'; '.join(why)}", sorted(unfit))
-        why = [*why, *others] or ["the cluster has no other node"]
+        unfit |= out_of_service
+        reasons = _reasons(unfit)
+        if chosen and reasons:
+            self.log_once("spares", f"passing over spares: {'; '.join(reasons)}", sorted(unfit))
+        reasons = [*reasons, *other_reasons] or ["the cluster has no other node"]
         return chosen, Blocker(
-            "no-spares", "; ".join([f"spares: {count} needed, {len(chosen)} healthy and free", *why])
+            "no-spares", "; ".join([f"spares: {count} needed, {len(chosen)} healthy and free", *reasons])
         )
 
     async def choose_standbys(
@@ -396,31 +403,37 @@ class JobSupervisor:
         Those containers are the job's own, so their nodes need not be idle, and no other job can take them.
         """
         waiting = await self.in_thread(self.checker.waiting_standbys, job)
-        named = self.rules.spares
-        nodes = sorted({one.node for one in waiting})
-        unfit = {node: "is not among the policy's spares" for node in nodes if named and node not in named}
+        named_spares = self.rules.spares
+        nodes = sorted({standby.node for standby in waiting})
+        unfit = {
+            node: "is not among the policy's spares"
+            for node in nodes
+            if named_spares and node not in named_spares
+        }
         unfit |= {issue.node: f"is sick: {issue.evidence}" for issue in self.issues}
         unfit |= await self.in_thread(self.checker.out_of_service, job, nodes)
         unfit |= await self._unhealthy(job, [node for node in nodes if node not in unfit])
-        fit = [one for one in waiting if one.node not in unfit]
+        fit = [standby for standby in waiting if standby.node not in unfit]
         # After a failure, the others get their turn.
-        untried = [one for one in fit if one.node not in self.failed_on]
+        untried = [standby for standby in fit if standby.node not in self.failed_on]
         pair = partial(decisions.pair_with_standbys, job.nodes, sources)
         ranks = ", ".join(str(tree) for tree, node in enumerate(job.nodes) if node in sources)
-        why = [f"no container waits for rank {ranks} on a healthy node"]
-        why += _reasons({node: unfit[node] for node in nodes if node in unfit})
-        return pair(untried) or pair(fit), Blocker("no-standby", "; ".join(why))
+        reasons = [f"no container waits for rank {ranks} on a healthy node"]
+        reasons += _reasons({node: unfit[node] for node in nodes if node in unfit})
+        return pair(untried) or pair(fit), Blocker("no-standby", "; ".join(reasons))
 
     async def _unhealthy(self, job: ClusterJob, nodes: Sequence[str]) -> dict[str, str]:
         """Return those of the nodes that are sick or may be, and all that a job has just left, with why."""
         unfit: dict[str, str] = {}
         for supervisor in self.shared.supervisors.values():
-            left = decisions.quarantined_nodes(supervisor.state, self.ticks)
-            unfit |= dict.fromkeys(sorted(left), "was found sick within the last hour")
+            quarantined = decisions.quarantined_nodes(supervisor.state, self.ticks)
+            unfit |= dict.fromkeys(sorted(quarantined), "was found sick within the last hour")
         if self.rules.migrate:
-            found = await self.check_health(job, [n for n in nodes if n not in unfit], self.rules.migrate)
-            unfit |= dict.fromkeys(sorted(found.unknown), "can't be examined")
-            unfit |= {issue.node: f"is sick: {issue.evidence}" for issue in found.issues}
+            report = await self.check_health(
+                job, [node for node in nodes if node not in unfit], self.rules.migrate
+            )
+            unfit |= dict.fromkeys(sorted(report.unknown), "can't be examined")
+            unfit |= {issue.node: f"is sick: {issue.evidence}" for issue in report.issues}
         return unfit
 
     def _needs_nodes(self, since: float) -> bool:

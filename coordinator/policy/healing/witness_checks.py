@@ -19,11 +19,11 @@ class SharedWitnessCheck:
     """The newest check of one list of witnesses."""
 
     def __init__(self) -> None:
-        self._wanted: dict[str, tuple[float, ClusterJob, bool]] = {}
+        self._requests: dict[str, tuple[float, ClusterJob, bool]] = {}
         """By job id: when the job last asked, its record, and whether it was whole."""
         self._covered: dict[str, tuple[float, ClusterJob, bool]] = {}
-        """What `_wanted` was when the newest check began."""
-        self._begun = 0.0
+        """What `_requests` was when the newest check began."""
+        self._begun_at = 0.0
         self._check: asyncio.Future[Mapping[str, WitnessHealth]] | None = None
 
     def _covers(self, job: ClusterJob, whole: bool) -> bool:
@@ -45,14 +45,14 @@ class SharedWitnessCheck:
 
         :param ask: checks the witnesses of some jobs.
         """
-        self._wanted[job.id] = now, job, whole
-        is_current = now - self._begun <= max_age and self._covers(job, whole)
+        self._requests[job.id] = now, job, whole
+        is_current = now - self._begun_at <= max_age and self._covers(job, whole)
         if self._check is None or (self._check.done() and not is_current):
-            self._wanted = {
-                name: want for name, want in self._wanted.items() if now - want[0] < _FORGET_AFTER
+            self._requests = {
+                name: want for name, want in self._requests.items() if now - want[0] < _FORGET_AFTER
             }
-            self._covered = dict(self._wanted)
-            self._begun = now
+            self._covered = dict(self._requests)
+            self._begun_at = now
             records = [record for _, record, _ in self._covered.values()]
             self._check = asyncio.ensure_future(ask(records))
         if not self._covers(job, whole):

@@ -72,14 +72,14 @@ class WitnessWatch:
                 if supervisor.listed:  # or the new lease goes unwatched until the record is next read
                     supervisor.listed = await supervisor.in_thread(supervisor.checker.find_job, job.id)
         except CwError as error:
-            if not self._passes_by_itself(error, rules.lease.total_seconds()):
+            if not self._is_transient(error, rules.lease.total_seconds()):
                 supervisor.alert(
                     "lease", "its lease can't be armed", blocker_from_error(error), error.evidence
                 )
         else:
             supervisor.log_once("lease", "its lease is armed")
 
-    def _passes_by_itself(self, error: CwError, term: float) -> bool:
+    def _is_transient(self, error: CwError, term: float) -> bool:
         if error.code != "lease-held":
             return error.code in ("busy", *STORE_FAULTS)
         # A witness that has restarted counts the job's earlier lease as alive for one more term.
@@ -107,8 +107,8 @@ class WitnessWatch:
             self._warned = True
             code = "no-majority" if health.margin < 0 else "last-witnesses"
             if supervisor.log_once(_TOPIC, f"warning: {warning}", code):
-                more = {"code": code, "message": warning, "evidence": list(health.failing)}
-                supervisor.events.put_nowait(("warning", "lease", more))
+                fields = {"code": code, "message": warning, "evidence": list(health.failing)}
+                supervisor.events.put_nowait(("warning", "lease", fields))
         elif self._warned:
             self._warned = False
             supervisor.log_once(
@@ -138,8 +138,8 @@ class WitnessWatch:
         supervisor = self._supervisor
         if self._outage is None:
             return {}
-        incarnation, at, health = self._outage
-        if incarnation != job.incarnation or supervisor.ticks - at > job.lease + _NOTICED_WITHIN:
+        incarnation, seen_at, health = self._outage
+        if incarnation != job.incarnation or supervisor.ticks - seen_at > job.lease + _NOTICED_WITHIN:
             return {}
         silent = await supervisor.in_thread(supervisor.checker.silent_nodes, job)
         why = f"its lease ran out, through no fault of its own nodes: {health}"

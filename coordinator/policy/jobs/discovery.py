@@ -26,7 +26,7 @@ from cw_snapshot.coordinator.schedulers.kubernetes.pods import namespace_of
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding
 
-_TICKS = os.sysconf("SC_CLK_TCK")
+_CLOCK_TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
 _RECORD_AGE = 15.0
 """For how many seconds `RecentRecords` reuses a record."""
 
@@ -78,18 +78,22 @@ def running_jobs(
     :param seen_running: tells whether a job is known to run, so that its nodes need not be asked.
     :param seen_findings: returns what the checks of such a job have found.
     """
-    found = list(_local_jobs(JobStore(settings.state_dir), log))
+    running = list(_local_jobs(JobStore(settings.state_dir), log))
     jobs = ClusterJobStore.of(settings)
-    own = {job.id for job in found}
+    local_ids = {job.id for job in running}
     try:
-        served = _shared_records(jobs, settings, own, log, leads=leads()) if jobs.shared else jobs.active(log)
+        served = (
+            _shared_records(jobs, settings, local_ids, log, leads=leads())
+            if jobs.shared
+            else jobs.active(log)
+        )
     except CwError as error:  # this machine's own jobs need no store
         log(f"jobs on several nodes can't be listed: {error}")
         served = []
-    known = [job for job in served if (over or {}).get(job.id) != job]
-    found += _cluster_jobs(settings, jobs, known, now, log, takes, seen_running, seen_findings)
-    found = (pods or PodTracker()).annotate(found, log)
-    return [replace(job, limit=ends.end_time(job.labels, job.limit)) for job in found]
+    records = [job for job in served if (over or {}).get(job.id) != job]
+    running += _cluster_jobs(settings, jobs, records, now, log, takes, seen_running, seen_findings)
+    running = (pods or PodTracker()).annotate(running, log)
+    return [replace(job, limit=ends.end_time(job.labels, job.limit)) for job in running]
 
 
 def healable_jobs(
@@ -108,23 +112,25 @@ def healable_jobs(
     :param even_if_stopped: those of `watched` to include even then.
     """
     jobs = ClusterJobStore.of(settings)
-    known = recent.active(jobs) if recent and jobs.shared else jobs.active()
-    for name in set(watched) - {job.id for job in known}:
+    records = recent.active(jobs) if recent and jobs.shared else jobs.active()
+    for name in set(watched) - {job.id for job in records}:
         try:
-            known += filter(None, [jobs.find(name)])
+            records += filter(None, [jobs.find(name)])
         except ClusterStoreUnreachableError:  # to leave it out would end its watch for good
             raise
         except Exception as error:  # a damaged record may have any shape; the runner's poll reports it
             log_unexpected(error, file_only=True)
             continue
-    movable = []
-    for job in sorted(known, key=lambda job: job.started, reverse=True):
+    healable = []
+    for job in sorted(records, key=lambda job: job.started, reverse=True):
         with isolate_job_errors(job.id, lambda _: None):  # the runner's poll reports it
             if (not job.stopped or job.id in even_if_stopped) and over.get(job.id) != job:
-                found = RunningJob(job.id, job.incarnation, 0.0, job.labels, hosts=tuple(job.nodes))
+                running_job = RunningJob(job.id, job.incarnation, 0.0, job.labels, hosts=tuple(job.nodes))
                 shared = job if jobs.shared else None
-                movable.append(sanitize_job(replace(found, namespace=namespace_of(job.owner), shared=shared)))
-    return movable
+                healable.append(
+                    sanitize_job(replace(running_job, namespace=namespace_of(job.owner), shared=shared))
+                )
+    return healable
 
 
 def _local_jobs(store: JobStore, log: Log) -> Iterator[RunningJob]:
@@ -132,44 +138,44 @@ def _local_jobs(store: JobStore, log: Log) -> Iterator[RunningJob]:
         record = view.record
         if view.state is JobState.RUNNING:
             with isolate_job_errors(record.id, log):
-                begun = record.init_starttime / _TICKS  # since boot, see proc(5)
+                begun = record.init_starttime / _CLOCK_TICKS_PER_SECOND  # since boot, see proc(5)
                 job = RunningJob(record.id, record.incarnation, begun, record.labels, limit=record.ends)
                 job = replace(job, namespace=namespace_of(record.owner), owner=owner_of(record))
-                found = running_findings.of_tree(record)
-                codes = running_findings.refusal_codes(found, record.start_findings)
+                findings = running_findings.of_tree(record)
+                codes = running_findings.refusal_codes(findings, record.start_findings)
                 yield sanitize_job(replace(job, in_container=bool(record.standby), refusals=codes))
 
 
 def _shared_records(
-    jobs: ClusterJobStore, settings: Settings, own: Collection[str], log: Log, *, leads: bool
+    jobs: ClusterJobStore, settings: Settings, local_ids: Collection[str], log: Log, *, leads: bool
 ) -> list[ClusterJob]:
     """Return the records in a cluster's store that this runner serves. Only the leader lists the store: in
     Kubernetes every node has a runner.
 
-    :param own: the ids of the jobs that run on this machine alone.
+    :param local_ids: the ids of the jobs that run on this machine alone.
     """
     first_trees = [view.record for view in tree_store(settings.state_dir, 0).all_running(log)]
     in_pods = [tree.id for tree in first_trees if namespace_of(tree.owner)]
-    found = [job for job in read_records(in_pods, jobs.find, log) if job and namespace_of(job.owner)]
+    records = [job for job in read_records(in_pods, jobs.find, log) if job and namespace_of(job.owner)]
     if leads:
-        found += [job for job in jobs.active(log) if not namespace_of(job.owner)]
-    for job in found:
-        if job.id in own:
+        records += [job for job in jobs.active(log) if not namespace_of(job.owner)]
+    for job in records:
+        if job.id in local_ids:
             log(f"job {job.id} on {job.nodes[0]} is not taken: a job of this machine has the same id")
-    return [job for job in found if job.id not in own]
+    return [job for job in records if job.id not in local_ids]
 
 
 def _cluster_jobs(
     settings: Settings,
     jobs: ClusterJobStore,
-    known: Collection[ClusterJob],
+    records: Collection[ClusterJob],
     now: Instant,
     log: Log,
     takes: RecoverableTakes | None,
     seen_running: Callable[[ClusterJob], bool],
     seen_findings: Callable[[ClusterJob], list[Finding]],
 ) -> Iterator[RunningJob]:
-    if settings.cluster is None or not known:
+    if settings.cluster is None or not records:
         return
     # gRPC takes as much memory as all the rest of a runner.
     from cw_snapshot.coordinator.cluster.agents import Cluster
@@ -179,30 +185,32 @@ def _cluster_jobs(
     from cw_snapshot.coordinator.protocol.messages.same_step import wants_same_step
 
     cluster = Cluster.load(settings.cluster)
-    cached = takes.not_durable() if takes else ()
+    only_in_caches = takes.not_durable() if takes else ()
     errors: list[str] = []
 
-    def tell(error: str) -> None:
+    def note_error(error: str) -> None:
         errors.append(error)
         log(error)
 
     has_surveyed = False
-    for job in known:
+    for job in records:
         with isolate_job_errors(job.id, log):
             # Otherwise each job would wait for the same dead node, and delay the takes of all.
             if errors and not (has_surveyed or seen_running(job)):
                 has_surveyed = True
                 with dropping(CwError, TypeError):  # a damaged record is reported in its own turn
-                    cluster = skipping_unreachable(cluster, {node for other in known for node in other.nodes})
+                    cluster = skipping_unreachable(
+                        cluster, {node for other in records for node in other.nodes}
+                    )
             findings: list[Finding] = []
             if seen_running(job):
                 findings = seen_findings(job)
-            elif not may_run(jobs, job, cluster, tell, findings.extend):
+            elif not may_run(jobs, job, cluster, note_error, findings.extend):
                 continue
             begun = now.ticks_at(datetime.fromisoformat(job.started).timestamp())
             unskippable, no_replay = policy_view(job, cluster) if wants_same_step(job.labels) else (False, "")
             # Whole seconds keep the value stable.
-            found = RunningJob(
+            running_job = RunningJob(
                 job.id,
                 job.incarnation,
                 round(min(begun, now.ticks)),
@@ -211,7 +219,7 @@ def _cluster_jobs(
                 job.ends,
                 namespace_of(job.owner),
                 tuple(job.nodes),
-                from_caches=job.restored_from in cached,
+                from_caches=job.restored_from in only_in_caches,
                 owner=owner_of(job),
                 shared=job if jobs.shared and not namespace_of(job.owner) else None,
                 in_container=job.in_containers,
@@ -219,4 +227,4 @@ def _cluster_jobs(
                 no_replay=no_replay,
                 refusals=running_findings.refusal_codes(findings, job.start_findings),
             )
-            yield sanitize_job(found)
+            yield sanitize_job(running_job)

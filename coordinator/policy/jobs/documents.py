@@ -83,11 +83,11 @@ class LocalPolicyState(PolicyStateStorage):
         write_json(make_private_dir(self._state_dir / folder) / f"{job}.json", document)
 
     def read_all(self, folder: str) -> dict[str, Any]:
-        found = {}
+        documents = {}
         for path in (self._state_dir / folder).glob("*.json"):
             with dropping(StateDamagedError):
-                found[path.stem] = read_json(path)
-        return found
+                documents[path.stem] = read_json(path)
+        return documents
 
     def delete_old(self) -> None:
         with dropping(OSError):
@@ -114,7 +114,7 @@ class SharedPolicyState(PolicyStateStorage):
         """
 
     @contextmanager
-    def _reaching(self) -> Iterator[None]:
+    def _failing_fast(self) -> Iterator[None]:
         away = self.away
         if away:
             raise away.with_traceback(None)
@@ -125,20 +125,20 @@ class SharedPolicyState(PolicyStateStorage):
             raise
 
     def read(self, folder: str, job: str) -> Any:
-        with self._reaching():
-            found = self._store.get(f"{folder}/{job}.json")
-        return found.document if found else None
+        with self._failing_fast():
+            entry = self._store.get(f"{folder}/{job}.json")
+        return entry.document if entry else None
 
     def write(self, folder: str, job: str, document: Document) -> None:
         """The term is checked between reading the version and writing. So a leader that is stopped at any
         point can't replace what its successor has written.
         """
         key = f"{folder}/{job}.json"
-        with self._reaching():
+        with self._failing_fast():
             while True:
                 try:
-                    found = self._store.get(key)
-                    version = found.version if found else None
+                    entry = self._store.get(key)
+                    version = entry.version if entry else None
                 except StateDamagedError as error:
                     version = str(error.fields["version"])
                 check_term(self._store, self.term)
@@ -147,21 +147,23 @@ class SharedPolicyState(PolicyStateStorage):
                     return
 
     def read_all(self, folder: str) -> dict[str, Any]:
-        with self._reaching():
-            return {PurePosixPath(key).stem: one.document for key, one in self._store.list(folder).items()}
+        with self._failing_fast():
+            return {
+                PurePosixPath(key).stem: entry.document for key, entry in self._store.list(folder).items()
+            }
 
     def delete_old(self) -> None:
-        with self._reaching():
-            for key, found in (self._store.list(SCHEDULES) | self._store.list(HEALING)).items():
+        with self._failing_fast():
+            for key, entry in (self._store.list(SCHEDULES) | self._store.list(HEALING)).items():
                 with dropping(StoreConflictError, KeyError, TypeError):
-                    if runtime.time() - found.document["wall"] > _KEPT.total_seconds():
-                        self._store.put(key, None, found.version)
+                    if runtime.time() - entry.document["wall"] > _KEPT.total_seconds():
+                        self._store.put(key, None, entry.version)
 
     def place(self, folder: str, job: str) -> str:
         return f"{folder}/{job}.json in {self._store.name}"
 
     def confirm(self) -> None:
-        with dropping(ClusterStoreUnreachableError), self._reaching():
+        with dropping(ClusterStoreUnreachableError), self._failing_fast():
             check_term(self._store, self.term)
 
 

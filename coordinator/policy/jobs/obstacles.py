@@ -36,8 +36,8 @@ class Obstacle:
 
 def actions_of(rules: JobRules) -> list[str]:
     """Return the kinds of healing that a policy asks for. A paused policy asks for none."""
-    wanted = {RECOVER: rules.recover, MIGRATE: rules.migrate}
-    return [action for action, config in wanted.items() if config and not rules.paused]
+    configs = {RECOVER: rules.recover, MIGRATE: rules.migrate}
+    return [action for action, config in configs.items() if config and not rules.paused]
 
 
 def same_step_obstacles(job: RunningJob, rules: JobRules) -> list[Obstacle]:
@@ -75,5 +75,5 @@ def obstacles_of_kind(job: RunningJob, rules: JobRules) -> list[Obstacle]:
         }
         if job.namespace:
             fixes[MIGRATE] = "use `triggers: [on_drain]` with `after_notice: stop`"
-    other = "; or give it a policy that does not heal"
-    return [Obstacle(action, code, message, fixes[action] + other) for action in actions_of(rules)]
+    alternative = "; or give it a policy that does not heal"
+    return [Obstacle(action, code, message, fixes[action] + alternative) for action in actions_of(rules)]

@@ -54,28 +54,28 @@ class PodTracker:
         return [self._annotated(job) for job in jobs]
 
     def _refresh(self, api: KubernetesApi, log: Callable[[str], None]) -> None:
-        failed = []
-        for path, known in self._pods.items():
+        errors = []
+        for path, last_known in self._pods.items():
             # After `kubectl delete --force` a pod is gone before its processes are.
-            gone = replace(known, deleted=True) if known else None
+            as_deleted = replace(last_known, deleted=True) if last_known else None
             try:
-                self._pods[path] = api.get(path, PodInfo.from_json) or gone
+                self._pods[path] = api.get(path, PodInfo.from_json) or as_deleted
             except CwError as error:
                 if isinstance(error.__cause__, OSError):  # the server is away, for the other pods too
                     raise
-                failed.append(error)
+                errors.append(error)
         cordoned = api.get(
             "/api/v1/nodes",
             lambda nodes: {node["metadata"]["name"] for node in nodes["items"]},
             fieldSelector="spec.unschedulable=true",
         )
         self._cordoned = cordoned or set()
-        if failed:
-            log(str(failed[0]))
+        if errors:
+            log(str(errors[0]))
 
     def _read_taints(self, api: KubernetesApi, nodes: set[str]) -> None:
-        known = {node: drains for node, drains in self._drains.items() if node in nodes}
-        self._drains = dict.fromkeys(sorted(nodes - known.keys()), frozenset[str]()) | known
+        known_drains = {node: drains for node, drains in self._drains.items() if node in nodes}
+        self._drains = dict.fromkeys(sorted(nodes - known_drains.keys()), frozenset[str]()) | known_drains
         for node in list(self._drains)[:_NODES_PER_POLL]:
             drains = api.get(f"/api/v1/nodes/{node}", drain_taints)
             del self._drains[node]

@@ -43,10 +43,10 @@ class RecoverableTakes:
             return
         if records.status_of(record) != records.RUNNING:
             self._read.add(name)
-        cached = records.read_recoverable(self._folder / name)
-        if cached:
-            self._not_durable.add(cached["snapshot"])
+        recoverable = records.read_recoverable(self._folder / name)
+        if recoverable:
+            self._not_durable.add(recoverable["snapshot"])
             if record["outcome"] == "ok":
-                self._not_durable.remove(cached["snapshot"])
+                self._not_durable.remove(recoverable["snapshot"])
             begun = datetime.fromisoformat(record["begun"]).timestamp()
             self._newest[record["job"]] = max(begun, self._newest.get(record["job"], 0.0))

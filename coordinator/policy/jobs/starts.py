@@ -38,11 +38,11 @@ def save_selectors(documents: PolicyStateStorage, document: PolicyDocument) -> N
         | ({"mirror": rules[one.name].mirror} if rules[one.name].mirror else {})
         for one in document.policies
     ]
-    new = {"policies": policies} if any(one["on"] for one in policies) else {}
+    selectors = {"policies": policies} if any(entry["on"] for entry in policies) else {}
     with dropping(StateDamagedError):
-        if new == (documents.read(_FOLDER, _NAME) or {}):
+        if selectors == (documents.read(_FOLDER, _NAME) or {}):
             return
-    documents.write(_FOLDER, _NAME, new)
+    documents.write(_FOLDER, _NAME, selectors)
 
 
 def same_step_policy(settings: Settings, job: str, labels: Mapping[str, str], namespace: str = "") -> str:
@@ -67,8 +67,8 @@ def _policy_with_hook(
             from cw_snapshot.coordinator.policy.config.model import JobSelector
             from cw_snapshot.coordinator.policy.config.rules import RunningJob, selects
 
-            starting = RunningJob(job, 0, 0.0, labels, namespace=namespace)
-            selected = selects(JobSelector(**policy["selector"]), starting)
+            starting_job = RunningJob(job, 0, 0.0, labels, namespace=namespace)
+            selected = selects(JobSelector(**policy["selector"]), starting_job)
             if selected is not False:
                 return policy if selected and policy["on"] else {}
     return {}

@@ -165,7 +165,7 @@ def read_stats(place: Path | PolicyStateStorage, job: str) -> JobStats:
             raise ValueError(f"its schema is {document['schema']}")
         for name in _STATS_FIELDS & set(document["story"]):
             setattr(stats, name, type(getattr(stats, name))(document["story"][name]))
-        stats.obstacles = [Obstacle(**one) for one in document["story"].get("obstacles", ())]
+        stats.obstacles = [Obstacle(**obstacle) for obstacle in document["story"].get("obstacles", ())]
     except (KeyError, TypeError, ValueError) as error:
         raise StateDamagedError(path=documents.place(SCHEDULES, job), why=str(error)) from error
     stats.failing = {task: str(why) for task, why in stats.failing.items()}
@@ -219,8 +219,8 @@ class StateStore:
         :param runs: whether a runner is active. If not, a take, verification or drill that the file shows as
             in progress was interrupted, and becomes due again.
         """
-        damage = StateDamagedError, KeyError, TypeError, ValueError, AttributeError, OverflowError
-        with dropping(ClusterStoreUnreachableError, *damage):
+        damage_errors = StateDamagedError, KeyError, TypeError, ValueError, AttributeError, OverflowError
+        with dropping(ClusterStoreUnreachableError, *damage_errors):
             return self._parse(self.documents.read(SCHEDULES, job), now, runs=runs)
         return PolicyJobState()
 
@@ -240,15 +240,15 @@ class StateStore:
     def _parse(self, document: Mapping[str, Any], now: Instant, *, runs: bool) -> PolicyJobState:
         if document["schema"] != SCHEMA:
             raise ValueError(document["schema"])
-        known = {name: value for name, value in document["story"].items() if name in _STATS_FIELDS}
-        last_runs, stats = _types().validate_python((document["runs"], known))
+        known_stats = {name: value for name, value in document["story"].items() if name in _STATS_FIELDS}
+        last_runs, stats = _types().validate_python((document["runs"], known_stats))
         counts = stats.good, stats.deleted, stats.seen_bytes, stats.stored_bytes, *stats.failed.values()
         if max(map(abs, [*counts, *(last_run.failures for last_run in last_runs.values())])) > sys.maxsize:
             raise ValueError("a count is too large for a metric")
         "".join([*stats.failed, *stats.phases]).encode()  # labels of metrics must be UTF-8
-        saved = Instant(document["wall"], document["ticks"])
+        saved_at = Instant(document["wall"], document["ticks"])
         for task, last_run in last_runs.items():
             if document["boot"] != self.boot:
-                last_run = due.after_boot(last_run, now, saved.wall_at(last_run.begun or saved.ticks))
+                last_run = due.after_boot(last_run, now, saved_at.wall_at(last_run.begun or saved_at.ticks))
             last_runs[task] = last_run if runs else due.after_runner_death(last_run, now)
         return PolicyJobState(last_runs, stats)

@@ -48,13 +48,13 @@ def abandon_overtaken(documents: PodRunDocuments, api: KubernetesApi, now: float
     for record in (record for record in documents.runs() if record.generation.may_have_snapshot):
         run = record.run
         selector = f"{run.selector},!{WRAPPED_LABEL}"
-        pods = api.get(pod_path(run.namespace), lambda listed: listed["items"], labelSelector=selector)
+        pods = api.get(pod_path(run.namespace), lambda pod_list: pod_list["items"], labelSelector=selector)
         if census_of(pods or (), (), now).unwrapped_at > record.generation.since:
-            documents.change(run.namespace, run.name, partial(_overtaken, job=record.job, now=now))
+            documents.change(run.namespace, run.name, partial(_abandon_job, job=record.job, now=now))
             yield record.job
 
 
-def _overtaken(record: PodRunRecord | None, *, job: str, now: float) -> PodRunRecord | None:
+def _abandon_job(record: PodRunRecord | None, *, job: str, now: float) -> PodRunRecord | None:
     return record.anew(now, UNWRAPPED) if record and record.job == job else record
 
 

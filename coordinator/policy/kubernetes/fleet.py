@@ -60,7 +60,7 @@ class KubernetesFleet:
         self._takes: list[tuple[PodJobTakes, str]] = []
         """Of this runner's jobs, each with its run if it has one."""
         self._published: dict[PodJobTakes, float] = {}
-        self._posted: dict[tuple[str, str, str], float] = {}
+        self._posted_at: dict[tuple[str, str, str], float] = {}
         self._view: FleetView | None = None
 
     async def run(self, _on_change: Callable[[], None]) -> None:
@@ -79,7 +79,7 @@ class KubernetesFleet:
         )
 
     def note_jobs(self, jobs: Sequence[RunningJob], states: Mapping[str, PolicyJobState]) -> None:
-        noted = []
+        takes_with_runs = []
         for job in (job for job in jobs if job.namespace and job.id in states):
             stats = states[job.id].stats
             failure = stats.failing.get(PolicyTask.TAKE.value, "")[:LONGEST_TEXT]
@@ -88,8 +88,8 @@ class KubernetesFleet:
             takes = PodJobTakes(
                 job.id, job.namespace, job.labels.get(POD_LABEL, ""), bool(stats.newest), failure
             )
-            noted.append((takes, job.labels.get(RUN_LABEL, "")))
-        self._takes = noted
+            takes_with_runs.append((takes, job.labels.get(RUN_LABEL, "")))
+        self._takes = takes_with_runs
 
     def view(self) -> FleetView | None:
         return self._view if self._leads() else None
@@ -118,20 +118,22 @@ class KubernetesFleet:
         now = runtime.time()
         judged = list(judged_runs(facts, set(ClusterFile.load(self.settings.cluster).nodes), now))
         self._view = FleetView([job for _, job in judged])
-        self._posted = {key: at for key, at in self._posted.items() if now - at < _EVENT_SECONDS}
-        for listed, job in judged:
-            key = (listed.run.namespace, listed.run.name, job.code)
-            if job.code not in _NO_EVENT and key not in self._posted:
+        self._posted_at = {
+            key: posted_at for key, posted_at in self._posted_at.items() if now - posted_at < _EVENT_SECONDS
+        }
+        for listed_run, job in judged:
+            key = (listed_run.run.namespace, listed_run.run.name, job.code)
+            if job.code not in _NO_EVENT and key not in self._posted_at:
                 text = pod_event_text(UnprotectedReason(job.code, job.evidence))
                 post_event(
                     self._api,
-                    listed.run.namespace,
-                    listed.pods[0],
+                    listed_run.run.namespace,
+                    listed_run.pods[0],
                     EventReason.UNPROTECTED,
                     text,
                     once=job.code,
                 )
-                self._posted[key] = now
+                self._posted_at[key] = now
 
     def _abandon(self) -> None:
         if labelled_namespaces(self._api) is not None:
@@ -142,7 +144,7 @@ class KubernetesFleet:
         if labelled_namespaces(self._api) is None:
             return
         # An owner that the server's cache does not have yet would count as deleted.
-        read = cache(lambda path: self._api.get(path, dict, cached=False))
-        opened = cache(lambda: open_repository(self.settings))
-        for snapshot in expire_runs(self._documents, read, opened, runtime.time()):
+        read_owner = cache(lambda path: self._api.get(path, dict, cached=False))
+        get_repository = cache(lambda: open_repository(self.settings))
+        for snapshot in expire_runs(self._documents, read_owner, get_repository, runtime.time()):
             self._log(f"snapshot {snapshot} has expired: nothing resumes its run")

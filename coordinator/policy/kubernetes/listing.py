@@ -51,8 +51,8 @@ def labelled_namespaces(api: KubernetesApi) -> dict[str, str] | None:
     if status != HTTPStatus.OK:
         raise KubernetesApiError(host=api.host, path=_NAMESPACES, why=f"{status} {answer.get('message')}")
     return {
-        space["metadata"]["name"]: wrapping.labels_of(space)[wrapping.PROTECT_LABEL]
-        for space in answer["items"]
+        namespace["metadata"]["name"]: wrapping.labels_of(namespace)[wrapping.PROTECT_LABEL]
+        for namespace in answer["items"]
     }
 
 
@@ -68,14 +68,14 @@ def read_kubernetes(api: KubernetesApi, documents: PodRunDocuments) -> Kubernete
     warnings = []
     waiting_nodes = set()
     read = _reader_of_lists(api)
-    for namespace, value in namespaces.items():
-        if value == "true":
+    for namespace, label_value in namespaces.items():
+        if label_value == "true":
             pods = _items(
                 api, pod_path(namespace), fieldSelector="status.phase!=Succeeded,status.phase!=Failed"
             )
             runs += runs_among(pods, read)
             waiting_nodes |= {pod["spec"].get("nodeName") for pod in pods if _needs_driver_now(pod)}
-        elif value != "false":
+        elif label_value != "false":
             warnings.append(
                 f"namespace {namespace} is not protected: its label {wrapping.PROTECT_LABEL} must be `true`"
             )
@@ -91,17 +91,17 @@ def runs_among(pods: Sequence[Any], read: ReadOwner) -> Iterator[ListedRun]:
         members[member.run.name].append((member, pod))
     for ranked in members.values():
         ranked.sort(key=lambda pair: pair[0].rank)
-        first = ranked[0][0]
-        own = [pod for _, pod in ranked]
-        unwrapped = [pod for pod in own if not wrapping.is_wrapped(pod)]
-        reason = first.reason
+        first_member = ranked[0][0]
+        run_pods = [pod for _, pod in ranked]
+        unwrapped = [pod for pod in run_pods if not wrapping.is_wrapped(pod)]
+        reason = first_member.reason
         if unwrapped:
             reason = wrapping.why_left_alone(unwrapped[0]) or reason or UnprotectedReason("not-wrapped")
         yield ListedRun(
-            first.run,
-            [pod["metadata"]["name"] for pod in own],
-            sorted({pod["spec"]["nodeName"] for pod in own}),
-            sum(wrapping.gpus_in(container) for pod in own for container in pod["spec"]["containers"]),
+            first_member.run,
+            [pod["metadata"]["name"] for pod in run_pods],
+            sorted({pod["spec"]["nodeName"] for pod in run_pods}),
+            sum(wrapping.gpus_in(container) for pod in run_pods for container in pod["spec"]["containers"]),
             reason,
         )
 
@@ -131,7 +131,7 @@ def _missing_drivers(api: KubernetesApi, nodes: Sequence[str]) -> Iterator[str]:
 
 
 def _items(api: KubernetesApi, path: str, **query: str) -> list[Any]:
-    return api.get(path, lambda listed: list(listed["items"]), cached=True, **query) or []
+    return api.get(path, lambda listing: list(listing["items"]), cached=True, **query) or []
 
 
 def _reader_of_lists(api: KubernetesApi) -> ReadOwner:
@@ -142,7 +142,7 @@ def _reader_of_lists(api: KubernetesApi) -> ReadOwner:
         return {owner["metadata"]["name"]: owner for owner in _items(api, path)}
 
     def read(path: str) -> Any:
-        kind, _, name = path.rpartition("/")
-        return owners(kind).get(name)
+        list_path, _, name = path.rpartition("/")
+        return owners(list_path).get(name)
 
     return read

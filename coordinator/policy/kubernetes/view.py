@@ -24,16 +24,18 @@ def view_of_pods(facts: KubernetesFacts, agents: Set[str], now: float) -> FleetV
 
 def judged_runs(facts: KubernetesFacts, agents: Set[str], now: float) -> Iterator[tuple[ListedRun, FleetJob]]:
     records = {(record.run.namespace, record.run.name): record for record in facts.records}
-    fresh = [takes for takes in facts.takes if now - takes.at < 2 * PUBLISH_SECONDS]
-    by_job = {takes.job: takes for takes in fresh}
-    by_pod = {(takes.namespace, takes.pod): takes for takes in fresh}
+    fresh_takes = [takes for takes in facts.takes if now - takes.at < 2 * PUBLISH_SECONDS]
+    takes_by_job = {takes.job: takes for takes in fresh_takes}
+    takes_by_pod = {(takes.namespace, takes.pod): takes for takes in fresh_takes}
     for listed in sorted(facts.runs, key=lambda listed: (listed.run.namespace, listed.run.title)):
         namespace = listed.run.namespace
         record = records.get((namespace, listed.run.name))
-        by_hand = next(filter(None, (by_pod.get((namespace, pod)) for pod in listed.pods)), None)
-        reason = _reason(listed, record, by_job.get(record.job) if record else by_hand, agents, now)
-        anew = record.generation.why_anew if record else ""
-        job = FleetJob(listed.run.title, namespace, compress(listed.nodes), listed.gpus, started_anew=anew)
+        by_hand = next(filter(None, (takes_by_pod.get((namespace, pod)) for pod in listed.pods)), None)
+        reason = _reason(listed, record, takes_by_job.get(record.job) if record else by_hand, agents, now)
+        why_anew = record.generation.why_anew if record else ""
+        job = FleetJob(
+            listed.run.title, namespace, compress(listed.nodes), listed.gpus, started_anew=why_anew
+        )
         yield listed, job.with_reason(reason, KUBERNETES_TEXTS)
 
 
@@ -43,9 +45,9 @@ def _reason(
     is_taken_without_run = record is None and takes is not None
     if is_taken_without_run and not listed.reason:
         return UnprotectedReason("not-adopted", "the record of its run was deleted")
-    decided = listed.reason or (record.reason if record else None)
-    if decided and not is_taken_without_run:  # such a pod starts cw-standby itself
-        return decided
+    known_reason = listed.reason or (record.reason if record else None)
+    if known_reason and not is_taken_without_run:  # such a pod starts cw-standby itself
+        return known_reason
     without_agent = set(listed.nodes) - agents
     if without_agent:
         return UnprotectedReason("no-agent", compress(without_agent))

@@ -46,8 +46,8 @@ def _after(expression: str, zone: str, wall: int) -> float:
         times = CronSim(expression, datetime.fromtimestamp(wall, ZoneInfo(zone)))
     except CronSimError as error:
         raise ValueError(f"{expression!r} is not a cron expression: {error}") from error
-    for found in times:
+    for match in times:
         # In a repeated hour, cronsim starts from the first occurrence.
-        if found.timestamp() > wall:
-            return found.timestamp()
+        if match.timestamp() > wall:
+            return match.timestamp()
     raise ValueError(f"{expression!r} never comes")

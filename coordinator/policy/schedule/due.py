@@ -196,31 +196,31 @@ def next_run(job: ScheduledJob, last_run: LastRun, now: Instant) -> DueRun | Non
     """
     if job.timing.never:
         return None
-    last = urgent_run(job, last_run, now)
-    if last is not None and last.why is RunReason.NOTICE:
-        return last
+    urgent = urgent_run(job, last_run, now)
+    if urgent is not None and urgent.why is RunReason.NOTICE:
+        return urgent
     ticks = _by_schedule(job, last_run, now)
-    found = None if ticks is None else DueRun(ticks, RunReason.SCHEDULE)
-    if last_run.retry is not None and (found is None or last_run.retry < found.ticks):
-        found = DueRun(last_run.retry, RunReason.RETRY)
+    due = None if ticks is None else DueRun(ticks, RunReason.SCHEDULE)
+    if last_run.retry is not None and (due is None or last_run.retry < due.ticks):
+        due = DueRun(last_run.retry, RunReason.RETRY)
     if job.unskippable_step and last_run.begun is not None and last_run.retry is None:
         # The gap keeps a job that saves very often from being taken all the time.
         soonest = last_run.begun + max(_FIRST_RETRY, (job.timing.every or 0) / 10)
-        if found is not None and soonest < found.ticks:
-            found = DueRun(soonest, RunReason.UNSKIPPABLE_STEP)
+        if due is not None and soonest < due.ticks:
+            due = DueRun(soonest, RunReason.UNSKIPPABLE_STEP)
     if job.healed is not None and (last_run.begun is None or last_run.begun < job.healed):
-        found = DueRun(job.healed, RunReason.HEALED)
-    if last is not None and (found is None or last.ticks <= found.ticks):
-        return last
-    return found
+        due = DueRun(job.healed, RunReason.HEALED)
+    if urgent is not None and (due is None or urgent.ticks <= due.ticks):
+        return urgent
+    return due
 
 
 def _by_schedule(job: ScheduledJob, last_run: LastRun, now: Instant) -> float | None:
     timing = job.timing
     if timing.cron is not None:
-        spread = _jitter_offset(job)
+        offset = _jitter_offset(job)
         return max(
-            now.ticks_at(timing.cron.next_after(last_run.cursor) + spread),
+            now.ticks_at(timing.cron.next_after(last_run.cursor) + offset),
             job.begun + (timing.start_after or 0.0),
         )
     if timing.every is None:
@@ -293,9 +293,11 @@ def end_run(
     tries = last_run.tries
     if why in URGENT_REASONS:
         tries += outcome is RunOutcome.FAILED
-        quick = tries < _NOTICE_TRIES
-        noticed = outcome in (RunOutcome.BUSY, RunOutcome.FAILED) and (quick or urgent_for < job.grace)
-        retry = now.ticks + (_NOTICE_RETRY if quick else _BUSY) if noticed else retry
+        has_quick_tries = tries < _NOTICE_TRIES
+        noticed = outcome in (RunOutcome.BUSY, RunOutcome.FAILED) and (
+            has_quick_tries or urgent_for < job.grace
+        )
+        retry = now.ticks + (_NOTICE_RETRY if has_quick_tries else _BUSY) if noticed else retry
     return last_run._replace(
         cursor=cursor, ended=now.ticks, failures=failures, retry=retry, noticed=noticed, tries=tries
     )
@@ -308,8 +310,8 @@ def after_clock_change(job: ScheduledJob, last_run: LastRun, now: Instant) -> La
     cron = job.timing.cron
     if cron is None or last_run.noticed:
         return last_run
-    first = cron.next_after(last_run.cursor)
-    period = max(first - last_run.cursor, cron.next_after(first) - first)
+    next_match = cron.next_after(last_run.cursor)
+    period = max(next_match - last_run.cursor, cron.next_after(next_match) - next_match)
     latest = (last_run.seen if last_run.begun is None else last_run.begun) + _LONGEST_GAP * period
     return last_run._replace(
         cursor=now.wall if last_run.cursor - now.wall > period else last_run.cursor,

@@ -28,10 +28,10 @@ def daly_interval(pause: float, mtbf: float) -> float:
     """Return the interval between takes that minimises the time lost to pauses and to repeating work after
     failures, by the formula of J. Daly (2006). All times are in seconds.
     """
-    part = pause / (2 * mtbf)
-    if part >= 1:
+    ratio = pause / (2 * mtbf)
+    if ratio >= 1:
         return mtbf
-    return math.sqrt(2 * pause * mtbf) * (1 + math.sqrt(part) / 3 + part / 9) - pause
+    return math.sqrt(2 * pause * mtbf) * (1 + math.sqrt(ratio) / 3 + ratio / 9) - pause
 
 
 def lost_fractions(interval: float, pause: float, mtbf: float) -> tuple[float, float]:
@@ -53,8 +53,8 @@ def choose_interval(
         return IntervalChoice(least, "the minimum, until a first take measures the pause")
     mtbf = mtbf_per_node / nodes
     ideal = daly_interval(pause, mtbf)
-    on = f"{nodes} nodes" if nodes > 1 else "1 node"
-    why = f"a pause of {pause * 1e3:.0f} ms, one failure in {mtbf / 3600:.0f} h on {on}"
+    nodes_text = f"{nodes} nodes" if nodes > 1 else "1 node"
+    why = f"a pause of {pause * 1e3:.0f} ms, one failure in {mtbf / 3600:.0f} h on {nodes_text}"
     if ideal < _MIN_DURABLE_MULTIPLE * durable and least < _MIN_DURABLE_MULTIPLE * durable:
         ideal = min(_MIN_DURABLE_MULTIPLE * durable, most)
         return IntervalChoice(

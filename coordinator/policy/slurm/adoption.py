@@ -31,7 +31,7 @@ from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 from cw_snapshot.snapshot.runtimes.slurm_tasks import BATCH
 
 _ASK_AGAIN_SECONDS = 20
-_MAY_PASS = (
+_TRANSIENT_REASONS = (
     "piped-output",
     "no-agent",
     "between-steps",
@@ -73,15 +73,17 @@ class StepAdopter:
         self._asked: dict[str, float] = {}
         """When the nodes of each JOB.STEP were last asked, if that was not long ago."""
 
-    def look(self, selected: Sequence[SelectedJob], cluster: Cluster, cluster_name: str) -> None:
+    def look(self, selected_jobs: Sequence[SelectedJob], cluster: Cluster, cluster_name: str) -> None:
         """Ask the nodes of the steps that are new, and update each job's `record`."""
         now = runtime.monotonic()
-        self._asked = {name: at for name, at in self._asked.items() if now - at < _ASK_AGAIN_SECONDS}
+        self._asked = {
+            name: asked_at for name, asked_at in self._asked.items() if now - asked_at < _ASK_AGAIN_SECONDS
+        }
         active = self._jobs.listed()
-        wanted = [(chosen, dict(self._steps_to_ask(chosen, active))) for chosen in selected]
+        wanted = [(selected, dict(self._steps_to_ask(selected, active))) for selected in selected_jobs]
         questions = {
-            f"{chosen.job.number}.{step}": (chosen.job.uid, node_lists.parse(hostlist))
-            for chosen, steps in wanted
+            f"{selected.job.number}.{step}": (selected.job.uid, node_lists.parse(hostlist))
+            for selected, steps in wanted
             for step, hostlist in steps.items()
         }
         # Only the script's node sees where a step's output goes.
@@ -92,79 +94,81 @@ class StepAdopter:
         self._asked |= dict.fromkeys(surveys, now)
         prefix = "slurm-" + re.sub(r"[^a-zA-Z0-9-]", "_", cluster_name)[:_LONGEST_CLUSTER_NAME]
 
-        def review_job(chosen: SelectedJob, steps: Mapping[str, str]) -> None:
-            of_script = surveys[f"{chosen.job.number}.{BATCH}"].reason
+        def review_job(selected: SelectedJob, steps: Mapping[str, str]) -> None:
+            script_reason = surveys[f"{selected.job.number}.{BATCH}"].reason
             for step in steps:
-                name = f"{chosen.job.number}.{step}"
-                if of_script and of_script.code == "piped-output":
-                    surveys[name].reason = surveys[name].reason or of_script
+                name = f"{selected.job.number}.{step}"
+                if script_reason and script_reason.code == "piped-output":
+                    surveys[name].reason = surveys[name].reason or script_reason
                 with isolate_job_errors(f"{name} of Slurm", self._log):
-                    self._review(chosen, step, surveys[name], cluster, f"{prefix}-{name}")
+                    self._review(selected, step, surveys[name], cluster, f"{prefix}-{name}")
 
         with runtime.thread_pool(_JOBS_AT_ONCE) as pool:
-            for chosen, steps in (pair for pair in wanted if pair[1]):
-                pool.submit(review_job, chosen, steps)
+            for selected, steps in (pair for pair in wanted if pair[1]):
+                pool.submit(review_job, selected, steps)
 
-    def _steps_to_ask(self, chosen: SelectedJob, active: set[str]) -> Iterator[tuple[str, str]]:
-        record = chosen.record
+    def _steps_to_ask(self, selected: SelectedJob, active: set[str]) -> Iterator[tuple[str, str]]:
+        record = selected.record
         running = {step.step: step.id for step in record.running}
         finished = {
             step.step for step in record.steps if (step.attempt, step.state) == (record.attempt, "finished")
         }
-        steps = dict(list(chosen.steps.items())[: reasons.MOST_STEPS_AT_ONCE + 1])
+        steps = dict(list(selected.steps.items())[: reasons.MOST_STEPS_AT_ONCE + 1])
         if not running.keys() - {BATCH}:
-            steps[BATCH] = chosen.job.batch_host
+            steps[BATCH] = selected.job.batch_host
         for step, hostlist in steps.items():
             reason = record.reasons.get(step)
-            is_urgent = chosen.job.preempted and not record.save
+            is_urgent = selected.job.preempted and not record.save
             is_due = is_urgent or f"{record.number}.{step}" not in self._asked
-            is_settled = reason and not (reason.code in _MAY_PASS and is_due)
+            is_settled = reason and not (reason.code in _TRANSIENT_REASONS and is_due)
             if not (is_settled or step in finished or running.get(step) in active):
                 yield step, hostlist
 
     def _review(
-        self, chosen: SelectedJob, step: str, survey: StepSurvey, cluster: Cluster, name: str
+        self, selected: SelectedJob, step: str, survey: StepSurvey, cluster: Cluster, name: str
     ) -> None:
-        if any(known.step == step for known in chosen.record.running):
+        if any(running_step.step == step for running_step in selected.record.running):
             if any(task["is_saved"] for task in survey.tasks):
-                chosen.stopped_steps.add(step)
+                selected.stopped_steps.add(step)
             return
         if step != BATCH and survey.tasks:
-            self._abandon_script(chosen)
+            self._abandon_script(selected)
         if any(task["state"] != "started" for task in survey.tasks):  # the restorer records it
             return
-        reason = _why_not(chosen, step, survey)
+        reason = _why_unprotected(selected, step, survey)
         if reason:
-            chosen.record = self._documents.change_if_needed(
-                chosen.record, lambda stored: stored.reasons.update({step: reason})
+            selected.record = self._documents.change_if_needed(
+                selected.record, lambda stored: stored.reasons.update({step: reason})
             )
         elif survey.is_complete:
-            self._adopt(chosen, step, survey, cluster, self._unused_id(chosen.record, name))
+            self._adopt(selected, step, survey, cluster, self._unused_id(selected.record, name))
 
-    def _abandon_script(self, chosen: SelectedJob) -> None:
+    def _abandon_script(self, selected: SelectedJob) -> None:
         """A script that starts steps must run from its top after a requeue."""
-        for script in (step for step in chosen.record.unfinished if step.step == BATCH):
+        for script in (step for step in selected.record.unfinished if step.step == BATCH):
             self._tracker.stop([script])
             edit = partial(SlurmJobRecord.end_step, job=script.id, state="abandoned")
-            chosen.record = self._documents.change(chosen.record, edit)
+            selected.record = self._documents.change(selected.record, edit)
 
     def _unused_id(self, record: SlurmJobRecord, name: str) -> str:
         """Each start from the top gets a new id. So it keeps the snapshots of the last, and resumes none."""
         used = {step.id for step in record.steps}
         for number in count(record.attempt):
             job = f"{name}-{number}" if number else name
-            known = self._jobs.find(job)
+            existing = self._jobs.find(job)
             # One that still runs is from a runner that has died in `_adopt`.
-            is_free = known is None or (known.should_run and known.owner == of_uid(record.uid))
+            is_free = existing is None or (existing.should_run and existing.owner == of_uid(record.uid))
             if is_free and job not in used:
                 break
         return job
 
-    def _adopt(self, chosen: SelectedJob, step: str, survey: StepSurvey, cluster: Cluster, job: str) -> None:
-        first = survey.tasks[0]
-        owner = of_uid(chosen.job.uid)
-        gpu = chosen.rule.gpu and first["gpu"]
-        labels = chosen.job.labels | {UNCHANGED_LABEL: "yes"}
+    def _adopt(
+        self, selected: SelectedJob, step: str, survey: StepSurvey, cluster: Cluster, job: str
+    ) -> None:
+        first_task = survey.tasks[0]
+        owner = of_uid(selected.job.uid)
+        gpu = selected.rule.gpu and first_task["gpu"]
+        labels = selected.job.labels | {UNCHANGED_LABEL: "yes"}
         labels = choice.as_gpu_job(labels) if gpu else labels
         questions = {
             node: AdoptTasksQuestion(job=job, tasks=[], owner=owner, labels=labels) for node in survey.nodes
@@ -177,47 +181,47 @@ class StepAdopter:
                     SLURM_ADOPT, {node: (clients[node], questions[node]) for node in clients}, 2 * ANSWER_TIME
                 )
             )
-        digests = step_digests(step, first["folder"], first["command"], chosen.job.nodes)
-        new = ProtectedStep(
+        digests = step_digests(step, first_task["folder"], first_task["command"], selected.job.nodes)
+        protected_step = ProtectedStep(
             job,
             step,
-            chosen.job.attempt,
-            first["size"],
+            selected.job.attempt,
+            first_task["size"],
             digests,
             runtime.time(),
-            first["folder"],
+            first_task["folder"],
             survey.layout if gpu else "",
-            first["variables"],
+            first_task["variables"],
         )
         record = ClusterJob(
             job,
             0,
             survey.nodes,
-            first["command"],
+            first_task["command"],
             now_text(),
             labels=labels,
             owner=owner,
             kind="containers",
             should_run=True,
-            folder=first["folder"],
+            folder=first_task["folder"],
         )
         with self._jobs.lock(job):
             self._jobs.save(record)
 
         def add(stored: SlurmJobRecord) -> None:
-            stored.add_step(new)
-            stored.continues = first["choice"] == "continue"
+            stored.add_step(protected_step)
+            stored.continues = first_task["choice"] == "continue"
 
-        chosen.record = self._documents.change(chosen.record, add)
+        selected.record = self._documents.change(selected.record, add)
 
 
-def _why_not(chosen: SelectedJob, step: str, survey: StepSurvey) -> UnprotectedReason | None:
-    record = chosen.record
+def _why_unprotected(selected: SelectedJob, step: str, survey: StepSurvey) -> UnprotectedReason | None:
+    record = selected.record
     if "+" in step:
         return UnprotectedReason("heterogeneous")
     if survey.silent:
         return UnprotectedReason("no-agent", compress(survey.silent))
-    observes = chosen.rule.mode == "observe"
+    observes = selected.rule.mode == "observe"
     # The code may come from a user's variable, and becomes a metric's label.
     reason = (
         survey.reason
@@ -229,7 +233,7 @@ def _why_not(chosen: SelectedJob, step: str, survey: StepSurvey) -> UnprotectedR
     if reason:
         return reason
     if step == BATCH and (
-        len(chosen.job.nodes) > 1 or any(known.step != BATCH for known in record.unfinished)
+        len(selected.job.nodes) > 1 or any(known.step != BATCH for known in record.unfinished)
     ):
         return UnprotectedReason("between-steps")
     has_too_many_steps = (

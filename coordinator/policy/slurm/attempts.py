@@ -29,8 +29,8 @@ class AttemptTracker:
 
     def note_queue(self, jobs: Iterable[SqueueJob], records: Mapping[int, SlurmJobRecord]) -> None:
         """Call this first in each look."""
-        known = {number for number, record in records.items() if record.steps}
-        self._owners_of_unknown = {job.uid for job in jobs if job.runs and job.number not in known}
+        jobs_with_steps = {number for number, record in records.items() if record.steps}
+        self._owners_of_unknown = {job.uid for job in jobs if job.runs and job.number not in jobs_with_steps}
 
     def _choose_files(self, record: SlurmJobRecord) -> None:
         """A checkpoint in the job's folder may be of its owner's other job, whose folders we don't know."""
@@ -53,14 +53,16 @@ class AttemptTracker:
                 record, lambda stored: stored.begin_attempt(job.attempt, job.started, job.hostlist, cause)
             )
         # A preempted step may have died of its SIGTERM, and must resume from its last snapshot.
-        gone = [step for step in record.running if step.step not in (*steps, BATCH) and not job.preempted]
-        self.stop(gone)
+        ended_steps = [
+            step for step in record.running if step.step not in (*steps, BATCH) and not job.preempted
+        ]
+        self.stop(ended_steps)
 
         def update(stored: SlurmJobRecord) -> None:
             stored.labels = job.labels
             stored.has_begun |= bool(steps)
             stored.reasons = {step: why for step, why in stored.reasons.items() if step in (*steps, BATCH)}
-            for step in gone:
+            for step in ended_steps:
                 stored.end_step(step.id, "finished")
             if job.preempted:
                 stored.note_cause(RequeueCause.PREEMPTION)
@@ -97,7 +99,7 @@ class AttemptTracker:
 
     def _close_attempt(self, record: SlurmJobRecord, job: SqueueJob | None) -> None:
         # Read first: the next attempt's restore may replace these, and `mark_stopped` then leaves them alone.
-        own = [self._jobs.find(step.id) for step in record.steps if step.attempt == record.attempt]
+        step_jobs = [self._jobs.find(step.id) for step in record.steps if step.attempt == record.attempt]
         cause = RequeueCause.PREEMPTION if job and job.preempted else slurm_queue.cause_of_requeue(record)
 
         def note_end(stored: SlurmJobRecord) -> None:
@@ -105,7 +107,7 @@ class AttemptTracker:
             self._choose_files(stored)
 
         if self._documents.change(record, note_end).attempt == record.attempt:
-            for step_job in filter(None, own):
+            for step_job in filter(None, step_jobs):
                 self._jobs.mark_stopped(step_job)
             self._documents.change(record, lambda stored: setattr(stored, "is_over", True))
 

@@ -13,13 +13,13 @@ from cw_snapshot.storage.catalog.repository import Repository
 
 def expire(documents: SlurmDocuments, opened: Callable[[], Repository], now: float) -> Iterator[str]:
     """Delete, and yield the id of each deleted snapshot."""
-    due = {
+    expired = {
         key: record for key, record in documents.ended().items() if now - record.ended > KEPT.total_seconds()
     }
-    if not due:
+    if not expired:
         return
     repository = opened()
-    for key, record in due.items():
+    for key, record in expired.items():
         has_pinned = False
         for step in record.steps:
             owner = of_uid(record.uid)

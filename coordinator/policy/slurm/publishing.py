@@ -16,7 +16,7 @@ from cw_snapshot.errors import CwError
 
 def fleet_of(document: PolicyDocument, repository: str, slurm_conf: Mapping[str, str]) -> FleetDocument:
     """Return what the runner applies, with what is wrong in Slurm's configuration."""
-    options = rules_of(document)
+    rules_by_policy = rules_of(document)
     rules = [
         FleetRule(
             policy.name,
@@ -24,7 +24,7 @@ def fleet_of(document: PolicyDocument, repository: str, slurm_conf: Mapping[str,
             _patterns(policy.selector.partition),
             _patterns(policy.selector.account),
             _patterns(policy.selector.user),
-            options[policy.name].gpu,
+            rules_by_policy[policy.name].gpu,
             round(policy.resume_wait.total_seconds()),
         )
         for policy in document.policies
@@ -50,10 +50,10 @@ def fleet_of(document: PolicyDocument, repository: str, slurm_conf: Mapping[str,
     return FleetDocument(rules, repository if document.store else "", obstacle, warnings if rules else [])
 
 
-def _patterns(given: str | list[str] | None) -> list[str]:
-    if given is None:
+def _patterns(selector_field: str | list[str] | None) -> list[str]:
+    if selector_field is None:
         return ["*"]
-    return [given] if isinstance(given, str) else given
+    return [selector_field] if isinstance(selector_field, str) else selector_field
 
 
 def send_rules(fleet: FleetDocument, cluster: Cluster) -> list[str]:

@@ -23,21 +23,21 @@ _AFTER_FAILURE_SECONDS = 4.0
 _TRIES = 3
 
 
-def is_due(chosen: SelectedJob, rules: JobRules, now: float) -> bool:
-    job = chosen.job
-    record = chosen.record
-    if chosen.rule.mode != "protect":
+def is_due(selected: SelectedJob, rules: JobRules, now: float) -> bool:
+    job = selected.job
+    record = selected.record
+    if selected.rule.mode != "protect":
         return False
     if record.save == "failed":
-        return bool(chosen.stopped_steps) and not _needs_grace_time(chosen)
+        return bool(selected.stopped_steps) and not _needs_grace_time(selected)
     # A short time limit must leave time for work.
-    lead = min(rules.grace.total_seconds(), (job.ends - job.started) / 2)
-    is_at_limit = record.continues and record.running and 0 < job.ends < now + lead
-    return bool(record.save or job.preempted or is_at_limit or chosen.stopped_steps)
+    lead_seconds = min(rules.grace.total_seconds(), (job.ends - job.started) / 2)
+    is_at_limit = record.continues and record.running and 0 < job.ends < now + lead_seconds
+    return bool(record.save or job.preempted or is_at_limit or selected.stopped_steps)
 
 
-def _needs_grace_time(chosen: SelectedJob) -> bool:
-    return bool(chosen.job.preempted and chosen.steps.keys() - chosen.stopped_steps)
+def _needs_grace_time(selected: SelectedJob) -> bool:
+    return bool(selected.job.preempted and selected.steps.keys() - selected.stopped_steps)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,15 +59,15 @@ class JobSaver:
         if record.attempt != job.attempt:
             return
         async with room:
-            results = await asyncio.gather(*(self._save(step.id) for step in record.running))
-        if not (all(results) or self.leads()):
+            stopped = await asyncio.gather(*(self._save(step.id) for step in record.running))
+        if not (all(stopped) or self.leads()):
             return  # a former leader's takes are refused; the next leader saves the job
         # A job that has not reached its saved step yet has nothing new to lose.
-        is_saved = all(results) and bool(record.unfinished)
+        is_saved = all(stopped) and bool(record.unfinished)
         if is_saved and job.preempted and self.chosen.steps.keys() - record.protected_numbers:
             return  # a requeue would end the grace time of those steps; the next look comes back here
         # The tasks of a stopped step wait for ever.
-        requeues = is_saved or (any(results) and not _needs_grace_time(self.chosen))
+        requeues = is_saved or (any(stopped) and not _needs_grace_time(self.chosen))
 
         def conclude(stored: SlurmJobRecord) -> None:
             stored.save = "saved" if requeues else "failed"
@@ -79,7 +79,7 @@ class JobSaver:
         if requeues:
             await asyncio.to_thread(slurm_queue.requeue, job)
             self.log(f"Slurm job {job.name}: {'saved' if is_saved else 'partly saved'} and requeued")
-        elif results:
+        elif stopped:
             self.log(f"Slurm job {job.name}: not saved; it gets Slurm's signals")
 
     async def _change(self, edit: Callable[[SlurmJobRecord], None]) -> SlurmJobRecord:

@@ -39,44 +39,48 @@ def view_of(
     has_runner: bool,
 ) -> FleetView:
     """:param silent: the nodes whose agents are known not to answer."""
-    ours: dict[str, list[JobSnapshotStatus]] = {}
-    for own in taken:
-        ours.setdefault(own.slurm_job, []).append(own)
+    statuses_by_slurm_job: dict[str, list[JobSnapshotStatus]] = {}
+    for status in taken:
+        statuses_by_slurm_job.setdefault(status.slurm_job, []).append(status)
     jobs = []
     for job in sorted((job for job in queue if job.runs), key=lambda job: job.number):
         record = records.get(job.number)
         if record is None or (record.uid, record.attempt) != (job.uid, job.attempt):
             record = SlurmJobRecord(job.number, job.uid)
         # A user can put any Slurm job into a label.
-        own_jobs = [
-            own for own in ours.get(job.name, ()) if job.uid == 0 or own.owner in (of_uid(job.uid), ROOT)
+        statuses = [
+            status
+            for status in statuses_by_slurm_job.get(job.name, ())
+            if job.uid == 0 or status.owner in (of_uid(job.uid), ROOT)
         ]
-        reason = _reason(job, fleet, record, own_jobs) if has_runner else UnprotectedReason("no-runner")
+        reason = _reason(job, fleet, record, statuses) if has_runner else UnprotectedReason("no-runner")
         # A healed job has left its dead node, which Slurm still lists.
-        unreachable = silent & {node for own in own_jobs for node in own.nodes}
+        unreachable = silent & {node for status in statuses for node in status.nodes}
         if unreachable and reason is None:
             reason = UnprotectedReason("no-agent", compress(unreachable))
-        anew = "; ".join(filter(None, [record.why_anew, *(start.why for start in record.starts.values())]))
-        listed = FleetJob(job.name, job.user, job.hostlist, job.gpus, started_anew=anew)
-        jobs.append(listed.with_reason(reason, SLURM_TEXTS))
+        why_anew = "; ".join(
+            filter(None, [record.why_anew, *(start.why for start in record.starts.values())])
+        )
+        fleet_job = FleetJob(job.name, job.user, job.hostlist, job.gpus, started_anew=why_anew)
+        jobs.append(fleet_job.with_reason(reason, SLURM_TEXTS))
     return FleetView(jobs)
 
 
 def _reason(
-    job: SqueueJob, fleet: FleetDocument, record: SlurmJobRecord, own_jobs: Sequence[JobSnapshotStatus]
+    job: SqueueJob, fleet: FleetDocument, record: SlurmJobRecord, statuses: Sequence[JobSnapshotStatus]
 ) -> UnprotectedReason | None:
-    of_steps = [reason for step, reason in record.reasons.items() if step != BATCH]
-    if not any(own.has_policy for own in own_jobs):
-        recorded = of_steps if record.running else [*of_steps, *record.reasons.values()]
+    step_reasons = [reason for step, reason in record.reasons.items() if step != BATCH]
+    if not any(status.has_policy for status in statuses):
+        recorded = step_reasons if record.running else [*step_reasons, *record.reasons.values()]
         return by_slurms_facts(job, fleet) or next(iter(recorded), UnprotectedReason("too-young"))
     # A step without our variable was started from outside, to look at the job.
-    for reason in of_steps if record.running else ():
+    for reason in step_reasons if record.running else ():
         if reason.code not in ("no-plugin", "terminal", "opted-out", "input"):
             return reason
-    for own in own_jobs:
-        if own.failure:
-            return UnprotectedReason("takes-fail", f"{own.id}: {own.failure}")
-    return None if all(own.has_snapshot for own in own_jobs) else UnprotectedReason("too-young")
+    for status in statuses:
+        if status.failure:
+            return UnprotectedReason("takes-fail", f"{status.id}: {status.failure}")
+    return None if all(status.has_snapshot for status in statuses) else UnprotectedReason("too-young")
 
 
 def by_slurms_facts(job: SqueueJob, fleet: FleetDocument) -> UnprotectedReason | None:

@@ -140,43 +140,43 @@ class SlurmWatcher:
     def _tell_nodes(self) -> None:
         fleet = self._renew()
         cluster = self._cluster()
-        untold = [node for node in cluster.nodes if self._told.get(node) is not fleet]
+        nodes_to_update = [node for node in cluster.nodes if self._told.get(node) is not fleet]
         # A cluster that has never had such a policy gets no file and no socket.
-        if untold and (fleet.rules or self._documents.fleet()):
-            untold = publishing.send_rules(fleet, cluster.only(untold))
-        self._told |= dict.fromkeys(untold, fleet)
+        if nodes_to_update and (fleet.rules or self._documents.fleet()):
+            nodes_to_update = publishing.send_rules(fleet, cluster.only(nodes_to_update))
+        self._told |= dict.fromkeys(nodes_to_update, fleet)
 
     def _expire(self) -> None:
-        def opened() -> Repository:
+        def open_audited() -> Repository:
             return audit.audit_deletions(self._settings, open_repository(self._settings))
 
-        for snapshot in expiry.expire(self._documents, opened, runtime.time()):
+        for snapshot in expiry.expire(self._documents, open_audited, runtime.time()):
             self._log(f"deleted {snapshot}: its Slurm job has ended {KEPT.days} days ago")
 
     async def _look(self, on_change: Callable[[], None]) -> None:
         fleet = self._fleet
         if fleet is None or (not fleet.rules and runtime.monotonic() - self._looked_at < _IDLE_LOOK_SECONDS):
             return
-        before = self._running_ids()
-        selected = await asyncio.to_thread(self._follow_queue, fleet)
-        if before != self._running_ids():
+        running_before = self._running_ids()
+        selected_jobs = await asyncio.to_thread(self._follow_queue, fleet)
+        if running_before != self._running_ids():
             on_change()
         documents = self._election.documents
         self._saves = {number: task for number, task in self._saves.items() if not task.done()}
-        for chosen in selected:
-            rules = self._rules.get(chosen.rule.policy)
-            is_due = rules and saving.is_due(chosen, rules, runtime.time())
-            if documents and rules and is_due and chosen.job.number not in self._saves:
-                self._saves[chosen.job.number] = asyncio.create_task(
-                    self._save(chosen, replace(rules, term=documents.term))
+        for selected_job in selected_jobs:
+            rules = self._rules.get(selected_job.rule.policy)
+            is_due = rules and saving.is_due(selected_job, rules, runtime.time())
+            if documents and rules and is_due and selected_job.job.number not in self._saves:
+                self._saves[selected_job.job.number] = asyncio.create_task(
+                    self._save(selected_job, replace(rules, term=documents.term))
                 )
 
     def _running_ids(self) -> set[tuple[str, int]]:
         return {(step.id, step.attempt) for record in self._records.values() for step in record.running}
 
-    async def _save(self, chosen: SelectedJob, rules: JobRules) -> None:
+    async def _save(self, selected_job: SelectedJob, rules: JobRules) -> None:
         saver = saving.JobSaver(
-            chosen,
+            selected_job,
             rules,
             self._executor,
             self._documents,
@@ -184,7 +184,7 @@ class SlurmWatcher:
             self._log,
             lambda: self._election.leads,
         )
-        with isolate_job_errors(f"{chosen.job.name} of Slurm", self._log):
+        with isolate_job_errors(f"{selected_job.job.name} of Slurm", self._log):
             await saver.run(self._room)
 
     def _follow_queue(self, fleet: FleetDocument) -> list[SelectedJob]:
@@ -199,14 +199,14 @@ class SlurmWatcher:
         self._tracker.note_queue(queue.values(), records)
         selected = self._select(fleet, queue, records, steps)
         self._adopter.look(selected, self._cluster(), self._cluster_name)
-        holding = {number for number, job in queue.items() if job.holds_nodes}
+        holding_nodes = {number for number, job in queue.items() if job.holds_nodes}
         with isolate_job_errors("list of Slurm", self._problems.append):
-            self._tracker.follow_others([records[number] for number in records.keys() - holding], queue)
+            self._tracker.follow_others([records[number] for number in records.keys() - holding_nodes], queue)
         for line in set(self._problems) - self._logged:
             self._log(line)
         self._logged = set(self._problems)
         self.queue = {job.name: job for job in queue.values()}
-        self._records = {chosen.job.number: chosen.record for chosen in selected}
+        self._records = {selected_job.job.number: selected_job.record for selected_job in selected}
         self._looked_at = runtime.monotonic()
         return selected
 
@@ -218,14 +218,14 @@ class SlurmWatcher:
         steps: Mapping[int, Mapping[str, str]],
     ) -> list[SelectedJob]:
         selected = []
-        new_jobs = 0
+        new_job_count = 0
         for job in (job for job in queue.values() if job.runs):
             rule = rule_for(fleet.rules, job.partition, job.account, job.user)
             if rule is None or by_slurms_facts(job, fleet):
                 continue
             if job.number not in records and not job.preempted:
-                new_jobs += 1
-                if new_jobs > JOBS_IN_A_LOOK:
+                new_job_count += 1
+                if new_job_count > JOBS_IN_A_LOOK:
                     continue
             own_steps = steps.get(job.number, {})
             with isolate_job_errors(f"{job.name} of Slurm", self._problems.append):
