@@ -2,6 +2,9 @@
 
 Without a cluster's store there is nothing to elect: the runner of a state directory serves all that is in it.
 
+The leader is the runner that has the hold `HOLD` in the cluster store. Each new leader writes a random token,
+its term, into the document `KEY`. A leader checks its term before each save, which fences a former leader.
+
 The leader's load on the cluster store: the healer lists the ids of the active jobs every 2 s, and reads a
 record every 15 s, or when its nodes report a change. The main loop reads each record every 5 to 15 s, and
 `migrate.every` once more. A save is three requests. After one failed call, the runner's other calls fail at
@@ -72,8 +75,8 @@ class Election:
         self._who = f"{host()}, pid {os.getpid()}"
         self._local = LocalPolicyState(settings.state_dir)
         self._term_file = settings.state_dir / "policy" / "term.json"
-        """Has the term while this state directory's runner leads. With it, a leader that is restarted while
-        the store is away goes on taking.
+        """Stores the term while this state directory's runner leads. With it, a leader that is restarted
+        while the store is unreachable goes on taking snapshots.
         """
         self._store: ClusterStore | None = None
         self._hold: ExitStack | None = None
@@ -107,10 +110,9 @@ class Election:
             await asyncio.to_thread(self.vote)
             if (self.status, self.documents) != before:
                 on_change()
-            slow = not self.status.shared or (
-                "KUBERNETES_SERVICE_HOST" in os.environ and not self._heals_jobs
-            )
-            await asyncio.sleep(_LONG_INTERVAL if slow else _INTERVAL)
+            only_prunes_in_pod = "KUBERNETES_SERVICE_HOST" in os.environ and not self._heals_jobs
+            is_urgent = self.status.shared and not only_prunes_in_pod
+            await asyncio.sleep(_INTERVAL if is_urgent else _LONG_INTERVAL)
 
     def close(self) -> None:
         """Give up the hold, so that another runner leads at once."""
@@ -139,13 +141,16 @@ class Election:
         store = opened if opened.shared else None
         if store is not self._store or opened.shared != self.status.shared:
             self.close()
-            self._store, self.status = store, ElectionStatus(shared=store is not None)
+            self._store = store
+            self.status = ElectionStatus(shared=store is not None)
             self.documents = None if store else self._local
         return store
 
     def _elect(self, store: ClusterStore) -> None:
-        """The document is read before the hold is checked, and written by that version. So a runner that is
-        stopped at any point can't replace its successor's term.
+        """Acquire the hold if it is free. Then lead if this runner has it, and follow otherwise.
+
+        The document is read before the hold is checked, and written only if it still has that version. So a
+        runner that is stopped at any point can't replace its successor's term.
         """
         document, version = _read(store)
         holder = store.holder(HOLD)
@@ -161,10 +166,12 @@ class Election:
             self._follow(holder or "", document)
 
     def _lead(self, store: ClusterStore, document: Document, version: str | None) -> None:
+        """Publish this runner as the leader. Begin a new term unless the document still has its term."""
         documents = self.documents
-        if not (isinstance(documents, SharedPolicyState) and document.get("term") == documents.term):
+        if not isinstance(documents, SharedPolicyState) or document.get("term") != documents.term:
             documents = SharedPolicyState(store, runtime.token_hex(16))
             self._has_deleted_old_state = False
+
         own_document = {
             "schema": SCHEMA,
             "term": documents.term,
@@ -192,7 +199,8 @@ class Election:
         if leader and leader != self.status.leader:
             self._log(f"another runner leads ({leader}): this runner serves only the jobs of its own machine")
         differs = document.get("who") == leader and document.get("policy") != self._policy_digest
-        if differs and (leader, differs) != (self.status.leader, self.status.differs):
+        has_warned = self.status.differs and leader == self.status.leader
+        if differs and not has_warned:
             self._log(
                 f"warning: the leader ({leader}) has another policy file or repository. Jobs on several "
                 "nodes follow whichever runner leads, and only its repository is pruned: give all "
@@ -201,9 +209,11 @@ class Election:
         self.status = replace(self.status, leader=leader, differs=differs)
 
     def _note_away(self, error: Exception) -> None:
+        """Note that the cluster store can't be used, and warn once."""
         if self.documents is self._local:
             self.documents = None
         elif self.documents is None and self._store:
+            # If this runner led before its restart, it goes on taking snapshots in that term.
             with dropping(StateDamagedError, KeyError, TypeError):
                 self.documents = SharedPolicyState(self._store, str(read_json(self._term_file)["term"]))
         if isinstance(self.documents, SharedPolicyState) and isinstance(error, ClusterStoreUnreachableError):

@@ -23,13 +23,15 @@ def event_text(event: Mapping[str, Any]) -> str:
 def _description(event: Mapping[str, Any]) -> str:
     kind = event["event"]
     if kind == "lost":
-        return f"down: {'; '.join(first_lines(merge_lines(event['evidence']), _MOST_CAUSES))}"
+        causes = first_lines(merge_lines(event["evidence"]), _MOST_CAUSES)
+        return f"down: {'; '.join(causes)}"
     if kind == "resolved" and event["running"]:
         return "runs on all its nodes again"
     if kind == "resolved":
         return "is no longer waiting for a recovery: it has ended, or no policy heals it any more"
-    if kind == "healed" and (recovery := event.get("recover")):
-        return f"recovered from the loss of {nodes_text(recovery.get('lost_nodes') or ['a node'])}"
+    if kind == "healed" and event.get("recover"):
+        lost_nodes = event["recover"].get("lost_nodes") or ["a node"]
+        return f"recovered from the loss of {nodes_text(lost_nodes)}"
     if kind == "healed":
         return "migrated off a sick node"
     if kind == "recovered":

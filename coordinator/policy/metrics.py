@@ -104,7 +104,8 @@ class PolicyMetrics:
         families += _expiry_families(self._expiries())
         if self._election and self._election.status.shared:
             families += _election_families(self._election)
-        if self._fabric and (self._election is None or self._election.leads):
+        leads = self._election is None or self._election.leads
+        if self._fabric and leads:
             families += _network_families(self._fabric.newest)
         families += self._nodes()
         self._families = families
@@ -162,9 +163,17 @@ def _obstacle_family(stats: dict[str, JobStats], supervisors: Iterable[JobSuperv
         "1 for each reason why the job's policy can't recover or migrate it.",
         labels=(*_JOB, "action", "code"),
     )
-    jobs = [(job, one.policy, one.obstacles) for job, one in stats.items()]
-    jobs += [(one.job, one.rules.policy, one.obstacles) for one in supervisors if one.open]
-    for labels in sorted({(job, policy, o.action, o.code) for job, policy, found in jobs for o in found}):
+    jobs = [(job, job_stats.policy, job_stats.obstacles) for job, job_stats in stats.items()]
+    jobs += [
+        (supervisor.job, supervisor.rules.policy, supervisor.obstacles)
+        for supervisor in supervisors
+        if supervisor.open
+    ]
+
+    label_sets: set[tuple[str, ...]] = set()
+    for job, policy, obstacles in jobs:
+        label_sets.update((job, policy, obstacle.action, obstacle.code) for obstacle in obstacles)
+    for labels in sorted(label_sets):
         family.add_metric(labels, 1)
     return family
 
@@ -189,8 +198,9 @@ def _network_families(reading: LatestVerdict) -> Iterator[Metric]:
     states = gauge(
         "verdict", "1 for the fabric probes' current verdict, and 0 for the other verdicts.", "verdict"
     )
+    current_state = verdict.state if verdict else "unread"
     for state in ("clear", "unsure", "faulty", "unread"):
-        states.add_metric([state], state == (verdict.state if verdict else "unread"))
+        states.add_metric([state], state == current_state)
     yield states
     if verdict is None:
         return
@@ -247,25 +257,23 @@ def _healing_families(supervisors: Iterable[JobSupervisor]) -> Iterator[Metric]:
     """
     families: dict[str, Metric] = {}
     for supervisor in supervisors:
-        if (
-            not (supervisor.whole or supervisor.issues or supervisor.lost)
-            and supervisor.state.watched is None
-        ):
-            continue  # it has ended
+        has_anything_to_show = supervisor.whole or supervisor.issues or supervisor.lost
+        if not has_anything_to_show and supervisor.state.watched is None:
+            continue  # the job has ended
         if supervisor.rules.term and not supervisor.open:
             continue  # another runner may export them by now
         for name, labels, value in _healing_samples(supervisor):
             family = name.removesuffix("_total")
             if name not in families:
-                families[name] = Metric(
-                    f"cw_snapshot_{family}", _HEALING_HELP[name], "gauge" if family == name else "counter"
-                )
+                kind = "counter" if name.endswith("_total") else "gauge"
+                families[name] = Metric(f"cw_snapshot_{family}", _HEALING_HELP[name], kind)
             job_labels = {"job_id": supervisor.job, "policy": supervisor.rules.policy}
             families[name].add_sample(f"cw_snapshot_{name}", job_labels | labels, value)
     yield from families.values()
 
 
 def _healing_samples(supervisor: JobSupervisor) -> Iterator[tuple[str, dict[str, str], float]]:
+    """Yield the name, the extra labels and the value of each of a job's healing metrics."""
     state = supervisor.state
     rules = supervisor.rules
     if rules.recover:

@@ -133,7 +133,7 @@ class RunnerDeps:
 
 @dataclass(slots=True)
 class _TaskPlan:
-    """What one look at the running jobs has found, by job."""
+    """The tasks that one poll of the running jobs has planned, by job id."""
 
     schedules: dict[str, dict[str, Any]]
     """What the status page shows; empty for a job that is no longer protected."""
@@ -257,7 +257,8 @@ class PolicyRunner:
         jobs_to_take = self._tables[PolicyTask.TAKE].notice(self.deps.now())
         follows = self.deps.election and not self.deps.election.leads
         why = "no policy of this machine's own jobs has" if follows else "no policy has"
-        self.deps.log(f"notice: taking {', '.join(jobs_to_take) or f'no job; {why} the trigger on_signal'}")
+        what = ", ".join(jobs_to_take) or f"no job; {why} the trigger on_signal"
+        self.deps.log(f"notice: taking {what}")
         self._woken.set()
 
     # -- the loop ------------------------------------------------------------------------------
@@ -289,10 +290,12 @@ class PolicyRunner:
         try:
             await self._poll_once()
         finally:
-            spent = (runtime.process_time() - self.deps.background_cpu() - cpu_before) * _POLL_CPU_DIVISOR
-            if self.deps.healer and self.deps.healer.active:  # its CPU time was counted too
-                spent = min(spent, 3 * self.deps.poll_interval.total_seconds())
-            self._next_poll = runtime.monotonic() + max(self.deps.poll_interval.total_seconds(), spent)
+            cpu_seconds = runtime.process_time() - self.deps.background_cpu() - cpu_before
+            least_wait = cpu_seconds * _POLL_CPU_DIVISOR
+            interval = self.deps.poll_interval.total_seconds()
+            if self.deps.healer and self.deps.healer.active:  # the healer's CPU time was counted too
+                least_wait = min(least_wait, 3 * interval)
+            self._next_poll = runtime.monotonic() + max(interval, least_wait)
             self._polling = False
             if self._has_early_notice:
                 self.notice()
@@ -352,23 +355,20 @@ class PolicyRunner:
         protected_before = set(self._tables[PolicyTask.TAKE].jobs)
         local_documents = self.deps.state_store.documents
         leader_documents = self.deps.election.documents if self.deps.election else local_documents
+        # Set only while this runner leads a cluster that has a store.
         shared_documents = leader_documents if leader_documents and leader_documents.term else None
         # The jobs in the cluster's store are the leader's alone.
         jobs = [job for job in jobs if shared_documents or not job.shared]
-        handed_over = {
-            name for name in protected_before if not shared_documents and self._saved_in[name].documents.term
-        }
+        handed_over = set()  # to the new leader
+        if not shared_documents:
+            handed_over = {name for name in protected_before if self._saved_in[name].documents.term}
+
         self._rules = assign_rules(self._document, jobs)
         plan = _TaskPlan(schedules={name: {} for name in protected_before - handed_over})
         for job in jobs:
             if job.id in self._rules:
-                self._plan_job(
-                    plan,
-                    job,
-                    shared_documents if shared_documents and job.shared else local_documents,
-                    now,
-                    log,
-                )
+                documents = shared_documents if shared_documents and job.shared else local_documents
+                self._plan_job(plan, job, documents, now, log)
         if leader_documents and self._document.prune:
             self._plan_prune(
                 plan, shared_documents or local_documents, now, for_all_runners=bool(shared_documents)
@@ -433,7 +433,8 @@ class PolicyRunner:
         for name, schedule in plan.schedules.items():
             stats = self._job_states[name].stats
             obstacles = plan.obstacles.get(name, [])
-            if name in newly_protected or stats.schedule != schedule or stats.obstacles != obstacles:
+            has_changed = stats.schedule != schedule or stats.obstacles != obstacles
+            if name in newly_protected or has_changed:
                 stats.schedule = schedule
                 stats.obstacles = obstacles
                 self._save(name, now)
@@ -444,7 +445,9 @@ class PolicyRunner:
         self._saved_in = {job: self._saved_in[job] for job in self._job_states}
 
     def _tasks_of(self, job: RunningJob, rules: JobRules, now: Instant) -> dict[PolicyTask, ScheduledJob]:
-        job_state = self._job_states[job.id] = self._job_states[job.id].for_owner(job.owner)
+        """Return the schedule of each task that a job needs, and update the job's state from this poll."""
+        job_state = self._job_states[job.id].for_owner(job.owner)
+        self._job_states[job.id] = job_state
         stats = job_state.stats
         healer = self.deps.healer
         stats.policy = rules.policy
@@ -454,6 +457,7 @@ class PolicyRunner:
         take = ScheduledJob(
             job.id, job.incarnation, job.begun, job_timing(rules, job, stats.measured()), job.limit
         )
+        # A policy whose takes stop the job gets no extra takes.
         healed_at = healer.healed_at(job) if healer and not rules.stop else None
         take = replace(take, unskippable_step=job.unskippable_step and not rules.stop)
         tasks = {PolicyTask.TAKE: replace(take, healed=healed_at, grace=grace_of(rules, job))}
@@ -464,12 +468,16 @@ class PolicyRunner:
 
     def _notice_pods(self, jobs: Sequence[RunningJob]) -> None:
         """Take a job once when its pod is evicted, and once when its node is cordoned."""
-        notices = {
-            (job.id, job.incarnation, trigger)
-            for job in jobs
-            if job.id in self._tables[PolicyTask.TAKE].jobs and not (rules := self._rules[job.id]).paused
-            for trigger in job.notices & rules.pod_triggers
-        }
+        notices: set[tuple[str, int, str]] = set()
+        for job in jobs:
+            if job.id not in self._tables[PolicyTask.TAKE].jobs:
+                continue
+            rules = self._rules[job.id]
+            if not rules.paused:
+                notices.update(
+                    (job.id, job.incarnation, trigger) for trigger in job.notices & rules.pod_triggers
+                )
+
         for name, _, trigger in sorted(notices - self._pod_notices):
             self.deps.log(f"notice: taking {name} ({trigger})")
             self._tables[PolicyTask.TAKE].take_now(name, self.deps.now())
@@ -486,7 +494,8 @@ class PolicyRunner:
             for start in table.start_due(now):
                 if task is PolicyTask.TAKE:
                     self._warn_if_queueing(start, now)
-                if not self._save(start.job, now):  # before anything happens
+                # Save first, so that the next runner repeats the task if this one dies.
+                if not self._save(start.job, now):
                     table.finish_run(start.job, RunOutcome.GONE, now)
                     continue
                 task_name = _LAST_TAKE if start.why in URGENT_REASONS else None
@@ -505,7 +514,7 @@ class PolicyRunner:
         return timedelta(hours=timedelta(seconds=seconds) // timedelta(hours=1))
 
     def _warn_if_queueing(self, start: StartedRun, now: Instant) -> None:
-        late = min(start.late, now.ticks - self._begun)  # earlier misses are not queueing
+        late = min(start.late, now.ticks - self._begun)  # the time before this runner's start does not count
         if late > _LATE and not self._takes_are_late:
             self.deps.log(
                 f"{start.job} is taken {late:.0f} s late: at most {self._document.parallel} takes run at "
@@ -519,7 +528,8 @@ class PolicyRunner:
         healer = self.deps.healer
         can_wait = task is PolicyTask.TAKE and start.why not in URGENT_REASONS
         try:
-            if can_wait and healer and healer.defers_takes(start.job):
+            yields_to_healing = can_wait and healer and healer.defers_takes(start.job)
+            if yields_to_healing:
                 outcome = RunOutcome.BUSY
             else:
                 outcome = await self._executor.execute(task, start.job, rules, start.why, stats)
@@ -554,8 +564,8 @@ class PolicyRunner:
     async def _sleep(self) -> None:
         """Sleep until a take or other task is due or ends, or it is time to poll the jobs."""
         now = self.deps.now()
-        wakes = [t for table in self._tables.values() if (t := table.next_wakeup()) is not None]
-        waits = [ticks - now.ticks for ticks in wakes]
+        wakeups = [table.next_wakeup() for table in self._tables.values()]
+        waits = [ticks - now.ticks for ticks in wakeups if ticks is not None]
         if not self._polling:
             waits.append(self._next_poll - runtime.monotonic())
         with dropping(TimeoutError):

@@ -19,6 +19,8 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.coordinator.schedulers.node_lines import merge_lines
 from cw_snapshot.errors import ExitCode
 
+_STDOUT = 1
+_STDERR = 2
 CLI_ARGV = (sys.executable, "-I", "-m", "cw_snapshot.cli")
 """The start of the argv with which the policy runner runs a `cw-snapshot` command as a subprocess."""
 _NICE = "import os, sys; os.nice(19); os.execv(sys.argv[1], sys.argv[1:])"
@@ -53,6 +55,7 @@ class CommandResult:
     """The tail of the command's stderr, or of its stdout if stderr is empty."""
     timed_out: bool = False
     printed: str = ""
+    """The command's stdout."""
 
     @property
     def error(self) -> str:
@@ -65,7 +68,8 @@ class CommandResult:
     def message(self) -> str:
         reported = [self.document.get("message"), *self.document.get("evidence", [])]
         lines = [str(line) for line in reported if line] or self.stderr_tail.splitlines()[-3:]
-        if self.code < 0 and not (self.document or self.timed_out):
+        was_killed_by_others = self.code < 0 and not self.timed_out
+        if was_killed_by_others and not self.document:
             lines.insert(0, f"killed by signal {-self.code}")
         return "; ".join(merge_lines(lines)) or f"exit status {self.code}"
 
@@ -78,14 +82,14 @@ class _OutputCollector(asyncio.SubprocessProtocol):
     """Keeps the tail of a command's output, whose size is unbounded."""
 
     def __init__(self) -> None:
-        self._logged = {1: bytearray(), 2: bytearray()}
+        self._output = {_STDOUT: bytearray(), _STDERR: bytearray()}
         self.exited = asyncio.Event()
         self.silent = asyncio.Event()
         """An event that is set once the subprocess has exited and its stdout and stderr pipes are closed."""
 
     def pipe_data_received(self, fd: int, data: bytes) -> None:
-        buffer = self._logged[fd]
-        most = _MAX_STDOUT if fd == 1 else _MAX_STDERR
+        buffer = self._output[fd]
+        most = _MAX_STDOUT if fd == _STDOUT else _MAX_STDERR
         buffer += data
         if len(buffer) > 2 * most:
             del buffer[:-most]
@@ -97,10 +101,12 @@ class _OutputCollector(asyncio.SubprocessProtocol):
         self.silent.set()
 
     def result(self, code: int, *, timed_out: bool) -> CommandResult:
-        stdout = self._logged[1]
-        stderr_tail = self._logged[2] or self._logged[1]
-        said = stderr_tail[-_MAX_STDERR:].decode(errors="replace")
-        return CommandResult(code, _document(bytes(stdout)), said, timed_out, stdout.decode(errors="replace"))
+        stdout = self._output[_STDOUT]
+        error_output = self._output[_STDERR] or stdout
+        stderr_tail = error_output[-_MAX_STDERR:].decode(errors="replace")
+        return CommandResult(
+            code, _document(bytes(stdout)), stderr_tail, timed_out, stdout.decode(errors="replace")
+        )
 
 
 async def run(
@@ -121,7 +127,7 @@ async def run(
             _OutputCollector,
             *words,
             env=environment,
-            # A Ctrl-C in the runner's terminal is the runner's business.
+            # A Ctrl-C in the runner's terminal must reach only the runner, which decides what to abort.
             start_new_session=True,
         )
     except OSError as error:

@@ -48,6 +48,7 @@ _MACHINE_FAULTS = (
     "rdma-devices-differ",
     "rdma-ports-missing",
 )
+"""The error codes of a drill that blame this machine, and say nothing about the snapshot."""
 _RETENTION_TIMEOUT = timedelta(minutes=30)
 """The time limit for deleting the snapshots that a policy no longer keeps: one listing of the job's
 snapshots, plus one deletion for each expired one.
@@ -176,13 +177,14 @@ class CommandTaskExecutor(TaskExecutor):
             return await self._report_failure(run, "hook-failed", hook_error)
         is_urgent = why in URGENT_REASONS
         arguments = ["take", job, "--json"]
-        if rules.stop_on_notice if is_urgent else rules.stop:
+        stops_job = rules.stop_on_notice if is_urgent else rules.stop
+        if stops_job:
             arguments.append("--stop")
         if rules.gpu:
             arguments.append("--gpu")
         begun_at = runtime.time()
         completed = await self.run_command(arguments, rules, urgent=is_urgent)
-        if completed.code < 0:  # killed, perhaps with its guard
+        if completed.code < 0:  # the take was killed, perhaps with its guard, so the job may be left stopped
             await asyncio.to_thread(recover_dead_operations)
         if completed.code != ExitCode.OK or not completed.document.get("snapshot"):
             if completed.error in _JOB_GONE or completed.error == "busy":
@@ -205,6 +207,7 @@ class CommandTaskExecutor(TaskExecutor):
         return RunOutcome.GOOD
 
     def _must_repeat(self, job: str, report: Mapping[str, Any]) -> bool:
+        """Return whether to repeat a take because it has caught the job with half-written files."""
         earlier_count = self._takes_in_saves.pop(job, 0)
         if all(finding["code"] != HALF_WRITTEN for finding in report.get("findings", [])):
             return False
@@ -280,14 +283,16 @@ class CommandTaskExecutor(TaskExecutor):
             if run.task == PolicyTask.VERIFY.value:
                 stats.verified_at = runtime.time()
                 if snapshot and not stats.newest:  # a newer one was found damaged
-                    stats.newest, stats.newest_at = snapshot, snapshot_time(snapshot).timestamp()
+                    stats.newest_at = snapshot_time(snapshot).timestamp()
+                    stats.newest = snapshot
             else:
                 stats.drilled_at = runtime.time()
             self._log(f"{run.job}: {run.task} of {snapshot} succeeded")
             await self._report_success(run)
             return RunOutcome.GOOD
         message = "; ".join(completed.document.get("problems", [])) or completed.message
-        if snapshot and snapshot == stats.newest and run.task == PolicyTask.VERIFY.value:
+        is_newest = snapshot and snapshot == stats.newest
+        if is_newest and run.task == PolicyTask.VERIFY.value:
             stats.newest = ""
             stats.newest_at = 0.0
         is_snapshot_bad = (
@@ -334,8 +339,10 @@ class CommandTaskExecutor(TaskExecutor):
         await self._on_error(run, event)
         was_reported = run.task in run.stats.told
         always = run.rules.notify is not None and run.rules.notify.always
-        if (not was_reported or always) and await self._notify(run, event) and not was_reported:
-            run.stats.told.append(run.task)
+        if always or not was_reported:
+            is_delivered = await self._notify(run, event)
+            if is_delivered and not was_reported:
+                run.stats.told.append(run.task)
         return RunOutcome.FAILED
 
     async def _on_error(self, run: _TaskRun, event: Mapping[str, Any]) -> None:
@@ -350,10 +357,11 @@ class CommandTaskExecutor(TaskExecutor):
         :param more: extra fields for the webhook's event; only a take has any.
         """
         run.stats.failing.pop(run.task, None)
+        always = run.rules.notify is not None and run.rules.notify.always
         if run.task in run.stats.told:
             if await self._notify(run, run.event("recovered", **more)):
                 run.stats.told.remove(run.task)
-        elif more and run.rules.notify and run.rules.notify.always:
+        elif more and always:
             await self._notify(run, run.event("after", **more))
 
     async def _hooks(self, hooks: Sequence[HookCommand], run: _TaskRun, event: Mapping[str, Any]) -> str:

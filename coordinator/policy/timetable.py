@@ -67,6 +67,7 @@ class Timetable:
         after a preemption notice does not update it, so it tells for how long the runner has been retrying.
         """
         self._offset: float | None = None
+        """The wall clock minus the monotonic clock. It changes when the wall clock is set."""
 
     def set_jobs(
         self,
@@ -88,7 +89,7 @@ class Timetable:
         for job, scheduled in jobs.items():
             if previous_jobs.get(job) == scheduled:
                 continue
-            to_remove.add(job)
+            to_remove.add(job)  # undone below, unless scheduling it fails
             with isolate_job_errors(job, log):
                 last_run = self.last_runs.get(job) or last_runs.get(job)
                 if last_run is None or last_run.incarnation != scheduled.incarnation:
@@ -136,9 +137,8 @@ class Timetable:
             del self.last_runs[job]
             return
         last_run = self.last_runs[job]
-        if (
-            last_run.begun is not None
-        ):  # otherwise the job was restored, and this run was of its old incarnation
+        # `begun` is None if the job was restored meanwhile. This run was then of its old incarnation.
+        if last_run.begun is not None:
             urgent_for = now.ticks - self._first_try.setdefault(job, now.ticks)
             self.last_runs[job] = due.end_run(self.jobs[job], last_run, start.why, outcome, now, urgent_for)
         self._schedule(job, now)
@@ -162,8 +162,10 @@ class Timetable:
         or too many are running.
         """
         times = [urgent.ticks for urgent in self._urgent.values()]
-        if len(self.running) < self.parallel and (ticks := self._next()) is not None:
-            times.append(ticks)
+        if len(self.running) < self.parallel:
+            ticks = self._next()
+            if ticks is not None:
+                times.append(ticks)
         return min(times, default=None)
 
     def _next(self) -> float | None:
@@ -196,6 +198,7 @@ class Timetable:
         heappush(self._heap, (next_run.ticks, self._count, job, next_run.why))
 
     def _detect_clock_change(self, now: Instant) -> None:
+        """Schedule all jobs again if the wall clock has been set since the last call."""
         offset = now.wall - now.ticks
         if self._offset is not None and abs(offset - self._offset) < _CLOCK_JUMP_SECONDS:
             return

@@ -13,7 +13,7 @@ import urllib.request
 def main() -> None:
     """Post the event from stdin to its URL. Errors go to stderr."""
     delivery = json.load(sys.stdin)  # not in argv: a URL may hold a secret
-    request = urllib.request.Request(  # noqa: S310  # the policy file allows no other addresses
+    request = urllib.request.Request(  # noqa: S310  # the policy file allows only http and https
         delivery["url"], json.dumps(delivery["event"]).encode(), {"Content-Type": "application/json"}
     )
     try:

@@ -64,7 +64,8 @@ def _pause(value: Any) -> timedelta:
 
 
 def _lease(value: Any) -> timedelta:
-    if not 2 * _SECOND <= (term := parse_duration(value)) <= _HOUR:
+    term = parse_duration(value)
+    if not 2 * _SECOND <= term <= _HOUR:
         raise ValueError(f"{value!r} is not between 2s and 1h")
     return term
 
@@ -93,9 +94,8 @@ def _zone(value: Any) -> str:
 
 def _web_address(value: str) -> str:
     if not re.match(r"https?://[^/\s]", value):
-        raise ValueError(
-            "is not an address such as https://host/path"
-        )  # omit the value: it may hold a secret
+        # The message omits the value, which may hold a secret.
+        raise ValueError("is not an address such as https://host/path")
     return value
 
 
@@ -118,11 +118,12 @@ def _slurm_name(value: str) -> str:
 
 
 def _share(value: Any) -> float:
+    """Parse `5%` or `0.05` into a fraction above 0 and at most 1."""
     text = str(value)
     try:
         share = float(text.removesuffix("%")) / (100 if text.endswith("%") else 1)
     except ValueError:
-        share = -1.0
+        share = -1.0  # refused below
     if not 0 < share <= 1:
         raise ValueError(f"{value!r} is not a share such as 5%")
     return share
@@ -170,9 +171,13 @@ class JobSelector(_Section):
         has_pod_fields = self.namespace is not None or self.pod_labels or self.pod_owner is not None
         if has_pod_fields and self.scheduler != "kubernetes":
             raise ValueError("namespace, pod_labels and pod_owner need `scheduler: kubernetes`")
-        if (self.partition, self.account, self.user) != (None, None, None) and self.scheduler != "slurm":
+
+        has_slurm_fields = (self.partition, self.account, self.user) != (None, None, None)
+        if has_slurm_fields and self.scheduler != "slurm":
             raise ValueError("partition, account and user need `scheduler: slurm`")
-        if self.job_id is None and not self.labels and self.scheduler is None:
+
+        is_empty = self.job_id is None and not self.labels and self.scheduler is None
+        if is_empty:
             raise ValueError('name jobs by job_id, labels or scheduler; for all jobs, write `job_id: "*"`')
         return self
 
@@ -208,6 +213,7 @@ class ScheduleConfig(_Section):
         if sum(alternative is not None for alternative in alternatives) != 1:
             raise ValueError("give exactly one of every, cron and optimal")
         if self.cron is not None:
+            # This raises ValueError if the expression is invalid, or matches no date.
             Cron(self.cron, self.timezone).next_after(0.0)
         return self
 
@@ -355,7 +361,7 @@ class PolicyOptions(_Section):
         return sorted(key for key in nulls if getattr(defaults, key, None) is not None)
 
     def inherited(self, defaults: PolicyOptions) -> PolicyOptions:
-        """Return the defaults that are left for this policy."""
+        """Return `defaults` without the fields that this policy turns off with null."""
         return defaults.model_copy(update=dict.fromkeys(self.turned_off(defaults)))
 
 

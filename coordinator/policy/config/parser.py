@@ -60,7 +60,11 @@ def read_policy(path: Path, *, obeyed: bool = False) -> PolicyDocument:
     except (OSError, UnicodeDecodeError) as error:
         why = error.strerror if isinstance(error, OSError) else "is not UTF-8 text"
         raise PolicyFileError(path=path, evidence=[f"{path}: {why}"]) from error
-    if obeyed and (status.st_uid not in (0, os.getuid()) or status.st_mode & _OTHERS_WRITE):
+
+    # Whoever can write the file can run commands as this user, through its hooks.
+    has_foreign_owner = status.st_uid not in (0, os.getuid())
+    others_can_write = has_foreign_owner or status.st_mode & _OTHERS_WRITE
+    if obeyed and others_can_write:
         raise PolicyFileOpenError(path=path)
     return parse_policy(text, path)
 
@@ -71,55 +75,66 @@ def parse_policy(text: str, path: Path) -> PolicyDocument:
     :raises PolicyFileError: lists all errors.
     """
     try:
-        root, data = read_yaml(text)
+        root, content = read_yaml(text)
     except YamlError as error:
         raise PolicyFileError(
             path=path, evidence=[_format_error(path, *mistake) for mistake in error.mistakes]
         ) from error
     try:
-        document = PolicyDocument.model_validate({} if data is None else data)
+        document = PolicyDocument.model_validate({} if content is None else content)
     except ValidationError as error:
-        found = (
-            _located_error(path, root, e["loc"], _message(e["msg"], e["type"], e["loc"]))
-            for e in error.errors()
+        messages = (
+            _located_error(path, root, detail["loc"], _message(detail["msg"], detail["type"], detail["loc"]))
+            for detail in error.errors()
         )
-        raise PolicyFileError(path=path, evidence=list(dict.fromkeys(first_errors(found)))) from error
-    mistakes = first_errors(_located_error(path, root, *found) for found in _contradictions(document))
+        raise PolicyFileError(path=path, evidence=list(dict.fromkeys(first_errors(messages)))) from error
+    mistakes = first_errors(
+        _located_error(path, root, *contradiction) for contradiction in _contradictions(document)
+    )
     if mistakes:
         raise PolicyFileError(path=path, evidence=mistakes)
     return document
 
 
-def _needs_more(policy: JobPolicy, defaults: PolicyOptions) -> Iterator[tuple[KeyPath, str]]:
+def _missing_prerequisites(policy: JobPolicy, defaults: PolicyOptions) -> Iterator[tuple[KeyPath, str]]:
     """Yield the settings of a policy that need another one, with their paths below the policy."""
     schedule = policy.schedule or defaults.schedule
     triggers = defaults.triggers if policy.triggers is None else policy.triggers
     recovers = (policy.on_node_loss or defaults.on_node_loss) == "recover"
-    moves = policy.migrate or defaults.migrate
+    migrate = policy.migrate or defaults.migrate
     # Only a policy that does nothing but migrate can do without snapshots.
-    needs_takes = (recovers or not moves) and policy.unchanged_jobs not in ("observe", "ignore")
-    if schedule is None and not triggers and needs_takes:
+    needs_takes = (recovers or not migrate) and policy.unchanged_jobs not in ("observe", "ignore")
+    is_never_taken = schedule is None and not triggers
+    if needs_takes and is_never_taken:
         replaced = "schedule" in policy.model_fields_set
         why = "an empty `schedule` replaces the default" if replaced else "the defaults have none"
         yield (), f"has neither a schedule nor triggers, and {why}"
+
     recover = policy.recover or defaults.recover
-    watches_gpus = moves and "gpu" in moves.on
-    if recovers and recover and recover.failed_gpus and not watches_gpus:
+    recovers_from_failed_gpus = recovers and recover and recover.failed_gpus
+    watches_gpus = migrate and "gpu" in migrate.on
+    if recovers_from_failed_gpus and not watches_gpus:
         yield ("recover",), "failed_gpus needs `migrate: {on: [gpu]}` to watch them"
-    if moves and moves.live_gpu and not schedule:
+
+    # If a live migration loses a job on GPUs, only a snapshot can bring it back.
+    migrates_gpus_live = migrate and migrate.live_gpu
+    if migrates_gpus_live and not schedule:
         yield ("migrate",), "live_gpu needs a schedule for snapshots"
 
 
-def _does_nothing(policy: JobPolicy, defaults: PolicyOptions) -> Iterator[tuple[KeyPath, str]]:
+def _ineffective_settings(policy: JobPolicy, defaults: PolicyOptions) -> Iterator[tuple[KeyPath, str]]:
     """Yield the settings of a policy that have no effect, with their paths below the policy."""
     on_loss = policy.on_node_loss or defaults.on_node_loss
     if on_loss is None and policy.recover:
         yield ("recover",), "does nothing without `on_node_loss: recover`"
-    if policy.spares and on_loss != "recover" and not (policy.migrate or defaults.migrate):
+    uses_spares = on_loss == "recover" or policy.migrate or defaults.migrate
+    if policy.spares and not uses_spares:
         yield ("spares",), "does nothing without `on_node_loss: recover` or `migrate`"
 
 
 def _unfit_for_unchanged_jobs(policy: JobPolicy, defaults: PolicyOptions) -> Iterator[tuple[KeyPath, str]]:
+    """Yield the settings that conflict with a policy's `unchanged_jobs`, with their paths below it."""
+    is_paused = defaults.paused if policy.paused is None else policy.paused
     selector = policy.selector
     is_for_pods = selector.scheduler == "kubernetes"
     suits_slurm = selector.scheduler == "slurm" and not (selector.job_id or selector.labels)
@@ -132,16 +147,15 @@ def _unfit_for_unchanged_jobs(policy: JobPolicy, defaults: PolicyOptions) -> Ite
             "unchanged_jobs needs `scheduler: slurm`, and selects only by partition, account and user; "
             "or `scheduler: kubernetes`",
         )
-    elif (
-        policy.paused if policy.paused is not None else defaults.paused
-    ) and policy.unchanged_jobs == "protect":
+    elif is_paused and policy.unchanged_jobs == "protect":
         yield ("unchanged_jobs",), "a paused policy protects nothing; write `observe`"
 
 
 def _contradictions(document: PolicyDocument) -> Iterator[tuple[KeyPath, str]]:
     """Yield the path and error of each policy file field that is valid alone but conflicts with another."""
     names: set[str] = set()
-    if document.defaults.recover and not any(c.on_node_loss for c in (document.defaults, *document.policies)):
+    sections = (document.defaults, *document.policies)
+    if document.defaults.recover and not any(section.on_node_loss for section in sections):
         yield ("defaults", "recover"), "does nothing without `on_node_loss: recover`"
     for index, policy in enumerate(document.policies):
         if policy.name in names:
@@ -149,8 +163,8 @@ def _contradictions(document: PolicyDocument) -> Iterator[tuple[KeyPath, str]]:
         names.add(policy.name)
         defaults = policy.inherited(document.defaults)
         for key, error in (
-            *_needs_more(policy, defaults),
-            *_does_nothing(policy, defaults),
+            *_missing_prerequisites(policy, defaults),
+            *_ineffective_settings(policy, defaults),
             *_unfit_for_unchanged_jobs(policy, defaults),
         ):
             yield ("policies", index, *key), error
@@ -171,64 +185,74 @@ _MESSAGES = {
 """Replacements for pydantic messages that are too technical, by error type."""
 
 
-def _message(text: str, kind: str, place: KeyPath) -> str:
+def _message(text: str, kind: str, key_path: KeyPath) -> str:
+    """Reword a pydantic error for users. For an unknown field, add the likely cause."""
     message = _MESSAGES.get(kind) or text.removeprefix("Value error, ")
     if kind != "extra_forbidden":
         return message
-    if tuple(place[-2:]) == ("migrate", "true"):
+    if tuple(key_path[-2:]) == ("migrate", "true"):
         return f'{message}; a YAML 1.1 tool has turned `on` into `true`; write "on" in quotes'
-    if place[-1] in _field_names():
+    if key_path[-1] in _field_names():
         return f"{message}; check its indentation and brackets"
-    alike = get_close_matches(str(place[-1]), _field_names(), 1)
-    return f"{message}; is {alike[0]} meant?" if alike else message
+    similar_names = get_close_matches(str(key_path[-1]), _field_names(), 1)
+    return f"{message}; is {similar_names[0]} meant?" if similar_names else message
 
 
 @cache
 def _field_names() -> set[str]:
     """Return all field names of a policy file, at any depth."""
     schema = PolicyDocument.model_json_schema()
-    return {word for part in (schema, *schema["$defs"].values()) for word in part.get("properties", ())}
+    models = (schema, *schema["$defs"].values())
+    return {name for model in models for name in model.get("properties", ())}
 
 
-def _located_error(path: Path, root: yaml.Node | None, place: KeyPath, what: str) -> str:
-    line, known = _locate(root, place)
-    return _format_error(path, line, known, what)
+def _located_error(path: Path, root: yaml.Node | None, key_path: KeyPath, what: str) -> str:
+    line, yaml_keys = _locate(root, key_path)
+    return _format_error(path, line, yaml_keys, what)
 
 
-def _format_error(path: Path, line: int | None, place: KeyPath, what: str) -> str:
+def _format_error(path: Path, line: int | None, key_path: KeyPath, what: str) -> str:
+    """Return a line such as `policy.yaml:7: policies[0].name: is missing`."""
     field = ""
-    for part in place:
-        field += f"[{part}]" if isinstance(part, int) else f".{part}" if field else part
+    for part in key_path:
+        if isinstance(part, int):
+            field += f"[{part}]"
+        elif field:
+            field += f".{part}"
+        else:
+            field = part
     where = f"{path}:{line}" if line else str(path)
     return f"{where}: {field}: {what}" if field else f"{where}: {what}"
 
 
-def _locate(root: yaml.Node | None, place: KeyPath) -> tuple[int, list[int | str]]:
+def _locate(root: yaml.Node | None, key_path: KeyPath) -> tuple[int, list[int | str]]:
     """Return the line number of a field in the policy file, or of its parent if the field is missing, and the
     list of YAML keys that leads to it.
 
-    `place`, the path in pydantic's error, is not fit for users: it also names the union members that pydantic
-    tried.
+    `key_path`, the path in pydantic's error, is not fit for users: it also names the union members that
+    pydantic tried.
     """
     if root is None:
-        return 1, [*place]
+        return 1, [*key_path]
     node = root
     line = root.start_mark.line + 1
-    known = list[int | str]()
-    for part in place:
-        following: yaml.Node | None = None
+    yaml_keys = list[int | str]()
+    for part in key_path:
+        child: yaml.Node | None = None
         if isinstance(node, yaml.MappingNode):
             for key, value in node.value:
                 if key.value == str(part):
                     line = key.start_mark.line + 1
-                    following = value
-            if following is None:
-                return line, [*known, part]
-        elif isinstance(node, yaml.SequenceNode) and isinstance(part, int) and part < len(node.value):
-            following = node.value[part]
-            line = following.start_mark.line + 1
+                    child = value
+            if child is None:
+                return line, [*yaml_keys, part]
+        elif isinstance(node, yaml.SequenceNode) and isinstance(part, int):
+            if part >= len(node.value):
+                return line, yaml_keys
+            child = node.value[part]
+            line = child.start_mark.line + 1
         else:
-            return line, known
-        node = following
-        known.append(part)
-    return line, known
+            return line, yaml_keys
+        node = child
+        yaml_keys.append(part)
+    return line, yaml_keys

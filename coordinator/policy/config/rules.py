@@ -162,6 +162,7 @@ def rules_of(document: PolicyDocument) -> dict[str, JobRules]:
 
 
 def _first_set(default: T, *candidates: T | None) -> T:
+    """Return the first of the candidates that is not None, or else `default`."""
     return next((value for value in candidates if value is not None), default)
 
 
@@ -172,7 +173,10 @@ def _rules(name: str, policy: PolicyOptions, defaults: PolicyOptions) -> JobRule
     schedule = policy.schedule or inherited.schedule
     recovers = (policy.on_node_loss or inherited.on_node_loss) == "recover"
     mirror = _first_set(0, policy.mirror, inherited.mirror)
-    same_step = _first_set(mirror > 0, policy.same_step, True if policy.mirror else None, inherited.same_step)
+    # A mirror implies same_step. The policy's own mirror does so even against `same_step: false` in the
+    # defaults.
+    implied_by_own_mirror = True if policy.mirror else None
+    same_step = _first_set(mirror > 0, policy.same_step, implied_by_own_mirror, inherited.same_step)
     return JobRules(
         policy=name,
         schedule=schedule,
@@ -241,7 +245,7 @@ def selects(selector: JobSelector, job: RunningJob) -> bool | None:
         "slurm": slurm_allocation.JOB_LABEL in job.labels,
         "kubernetes": bool(job.namespace),
     }
-    if not (
+    job_matches = (
         runs_under[selector.scheduler]
         and _any_matches(selector.job_id, job.id)
         and _any_matches(selector.namespace, job.namespace)
@@ -249,11 +253,14 @@ def selects(selector: JobSelector, job: RunningJob) -> bool | None:
         and _any_matches(selector.account, job.labels.get("slurm.account", ""))
         and _any_matches(selector.user, job.labels.get("slurm.user", ""))
         and _all_match(selector.labels, job.labels)
-    ):
+    )
+    if not job_matches:
         return False
+
     pod = job.pod
     if pod is None:
-        return None if selector.pod_labels or selector.pod_owner is not None else True
+        depends_on_pod = selector.pod_labels or selector.pod_owner is not None
+        return None if depends_on_pod else True
     return _all_match(selector.pod_labels, pod.labels) and _any_matches(selector.pod_owner, *pod.owners)
 
 
@@ -267,16 +274,23 @@ def assign_rules(document: PolicyDocument, jobs: Iterable[RunningJob]) -> dict[s
     rules = rules_of(document)
     assigned = {}
     for job in jobs:
-        for policy in (policy for policy in document.policies if _may_apply(policy, job)):
+        for policy in document.policies:
+            if not _may_apply(policy, job):
+                continue
             selected = selects(policy.selector, job)
             if selected and policy.unchanged_jobs in (None, "protect"):
                 assigned[job.id] = _adapted_to_job(rules[policy.name], job)
-            if selected is not False:
+            if selected or selected is None:  # None: this policy may yet select the job
                 break
     return assigned
 
 
 def _may_apply(policy: JobPolicy, job: RunningJob) -> bool:
+    """Return whether the policy is meant for this kind of job, whatever its selector says.
+
+    Unchanged jobs know nothing of cw-snapshot. They have `RUN_LABEL` in Kubernetes, and `UNCHANGED_LABEL`
+    under Slurm.
+    """
     if RUN_LABEL in job.labels:
         return True
     if slurm_allocation.UNCHANGED_LABEL in job.labels:
@@ -287,9 +301,11 @@ def _may_apply(policy: JobPolicy, job: RunningJob) -> bool:
 
 def _adapted_to_job(rules: JobRules, job: RunningJob) -> JobRules:
     """Return the rules without what does not apply to this kind of job."""
-    if slurm_allocation.UNCHANGED_LABEL in job.labels:  # Slurm replaces its nodes, and a time limit ends it
+    # An unchanged Slurm job: Slurm replaces its nodes, and a time limit ends it.
+    if slurm_allocation.UNCHANGED_LABEL in job.labels:
         rules = replace(rules, recover=None, migrate=None, same_step=False, stop=False, stop_on_notice=False)
-    if RUN_LABEL in job.labels:  # its pods would stay, and resume it at once
+    # An unchanged Kubernetes job: after a stop, its pods would stay and resume it at once.
+    if RUN_LABEL in job.labels:
         rules = replace(rules, same_step=False, mirror=0, stop=False, stop_on_notice=False)
     return replace(rules, gpu=True) if choice.uses_gpus(job.labels) else rules
 
@@ -324,7 +340,12 @@ def job_timing(rules: JobRules, job: RunningJob, measured: TakeTimes) -> JobTimi
     )
     if schedule is None:
         return triggers_only
-    every = schedule.every.total_seconds() if schedule.every else optimal.seconds if optimal else None
+
+    every = None
+    if schedule.every:
+        every = schedule.every.total_seconds()
+    elif optimal:
+        every = optimal.seconds
     return replace(
         triggers_only,
         every=every,

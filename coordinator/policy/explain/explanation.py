@@ -120,9 +120,8 @@ def explain(
     ]
     for job, explanation in zip(jobs, explanations, strict=True):
         if job.id in rules and rules[job.id].heals_jobs:
-            explanation.notes += _healing_notes(
-                rules[job.id], job, state_store.load(job.id, now) if state_store else HealingState(), now
-            )
+            healing_state = state_store.load(job.id, now) if state_store else HealingState()
+            explanation.notes += _healing_notes(rules[job.id], job, healing_state, now)
     return explanations
 
 
@@ -143,13 +142,15 @@ def _explain_job(
     explanation.runs = next_runs(scheduled_job, job_state.last_runs.get(PolicyTask.TAKE), now)
     explanation.notes = [*_trigger_notes(rules, job)]
     explanation.interval = optimal_interval(rules, job, measured)
-    if rules.schedule is not None and rules.schedule.optimal is not None and measured.pause is not None:
-        mtbf = rules.schedule.optimal.mtbf_per_node.total_seconds() / job.nodes
+
+    optimal = rules.schedule.optimal if rules.schedule else None
+    if optimal is not None and measured.pause is not None:
+        mtbf = optimal.mtbf_per_node.total_seconds() / job.nodes
         explanation.measured = (measured.pause, mtbf)
         explanation.costs = [_cost(seconds, measured.pause, mtbf) for seconds in INTERVALS]
         assert explanation.interval is not None
         explanation.own_checkpoints = compare_with_checkpoints(
-            rules.schedule.optimal,
+            optimal,
             pause=measured.pause,
             interval=explanation.interval.seconds,
             durable=measured.durable,
@@ -178,26 +179,30 @@ def _trigger_notes(rules: JobRules, job: RunningJob) -> Iterator[str]:
 
 
 def _healing_notes(rules: JobRules, job: RunningJob, state: HealingState, now: Instant) -> Iterator[str]:
-    yield from map(str, [*obstacles_of_kind(job, rules), *(state.obstacles if job.hosts else ())])
+    """Yield the notes on when the job would be recovered or migrated, and onto which spares."""
+    yield from map(str, obstacles_of_kind(job, rules))
     if not job.hosts:
         return
+    yield from map(str, state.obstacles)
+
     recover = rules.recover
     if recover and not job.namespace:
-        left = max(0, recover.tries - state.tries)
+        tries_left = max(0, recover.tries - state.tries)
         causes = "a node loss or a GPU's failure" if recover.failed_gpus else "a node loss"
         condition = ", if all its containers have --stay" if job.in_container else ""
-        yield f"would be recovered after {causes}{condition}; {left} of {recover.tries} tries left"
+        yield f"would be recovered after {causes}{condition}; {tries_left} of {recover.tries} tries left"
         if job.in_container:
             yield "no policy gives containers a lease: node states or `cw-standby --lease` prove a death"
         elif recover.lease:
             yield f"gets a lease of {recover.lease.total_seconds():g} s, unless it has a lease already"
         else:
             yield "the policy arms no lease: unless the job has one, only the scheduler can prove a death"
+
     migrate = rules.migrate
     if migrate:
-        left = migrations_left(state, migrate, now.ticks)
-        health_signals = ", ".join(migrate.on)
-        yield f"would be migrated on {health_signals}; {left} of {migrate.per_hour} migrations left this hour"
+        budget = migrations_left(state, migrate, now.ticks)
+        signals = ", ".join(migrate.on)
+        yield f"would be migrated on {signals}; {budget} of {migrate.per_hour} migrations left this hour"
         if migrate.live_gpu:
             yield (
                 "on GPUs it would migrate live once it has a snapshot; if the migration fails, the "
@@ -229,11 +234,14 @@ def next_runs(
     if last_run is None or last_run.incarnation != job.incarnation:
         last_run = LastRun.initial(job, now)
     runs: list[PlannedRun] = []
-    while len(runs) < count and (next_run := due.next_run(job, last_run, now)) is not None:
+    while len(runs) < count:
+        next_run = due.next_run(job, last_run, now)
+        if next_run is None:
+            break
+        # Advance the clock to that take, and pretend that it has succeeded.
         ticks = max(next_run.ticks, now.ticks)
         now = Instant(now.wall_at(ticks), ticks)
         runs.append(PlannedRun(datetime.fromtimestamp(now.wall, UTC), next_run.why))
-        last_run = due.end_run(
-            job, due.begin_run(job, last_run, next_run.why, now), next_run.why, RunOutcome.GOOD, now
-        )
+        last_run = due.begin_run(job, last_run, next_run.why, now)
+        last_run = due.end_run(job, last_run, next_run.why, RunOutcome.GOOD, now)
     return runs

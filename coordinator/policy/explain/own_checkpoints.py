@@ -49,16 +49,25 @@ def compare_with_checkpoints(
     snapshot_cost = _lost_fraction(pause, interval, durable, mtbf)
     least = optimal.least.total_seconds()
     most = optimal.most.total_seconds()
-    cheaper = 0.0
-    dearer = snapshot_cost * most
+
+    # Bisect: a checkpoint that takes `low` seconds costs less than snapshots, and one of `high` does not.
+    low = 0.0
+    high = snapshot_cost * most
     for _ in range(_BISECTION_STEPS):
-        own = (cheaper + dearer) / 2
-        if _lost_fraction(own, min(max(daly_interval(own, mtbf), least), most), own, mtbf) < snapshot_cost:
-            cheaper = own
+        write_seconds = (low + high) / 2
+        checkpoint_interval = min(max(daly_interval(write_seconds, mtbf), least), most)
+        if _lost_fraction(write_seconds, checkpoint_interval, write_seconds, mtbf) < snapshot_cost:
+            low = write_seconds
         else:
-            dearer = own
-    size = round(cheaper * seen_bytes / (durable - pause)) if seen_bytes and durable > pause else None
-    return CheckpointComparison(pause, interval, durable, mtbf, seen_bytes, snapshot_cost, cheaper, size)
+            high = write_seconds
+
+    break_even_bytes = None
+    if seen_bytes and durable > pause:
+        upload_seconds = durable - pause
+        break_even_bytes = round(low * seen_bytes / upload_seconds)
+    return CheckpointComparison(
+        pause, interval, durable, mtbf, seen_bytes, snapshot_cost, low, break_even_bytes
+    )
 
 
 def _lost_fraction(pause: float, interval: float, durable: float, mtbf: float) -> float:

@@ -41,6 +41,7 @@ def plot(target: Path, jobs: dict[str, tuple[float, float]]) -> None:
     rcParams["svg.fonttype"] = "none"  # text as text, not as curves
     figure = Figure(figsize=(8, 5), layout="constrained")
     axes = figure.add_subplot()
+    # Space the points evenly on the logarithmic axis.
     ratio = (_LONGEST / _SHORTEST) ** (1 / (_POINTS - 1))
     intervals = [_SHORTEST * ratio**step for step in range(_POINTS)]
     for job, (pause, mtbf) in jobs.items():

@@ -1,4 +1,7 @@
-"""Deletes the snapshots of an unchanged job that has ended long ago. Retention always leaves some."""
+"""Deletes the snapshots of an unchanged job (one that knows nothing of cw-snapshot) long after its end.
+
+Retention would not do that, since it always keeps a job's newest good snapshot.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +16,16 @@ from cw_snapshot.storage.catalog.retention_candidates import snapshots_of
 from cw_snapshot.storage.errors import SnapshotNotFoundError
 
 KEPT = timedelta(days=7)
+"""How long a job's snapshots stay after its end."""
 
 
 def delete_unpinned(
     repository: Repository, job: str, owner: str, began: float, ended: float
 ) -> Generator[str, None, bool]:
-    """Delete, and yield the id of each deleted snapshot. Return whether a pinned one is left."""
+    """Delete the job's snapshots that were made between `began` and `ended`, in seconds since 1970.
+
+    Yield the id of each deleted snapshot. Return whether a pinned snapshot is left.
+    """
     has_pinned = False
     for snapshot in snapshots_of(repository, job, owner):
         # Somebody may have used the id for another job, or restored this one by hand.

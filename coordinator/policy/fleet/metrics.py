@@ -1,4 +1,4 @@
-"""The fleet's view as metrics."""
+"""Prometheus gauges that count a scheduler's jobs and GPUs: the protected ones, and the others by reason."""
 
 from __future__ import annotations
 

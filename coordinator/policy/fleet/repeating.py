@@ -16,7 +16,11 @@ async def repeat(
     when: Callable[[], bool],
     log: Callable[[str], None],
 ) -> None:
-    """Repeat the work while `when` holds, until cancelled. A lasting error is logged once."""
+    """Run `work` with `seconds` between the rounds, until cancelled. A lasting error is logged once.
+
+    :param failure: the words that begin the log line of an error.
+    :param when: the loop idles while this returns False.
+    """
     last_error_line = ""
     while True:
         if not when():

@@ -12,14 +12,16 @@ from cw_snapshot.coordinator.records.unprotected import UnprotectedReason
 
 @dataclass(frozen=True, slots=True)
 class FleetJob:
+    """One running job of the scheduler, and why it is not protected, if it is not."""
+
     id: str
-    """The scheduler's."""
+    """The scheduler's id of the job."""
     user: str
     """In Kubernetes, the namespace."""
     nodes: str
     gpus: int
     code: str = ""
-    """Empty for a protected job."""
+    """The code of the reason why the job is not protected; empty for a protected job."""
     reason: str = ""
     evidence: str = ""
     fix: str = ""
@@ -51,10 +53,11 @@ class FleetView:
 
     @property
     def by_reason(self) -> list[list[FleetJob]]:
-        """Return the other jobs in groups that need the same fix, the most GPUs first."""
+        """Return the unprotected jobs in groups that need the same fix, the most GPUs first."""
         groups: dict[tuple[str, str], list[FleetJob]] = {}
-        for job in (job for job in self.jobs if job.code):
-            groups.setdefault((job.code, job.evidence), []).append(job)
+        for job in self.jobs:
+            if job.code:
+                groups.setdefault((job.code, job.evidence), []).append(job)
         return sorted(groups.values(), key=lambda jobs: (-gpus_of(jobs), -len(jobs)))
 
     @property
@@ -80,4 +83,7 @@ def gpus_of(jobs: Iterable[FleetJob]) -> int:
 
 def combined(*views: FleetView | None) -> FleetView | None:
     """Return one view of all schedulers; None if none has listed its jobs."""
-    return FleetView([job for view in views if view for job in view.jobs]) if any(views) else None
+    present_views = [view for view in views if view]
+    if not present_views:
+        return None
+    return FleetView([job for view in present_views for job in view.jobs])

@@ -68,8 +68,10 @@ def _interval(text: str) -> float | str:
 
 def _at_size(parse: Callable[[str], float], text: str) -> tuple[float, int | None]:
     """Parse a value that may be followed by `@` and the size of the job for which it holds."""
-    value, at, size = text.partition("@")
-    return parse(value.strip()), _count(size.strip()) if at else None
+    value_text, at_sign, size_text = text.partition("@")
+    value = parse(value_text.strip())
+    size = _count(size_text.strip()) if at_sign else None
+    return value, size
 
 
 def _word(words: tuple[str, ...], text: str) -> str:
@@ -134,6 +136,7 @@ _FIELDS: Mapping[str, tuple[Callable[[str], Any], str]] = {
     "wait_without_spare": (_seconds, "Extra time to get a node when no spare is left"),
     "seed": (partial(_count, least=0, most=2**32), "The same seed and inputs give the same result"),
 }
+"""The parser and the description of each input, by its name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +147,7 @@ class GoodputInputs:
     values: Mapping[str, GoodputInput]
 
     def fleet(self) -> Fleet:
+        """Parse the inputs, and scale those that were given for another size (`VALUE@SIZE`) to this job."""
         parsed = {name: _parse(name, goodput_input.value) for name, goodput_input in self.values.items()}
         nodes = parsed["gpus"] / parsed["gpus_per_node"]
         for name in ("coordinator_pause", "coordinator_restart"):
@@ -184,15 +188,15 @@ class GoodputInputs:
         return [name for name, text in texts_without_size.items() if _is_duration_without_unit(name, text)]
 
     def to_yaml(self) -> str:
+        descriptions = {name: description for name, (_, description) in _FIELDS.items()}
         lines = [
             "# Edit, then run: cw-snapshot goodput FILE",
-            f"\n# {_FIELDS['example'][1]}\nexample: {self.example}",
+            f"\n# {descriptions['example']}\nexample: {self.example}",
         ]
         for name, goodput_input in self.values.items():
             entry = f"{name}: {goodput_input.value}"
-            lines.append(
-                f"\n# {_FIELDS[name][1]}\n{entry:29} # {goodput_input.origin}: {goodput_input.source}"
-            )
+            provenance = f"{goodput_input.origin}: {goodput_input.source}"
+            lines.append(f"\n# {descriptions[name]}\n{entry:29} # {provenance}")
         return "\n".join(lines)
 
 
@@ -217,7 +221,8 @@ def parse_inputs(text: str, path: Path) -> GoodputInputs:
     """
 
     def error_line(line: int | None, *words: object) -> str:
-        return ": ".join(map(str, (f"{path}:{line}" if line else path, *words)))
+        location = f"{path}:{line}" if line else path
+        return ": ".join(map(str, (location, *words)))
 
     try:
         root, fields = read_yaml(text)
@@ -255,10 +260,12 @@ def _parse(name: str, value: object) -> Any:
         )
     if not isinstance(value, str):
         raise ValueError("must be one plain value")
-    return _FIELDS[name][0](value)
+    parse, _ = _FIELDS[name]
+    return parse(value)
 
 
 def _is_duration_without_unit(name: str, text: str) -> bool:
+    # Only in a duration does a number mean the same with an `s` appended. Zero needs no unit.
     try:
         return float(text) > 0 and _parse(name, text) == _parse(name, f"{text}s")
     except ValueError:

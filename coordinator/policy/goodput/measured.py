@@ -19,6 +19,7 @@ def inputs_from_recoveries(recoveries: Sequence[SameStepCosts]) -> dict[str, Goo
         return {}
     count = len(recoveries)
     rollbacks = sum(recovery.rolled_back for recovery in recoveries)
+    replays = [recovery for recovery in recoveries if recovery.skipped_steps and not recovery.rolled_back]
     source = f"mean of {_recoveries_text(count)}"
     return {
         # Laplace's rule of succession: three good recoveries do not show that none rolls back.
@@ -29,14 +30,15 @@ def inputs_from_recoveries(recoveries: Sequence[SameStepCosts]) -> dict[str, Goo
         "snapshot_restart": _time(fmean(recovery.restart_seconds for recovery in recoveries), source),
         "coordinator_restart": GoodputInput("0s", "measured", "counted in snapshot_restart"),
         "same_step_rescue": _time(fmean(recovery.rescue_seconds for recovery in recoveries), source),
-        **_inputs_from_replays([one for one in recoveries if one.skipped_steps and not one.rolled_back]),
+        **_inputs_from_replays(replays),
     }
 
 
 def inputs_from_mirrors(mirrors: Sequence[MirrorState], step: float | None) -> dict[str, GoodputInput]:
     """Return the inputs that the costliest of these mirrors has measured.
 
-    :param step: the seconds of a step; None if they are only assumed. A stall is then of an unknown share.
+    :param step: the measured seconds of a training step. With None, the mirror's overhead is left out,
+        since it is a share of that time.
     """
     working = [mirror for mirror in mirrors if mirror.every_steps and not mirror.problem]
     if not working:
@@ -50,6 +52,11 @@ def inputs_from_mirrors(mirrors: Sequence[MirrorState], step: float | None) -> d
 
 
 def _inputs_from_replays(replays: Sequence[SameStepCosts]) -> dict[str, GoodputInput]:
+    """Return the inputs that these replays have measured.
+
+    A replay skips most steps since the snapshot, and computes the others again. Those are assumed to take as
+    long as they did the first time.
+    """
     work_seconds = sum(replay.since_snapshot_seconds for replay in replays)
     if not work_seconds:
         return {}

@@ -39,6 +39,7 @@ mean time between failures. It bounds the computing time: a whole simulation the
 failures.
 """
 _MAX_SLOWDOWN = 10
+"""A strategy gets no estimate if it makes the job take more than this many times as long."""
 _FEWEST_RUNS = 20
 _SAMPLE = 20_000
 _HOURS_A_MONTH = 730
@@ -107,14 +108,18 @@ class Fleet:
 
 @dataclass(frozen=True, slots=True)
 class _Strategy:
+    """One way to handle failures. A save is a checkpoint or a snapshot."""
+
     name: str
     interval: float
     pause: float
     lag: float
+    """The time from the end of a save's pause until the save survives a failure."""
     restart: float
     moved: float
+    """The share of the failures that a migration avoids."""
     replayed: float = 0
-    """The share of the failures that no migration avoids after which the job goes on at the same step."""
+    """Of the failures that no migration avoids, the share after which the job goes on at the same step."""
     overhead: float = 0
     """The time that the same-step hook and the mirror add, as a share of the work."""
 
@@ -174,14 +179,20 @@ def best_strategies(results: list[StrategyResult]) -> list[str]:
     first the one that lost the least GPU time in the simulation, then any that tie with it within the margin
     of error.
     """
-    ranked = sorted(((r.simulated, r.strategy) for r in results if r.simulated), key=lambda e: e[0].loss)
-    if not ranked:
+    estimates = {result.strategy: result.simulated for result in results if result.simulated}
+    if not estimates:
         return []
-    best = ranked[0][0]
-    return [name for e, name in ranked if e.loss - best.loss <= math.hypot(e.margin, best.margin)]
+    ranked_names = sorted(estimates, key=lambda name: estimates[name].loss)
+    best = estimates[ranked_names[0]]
+
+    def ties_with_best(estimate: LossEstimate) -> bool:
+        return estimate.loss - best.loss <= math.hypot(estimate.margin, best.margin)
+
+    return [name for name in ranked_names if ties_with_best(estimates[name])]
 
 
 def _snapshots(fleet: Fleet) -> _Strategy:
+    # The mean number of takes that one snapshot needs.
     tries = 1 / max(1 - fleet.failed_takes, 1 / _MOST_TRIES)
     return _Strategy(
         "snapshots",
@@ -194,8 +205,14 @@ def _snapshots(fleet: Fleet) -> _Strategy:
 
 
 def _strategies(fleet: Fleet) -> Iterator[_Strategy]:
+    """Yield each enabled way to save, without and with migration, and then migration alone."""
     checkpoints = _Strategy(
-        "checkpoints", 0, fleet.checkpoint_pause, fleet.checkpoint_lag, fleet.checkpoint_restart, 0
+        "checkpoints",
+        interval=0,
+        pause=fleet.checkpoint_pause,
+        lag=fleet.checkpoint_lag,
+        restart=fleet.checkpoint_restart,
+        moved=0,
     )
     snapshots = _snapshots(fleet)
     same_step = replace(
@@ -213,16 +230,22 @@ def _strategies(fleet: Fleet) -> Iterator[_Strategy]:
         if interval_input == "off":
             continue
         for moved in sorted({0.0, fleet.migration_share}):
-            # A save does not begin before the last one has ended.
-            interval = (
-                _optimal_interval(fleet, strategy, moved)
-                if interval_input == "optimal"
-                else max(interval_input, strategy.lag)
-            )
+            if interval_input == "optimal":
+                interval = _optimal_interval(fleet, strategy, moved)
+            else:
+                # A save does not begin before the last one has ended.
+                interval = max(interval_input, strategy.lag)
             name = f"{strategy.name}+migration" if moved else strategy.name
             yield replace(strategy, name=name, interval=min(interval, fleet.work), moved=moved)
     if fleet.migration_share:
-        yield _Strategy("migration", fleet.work, 0, 0, fleet.checkpoint_restart, fleet.migration_share)
+        yield _Strategy(
+            "migration",
+            interval=fleet.work,
+            pause=0,
+            lag=0,
+            restart=fleet.checkpoint_restart,
+            moved=fleet.migration_share,
+        )
 
 
 def _optimal_interval(fleet: Fleet, strategy: _Strategy, moved: float) -> float:
@@ -266,14 +289,14 @@ def _linear(fleet: Fleet, strategy: _Strategy) -> LossEstimate | None:
     }
     useful = (1 - sum(shares.values())) / (1 + strategy.overhead)
     shares["hook"] = useful * strategy.overhead
-    return (
-        None if useful < 1 / _MAX_SLOWDOWN else _estimate(fleet, shares, 0, fleet.work / useful / fleet.mtbf)
-    )
+    if useful < 1 / _MAX_SLOWDOWN:
+        return None
+    return _estimate(fleet, shares, margin=0, failures=fleet.work / useful / fleet.mtbf)
 
 
 def _simulate(fleet: Fleet, strategy: _Strategy) -> LossEstimate | None:
-    """Estimate the lost GPU time by simulating the whole job repeatedly, until about `_SAMPLE` failures have
-    occurred. Return None if over 90% is lost.
+    """Estimate the lost GPU time by simulating the whole job repeatedly, until about `_SAMPLE`
+    failures have occurred. Return None if over 90% is lost.
     """
     random = Random(fleet.seed)  # noqa: S311
     runs = max(_FEWEST_RUNS, round(_SAMPLE / max(1, fleet.work / fleet.mtbf)))
@@ -289,6 +312,7 @@ def _simulate(fleet: Fleet, strategy: _Strategy) -> LossEstimate | None:
         wall_times.append(wall)
         failures += count
     mean_wall = fmean(wall_times)
+    # Two standard errors of the wall time, converted to the loss, which is 1 - work / wall time.
     margin = 2 * stdev(wall_times) / math.sqrt(runs) * fleet.work / mean_wall**2
     return _estimate(
         fleet, {cause: seconds / runs / mean_wall for cause, seconds in lost.items()}, margin, failures / runs
@@ -317,11 +341,13 @@ def _run(
         failure_time += gap * fleet.mtbf
         if failure_time < now:  # the job is down already
             continue
-        if failure_time - now >= end - done:
+        if failure_time - now >= end - done:  # the job finishes first
             return now + end - done, failures
         failures += 1
         done += failure_time - now
         now = failure_time
+
+        # Use a spare, or wait for a node if all spares are still being replaced.
         while refill_times and refill_times[0] <= now:
             refill_times.popleft()
         if len(refill_times) < fleet.spares:
@@ -333,6 +359,7 @@ def _run(
             lost["moves"] += fleet.migration_pause
             now += fleet.migration_pause
         else:
+            # The newest save that has outlived its lag.
             saved = max(saved, (done - strategy.lag) // cycle * cycle)
             lost["restarts"] += strategy.restart
             now += strategy.restart

@@ -110,8 +110,10 @@ class HealingState:
         return self.recovering or self.moving
 
     def watches(self, incarnation: int) -> bool:
-        """Return whether the runner answers for this incarnation. It may never have seen it run: a restore
-        records its incarnation first, and may be interrupted.
+        """Return whether the runner is responsible for recovering this incarnation.
+
+        That includes incarnations after the last one that it saw running: a restore records its incarnation
+        first, and may be interrupted.
         """
         return self.unfinished or (self.watched is not None and self.watched <= incarnation)
 
@@ -119,6 +121,10 @@ class HealingState:
         """Return this history of a job's recoveries and migrations with `seconds` added to every timestamp.
         That converts them after a reboot, which resets the monotonic clock.
         """
+        healed = None
+        if self.healed:
+            incarnation, healed_at = self.healed
+            healed = (incarnation, healed_at + seconds)
         return replace(
             self,
             watched_at=self.watched_at + seconds,
@@ -126,7 +132,7 @@ class HealingState:
             moves=[ticks + seconds for ticks in self.moves],
             left={node: ticks + seconds for node, ticks in self.left.items()},
             slow_trees={tree: ticks + seconds for tree, ticks in self.slow_trees.items()},
-            healed=self.healed and (self.healed[0], self.healed[1] + seconds),
+            healed=healed,
         )
 
     def unwatched(self) -> HealingState:
@@ -144,7 +150,7 @@ class Blocker:
     code: str
     message: str
     fix: str = field(default="", compare=False)
-    """What to do about it, unless `_FIXES` says so."""
+    """What to do about it; if empty, `_FIXES` has the advice."""
 
     @property
     def text(self) -> str:
@@ -158,9 +164,11 @@ class Blocker:
 def pair_with_standbys(
     nodes: Sequence[str], sources: Sequence[str], standbys: Sequence[Standby]
 ) -> dict[str, str]:
-    """Return, for as many of `sources` as have one, a node on which a standby waits for each of its trees.
+    """Choose the target node for each source node of a migration in containers. Return them by source.
 
-    Each node is used once. Those without a part of the job come first, then those that cost fewest spares.
+    A target needs a waiting standby for each tree of its source: one for that very tree, or a spare one. A
+    source without such a node is left out. Each target is used once. Nodes without a part of the job come
+    first, then those that use up the fewest spare standbys.
 
     :param nodes: the node of each tree.
     """
@@ -179,7 +187,7 @@ def pair_with_standbys(
             if spares_needed <= sum(standby.spare for standby in on_node):
                 costs[node] = (node in nodes, spares_needed)
         if costs:
-            pairs[source] = min(costs, key=costs.__getitem__)
+            pairs[source] = min(costs, key=lambda node: costs[node])
             free_nodes.remove(pairs[source])
     return pairs
 
@@ -193,6 +201,7 @@ def note_all_running(state: HealingState, incarnation: int, rules: RecoverConfig
 
 
 def refresh_watch(state: HealingState, now: float) -> HealingState:
+    """Note that a runner still watches the job. The time changes only rarely, since each change is saved."""
     return state if now - state.watched_at < _WATCH_REFRESH_SECONDS else replace(state, watched_at=now)
 
 
@@ -224,7 +233,8 @@ def retry_at(state: HealingState) -> float:
     """Return the earliest monotonic time for the next recovery attempt. The wait grows with each
     failed one.
     """
-    wait = min(_FIRST_RETRY_SECONDS * 4.0 ** min(state.tries - 1, 8), _LONGEST_RETRY_SECONDS)
+    exponent = min(state.tries - 1, 8)  # capped, so that the power can't overflow
+    wait = min(_FIRST_RETRY_SECONDS * 4.0**exponent, _LONGEST_RETRY_SECONDS)
     return state.tried_at + (wait if state.recovering else 0.0)
 
 
@@ -234,9 +244,8 @@ def begin_recovery(state: HealingState, now: float) -> HealingState:
 
 def quarantine(state: HealingState, nodes: Iterable[str], now: float) -> HealingState:
     """Record that the job has left these unhealthy nodes, so that they are not used as spares for an hour."""
-    return replace(
-        state, left={n: state.left[n] for n in quarantined_nodes(state, now)} | dict.fromkeys(nodes, now)
-    )
+    still_quarantined = {node: state.left[node] for node in quarantined_nodes(state, now)}
+    return replace(state, left=still_quarantined | dict.fromkeys(nodes, now))
 
 
 def nodes_to_migrate_from(
@@ -256,12 +265,12 @@ def nodes_to_migrate_from(
     if not movable:
         fix = f"`recover --broken {nodes_argument(sorted(failed_nodes))}` rolls the job back onto spares"
         return Blocker("gpu-failed", f"the GPU's state can't be saved; {fix}")
-    again = {
-        n for tree, n in enumerate(nodes) if now - state.slow_trees.get(str(tree), now - 2 * _DAY) < _DAY
-    }
-    sources = list(
-        dict.fromkeys(issue.node for issue in movable if issue.sign != "slow" or issue.node not in again)
-    )
+
+    # A tree is migrated for slowness at most once a day. If it is slow again, the node is not the cause.
+    recently_slow_trees = {tree for tree, moved_at in state.slow_trees.items() if now - moved_at < _DAY}
+    slow_again_nodes = {node for tree, node in enumerate(nodes) if str(tree) in recently_slow_trees}
+    curable = [issue for issue in movable if issue.sign != "slow" or issue.node not in slow_again_nodes]
+    sources = list(dict.fromkeys(issue.node for issue in curable))
     if not sources:
         return Blocker(
             "slow-again", "these ranks were slow on their last node too; look for the cause in the job"

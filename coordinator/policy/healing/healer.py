@@ -4,8 +4,8 @@ It finds the jobs by reading their records. The runner's own list of jobs would 
 dead nodes, and it drops a job once its surviving ranks crash. Each job has its own asyncio loops, so no take,
 health check or other job delays a recovery. Of several runners, only the leader watches.
 
-The records of finished jobs stay for ever. So the healer asks about only a few jobs at a time that it does
-not know to run, and forgets a job that has ended until its record changes.
+The records of finished jobs stay for ever. So of the jobs that it does not know to be running, the healer
+asks about only a few at a time. It ignores a job that has ended until the job's record changes.
 """
 
 from __future__ import annotations
@@ -81,8 +81,9 @@ class Healer:
         if supervisor is None or supervisor.healed is None:
             return None
         incarnation, healed_at = supervisor.healed
-        # An earlier job may have had this id. The start is known to a second.
-        return healed_at if incarnation == job.incarnation and healed_at >= job.begun - 1 else None
+        # An earlier job may have had this id. The job's start time is exact only to a second.
+        is_this_incarnation = incarnation == job.incarnation and healed_at >= job.begun - 1
+        return healed_at if is_this_incarnation else None
 
     def sees_running(self, job: ClusterJob) -> bool:
         """Return whether the agents keep confirming that all trees of this job run. Thread-safe."""
@@ -132,7 +133,8 @@ class Healer:
         state_store = self._shared.state_store
         documents = self._election.documents if self._election else state_store.documents
         if documents is not state_store.documents:
-            self._dropped_jobs, self._recent_records = None, RecentRecords()
+            self._dropped_jobs = None
+            self._recent_records = RecentRecords()
             for supervisor in self._shared.supervisors.values():
                 supervisor.open = False
             if documents:
@@ -141,6 +143,7 @@ class Healer:
         return documents is not None
 
     async def _update_supervisors(self) -> None:
+        """Give each job that a policy heals a supervisor with its rules, and end all other supervisors."""
         assert self._policy is not None
         document, executor = self._policy
         supervisors = self._shared.supervisors
@@ -152,8 +155,9 @@ class Healer:
             self._dropped_jobs, were_down = await asyncio.to_thread(self._saved_jobs)
         dropped_jobs = set(self._dropped_jobs)
         if any(rules.heals_jobs for rules in rules_of(document).values()):
-            for record in filter(None, (supervisor.listed for supervisor in supervisors.values())):
-                self._recent_records.note(record)
+            for supervisor in supervisors.values():
+                if supervisor.listed:
+                    self._recent_records.note(supervisor.listed)
             jobs = await asyncio.to_thread(
                 healable_jobs,
                 self._settings,
@@ -182,8 +186,9 @@ class Healer:
         self._dropped_jobs -= dropped_jobs
 
     def _saved_jobs(self) -> tuple[set[str], set[str]]:
-        """Return the jobs that an earlier runner was watching, and those of them that were down. One of these
-        that has been stopped since is watched once more, to report the end of its outage.
+        """Return the jobs that an earlier runner was watching, and those of them that were down.
+
+        A job that was down and has been stopped since is watched once more, to report the end of its outage.
         """
         states = self._shared.state_store.load_all(self._shared.now())
         watched = {job for job, state in states.items() if state != _unsupervised(state)}
@@ -199,7 +204,8 @@ class Healer:
                 supervisors[job] = self._new_supervisor(job, rules, executor)
             except ClusterStoreUnreachableError:
                 return
-            self._tasks.add(task := asyncio.create_task(self._supervise(supervisors[job])))
+            task = asyncio.create_task(self._supervise(supervisors[job]))
+            self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         supervisor = supervisors[job]
         if supervisor.shared is self._shared:  # not one of an earlier term
@@ -221,7 +227,7 @@ class Healer:
                     state_store.save(job, _unsupervised(state), now)
 
     def _new_supervisor(self, job: str, rules: JobRules, executor: CommandTaskExecutor) -> JobSupervisor:
-        # gRPC takes as much memory as all the rest of a runner.
+        # Imported late: gRPC takes as much memory as all the rest of a runner.
         from cw_snapshot.coordinator.policy.healing.health_checker import HealthChecker
 
         supervisor = JobSupervisor(
@@ -242,13 +248,14 @@ class Healer:
                 "it is not migrated for an hour, because the record of its earlier migrations can't be "
                 f"read: {error}"
             )
-            supervisor.save_state(
-                HealingState(moves=[supervisor.ticks] * (rules.migrate.per_hour if rules.migrate else 1))
-            )
+            # Assume the worst: that the whole hourly budget of migrations has just been spent.
+            budget = rules.migrate.per_hour if rules.migrate else 1
+            supervisor.save_state(HealingState(moves=[supervisor.ticks] * budget))
         supervisor.queue_unsent()
         return supervisor
 
     async def _supervise(self, supervisor: JobSupervisor) -> None:
+        """Run a job's loops until its supervisor is closed. Then send the last events, and remove it."""
         recovery = AutoRecovery(supervisor)
         changed = asyncio.Event()
         supervisor.checker.on_change = partial(asyncio.get_running_loop().call_soon_threadsafe, changed.set)
@@ -303,7 +310,9 @@ async def _repeat(
             # Migrations, too, depend on the loop that looks for lost nodes.
             needed_for = (why or "node loss") if supervisor.rules.recover else "sick node"
             is_new = supervisor.report_obstacle(topic, needed_for, "healing is held up", blocker)
-            if is_new and why and (supervisor.whole or supervisor.state.watched is not None):
+            was_seen_running = supervisor.whole or supervisor.state.watched is not None
+            should_announce = is_new and why and was_seen_running
+            if should_announce:
                 supervisor.announce_error(why, blocker, ())
             await asyncio.sleep(_AFTER_ERROR.total_seconds())
         with dropping(TimeoutError):
@@ -313,21 +322,23 @@ async def _repeat(
 async def _send_events(supervisor: JobSupervisor) -> None:
     """Send the queued events, unless another runner leads by now: that one reports what it finds."""
     while not supervisor.events.empty():
-        event = supervisor.events.get_nowait()
+        kind, why, fields = supervisor.events.get_nowait()
         try:
             await supervisor.in_thread(supervisor.shared.state_store.documents.confirm)
         except NotLeaderError:
-            if event[0] == "lost":
+            if kind == "lost":
                 supervisor.unrecorded_loss = ()
             continue
-        await supervisor.executor.send_event(supervisor.job, supervisor.rules, *event)
+        await supervisor.executor.send_event(supervisor.job, supervisor.rules, kind, why, fields)
     if supervisor.state.unsent:
         supervisor.save_state(replace(supervisor.state, unsent=None))
 
 
 async def _resolve_unrecorded_loss(supervisor: JobSupervisor) -> None:
-    """End an event `lost` that the next leader does not know of. A leader that is cut off misses all nodes,
-    and can't record that. If the job is really down, the next leader reports that itself.
+    """Send the event `resolved` for an event `lost` that the next leader does not know of.
+
+    To a leader that is cut off from the network, all nodes look lost, and it can't record that in the store.
+    If the job is really down, the next leader reports that itself.
     """
     if not supervisor.unrecorded_loss:
         return

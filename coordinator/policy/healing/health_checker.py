@@ -131,6 +131,7 @@ class HealthChecker:
         self.on_change: Callable[[], object] = lambda: None
         """Called, on another thread, when `liveness` may have news about a job that was whole."""
         self._straggler_monitor: tuple[object, StragglerMonitor] | None = None
+        """The job's placement (its incarnation and nodes), and the monitor that was made for it."""
         self._placement_without_rdma: object = None
         self._has_gpus = False
         """Whether the job's nodes have GPUs. If so, a node whose GPUs can't be queried through NVIDIA's
@@ -156,10 +157,11 @@ class HealthChecker:
         if job.restored_from or last_snapshot(self._settings.state_dir, job.id, job.started):
             return True
         shared = SharedOperations.of(self._settings)
-        own = [one for one in (shared.all().values() if shared else ()) if one["job"] == job.id]
-        return any(
-            one["kind"] == "take" and one.get("snapshot") and one["begun"] >= job.started for one in own
-        )
+        if not shared:
+            return False
+        operations = [operation for operation in shared.all().values() if operation["job"] == job.id]
+        takes = (operation for operation in operations if operation["kind"] == "take")
+        return any(take.get("snapshot") and take["begun"] >= job.started for take in takes)
 
     def mark_unfinished(self, job: ClusterJob) -> None:
         """Note in a failed job's record that a migration has left it so. `recover` then restores it."""
@@ -184,12 +186,14 @@ class HealthChecker:
     def liveness(self, job: ClusterJob) -> Liveness:
         """Find out whether the job runs, has ended or has lost nodes.
 
-        While all its trees run, this asks no agent: they report changes. If one is too old for that, it costs
-        one call for each tree, on connections that stay open.
+        While all its trees run, this asks no agent: they report changes. If an agent is too old for that,
+        each tree is polled, on connections that stay open.
         """
         if self._is_still_whole(job) and not self._leftovers.may_keep_paused(job):
             self._leftovers.clear_intents(job)
             return Liveness(whole=True)
+
+        # Something may have changed. Only answers on new connections count.
         self.close()
         cluster = self._cluster()
         down = self._if_down(job, cluster)
@@ -221,8 +225,11 @@ class HealthChecker:
             self._jobs.mark_stop_requested(job)
             return Liveness(ended=True)
         stop_unconfirmed = knowledge.stopping and knowledge.loss.is_stopped
-        if (decision.action is Action.NOTHING and not stop_unconfirmed) or self.find_job(job.id) != job:
+        if decision.action is Action.NOTHING and not stop_unconfirmed:
             return None
+        if self.find_job(job.id) != job:  # the record has changed during the survey
+            return None
+
         causes = dict.fromkeys(knowledge.loss.suspects, "silent")
         # During a start, migration or restore, trees are missing for a good reason.
         if not self._jobs.is_changing(job.id):
@@ -234,19 +241,21 @@ class HealthChecker:
     def is_watched(self, job: ClusterJob) -> bool:
         """Return whether all trees of the job run, as their agents keep confirming. Asks no node."""
         watch = self._tree_watch
-        if watch is None or watch.changed or not (watch.complete and watch.covers(job)):
+        if watch is None or watch.changed:
             return False
-        return watch.all_running
+        return watch.complete and watch.covers(job) and watch.all_running
 
     def findings(self, job: ClusterJob) -> list[Finding]:
         """Return what the checks of a watched job have found. Asks no node: the agents report changes."""
-        return findings_of(
-            job, {tree: one for tree, one in self._tree_facts.copy().items() if tree < len(job.nodes)}
-        )
+        tree_facts = self._tree_facts.copy()  # a poll on another thread may change it
+        return findings_of(job, {tree: facts for tree, facts in tree_facts.items() if tree < len(job.nodes)})
 
     def _is_still_whole(self, job: ClusterJob) -> bool:
-        if self._tree_watch is None or self._tree_watch.changed or not self._tree_watch.covers(job):
+        if self._tree_watch is None or self._tree_watch.changed:
             return False
+        if not self._tree_watch.covers(job):
+            return False
+        # If all agents report changes, nothing needs to be polled.
         if self._tree_watch.complete:
             if self._clients:
                 self._stop_polling()
@@ -258,11 +267,11 @@ class HealthChecker:
             tree: self._clients[node].job_call(job.id, tree, limit) for tree, node in enumerate(job.nodes)
         }
         answers = ask_all(calls)
-        for number, tree in answers.items():
-            if isinstance(tree, CwError) or tree.incarnation != job.incarnation:
+        for tree, facts in answers.items():
+            if isinstance(facts, CwError) or facts.incarnation != job.incarnation:
                 return Liveness()
-            self._tree_facts[number] = tree
-            if tree.state not in (wire.JobFacts.RUNNING, wire.JobFacts.ENDED):
+            self._tree_facts[tree] = facts
+            if facts.state not in (wire.JobFacts.RUNNING, wire.JobFacts.ENDED):
                 return Liveness()  # only a survey of all nodes can tell a loss from a migration
         assessment = assess(survey_of_answers(job, answers))
         if assessment.verdict is JobVerdict.WHOLE:
@@ -313,7 +322,10 @@ class HealthChecker:
             report.problems += [
                 f"{node}: {problem}" for problem in (*readings.problems, *unchecked_warnings(readings, rules))
             ]
-            if not readings.complete or (readings.problems and node not in job.nodes and self._has_gpus):
+            # Without NVML, a spare can't show that its GPUs are healthy.
+            is_spare_for_gpus = node not in job.nodes and self._has_gpus
+            has_unchecked_gpus = readings.problems and is_spare_for_gpus
+            if not readings.complete or has_unchecked_gpus:
                 report.unknown.add(node)
             elif readings.problems:
                 report.without_nvml.add(node)
@@ -337,6 +349,7 @@ class HealthChecker:
     def _read_sensors(
         self, nodes: Sequence[str], rules: MigrateConfig, listen: Collection[str] = ()
     ) -> dict[str, SensorReadings | CwError]:
+        """Return each node's readings. The agents in `listen` collect GPU error events between readings."""
         sensors = [sign for sign in rules.on if sign in ("nic", "gpu")]
         if not sensors:
             return {}
@@ -371,30 +384,34 @@ class HealthChecker:
         )
 
     def straggler(self, job: ClusterJob) -> Straggler:
-        placed = (job.incarnation, job.nodes)
-        if self._straggler_monitor is None or self._straggler_monitor[0] != placed:
-            self._straggler_monitor = placed, StragglerMonitor(job, self._own_cluster())
-        return self._straggler_monitor[1].check()
+        placement = (job.incarnation, job.nodes)
+        monitored_placement, monitor = self._straggler_monitor or (None, None)
+        if monitor is None or monitored_placement != placement:
+            monitor = StragglerMonitor(job, self._own_cluster())
+            self._straggler_monitor = placement, monitor
+        return monitor.check()
 
     def rails(self, job: ClusterJob, silent: Collection[str] = ()) -> list[NicUse]:
         """Return how the ranks use their RDMA ports, without the nodes that are `silent` or do not answer.
 
         A job that has shown another transport is not asked again in this incarnation.
         """
-        if self._placement_without_rdma == (placed := (job.incarnation, job.nodes)):
+        placement = (job.incarnation, job.nodes)
+        if self._placement_without_rdma == placement:
             return []
         trees = {tree: node for tree, node in enumerate(job.nodes) if node not in silent}
         with self._own_cluster().connect(list(trees.values())) as clients:
             answers = ask_all({tree: clients[node].links_call(job.id, tree) for tree, node in trees.items()})
-        found = [
-            use
-            for tree, answer in answers.items()
-            for process in ([] if isinstance(answer, CwError) else answer)
-            for use in nic_usage.uses(job.nodes[tree], process)
-        ]
-        if found and all(use.transport != "rdma" for use in found):
-            self._placement_without_rdma = placed
-        return [use for use in found if use.transport == "rdma" and use.lanes]
+
+        uses: list[NicUse] = []
+        for tree, answer in answers.items():
+            if isinstance(answer, CwError):
+                continue
+            for process in answer:
+                uses += nic_usage.uses(job.nodes[tree], process)
+        if uses and all(use.transport != "rdma" for use in uses):
+            self._placement_without_rdma = placement
+        return [use for use in uses if use.transport == "rdma" and use.lanes]
 
     def spare_candidates(self, job: ClusterJob, named: Sequence[str]) -> dict[str, str]:
         """Return the `named` spares, or else all other nodes, best first and as `recover` sees them: each
@@ -437,9 +454,13 @@ class HealthChecker:
         with self._cluster().connect(job.nodes) as clients:
             questions = {node: (client, JobQuestion(job=job.id)) for node, client in clients.items()}
             answers = ask_each(topics.CONTAINERS, questions, deadlines.SILENCE, only_reads=True)
-        told = {node: answer for node, answer in answers.items() if not isinstance(answer, CwError)}
-        seen = (TreeRecord(node, **one) for node, answer in told.items() for one in answer["trees"])
-        return sorted(one.tree for one in seen if one.runs and one.owner == job.owner and not one.trees)
+        records: list[TreeRecord] = []
+        for node, answer in answers.items():
+            if not isinstance(answer, CwError):
+                records += [TreeRecord(node, **fields) for fields in answer["trees"]]
+        running = [record for record in records if record.runs and record.owner == job.owner]
+        # Only a container with `--stay` reports the job's number of trees.
+        return sorted(record.tree for record in running if not record.trees)
 
     def nodes_that_refuse_replay(self, job: ClusterJob) -> list[str]:
         return [job.nodes[tree] for tree in refusing_trees(job, self._cluster())]
@@ -450,7 +471,7 @@ class HealthChecker:
 
     def lacks_proof(self, job: ClusterJob, broken: Sequence[str]) -> bool:
         """Return whether `recover` would have to wait for proof that a silent node is dead."""
-        # It imports the repository's code.
+        # Imported late, since it loads the repository's code.
         from cw_snapshot.coordinator.recovery.failure_detector import FailureDetector
 
         detector = FailureDetector(job.id, self._jobs, self._cluster(), self._settings, (), broken)
@@ -470,11 +491,11 @@ class HealthChecker:
             unfit = self.out_of_service(job, healthy)
             return [node for node in healthy if node not in unfit][:count], unfit
         scheduler = scheduler_of(job, self._settings)
+        # If the scheduler can't grant as many, ask for fewer.
         for spare_count in range(min(count, len(healthy)), 0, -1):
             try:
-                return [
-                    n for n in scheduler.spares(spare_count, idle=healthy, plan_only=True) if n in healthy
-                ], {}
+                offered = scheduler.spares(spare_count, idle=healthy, plan_only=True)
+                return [node for node in offered if node in healthy], {}
             except NoSparesError:
                 if spare_count == 1:
                     raise

@@ -85,6 +85,7 @@ class GpuReading(BaseModel):
     slowdown: int = 0
     """The temperature in °C at which the GPU throttles itself; 0 if unknown."""
     action: int = 0
+    """The remedy that the driver asks for: a key of `_ACTIONS`."""
     xids: list[int] = []
     """The error codes (Xids) that NVIDIA's driver has reported for this GPU in the last hour."""
 
@@ -139,7 +140,9 @@ def issues_from_readings(
         if nic.errors >= rules.nic_errors:
             evidence = f"{nic.name} had {nic.errors} errors within {window}"
             yield HealthIssue(node, "nic", evidence, counts_bad_frames=True)
-        if nic.down_for is not None and (spare or nic.down_for >= _PERSISTENT_SECONDS):
+        if nic.down_for is None:
+            continue
+        if spare or nic.down_for >= _PERSISTENT_SECONDS:
             yield HealthIssue(node, "nic", f"{nic.name} has had no carrier for {nic.down_for:.0f} s")
     if readings.driver_silent_for >= _PERSISTENT_SECONDS:
         yield HealthIssue(node, "gpu", f"NVML has hung for {readings.driver_silent_for:.0f} s", fatal=True)
@@ -153,12 +156,12 @@ def unchecked_warnings(readings: SensorReadings, rules: MigrateConfig) -> Iterat
     temperature or no temperature limit for them.
     """
     gpus = [gpu for gpu in readings.gpus if not gpu.lost]
-    blind = [str(gpu.index) for gpu in gpus if gpu.no_temperature]
-    if blind:
-        yield f"the heat of GPU {', '.join(blind)} is not checked: NVML gives no temperature"
-    blind = [str(gpu.index) for gpu in gpus if not (gpu.no_temperature or gpu.slowdown)]
-    if blind and not rules.gpu_temperature:
-        yield f"the heat of GPU {', '.join(blind)} is not checked: NVML gives no limit; set `gpu_temperature`"
+    without_temperature = ", ".join(str(gpu.index) for gpu in gpus if gpu.no_temperature)
+    if without_temperature:
+        yield f"the heat of GPU {without_temperature} is not checked: NVML gives no temperature"
+    without_limit = ", ".join(str(gpu.index) for gpu in gpus if not (gpu.no_temperature or gpu.slowdown))
+    if without_limit and not rules.gpu_temperature:
+        yield f"the heat of GPU {without_limit} is not checked: NVML gives no limit; set `gpu_temperature`"
 
 
 def _is_monitored(name: str, rules: MigrateConfig) -> bool:
@@ -170,21 +173,27 @@ def _is_monitored(name: str, rules: MigrateConfig) -> bool:
 def _gpu_issues(
     gpu: GpuReading, rules: MigrateConfig, window: str, failed: bool
 ) -> Iterator[tuple[str, bool]]:
+    """Yield the evidence of each issue of a GPU, and whether the issue is fatal.
+
+    :param failed: the job has failed. A fault that needs a reset then counts as fatal.
+    """
     if gpu.lost:
         yield "the driver has lost the GPU", True
+    nvlink_faults_matter = failed or gpu.action in _ACTIONS
     for xid in gpu.xids:
         meaning = _FATAL_XIDS.get(xid) or _WARNING_XIDS.get(xid)
         if meaning:
             yield f"Xid {xid}, {meaning}", xid in _FATAL_XIDS
         elif xid in _RESET_XIDS:
             yield f"Xid {xid}, {_RESET_XIDS[xid]}", failed
-        elif xid in _NVLINK_XIDS and (failed or gpu.action in _ACTIONS):
+        elif xid in _NVLINK_XIDS and nvlink_faults_matter:
             yield f"Xid {xid}, {_NVLINK_XIDS[xid]}", failed
     if gpu.remap_pending or gpu.remap_failed:
         yield f"a row remap {'has failed' if gpu.remap_failed else 'is pending'}", False
     if gpu.ecc_errors >= rules.gpu_ecc_errors:
         yield f"{gpu.ecc_errors} corrected ECC errors within {window}", False
-    if 0 < (limit := rules.gpu_temperature or gpu.slowdown) <= gpu.temperature:
+    limit = rules.gpu_temperature or gpu.slowdown  # 0 if unknown
+    if 0 < limit <= gpu.temperature:
         yield f"{gpu.temperature} °C, the limit is {limit} °C", False
     if gpu.action in _ACTIONS:
         yield f"the driver asks for {_ACTIONS[gpu.action]}", failed and gpu.action != _END_PEER_TRAFFIC
@@ -209,7 +218,10 @@ def misspelled_node_warnings(output: str, nodes: Collection[str]) -> Iterator[st
     misspellings = dict[str, str]()
     for line in output.replace(_BOM, "").splitlines():
         word, *_ = line.split() or ["#"]
-        if word not in nodes and not word.startswith("#") and (node := by_stem.get(_stem(word))):
+        if word in nodes or word.startswith("#"):
+            continue
+        node = by_stem.get(_stem(word))
+        if node:
             misspellings.setdefault(node, word[:80])
     for node, word in misspellings.items():
         yield f"the health command's {word!r} does not name {node}; print `{node} REASON`"

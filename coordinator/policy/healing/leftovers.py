@@ -1,6 +1,8 @@
-"""Attends to what a command that has died leaves on a job whose trees all exist.
+"""Cleans up after a command that died while all trees of its job still existed.
 
-The agents report no change in such a job, so the policy would otherwise never look at it again.
+Such a command may leave an unfinished migration, which keeps the job paused. It may also leave intents in the
+job's record: `leaving` and `stopping`, which say that it was about to kill trees. The agents report no change
+in such a job, so the policy would otherwise never look at it again.
 """
 
 from __future__ import annotations
@@ -35,8 +37,8 @@ class CommandLeftovers:
         self._abandoned_at = 0.0
 
     def may_keep_paused(self, job: ClusterJob) -> bool:
-        """Return whether the job may wait for a migration whose outcome is not recorded. If it is recorded,
-        make sure that the job's nodes know it.
+        """Return whether the job may be paused by an abandoned migration whose outcome is not recorded. If
+        the outcome is recorded, send it to the job's nodes.
 
         A paused tree asks only the deciding node for the outcome, and that may be dead.
         """
@@ -46,7 +48,7 @@ class CommandLeftovers:
         migration = self._jobs.open_migration(job.id)
         if migration is None or migration.operation == self._applied_migration:
             return False
-        if self._jobs.is_changing(job.id):
+        if self._jobs.is_changing(job.id):  # a command is still at work
             return False
         _log.info("job %s: no command works on its unfinished migration %s", job.id, migration.operation)
         if not migration.verdict:
@@ -58,10 +60,12 @@ class CommandLeftovers:
     def clear_intents(self, job: ClusterJob) -> None:
         """Clear `leaving` and `stopping` once it is certain that their command has killed no tree.
 
-        Without them, trees that it has killed would seem to have failed by themselves, which no policy heals.
+        If they were cleared too early, killed trees would seem to have failed by themselves. No policy heals
+        such a failure.
         """
         now = runtime.monotonic()
-        if not (job.leaving or job.stopping) or self._jobs.is_changing(job.id):
+        has_intents = job.leaving or job.stopping
+        if not has_intents or self._jobs.is_changing(job.id):
             self._abandoned = None
         elif job != self._abandoned:
             self._abandoned = job
@@ -71,5 +75,5 @@ class CommandLeftovers:
             self._jobs.clear_intents(job)
 
     def _runs(self, job: ClusterJob) -> bool:
-        """Ask the nodes. What they report by themselves lags behind if this runner was suspended."""
+        """Ask the nodes whether the job runs. Their own reports lag behind if this runner was suspended."""
         return listed_state(survey_of_answers(job, tree_states(job, self._cluster()))) == "running"

@@ -41,7 +41,9 @@ class AutoMigration:
         self._supervisor = supervisor
         self._streak = SlowStreak()
         self._excused_at: dict[tuple[str, str], float] = {}
-        """By node and sign: when a faulty link between switches last explained it."""
+        """By node and health signal: when a faulty link between switches last explained that signal. Such a
+        node is "excused": the job is not migrated away from it.
+        """
         self._poll_at = self._sick_at = 0.0
         self._was_whole = self._waits_for_lock = False
         self._locked_out = False
@@ -52,10 +54,10 @@ class AutoMigration:
     async def poll(self) -> None:
         """Check the job's nodes if a check is due, and migrate the job if one is unhealthy."""
         supervisor = self._supervisor
-        if supervisor.ticks < self._poll_at and (
-            not self._locked_out or supervisor.checker.is_locked(supervisor.job)
-        ):
-            return
+        if supervisor.ticks < self._poll_at:
+            has_lock_become_free = self._locked_out and not supervisor.checker.is_locked(supervisor.job)
+            if not has_lock_become_free:
+                return
         self._waits_for_lock = self._locked_out = False
         try:
             await self._check_nodes()
@@ -77,7 +79,9 @@ class AutoMigration:
             ]
         issues = await self._without_foreign_errors(report.issues, rules)
         supervisor.issues = [*issues, *await self._straggler_issues(job, rules)]
-        if supervisor.whole and ("nic" in rules.on or "slow" in rules.on):
+
+        watches_network = "nic" in rules.on or "slow" in rules.on
+        if supervisor.whole and watches_network:
             supervisor.rails = await supervisor.in_thread(supervisor.checker.rails, job, report.unknown)
         else:
             supervisor.rails = ()
@@ -85,21 +89,30 @@ class AutoMigration:
             supervisor.issues = [issue for issue in supervisor.issues if issue.fatal]
         return report
 
+    def _forget_findings(self, rules: MigrateConfig | None) -> None:
+        """Drop the results of earlier checks. Recent fatal issues stay, for the alerts."""
+        supervisor = self._supervisor
+        is_recent = rules and supervisor.ticks - self._sick_at < rules.window.total_seconds()
+        supervisor.issues = [issue for issue in supervisor.issues if issue.fatal and is_recent]
+        supervisor.straggler = None
+        supervisor.rails = ()
+        self._streak = SlowStreak()
+
     async def _check_nodes(self) -> None:
         supervisor = self._supervisor
         rules = self._supervisor.rules.migrate
         # One more check after the job's end, to report a fatal Xid that caused it.
         was_whole = self._was_whole
         self._was_whole = supervisor.whole
-        if (
-            rules is None
-            or not (supervisor.whole or was_whole)
-            or (job := await supervisor.in_thread(supervisor.checker.find_job, supervisor.job)) is None
-        ):
-            recent = rules and supervisor.ticks - self._sick_at < rules.window.total_seconds()
-            supervisor.issues = [issue for issue in supervisor.issues if issue.fatal and recent]  # for alerts
-            supervisor.straggler, supervisor.rails, self._streak = None, (), SlowStreak()
+        needs_check = supervisor.whole or was_whole
+        if rules is None or not needs_check:
+            self._forget_findings(rules)
             return
+        job = await supervisor.in_thread(supervisor.checker.find_job, supervisor.job)
+        if job is None:
+            self._forget_findings(rules)
+            return
+
         self._poll_at = supervisor.ticks + rules.every.total_seconds()
         report = await self._find_issues(job, rules)
         self._report_unexamined(report)
@@ -108,7 +121,7 @@ class AutoMigration:
             await self._handle_issues(job, rules)
         elif supervisor.ticks - self._sick_at > rules.window.total_seconds():  # a flapping sensor is no news
             supervisor.reset_log_topics("issues", _REASON)
-        if not namespace_of(job.owner):
+        if not namespace_of(job.owner):  # for pods, Kubernetes chooses the new node
             await supervisor.in_thread(supervisor.checker.read_spares, supervisor.rules.spares, rules)
         if supervisor.whole:
             warnings = "".join(f"; warning: {problem}" for problem in merge_lines(report.problems))
@@ -118,7 +131,8 @@ class AutoMigration:
         """Report the checks that do not work. Nodes without NVML count only if the policy is for GPU jobs."""
         supervisor = self._supervisor
         nodes = sorted(report.unknown | (report.without_nvml if supervisor.rules.gpu else set()))
-        if supervisor.whole and (nodes or report.failed):
+        has_failed_checks = nodes or report.failed
+        if supervisor.whole and has_failed_checks:
             silent = [f"no readings from {nodes_text(nodes)}"] if nodes else []
             fix = "repair that check, or remove it from `migrate.on`"
             blocker = Blocker(
@@ -129,32 +143,39 @@ class AutoMigration:
             supervisor.reset_log_topics(UNEXAMINED)
 
     async def _straggler_issues(self, job: ClusterJob, rules: MigrateConfig) -> list[HealthIssue]:
+        """Return an issue for the node that has slowed the job down for `rules.slow_for`, if there is one."""
         supervisor = self._supervisor
         if "slow" not in rules.on:
             supervisor.straggler = None
             return []
         straggler = await supervisor.in_thread(supervisor.checker.straggler, job)
         blamed_node = straggler.node if straggler.kind == "link" else None
-        if blamed_node and (fault := await self._fault_beyond(blamed_node, rules)):
+        fault = await self._fault_beyond(blamed_node, rules) if blamed_node else None
+        if blamed_node and fault:
             self._excuse(blamed_node, "slow", f"the job waits for {straggler.link}", fault, rules)
-            supervisor.straggler, self._streak = straggler, SlowStreak()
+            supervisor.straggler = straggler
+            self._streak = SlowStreak()
         elif straggler.kind != "unknown":
-            supervisor.straggler, self._streak = (
-                straggler,
-                self._streak.extended(straggler.node, supervisor.ticks),
-            )
+            supervisor.straggler = straggler
+            self._streak = self._streak.extended(straggler.node, supervisor.ticks)
         elif self._streak.count == 0 or supervisor.ticks - self._streak.last > rules.window.total_seconds():
-            supervisor.straggler, self._streak = straggler, SlowStreak()
+            # Checks without a verdict end a streak only once they have gone on for the whole window.
+            supervisor.straggler = straggler
+            self._streak = SlowStreak()
+
         node = self._streak.node
-        if node and node in job.nodes and supervisor.straggler and self._streak.is_persistent(rules):
+        if not node or node not in job.nodes:
+            return []
+        if supervisor.straggler and self._streak.is_persistent(rules):
             return [HealthIssue(node, "slow", "; ".join(supervisor.straggler.evidence))]
         return []
 
     async def _without_foreign_errors(
         self, issues: Sequence[HealthIssue], rules: MigrateConfig
     ) -> list[HealthIssue]:
-        """Leave out the errors of NICs that a lossy link between switches explains. They are counted over
-        `rules.window`, so that holds as long after the link's repair.
+        """Leave out the errors of NICs that a lossy link between switches explains.
+
+        Errors are counted over `rules.window`, so a node stays excused for that long after the link's repair.
         """
         own_issues = []
         for issue in issues:
@@ -168,6 +189,7 @@ class AutoMigration:
         return own_issues
 
     async def _fault_beyond(self, node: str, rules: MigrateConfig) -> FabricFault | None:
+        """Return the fault of a link between switches that explains this node's symptoms, or None."""
         supervisor = self._supervisor
         reading = await supervisor.in_thread(
             supervisor.shared.fabric.fresh, min(rules.every, RUNNER_INTERVAL)
@@ -185,7 +207,14 @@ class AutoMigration:
             supervisor.reset_log_topics(topic)
         self._excused_at[node, sign] = supervisor.ticks
         why = f"the probes find no fault of that node, but a fault on the link {fault.link}: {fault.evidence}"
-        supervisor.log_once(topic, f"not migrating from {node} ({sign}): {what}, but {why}", True)
+        supervisor.log_once(topic, f"not migrating from {node} ({sign}): {what}, but {why}", gist=True)
+
+    def _is_unchanged(self, job: ClusterJob) -> bool:
+        """Return whether the job is still watched, runs on all its nodes, and has the same record. Any of
+        that may change while the targets are chosen.
+        """
+        supervisor = self._supervisor
+        return supervisor.open and supervisor.whole and supervisor.checker.find_job(supervisor.job) == job
 
     async def _handle_issues(self, job: ClusterJob, rules: MigrateConfig) -> None:
         supervisor = self._supervisor
@@ -205,15 +234,12 @@ class AutoMigration:
             blocker = await self._migrate_containers(job, sources, rules)
         else:
             spares, blocker = await supervisor.choose_spares(job, len(sources))
-            if (
-                not (supervisor.open and supervisor.whole)
-                or supervisor.checker.find_job(supervisor.job) != job
-            ):
+            if not self._is_unchanged(job):
                 return
-            if spares and supervisor.checker.is_locked(
-                supervisor.job
-            ):  # `migrate` would first ask Slurm for nodes
-                self._locked_out, blocker = True, self._wait_for_lock()
+            # `migrate` would notice the lock too, but only after asking Slurm for nodes.
+            if spares and supervisor.checker.is_locked(supervisor.job):
+                blocker = self._wait_for_lock()
+                self._locked_out = True
             elif spares:
                 with supervisor.reserve(spares):
                     blocker = await self._migrate(job, dict(zip(sources, spares, strict=False)), rules)
@@ -244,14 +270,15 @@ class AutoMigration:
         blocker = None
         if not in_pods:
             pairs, blocker = await supervisor.choose_standbys(job, sources)
-        if not (supervisor.open and supervisor.whole) or supervisor.checker.find_job(job.id) != job:
+        if not self._is_unchanged(job):
             return None
         if not pairs:
             return blocker
-        with supervisor.reserve(()):
+        with supervisor.reserve(()):  # no spares to reserve, but takes must wait
             return await self._migrate(job, pairs, rules)
 
     def _wait_for_lock(self) -> Blocker | None:
+        """Note that the migration waits for the job's lock. Return a blocker once that has taken too long."""
         supervisor = self._supervisor
         self._waits_for_lock = True
         if supervisor.queued_at is None:
@@ -268,25 +295,37 @@ class AutoMigration:
         """Return the arguments of the `cw-snapshot` command that migrates the job."""
         supervisor = self._supervisor
         arguments = ["migrate", job.id, "--from", ",".join(spares)]
-        arguments += [] if namespace_of(job.owner) else ["--to", ",".join(spares.values())]
-        arguments += ["--or-restart"] if job.in_containers else ["--if-idle", "--or-restart"]
-        arguments += ["--json", "--gpu"] if supervisor.rules.gpu else ["--json"]
+        if not namespace_of(job.owner):
+            arguments += ["--to", ",".join(spares.values())]
+        if not job.in_containers:
+            arguments.append("--if-idle")
+        arguments += ["--or-restart", "--json"]
+        if supervisor.rules.gpu:
+            arguments.append("--gpu")
+        # A live migration of GPUs may lose the job, so it needs a snapshot to fall back on.
         is_live_gpu = supervisor.rules.gpu and rules.live_gpu
         if is_live_gpu and await supervisor.in_thread(supervisor.checker.has_snapshot, job):
             limit = rules.gpu_max_pause or GPU_PAUSE_LIMIT
             arguments += ["--live-gpu", "--max-pause", f"{limit.total_seconds():f}"]
-        if rules.drain_source and (ours := [str(issue) for issue in issues if issue.sign != "drain"]):
-            arguments += ["--drain", ours[0]]
+        drain_reasons = [str(issue) for issue in issues if issue.sign != "drain"]
+        if rules.drain_source and drain_reasons:
+            arguments += ["--drain", drain_reasons[0]]
         return arguments
 
     async def _migrate(
         self, job: ClusterJob, spares: Mapping[str, str], rules: MigrateConfig
     ) -> Blocker | None:
+        """Run one migration, and count its result. Return why it has failed, if that needs an alert.
+
+        :param spares: the target of each source node.
+        """
         supervisor = self._supervisor
         earlier_moves = self._supervisor.state.moves
         issues = [issue for issue in supervisor.issues if issue.node in spares]
         evidence = [str(issue) for issue in issues]
         arguments = await self._command(job, spares, issues, rules)
+
+        # The attempt is saved before it begins, so that it counts even if this runner dies.
         trees = {str(tree): node for tree, node in enumerate(job.nodes) if node in spares}
         attempt = MigrationAttempt(job.incarnation, trees, issues)
         save_failure = supervisor.save_state(
@@ -301,24 +340,34 @@ class AutoMigration:
         if outcome.error == "busy":  # a take is under way; the job was not touched
             supervisor.save_state(replace(supervisor.state, moves=earlier_moves, attempt=None))
             return self._wait_for_lock()
-        if outcome.error in ("no-spare", "no-standby"):  # it has gone meanwhile; the job was not touched
+        if outcome.error in ("no-spare", "no-standby"):  # the target has gone; the job was not touched
             supervisor.save_state(replace(supervisor.state, moves=earlier_moves, attempt=None))
             supervisor.failed_on |= dict.fromkeys(spares.values(), supervisor.ticks)
             return Blocker(outcome.error, outcome.message, outcome.fix)
+
         supervisor.reset_log_topics("move", _REASON)
-        result = "failed" if outcome.code else "restarted" if outcome.document.get("restarted") else "moved"
+        result = _result_name(failed=bool(outcome.code), restarted=bool(outcome.document.get("restarted")))
         state = decisions.end_migration(supervisor.state, attempt, result, supervisor.ticks)
         if outcome.code:
             supervisor.save_state(state)
             supervisor.failed_on |= dict.fromkeys(spares.values(), supervisor.ticks)
             return Blocker(outcome.error, outcome.message, outcome.fix)
-        supervisor.issues, supervisor.straggler, self._streak = (), None, SlowStreak()
+
+        supervisor.issues = ()
+        supervisor.straggler = None
+        self._streak = SlowStreak()
         pause = outcome.document.get("pause_seconds")
         budget = decisions.migrations_left(state, rules, supervisor.ticks)
         paused = "" if pause is None else f", paused {pause:.2f} s"
         supervisor.log(f"{result} {route}{paused}; migrations left this hour: {budget}")
         supervisor.report_success(state, _REASON, evidence, "migrate", outcome.document)
         return None
+
+
+def _result_name(*, failed: bool, restarted: bool) -> str:
+    if failed:
+        return "failed"
+    return "restarted" if restarted else "moved"
 
 
 def report_interrupted(supervisor: JobSupervisor, job: ClusterJob, attempt: MigrationAttempt) -> None:
@@ -331,7 +380,7 @@ def report_interrupted(supervisor: JobSupervisor, job: ClusterJob, attempt: Migr
     ]
     moved = supervisor.whole and all(tree["from"] != tree["to"] for tree in trees)
     restarted = job.incarnation != attempt.incarnation
-    result = "failed" if not moved else "restarted" if restarted else "moved"
+    result = _result_name(failed=not moved, restarted=restarted)
     begun_at = max(supervisor.state.moves, default=supervisor.ticks)
     state = decisions.end_migration(supervisor.state, attempt, result, begun_at)
     evidence = [str(issue) for issue in attempt.issues]

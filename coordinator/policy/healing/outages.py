@@ -16,8 +16,8 @@ CANNOT_STAY = "containers-cannot-stay"
 NO_PROOF = ("death-unproven", "no-majority")
 NO_REPOSITORY = ("store", "store-unreachable", "repository-not-found")
 STORE_FAULTS = ("cluster-store-unreachable", "cluster-store-conflict", "hold-lost")
-"""The error codes with which the cluster's store ends a recovery at any point. They cost no try, but the job
-may have been touched.
+"""The error codes of the cluster store's faults, which can end a recovery at any point. Such a recovery does
+not count as a try, but it may have touched the job.
 """
 _GIVEN_UP = ("out-of-tries", "not-watched")
 
@@ -64,16 +64,17 @@ class Outage:
         :param broken: the lost nodes that answer, but have a failed GPU.
         """
         silent = [node for node in self.nodes if node not in broken]
-        command = ["cw-snapshot", "recover", job, *(["--broken", nodes_text(broken, ",")] if broken else [])]
+        command = ["cw-snapshot", "recover", job]
+        if broken:
+            command += ["--broken", nodes_text(broken, ",")]
+
         if code in NO_PROOF:
             waits_for = f"proof that {nodes_text(silent)} {'is' if len(silent) == 1 else 'are'} dead"
             command += ["--assume-dead", nodes_text(silent, ",")]
         elif code in NO_SPARE:
             waits_for = "a spare" if len(self.nodes) == 1 else "spares"
-            command += [
-                "--spares",
-                ",".join(["NODE"] * len(self.nodes)) if len(self.nodes) <= SPELLED_OUT else "NODES",
-            ]
+            placeholders = ",".join(["NODE"] * len(self.nodes)) if len(self.nodes) <= SPELLED_OUT else "NODES"
+            command += ["--spares", placeholders]
         elif code == NO_CONTAINER:
             waits_for = "a container for each lost rank"
             command = []

@@ -43,20 +43,24 @@ class PodHealing:
         return self._tracker.drained(running_job) if running_job else {}
 
     def report_obstacle(self, job: RunningJob | str, text: str) -> None:
-        """Post in the background, on a job's first pod if it has one, why it can't be healed."""
+        """Post why a job can't be healed, as an Event on its first pod if it has one. Does not block."""
         running_job = self._jobs.get(job) if isinstance(job, str) else job
         if running_job is None or not running_job.namespace:
             return
 
         def post() -> None:
             with dropping(CwError):
-                api, pod = kubernetes_api(self._settings), running_job.labels.get(POD_LABEL, "")
+                api = kubernetes_api(self._settings)
+                pod = running_job.labels.get(POD_LABEL, "")
                 post_event(api, running_job.namespace, pod, EventReason.CANNOT_HEAL, text)
 
         asyncio.get_running_loop().run_in_executor(None, post)
 
     async def sweep(self, leads: Callable[[], bool]) -> None:
-        """Until cancelled, settle the pods and nodes that dead commands have left, whatever the policies."""
+        """Clean up the pods and node taints that dead migration commands have left, until cancelled.
+
+        The leader does this even if no policy migrates jobs.
+        """
         while self._settings.cluster is not None:
             if leads():
                 with dropping(CwError):  # the server is away, or the rights to migrate pods are not installed

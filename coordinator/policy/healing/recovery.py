@@ -1,9 +1,10 @@
 """Automatic recovery (`on_node_loss: recover`): watches one job's nodes, and runs `recover` when it loses
 any.
 
-`recovery.decision` says whether the job needs that, and whether a node is dead. This counts the tries.
+`coordinator.recovery.decision` decides whether the job needs a recovery, and whether a node is dead. This
+module chooses the spares, counts the tries and reports the result, also that of a recovery by hand.
 
-A recovery by hand is reported like the runner's own.
+A job is "whole" while it runs on all its nodes. A "broken" node answers, but has a failed GPU.
 """
 
 from __future__ import annotations
@@ -45,8 +46,13 @@ if TYPE_CHECKING:
 
 _REASON = "node loss"
 _TRANSIENT_REFUSALS = (
-    *(*NO_SPARE, *NO_PROOF, *NO_REPOSITORY, NO_CONTAINER, CANNOT_STAY),
-    *("nothing-to-recover-from", "not-leader"),
+    *NO_SPARE,
+    *NO_PROOF,
+    *NO_REPOSITORY,
+    NO_CONTAINER,
+    CANNOT_STAY,
+    "nothing-to-recover-from",
+    "not-leader",
 )
 """The error codes with which `cw-snapshot recover` refuses without touching the job, for a cause that may go
 away. Such refusals don't count towards the policy's limit on recovery attempts.
@@ -122,7 +128,8 @@ class AutoRecovery:
         supervisor.whole = liveness.whole
         self._faults = []
         gpu_may_be_cause = liveness.failed or (liveness.lost and job.leaving)
-        if gpu_may_be_cause and self._watches(job) and rules and rules.failed_gpus:
+        recovers_from_failed_gpus = self._watches(job) and rules and rules.failed_gpus
+        if gpu_may_be_cause and recovers_from_failed_gpus:
             return await self._with_failed_gpus(job, liveness)
         return liveness
 
@@ -141,8 +148,11 @@ class AutoRecovery:
         # An older release's record does not say whether its job has ended long ago.
         should_run = watched if job.should_run is None else job.should_run
         supervisor.lost = liveness.lost if should_run or self._faults else ()
+
+        # A migration was begun, and this runner has no command at work on it any more.
         if supervisor.state.moving and not supervisor.acting:
-            if liveness.failed and liveness.ended and await self._roll_back(job):
+            has_failed = liveness.failed and liveness.ended
+            if has_failed and await self._roll_back(job):
                 return
             rules = await self._rules_after_migration(job, liveness)
         self._schedule_next_poll(job, liveness, now, watched=watched, recovers=rules is not None)
@@ -165,14 +175,21 @@ class AutoRecovery:
         finding = liveness.failed_repeating
         # A runner that starts later must not send it again. A failed GPU is a cause of its own.
         is_news = (job.should_run or self._watches(job)) and not liveness.lost
-        if finding and is_news and self._supervisor.log_once(finding.code, str(finding), job.started):
+        if not (finding and is_news):
+            return
+        if self._supervisor.log_once(finding.code, str(finding), gist=job.started):
             blocker = Blocker(finding.code, finding.what, finding.fix)
             self._supervisor.announce_error(_REASON, blocker, [finding.evidence])
 
     async def _check_replay(self, job: ClusterJob, rules: RecoverConfig | None) -> None:
-        """Recover a job whose ranks have refused a replay after its `recover` has died. They still run."""
+        """Recover a job whose ranks have refused a same-step replay, if its `recover` command has died.
+
+        Those ranks still run, so the job looks whole.
+        """
         supervisor = self._supervisor
-        if not (rules and supervisor.open and job.restored_from and wants_same_step(job.labels)):
+        if not (rules and supervisor.open):
+            return
+        if not (job.restored_from and wants_same_step(job.labels)):
             return
         nodes = await supervisor.in_thread(supervisor.checker.nodes_that_refuse_replay, job)
         if nodes:
@@ -196,15 +213,17 @@ class AutoRecovery:
             supervisor.reset_log_topics(CANNOT_STAY)
 
     def _update_obstacles(self, job: ClusterJob, liveness: Liveness, *, recovers: bool) -> None:
-        """Report the states of a job in which neither loop does anything for it."""
+        """Report an obstacle if the job is in a state in which it is neither recovered nor migrated."""
         supervisor = self._supervisor
         blocker = None
         is_state_known = liveness.whole or liveness.ended or liveness.lost
-        if is_state_known or not job.in_containers or supervisor.checker.is_locked(job.id):
+        is_unclear = job.in_containers and not is_state_known and not supervisor.checker.is_locked(job.id)
+        if not is_unclear:
             self._state_known_at = supervisor.ticks
         # Containers under `cw-standby --stay` roll themselves back, so they get time for that.
         may_roll_back = job.in_containers and supervisor.ticks - self._alive_at < _UNCLEAR_ALERT
-        if liveness.lost and self._has_run and not (recovers or may_roll_back):
+        stays_down = liveness.lost and not (recovers or may_roll_back)
+        if self._has_run and stays_down:
             what = f"the job does not run on {nodes_text(liveness.lost)}, or no agent answers there"
             fix = f"start the agent; or `cw-snapshot recover {job.id}`, or `cw-snapshot stop {job.id}`"
             blocker = Blocker("nodes-lost", what, fix)
@@ -226,20 +245,25 @@ class AutoRecovery:
         """Set when to check next whether the job's trees run. The longer the job has been down, the less
         often it is checked.
         """
-        if liveness.whole or (watched and not liveness.lost):
+        counts_as_alive = liveness.whole or (watched and not liveness.lost)
+        has_run_recently = self._has_run and now - self._alive_at < decisions.HOUR
+        if counts_as_alive:
             self._alive_at = now
             self._has_run = True
-        elif liveness.ended and not (self._has_run and now - self._alive_at < decisions.HOUR):
-            self._supervisor.shared.over[job.id] = job  # until then, metrics show a GPU's fault that ended it
-        self._poll_at = now + (
-            min((now - self._alive_at) / 10, _SLOW_INTERVAL) if recovers else _RETRY_INTERVAL
-        )
+        elif liveness.ended and not has_run_recently:
+            # An ended job is forgotten only after an hour, so that metrics show a GPU fault that ended it.
+            self._supervisor.shared.over[job.id] = job
+
+        down_for = now - self._alive_at
+        wait = min(down_for / 10, _SLOW_INTERVAL) if recovers else _RETRY_INTERVAL
+        self._poll_at = now + wait
 
     def _on_all_running(self, job: ClusterJob, rules: RecoverConfig, now: float) -> None:
         supervisor = self._supervisor
         outage = self._supervisor.state.outage
         self._unproven = self._cannot_stay = None
-        if outage and job.incarnation > outage.incarnation and job.restored_from:
+        was_restored_since = outage and job.incarnation > outage.incarnation and job.restored_from
+        if outage and was_restored_since:
             self._report_unseen_recovery(job, outage)
         state = supervisor.state
         if state.recovering:
@@ -269,10 +293,11 @@ class AutoRecovery:
         lost = list(dict.fromkeys([*liveness.lost, *(fault.node for fault in self._faults)]))
         if lost:
             return replace(liveness, ended=False, lost=lost)
+
+        # A GPU that can't be read may yet turn out to be the cause, so the job has not ended for certain.
         self._gpus_unread_since = self._gpus_unread_since or supervisor.ticks
-        return replace(
-            liveness, ended=not report.unknown or supervisor.ticks - self._gpus_unread_since > _SENSOR_TIMEOUT
-        )
+        has_ended = not report.unknown or supervisor.ticks - self._gpus_unread_since > _SENSOR_TIMEOUT
+        return replace(liveness, ended=has_ended)
 
     async def _roll_back(self, job: ClusterJob) -> bool:
         """Have a job recovered that has failed in a live migration of GPUs, as when its NCCL communicators
@@ -282,7 +307,9 @@ class AutoRecovery:
         """
         supervisor = self._supervisor
         migrate = self._supervisor.rules.migrate
-        if not (migrate and migrate.live_gpu) or job.in_containers:  # the next containers restore it
+        if not (migrate and migrate.live_gpu):
+            return False
+        if job.in_containers:  # the next containers restore it
             return False
         supervisor.log_once("state", "it has failed in its migration; its newest snapshot will be restored")
         await supervisor.in_thread(supervisor.checker.mark_unfinished, job)
@@ -297,14 +324,16 @@ class AutoRecovery:
         """
         supervisor = self._supervisor
         rules = self._supervisor.rules.recover
-        if (
-            liveness.lost
-            and not job.in_containers
-            and (rules or job.leaving or not await supervisor.in_thread(supervisor.checker.silent_nodes, job))
-        ):
-            return rules or RecoverConfig()
-        # The command of a runner that was killed may still be at work.
-        if (liveness.lost or liveness.whole or liveness.ended) and not supervisor.checker.is_locked(job.id):
+        if liveness.lost and not job.in_containers:
+            if rules:
+                return rules
+            # The migration is to blame if it was about to kill trees, or if all nodes still answer.
+            if job.leaving or not await supervisor.in_thread(supervisor.checker.silent_nodes, job):
+                return RecoverConfig()
+
+        is_state_known = liveness.lost or liveness.whole or liveness.ended
+        # The command of a runner that was killed may still be at work, and hold the job's lock.
+        if is_state_known and not supervisor.checker.is_locked(job.id):
             attempt = supervisor.state.attempt
             if attempt:
                 if supervisor.checker.find_job(job.id) != job:  # it has only just ended
@@ -326,26 +355,32 @@ class AutoRecovery:
     def _broken_option(self) -> list[str]:
         return ["--broken", ",".join(self._broken_nodes)] if self._faults else []
 
-    async def _on_nodes_lost(self, job: ClusterJob, liveness: Liveness, rules: RecoverConfig) -> None:
+    async def _announce_loss(self, job: ClusterJob, liveness: Liveness) -> list[str]:
+        """Log the loss of nodes and queue its event. Return the evidence: how each node was lost."""
         supervisor = self._supervisor
-        lost = liveness.lost
-        down_nodes = [node for node in lost if node not in self._broken_nodes]
+        down_nodes = [node for node in liveness.lost if node not in self._broken_nodes]
         lease_causes = await self._witnesses.explain(job, down_nodes)
         evidence = list(dict.fromkeys(lease_causes.values()))
-        evidence += [
-            f"{n} {LOSS_CAUSES[liveness.causes.get(n, 'silent')]}"
-            for n in down_nodes
-            if n not in lease_causes
-        ]
+        for node in down_nodes:
+            if node not in lease_causes:
+                cause = liveness.causes.get(node, "silent")
+                evidence.append(f"{node} {LOSS_CAUSES[cause]}")
         evidence += map(str, self._faults)
         supervisor.log_once(
             "state", f"{'down' if lease_causes else 'lost nodes'}: {'; '.join(merge_lines(evidence))}"
         )
-        supervisor.announce_loss(lost, evidence)
+        supervisor.announce_loss(liveness.lost, evidence)
+        return evidence
+
+    async def _on_nodes_lost(self, job: ClusterJob, liveness: Liveness, rules: RecoverConfig) -> None:
+        """Record the outage, and recover the job if its policy allows that now. Otherwise report why not."""
+        supervisor = self._supervisor
+        evidence = await self._announce_loss(job, liveness)
         outage = supervisor.state.outage or Outage(
             supervisor.shared.now().wall_at(self._alive_at), job.incarnation, job.started
         )
-        state = replace(supervisor.state, outage=outage.with_loss(job.nodes, lost, evidence))
+        state = replace(supervisor.state, outage=outage.with_loss(job.nodes, liveness.lost, evidence))
+
         blocker = decisions.recovery_blocker(state, job.incarnation, rules, supervisor.ticks)
         if job.should_run is False and not supervisor.lost:
             blocker = Blocker("not-watched", "it had failed by itself before it lost its nodes")
@@ -368,6 +403,7 @@ class AutoRecovery:
             blocker = replace(blocker, message=f"{blocker.message}; `{by_hand}` does it by hand")
         if blocker is None:
             return
+
         if state.outage:
             outage = state.outage.blocked(job.id, blocker.code, blocker.text, self._broken_nodes)
             supervisor.save_state(replace(state, outage=outage))
@@ -393,16 +429,16 @@ class AutoRecovery:
     async def _still_unproven(self, job: ClusterJob) -> Blocker | None:
         """Return why the last `recover` was refused, if it lacked a proof of death and there still is none.
 
-        Another one would hold the job while it waits, and so turn away a user's `recover --assume-dead`.
+        Another `recover` would hold the job while it waits, and so block a user's `recover --assume-dead`.
         """
         supervisor = self._supervisor
-        unproven = self._unproven
-        if (
-            unproven
-            and not (job.lease and supervisor.ticks - unproven[0] > _PROOF_RETRY)
-            and await supervisor.in_thread(supervisor.checker.lacks_proof, job, self._broken_nodes)
-        ):
-            return unproven[1]
+        if self._unproven:
+            refused_at, refusal = self._unproven
+            is_retry_due = job.lease and supervisor.ticks - refused_at > _PROOF_RETRY
+            if not is_retry_due and await supervisor.in_thread(
+                supervisor.checker.lacks_proof, job, self._broken_nodes
+            ):
+                return refusal
         self._unproven = None
         return None
 
@@ -417,19 +453,22 @@ class AutoRecovery:
             f"{job.lease + _PROOF_TIMEOUT:f}",
             *self._broken_option(),
         ]
-        if self._faults and supervisor.rules.migrate and supervisor.rules.migrate.drain_source:
+        drains_source = supervisor.rules.migrate and supervisor.rules.migrate.drain_source
+        if self._faults and drains_source:
             arguments += ["--drain", str(self._faults[0])]
-        arguments += ["--to", ",".join(spares), "--if-idle"] if spares else []
+        if spares:
+            arguments += ["--to", ",".join(spares), "--if-idle"]
         if job.in_containers and supervisor.rules.spares:
             arguments += ["--spares", ",".join(supervisor.rules.spares)]
-        # Unlike a person's command, a policy moves nothing unasked.
+        # Unlike a person's command, a policy sets no file aside unless it was told to.
         return [*arguments, "--files", rules.files or "rewind"]
 
     async def _recover(
         self, job: ClusterJob, evidence: Sequence[str], rules: RecoverConfig
     ) -> Blocker | None:
+        """Run `recover` once, and count its result. Return why it has failed, if that needs an alert."""
         supervisor = self._supervisor
-        # Containers go into those that wait for them, which `recover` finds.
+        # A job in containers needs no spare nodes: `recover` finds the containers that wait for it.
         spares = list[str]()
         shortage = None
         if not job.in_containers:
@@ -441,6 +480,8 @@ class AutoRecovery:
                 if len(spares) < len({*silent, *self._broken_nodes}):
                     return shortage
             arguments = self._command(job, spares, rules)
+
+            # The try is saved before it begins, so that it counts even if this runner dies.
             state_before = supervisor.state
             waited = supervisor.ticks - self._alive_at
             outage = state_before.outage and state_before.outage.recovering(
@@ -453,6 +494,7 @@ class AutoRecovery:
                 return save_failure
             supervisor.log_once("try", f"recovering, try {supervisor.state.tries} of {rules.tries}")
             outcome = await supervisor.executor.run_command(arguments, supervisor.rules)
+
         recovered = outcome.document.get("recovered")
         blocker = Blocker(outcome.error, outcome.message, outcome.fix)
         # That command may have waited long for proof, while another node or a spare has died. Only spares
@@ -460,7 +502,8 @@ class AutoRecovery:
         chooses_again = outcome.error == "no-spare" and bool(spares) and not self._spares_were_refused
         self._remember_refusal(blocker, spares)
         is_transient = outcome.error in (*_TRANSIENT_REFUSALS, *STORE_FAULTS)
-        if not recovered and (outcome.code == 0 or outcome.error == "busy" or is_transient):
+        costs_no_try = outcome.code == 0 or outcome.error == "busy" or is_transient
+        if not recovered and costs_no_try:
             supervisor.save_state(
                 replace(
                     supervisor.state,
@@ -471,6 +514,7 @@ class AutoRecovery:
                 )
             )
             return blocker if is_transient and not chooses_again else None
+
         supervisor.reset_log_topics("try", _REASON)
         state = replace(supervisor.state, tried_at=supervisor.ticks)
         if not recovered:
@@ -508,9 +552,11 @@ class AutoRecovery:
         ]
         parts = _routes(report.trees)
         with dropping(CwError, ValueError):
-            began, back = (datetime.fromisoformat(at).timestamp() for at in (outage.started, job.started))
-            kept_until = max(began, snapshot_time(job.restored_from).timestamp())
-            redone, down = (round(max(0.0, s), 1) for s in (outage.since - kept_until, back - outage.since))
+            started_at = datetime.fromisoformat(outage.started).timestamp()
+            restored_at = datetime.fromisoformat(job.started).timestamp()
+            kept_until = max(started_at, snapshot_time(job.restored_from).timestamp())
+            redone = round(max(0.0, outage.since - kept_until), 1)
+            down = round(max(0.0, restored_at - outage.since), 1)
             report.redone_seconds = redone
             report.death_to_running_seconds = down
             state = replace(state, redone_seconds=redone, outage_seconds=down)
@@ -524,12 +570,16 @@ class AutoRecovery:
     def _report(
         self, state: HealingState, report: Mapping[str, Any], evidence: Sequence[str], waited: float
     ) -> None:
+        """Log and announce a successful `recover` from its report.
+
+        :param waited: the seconds from when the job was last seen alive until the command began.
+        """
         supervisor = self._supervisor
         redone = report["redone_seconds"]
         steps = report["redone_steps"]
         outage_seconds = report["death_to_first_step_seconds"] or report["death_to_running_seconds"]
         qualifier = "at least " if report.get("death_timed_by") in ("command", "log") else ""
-        if report.get("death_timed_by") == "command":  # we have known of it for longer
+        if report.get("death_timed_by") == "command":  # the runner knew of the loss before the command did
             outage_seconds += waited
         state = replace(state, redone_seconds=redone, outage_seconds=outage_seconds)
         parts = merge_lines(f"{node} is dead ({proof})" for node, proof in report["proofs"].items())

@@ -60,7 +60,9 @@ class HealingStateStore:
             state = _types().validate_python(document["chart"])
             if document["boot"] == self.boot:
                 return state
-            return state.shifted(min(now.ticks, now.ticks_at(document["wall"])) - document["ticks"])
+            # When it was saved, on this boot's monotonic clock; never in the future.
+            saved_at = min(now.ticks, now.ticks_at(document["wall"]))
+            return state.shifted(saved_at - document["ticks"])
         except (KeyError, TypeError, ValueError, OverflowError) as error:
             raise StateDamagedError(path=self.documents.place(HEALING, job), why=str(error)) from error
 

@@ -92,8 +92,9 @@ class HealingContext:
     applies only to jobs that the runner has not seen running, such as old ones.
     """
     witness_checks: dict[tuple[str, ...], SharedWitnessCheck] = field(default_factory=dict)
-    """By the witnesses that jobs' records name."""
+    """The check that all jobs with the same list of witnesses share, by that list."""
     choosing: asyncio.Lock = field(default_factory=asyncio.Lock)
+    """Held while a job chooses its spares, so that two jobs don't choose the same."""
     threads: Executor = field(default_factory=lambda: runtime.thread_pool(_THREADS, "heal"))
 
 
@@ -117,17 +118,18 @@ class JobSupervisor:
     """Whether the watch ends for good: the job was stopped, or no policy heals it any more."""
     listed: ClusterJob | None = None
     """With a cluster's store, the job's record in the last listing of all jobs. It saves a request at each
-    poll, and is no ground for acting.
+    poll, but may be stale: read the record again before acting on it.
     """
     nodes: Sequence[str] = ()
     whole: bool = False
+    """Whether the job ran on all its nodes at the last poll."""
     acting: int = 0
     """The number of this job's automatic recoveries and migrations that are in progress."""
     queued_at: float | None = None
     """Since when a migration has been waiting for the job's lock, on the monotonic clock."""
     lost: Sequence[str] = ()
     unrecorded_loss: Sequence[str] = ()
-    """The nodes of an event `lost` of which the saved state knows nothing, and so no other runner."""
+    """The nodes of an event `lost` whose outage is not saved yet, so that no other runner knows of it."""
     issues: Sequence[HealthIssue] = ()
     straggler: Straggler | None = None
     rails: Sequence[NicUse] = ()
@@ -145,6 +147,7 @@ class JobSupervisor:
     """By topic, what keeps the job from being healed. A new runner finds them anew."""
     _logged: dict[str, object] = field(default_factory=dict)
     _command_issues: list[HealthIssue] = field(default_factory=list)
+    """The issues that the policy's health command printed when it last worked."""
     _save_failure: Blocker | None = None
     """Why the last save has failed."""
 
@@ -183,7 +186,8 @@ class JobSupervisor:
                 self.unrecorded_loss = ()
                 self.reset_log_topics("save")
             except (NotLeaderError, ClusterStoreUnreachableError) as error:  # the election logs these
-                self.open &= not isinstance(error, NotLeaderError)
+                if isinstance(error, NotLeaderError):
+                    self.open = False
                 self._save_failure = blocker_from_error(error)
             except (CwError, OSError) as error:
                 self.log_once("save", f"its recoveries and migrations can't be recorded: {error}")
@@ -217,7 +221,7 @@ class JobSupervisor:
         """
         if blocker.code == NotLeaderError.code:
             return
-        if self.report_obstacle(why, why, what, blocker):
+        if self.report_obstacle(topic=why, why=why, what=what, blocker=blocker):
             self.announce_error(why, blocker, evidence)
 
     @property
@@ -228,9 +232,10 @@ class JobSupervisor:
         )
 
     def report_obstacle(self, topic: str, why: str, what: str, blocker: Blocker) -> bool:
-        """Show in the metrics, `status` and the status page that the job can't be healed, until `topic` is
-        cleared, reset or gets another line. Log it unless the topic's last line had the same code, and return
-        whether it was logged.
+        """Show in the metrics, `status` and the status page that the job can't be healed.
+
+        The obstacle stays until its `topic` is cleared or reset, or another line is logged under that topic.
+        It is logged unless the topic's last line had the same code. Return whether it was logged.
 
         :param why: the cause that calls for healing, a key of `_ACTIONS`.
         :param what: how the log's line begins.
@@ -246,11 +251,15 @@ class JobSupervisor:
         return is_new
 
     def clear_obstacles(self, *topics: str) -> None:
-        if [topic for topic in topics if self._obstacles.pop(topic, None)]:
+        has_changed = False
+        for topic in topics:
+            if self._obstacles.pop(topic, None):
+                has_changed = True
+        if has_changed:
             self.save_state(self.state)
 
     def keep_obstacles(self, actions: Collection[str]) -> None:
-        """Clear the obstacles to all other kinds of healing, which the policy no longer asks for."""
+        """Keep only the obstacles to these kinds of healing. The policy no longer asks for the others."""
         self.clear_obstacles(
             *(topic for topic, obstacle in self._obstacles.items() if obstacle.action not in actions)
         )
@@ -278,7 +287,9 @@ class JobSupervisor:
         """
         outage = self.state.outage
         is_healed = state.unsent is not None and state.unsent is not self.state.unsent
-        if outage is None or is_healed or self.state.outage_is_unannounced:
+        if outage is None or is_healed:
+            return state
+        if self.state.outage_is_unannounced:
             return state
         fields = {"nodes": outage.nodes, "running": state.watched is not None}
         self.events.put_nowait(("resolved", "node loss", fields))
@@ -288,13 +299,15 @@ class JobSupervisor:
         """Queue the event that an earlier runner may not have sent."""
         if self.state.unsent:
             why, fields = self.state.unsent
+            # The event's name is not saved. Only `resolved` has the field `running`.
             self.events.put_nowait(("resolved" if "running" in fields else "healed", why, fields))
 
     def note_healed(self, state: HealingState, job: ClusterJob) -> HealingState:
         """Return `state` for a job that runs again after a recovery or migration, and have the runner make a
         new snapshot of it at once.
         """
-        self.nodes, state = job.nodes, replace(state, healed=(job.incarnation, self.ticks))
+        state = replace(state, healed=(job.incarnation, self.ticks))
+        self.nodes = job.nodes
         self.shared.on_healed()
         if self.rules.recover:  # the next node may die before we look again
             state = decisions.note_all_running(state, job.incarnation, self.rules.recover, self.ticks)
@@ -366,8 +379,11 @@ class JobSupervisor:
         candidates = await self.in_thread(self.checker.spare_candidates, job, named_spares)
         idle = [node for node, why in candidates.items() if not why]
         unavailable = {node: why for node, why in candidates.items() if why}
-        unfit, other_reasons = (unavailable, []) if named_spares else ({}, reasons_by_node(unavailable))
+        # Each named spare that is passed over gets logged. Other busy nodes matter only in a shortage.
+        unfit = unavailable if named_spares else {}
+        other_reasons = [] if named_spares else reasons_by_node(unavailable)
         unfit |= await self._unhealthy(job, idle)
+
         async with self.shared.choosing:
             unfit |= dict.fromkeys(sorted(self.shared.reserved), "is about to get a job")
             for supervisor in self.shared.supervisors.values():
@@ -375,7 +391,8 @@ class JobSupervisor:
                     unfit |= {
                         node: f"belongs to job {supervisor.job}" for node in supervisor.nodes if node in idle
                     }
-            healthy = sorted((n for n in idle if n not in unfit), key=lambda n: self.failed_on.get(n, 0.0))
+            healthy = [node for node in idle if node not in unfit]
+            healthy.sort(key=lambda node: self.failed_on.get(node, 0.0))
             try:
                 chosen, out_of_service = await self.in_thread(
                     self.checker.choose_spares, job, count, healthy, named=bool(named_spares)
@@ -414,7 +431,7 @@ class JobSupervisor:
         unfit |= await self.in_thread(self.checker.out_of_service, job, nodes)
         unfit |= await self._unhealthy(job, [node for node in nodes if node not in unfit])
         fit = [standby for standby in waiting if standby.node not in unfit]
-        # After a failure, the others get their turn.
+        # Prefer the nodes to which no migration or recovery has failed yet.
         untried = [standby for standby in fit if standby.node not in self.failed_on]
         pair = partial(decisions.pair_with_standbys, job.nodes, sources)
         ranks = ", ".join(str(tree) for tree, node in enumerate(job.nodes) if node in sources)
@@ -423,7 +440,7 @@ class JobSupervisor:
         return pair(untried) or pair(fit), Blocker("no-standby", "; ".join(reasons))
 
     async def _unhealthy(self, job: ClusterJob, nodes: Sequence[str]) -> dict[str, str]:
-        """Return those of the nodes that are sick or may be, and all that a job has just left, with why."""
+        """Return, by node, why it is no healthy target: it is sick, can't be examined, or is quarantined."""
         unfit: dict[str, str] = {}
         for supervisor in self.shared.supervisors.values():
             quarantined = decisions.quarantined_nodes(supervisor.state, self.ticks)
@@ -443,11 +460,15 @@ class JobSupervisor:
         That is so if this job has moved there since, if it is being recovered or migrated, or if it may yet
         be recovered.
         """
-        arrived = self.healed is not None and self.healed[1] >= since
+        arrived = False
+        if self.healed is not None:
+            _, healed_at = self.healed
+            arrived = healed_at >= since
         return self.acting > 0 or arrived or decisions.reserves_nodes(self.state, self.ticks)
 
     @contextmanager
     def reserve(self, spares: Collection[str]) -> Iterator[None]:
+        """Mark a recovery or migration as in progress, and keep other jobs off its spares meanwhile."""
         self.shared.reserved.update(spares)
         self.acting += 1
         try:

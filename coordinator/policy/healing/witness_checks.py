@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 
@@ -15,13 +15,20 @@ _FORGET_AFTER = 60.0
 """Seconds after which a job that has not asked for its witnesses' health is left out of the checks."""
 
 
+class _WitnessCheckRequest(NamedTuple):
+    asked_at: float
+    job: ClusterJob
+    whole: bool
+    """Whether the job ran on all its nodes."""
+
+
 class SharedWitnessCheck:
     """The newest check of one list of witnesses."""
 
     def __init__(self) -> None:
-        self._requests: dict[str, tuple[float, ClusterJob, bool]] = {}
-        """By job id: when the job last asked, its record, and whether it was whole."""
-        self._covered: dict[str, tuple[float, ClusterJob, bool]] = {}
+        self._requests: dict[str, _WitnessCheckRequest] = {}
+        """Each job's newest request, by job id."""
+        self._covered: dict[str, _WitnessCheckRequest] = {}
         """What `_requests` was when the newest check began."""
         self._begun_at = 0.0
         self._check: asyncio.Future[Mapping[str, WitnessHealth]] | None = None
@@ -30,7 +37,8 @@ class SharedWitnessCheck:
         """Return whether the newest check is about the job as it is now. A check from before a recovery's end
         knows nothing of the new lease.
         """
-        return job.id in self._covered and self._covered[job.id][1:] == (job, whole)
+        request = self._covered.get(job.id)
+        return request is not None and (request.job, request.whole) == (job, whole)
 
     async def health(
         self,
@@ -45,16 +53,20 @@ class SharedWitnessCheck:
 
         :param ask: checks the witnesses of some jobs.
         """
-        self._requests[job.id] = now, job, whole
+        self._requests[job.id] = _WitnessCheckRequest(now, job, whole)
         is_current = now - self._begun_at <= max_age and self._covers(job, whole)
-        if self._check is None or (self._check.done() and not is_current):
+        is_outdated = self._check is not None and self._check.done() and not is_current
+        if self._check is None or is_outdated:
             self._requests = {
-                name: want for name, want in self._requests.items() if now - want[0] < _FORGET_AFTER
+                job_id: request
+                for job_id, request in self._requests.items()
+                if now - request.asked_at < _FORGET_AFTER
             }
             self._covered = dict(self._requests)
             self._begun_at = now
-            records = [record for _, record, _ in self._covered.values()]
+            records = [request.job for request in self._covered.values()]
             self._check = asyncio.ensure_future(ask(records))
         if not self._covers(job, whole):
             return None
+        # Shielded, since other jobs wait for the same check.
         return (await asyncio.shield(self._check))[job.id]

@@ -1,4 +1,8 @@
-"""Gives a job its lease, and watches the witnesses, so that the runner warns before their deaths end it."""
+"""Gives a job its lease, and watches the lease's witnesses.
+
+The job may run only while a majority of the witnesses renews its lease. So the runner warns when the death of
+one more witness would end the job.
+"""
 
 from __future__ import annotations
 
@@ -62,11 +66,14 @@ class WitnessWatch:
     async def _arm(self, job: ClusterJob) -> None:
         supervisor = self._supervisor
         rules = supervisor.rules.recover
-        if not (rules and rules.lease and supervisor.whole) or supervisor.ticks < self._arm_at:
+        if not (rules and rules.lease):
+            return
+        if not supervisor.whole or supervisor.ticks < self._arm_at:
             return
         self._arm_at = supervisor.ticks + _RETRY_INTERVAL
         try:
             if not job.lease:
+                # This raises if another runner leads by now.
                 await supervisor.in_thread(supervisor.shared.state_store.documents.confirm)
                 await supervisor.in_thread(supervisor.checker.arm_lease, job, rules.lease)
                 if supervisor.listed:  # or the new lease goes unwatched until the record is next read
@@ -93,7 +100,7 @@ class WitnessWatch:
         if supervisor.ticks < self._send_at:
             return
         self._send_at = supervisor.ticks + _interval(job)
-        with dropping(CwError):  # no majority answers, of which the warning tells
+        with dropping(CwError):  # no majority answers; `_report` warns of that
             admitted = await supervisor.in_thread(supervisor.checker.send_missed_lease, job)
             if admitted:
                 supervisor.log(

@@ -39,20 +39,28 @@ class RecentRecords:
     """Lists the active jobs of a cluster's store often, without a request for each job every time."""
 
     def __init__(self) -> None:
-        self._read: dict[str, tuple[float, ClusterJob]] = {}
+        self._records: dict[str, tuple[float, ClusterJob]] = {}
+        """By job id: when the record was read, on the monotonic clock, and the record."""
 
     def note(self, job: ClusterJob) -> None:
-        """Take a record that was read elsewhere, and may be newer."""
-        if job.id in self._read:
-            self._read[job.id] = self._read[job.id][0], job
+        """Replace a cached record with one that was read elsewhere, and may be newer."""
+        if job.id in self._records:
+            read_at, _ = self._records[job.id]
+            self._records[job.id] = read_at, job
 
     def active(self, jobs: ClusterJobStore) -> list[ClusterJob]:
         """Return the records of the jobs in the store's index. A job that is new there is read at once."""
         names = jobs.listed()
         now = runtime.monotonic()
-        self._read = {n: one for n, one in self._read.items() if n in names and now - one[0] < _RECORD_AGE}
-        self._read |= {job.id: (now, job) for job in read_records(names - set(self._read), jobs.find) if job}
-        return [job for _, job in self._read.values()]
+        self._records = {
+            name: (read_at, job)
+            for name, (read_at, job) in self._records.items()
+            if name in names and now - read_at < _RECORD_AGE
+        }
+        self._records |= {
+            job.id: (now, job) for job in read_records(names - set(self._records), jobs.find) if job
+        }
+        return [job for _, job in self._records.values()]
 
 
 def running_jobs(
@@ -69,8 +77,8 @@ def running_jobs(
 ) -> list[RunningJob]:
     """Return the running jobs of this node, and those on several nodes that were started from this machine.
 
-    With a cluster's store, the latter are the pods' jobs whose first tree is here, and for the leader all
-    that are not in pods.
+    With a cluster store, the jobs on several nodes are divided differently. A job in pods belongs to the
+    runner on the node of its first tree. All other jobs belong to the leader.
 
     :param log: called with the error of any one job; the search continues.
     :param pods: remembers the Kubernetes API server's answers between calls.
@@ -115,7 +123,9 @@ def healable_jobs(
     records = recent.active(jobs) if recent and jobs.shared else jobs.active()
     for name in set(watched) - {job.id for job in records}:
         try:
-            records += filter(None, [jobs.find(name)])
+            record = jobs.find(name)
+            if record:
+                records.append(record)
         except ClusterStoreUnreachableError:  # to leave it out would end its watch for good
             raise
         except Exception as error:  # a damaged record may have any shape; the runner's poll reports it
@@ -124,7 +134,8 @@ def healable_jobs(
     healable = []
     for job in sorted(records, key=lambda job: job.started, reverse=True):
         with isolate_job_errors(job.id, lambda _: None):  # the runner's poll reports it
-            if (not job.stopped or job.id in even_if_stopped) and over.get(job.id) != job:
+            may_be_watched = not job.stopped or job.id in even_if_stopped
+            if may_be_watched and over.get(job.id) != job:
                 running_job = RunningJob(job.id, job.incarnation, 0.0, job.labels, hosts=tuple(job.nodes))
                 shared = job if jobs.shared else None
                 healable.append(
@@ -177,7 +188,7 @@ def _cluster_jobs(
 ) -> Iterator[RunningJob]:
     if settings.cluster is None or not records:
         return
-    # gRPC takes as much memory as all the rest of a runner.
+    # Imported late: gRPC takes as much memory as all the rest of a runner.
     from cw_snapshot.coordinator.cluster.agents import Cluster
     from cw_snapshot.coordinator.cluster.connections.reachability import skipping_unreachable
     from cw_snapshot.coordinator.cluster.hook_states import policy_view
@@ -195,8 +206,10 @@ def _cluster_jobs(
     has_surveyed = False
     for job in records:
         with isolate_job_errors(job.id, log):
-            # Otherwise each job would wait for the same dead node, and delay the takes of all.
-            if errors and not (has_surveyed or seen_running(job)):
+            # After the first error, find all unreachable nodes at once. Otherwise each job would wait for the
+            # same dead node, and delay the takes of all.
+            needs_survey = errors and not has_surveyed
+            if needs_survey and not seen_running(job):
                 has_surveyed = True
                 with dropping(CwError, TypeError):  # a damaged record is reported in its own turn
                     cluster = skipping_unreachable(
@@ -208,17 +221,19 @@ def _cluster_jobs(
             elif not may_run(jobs, job, cluster, note_error, findings.extend):
                 continue
             begun = now.ticks_at(datetime.fromisoformat(job.started).timestamp())
-            unskippable, no_replay = policy_view(job, cluster) if wants_same_step(job.labels) else (False, "")
-            # Whole seconds keep the value stable.
+            unskippable = False
+            no_replay = ""
+            if wants_same_step(job.labels):
+                unskippable, no_replay = policy_view(job, cluster)
             running_job = RunningJob(
                 job.id,
                 job.incarnation,
-                round(min(begun, now.ticks)),
-                job.labels,
-                len(job.nodes),
-                job.ends,
-                namespace_of(job.owner),
-                tuple(job.nodes),
+                begun=round(min(begun, now.ticks)),  # whole seconds keep it the same from poll to poll
+                labels=job.labels,
+                nodes=len(job.nodes),
+                limit=job.ends,
+                namespace=namespace_of(job.owner),
+                hosts=tuple(job.nodes),
                 from_caches=job.restored_from in only_in_caches,
                 owner=owner_of(job),
                 shared=job if jobs.shared and not namespace_of(job.owner) else None,

@@ -115,6 +115,7 @@ class SharedPolicyState(PolicyStateStorage):
 
     @contextmanager
     def _failing_fast(self) -> Iterator[None]:
+        """Raise at once if the store is known to be unreachable, and remember if the block finds it so."""
         away = self.away
         if away:
             raise away.with_traceback(None)
@@ -130,8 +131,10 @@ class SharedPolicyState(PolicyStateStorage):
         return entry.document if entry else None
 
     def write(self, folder: str, job: str, document: Document) -> None:
-        """The term is checked between reading the version and writing. So a leader that is stopped at any
-        point can't replace what its successor has written.
+        """Replace a job's document.
+
+        The term is checked between reading the version and writing. So a leader that is stopped at any point
+        can't replace what its successor has written.
         """
         key = f"{folder}/{job}.json"
         with self._failing_fast():
@@ -175,7 +178,8 @@ def cluster_documents(settings: Settings) -> PolicyStateStorage:
 
 def noted_outage(settings: Settings, job: str) -> tuple[str, float] | None:
     """Return the `started` and `since` of the outage that a runner has noted for a job, if that can be read.
-    It spares a recovery the import of pydantic.
+
+    This reads the raw document, so that a recovery need not import pydantic.
     """
     with dropping(CwError, LookupError, TypeError, ValueError):
         outage = cluster_documents(settings).read(HEALING, job)["chart"]["outage"]

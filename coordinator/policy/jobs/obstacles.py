@@ -42,7 +42,8 @@ def actions_of(rules: JobRules) -> list[str]:
 
 def same_step_obstacles(job: RunningJob, rules: JobRules) -> list[Obstacle]:
     """Return why a job whose policy has `same_step` would only be rolled back."""
-    if not rules.same_step or rules.paused or job.nodes < 2:
+    expects_same_step = rules.same_step and not rules.paused
+    if not expects_same_step or job.nodes < 2:
         return []
     if not wants_same_step(job.labels):
         fix = "give it `--same-step` at its next start from the beginning"
@@ -58,7 +59,8 @@ def obstacles_of_kind(job: RunningJob, rules: JobRules) -> list[Obstacle]:
     """Return why a job is of a kind that no runner watches for healing: only jobs on a cluster's nodes have a
     record that outlives their node.
     """
-    if job.hosts and job.namespace and RECOVER in actions_of(rules):
+    in_several_pods = job.hosts and job.namespace
+    if in_several_pods and RECOVER in actions_of(rules):
         fix = "start the pods with `cw-standby --stay`, and give the job a policy without `on_node_loss`"
         return [Obstacle(RECOVER, "pods", "lost pods are replaced by Kubernetes, not by a policy", fix)]
     if job.hosts:

@@ -47,7 +47,8 @@ class PodTracker:
         self._pods = {path: self._pods.get(path) for path in map(_path, jobs) if path}
         if self._pods:
             try:
-                self._refresh(api := self._api(), log)
+                api = self._api()
+                self._refresh(api, log)
                 self._read_taints(api, {node for job in jobs for node in self._nodes(job)})
             except CwError as error:
                 log(str(error))
@@ -75,6 +76,7 @@ class PodTracker:
 
     def _read_taints(self, api: KubernetesApi, nodes: set[str]) -> None:
         known_drains = {node: drains for node, drains in self._drains.items() if node in nodes}
+        # New nodes go to the front of the rotation, and each node that is read goes to its end.
         self._drains = dict.fromkeys(sorted(nodes - known_drains.keys()), frozenset[str]()) | known_drains
         for node in list(self._drains)[:_NODES_PER_POLL]:
             drains = api.get(f"/api/v1/nodes/{node}", drain_taints)
@@ -96,13 +98,18 @@ class PodTracker:
 
     def drained(self, job: RunningJob) -> dict[str, str]:
         """Return the job's nodes that were being drained at the last poll, each with a taint that says so."""
-        # The successor of a tolerant pod may land on the same node, and would be stopped again and again.
+        # Taints that the pod tolerates don't count. Its successor may land on the same node, and would be
+        # stopped again and again.
         pod = self._pods.get(_path(job))
         tolerated = pod.tolerated if pod else frozenset()
-        return {node: min(taints) for node in self._nodes(job) if (taints := self._taints(node) - tolerated)}
+        taints_by_node = {node: self._taints(node) - tolerated for node in self._nodes(job)}
+        return {node: min(taints) for node, taints in taints_by_node.items() if taints}
 
     def _taints(self, node: str) -> set[str]:
-        return {*self._drains.get(node, ()), *([CORDON] if node in self._cordoned else ())}
+        taints = set(self._drains.get(node, ()))
+        if node in self._cordoned:
+            taints.add(CORDON)
+        return taints
 
 
 def _path(job: RunningJob) -> str:

@@ -16,13 +16,13 @@ class RecoverableTakes:
 
     def __init__(self, state_dir: Path) -> None:
         self._folder = records.operations_dir(state_dir)
-        self._read: set[str] = set()
+        self._finished_takes: set[str] = set()
         self._newest: dict[str, float] = {}
         self._not_durable: set[str] = set()
 
     def not_durable(self) -> set[str]:
         """Return the snapshots that are recoverable from the caches but not yet durable in the store."""
-        self.newest()
+        self.newest()  # reads the new records
         return self._not_durable
 
     def newest(self) -> dict[str, float]:
@@ -31,9 +31,9 @@ class RecoverableTakes:
         A take counts while it is still uploading, and also if its upload has failed.
         """
         names = {path.name for path in self._folder.glob("*-take-*") if not records.is_node_part(path.name)}
-        self._read &= names
-        for name in names - self._read:
-            with dropping(Exception):  # a damaged record may have any shape; the page names it
+        self._finished_takes &= names
+        for name in names - self._finished_takes:
+            with dropping(Exception):  # a damaged record may have any shape; the status page reports it
                 self._read_take(name)
         return self._newest
 
@@ -42,7 +42,7 @@ class RecoverableTakes:
         if not record:
             return
         if records.status_of(record) != records.RUNNING:
-            self._read.add(name)
+            self._finished_takes.add(name)
         recoverable = records.read_recoverable(self._folder / name)
         if recoverable:
             self._not_durable.add(recoverable["snapshot"])

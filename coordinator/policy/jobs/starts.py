@@ -1,4 +1,4 @@
-"""How a policy's `same_step` and `mirror` reach the start of a job, since no runner starts one.
+"""Passes a policy's `same_step` and `mirror` on to the start of a job, in which no runner takes part.
 
 The runner saves its policies' selectors with its state, where `run` and the agents of containers read them.
 """
@@ -22,22 +22,27 @@ _NAME = "same-step"
 
 
 def save_selectors(documents: PolicyStateStorage, document: PolicyDocument) -> None:
-    """Save which jobs get the hook. The policies that don't ask for it count too, since the first one wins.
+    """Save which jobs get the same-step hook.
+
+    Policies without the hook are saved too, since a job gets the first policy that selects it.
 
     :raises CwError: the store can't be reached, or another runner leads.
     """
     from cw_snapshot.coordinator.policy.config.rules import rules_of
 
     rules = rules_of(document)
-    policies = [
-        {
-            "name": one.name,
-            "selector": one.selector.model_dump(exclude_none=True),
-            "on": rules[one.name].same_step,
+    policies = []
+    for policy in document.policies:
+        policy_rules = rules[policy.name]
+        entry: dict[str, Any] = {
+            "name": policy.name,
+            "selector": policy.selector.model_dump(exclude_none=True),
+            "on": policy_rules.same_step,
         }
-        | ({"mirror": rules[one.name].mirror} if rules[one.name].mirror else {})
-        for one in document.policies
-    ]
+        if policy_rules.mirror:
+            entry["mirror"] = policy_rules.mirror
+        policies.append(entry)
+
     selectors = {"policies": policies} if any(entry["on"] for entry in policies) else {}
     with dropping(StateDamagedError):
         if selectors == (documents.read(_FOLDER, _NAME) or {}):
@@ -48,7 +53,8 @@ def save_selectors(documents: PolicyStateStorage, document: PolicyDocument) -> N
 def same_step_policy(settings: Settings, job: str, labels: Mapping[str, str], namespace: str = "") -> str:
     """Return the name of the policy that asks for the hook in a job that is about to start, or "".
 
-    Nothing here may keep a job from starting. The runner reports one that should have the hook, and has not.
+    Errors are dropped, so that they can't keep a job from starting. The runner later reports a job that lacks
+    the hook.
     """
     return str(_policy_with_hook(settings, job, labels, namespace).get("name", ""))
 
@@ -62,13 +68,17 @@ def mirror_policy(settings: Settings, job: str, labels: Mapping[str, str], names
 def _policy_with_hook(
     settings: Settings, job: str, labels: Mapping[str, str], namespace: str
 ) -> Mapping[str, Any]:
+    """Return the saved entry of the job's policy if that policy asks for the hook, or else an empty one."""
     with dropping(CwError, LookupError, TypeError, ValueError):
         for policy in cluster_documents(settings).read(_FOLDER, _NAME)["policies"]:
+            # Imported only if a policy is saved, since they load pydantic.
             from cw_snapshot.coordinator.policy.config.model import JobSelector
             from cw_snapshot.coordinator.policy.config.rules import RunningJob, selects
 
             starting_job = RunningJob(job, 0, 0.0, labels, namespace=namespace)
             selected = selects(JobSelector(**policy["selector"]), starting_job)
-            if selected is not False:
-                return policy if selected and policy["on"] else {}
+            if selected is None:  # it depends on the job's pod, which is not known here
+                return {}
+            if selected:
+                return policy if policy["on"] else {}
     return {}

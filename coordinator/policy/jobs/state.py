@@ -164,7 +164,8 @@ def read_stats(place: Path | PolicyStateStorage, job: str) -> JobStats:
         if document["schema"] != SCHEMA:
             raise ValueError(f"its schema is {document['schema']}")
         for name in _STATS_FIELDS & set(document["story"]):
-            setattr(stats, name, type(getattr(stats, name))(document["story"][name]))
+            field_type = type(getattr(stats, name))  # that of the default value
+            setattr(stats, name, field_type(document["story"][name]))
         stats.obstacles = [Obstacle(**obstacle) for obstacle in document["story"].get("obstacles", ())]
     except (KeyError, TypeError, ValueError) as error:
         raise StateDamagedError(path=documents.place(SCHEDULES, job), why=str(error)) from error
@@ -243,9 +244,11 @@ class StateStore:
         known_stats = {name: value for name, value in document["story"].items() if name in _STATS_FIELDS}
         last_runs, stats = _types().validate_python((document["runs"], known_stats))
         counts = stats.good, stats.deleted, stats.seen_bytes, stats.stored_bytes, *stats.failed.values()
-        if max(map(abs, [*counts, *(last_run.failures for last_run in last_runs.values())])) > sys.maxsize:
+        failure_counts = [last_run.failures for last_run in last_runs.values()]
+        if any(abs(count) > sys.maxsize for count in (*counts, *failure_counts)):
             raise ValueError("a count is too large for a metric")
-        "".join([*stats.failed, *stats.phases]).encode()  # labels of metrics must be UTF-8
+        # These keys become labels of metrics. Encoding them raises ValueError unless they are valid UTF-8.
+        "".join([*stats.failed, *stats.phases]).encode()
         saved_at = Instant(document["wall"], document["ticks"])
         for task, last_run in last_runs.items():
             if document["boot"] != self.boot:

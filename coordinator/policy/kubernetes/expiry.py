@@ -1,4 +1,8 @@
-"""Deletes the snapshots and records of runs that nothing will resume."""
+"""Deletes the snapshots and records of runs that nothing will resume.
+
+A run is one Kubernetes workload, such as a Job, across the restarts of its pods. When it ends or starts anew,
+its job id is "abandoned", and that job's snapshots expire `KEPT` later.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +25,11 @@ from cw_snapshot.storage.catalog.repository import Repository
 def expire_runs(
     documents: PodRunDocuments, read: ReadOwner, opened: Callable[[], Repository], now: float
 ) -> Iterator[str]:
-    """Delete, and yield the id of each deleted snapshot. A suspended run keeps its snapshots."""
+    """Delete what has expired, and yield the id of each deleted snapshot. A suspended run keeps its own.
+
+    :param opened: returns the repository; called only if there is something to delete.
+    """
+    # Remove the reports on takes that no runner renews any more.
     for takes in documents.takes():
         if now - takes.at > 2 * PUBLISH_SECONDS:
             documents.publish_takes(takes.job, None)
@@ -43,9 +51,12 @@ def expire_runs(
 def abandon_overtaken(documents: PodRunDocuments, api: KubernetesApi, now: float) -> Iterator[str]:
     """Give up the saved work of runs that go on in unwrapped pods, and yield their job ids.
 
-    Such pods ask no driver. Their wrapped successors would go back to the old snapshot, and rewind the files.
+    Unwrapped pods run without cw-snapshot, and don't call its CSI driver, so nothing else notices them. Their
+    wrapped successors would go back to the old snapshot, and rewind the files.
     """
-    for record in (record for record in documents.runs() if record.generation.may_have_snapshot):
+    for record in documents.runs():
+        if not record.generation.may_have_snapshot:
+            continue
         run = record.run
         selector = f"{run.selector},!{WRAPPED_LABEL}"
         pods = api.get(pod_path(run.namespace), lambda pod_list: pod_list["items"], labelSelector=selector)
@@ -61,6 +72,7 @@ def _abandon_job(record: PodRunRecord | None, *, job: str, now: float) -> PodRun
 def _tidied(
     record: PodRunRecord | None, *, expired: set[str], is_ended: bool, now: float
 ) -> PodRunRecord | None:
+    """Return the record without its expired jobs, or None if the record can be deleted."""
     if record is None:
         return None
     if is_ended and record.generation.may_have_snapshot:

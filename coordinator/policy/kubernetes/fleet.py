@@ -1,4 +1,4 @@
-"""The policy runner's work for the labelled namespaces.
+"""The policy runner's work for the Kubernetes namespaces that are labelled for protection.
 
 Every runner publishes how the takes of its own jobs go. The leader also posts Events, has the metrics, and
 lets snapshots expire. No pod's start or eviction depends on any of that.
@@ -42,9 +42,9 @@ _LOOK_SECONDS = 20
 _ABANDON_SECONDS = 60
 _EXPIRY_SECONDS = 900
 _EVENT_SECONDS = 1800
-"""Kubernetes deletes an Event after an hour."""
+"""How often an Event is posted again. Kubernetes deletes an Event after an hour."""
 _NO_EVENT = ("", "too-young", "resuming", "opted-out", "own-wrapper", "tasks-ended")
-"""Healthy jobs pass through these states, or their owners have chosen them."""
+"""The reasons that get no Event: healthy jobs pass through these states, or their owners have chosen them."""
 
 
 class KubernetesFleet:
@@ -52,13 +52,13 @@ class KubernetesFleet:
         self, api: KubernetesApi, settings: Settings, leads: Callable[[], bool], log: Callable[[str], None]
     ) -> None:
         self.settings = settings
-        """With the policy file's repository."""
+        """The global settings, with the policy file's repository."""
         self._api = api
         self._documents = PodRunDocuments.of(settings)
         self._leads = leads
         self._log = log
         self._takes: list[tuple[PodJobTakes, str]] = []
-        """Of this runner's jobs, each with its run if it has one."""
+        """For each of this runner's jobs: how its takes go, and the name of its run if it has one."""
         self._published: dict[PodJobTakes, float] = {}
         self._posted_at: dict[tuple[str, str, str], float] = {}
         self._view: FleetView | None = None
@@ -80,7 +80,9 @@ class KubernetesFleet:
 
     def note_jobs(self, jobs: Sequence[RunningJob], states: Mapping[str, PolicyJobState]) -> None:
         takes_with_runs = []
-        for job in (job for job in jobs if job.namespace and job.id in states):
+        for job in jobs:
+            if not job.namespace or job.id not in states:
+                continue
             stats = states[job.id].stats
             failure = stats.failing.get(PolicyTask.TAKE.value, "")[:LONGEST_TEXT]
             if failure.startswith("hook "):  # its command line and output may hold anything
@@ -95,6 +97,7 @@ class KubernetesFleet:
         return self._view if self._leads() else None
 
     def _publish(self) -> None:
+        """Publish how each job's takes go, if that has changed or `PUBLISH_SECONDS` have passed."""
         now = runtime.time()
         self._published = {takes: self._published.get(takes, 0) for takes, _ in self._takes}
         for takes, run in self._takes:
@@ -107,6 +110,7 @@ class KubernetesFleet:
             self._published[takes] = now
 
     def _look(self) -> None:
+        """Update the view of the running jobs, and post an Event on each job that is not protected."""
         try:
             facts = read_kubernetes(self._api, self._documents)
         except Exception:

@@ -1,4 +1,8 @@
-"""Reads the running jobs of the labelled namespaces from the API server."""
+"""Reads from the API server the running jobs of the namespaces that are labelled for protection.
+
+A run is one workload, such as a Job, across the restarts of its pods. A pod is "wrapped" if our webhook has
+changed it to run under cw-snapshot. Such a pod needs our CSI driver on its node to start.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ class ListedRun:
     nodes: list[str]
     gpus: int
     reason: UnprotectedReason | None
-    """What its pods and their owner say against its protection."""
+    """Why the run can't be protected, as far as its pods and their owner show."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +61,7 @@ def labelled_namespaces(api: KubernetesApi) -> dict[str, str] | None:
 
 
 def read_kubernetes(api: KubernetesApi, documents: PodRunDocuments) -> KubernetesFacts | None:
-    """Return None if no namespace has our label.
+    """Read the running jobs and what the runners have recorded. Return None if no namespace has our label.
 
     :raises CwError: the API server does not answer.
     """
@@ -84,14 +88,14 @@ def read_kubernetes(api: KubernetesApi, documents: PodRunDocuments) -> Kubernete
 
 
 def runs_among(pods: Sequence[Any], read: ReadOwner) -> Iterator[ListedRun]:
-    """Group the running pods of one namespace."""
+    """Group the running pods of one namespace into runs."""
     members: defaultdict[str, list[tuple[RunMember, Any]]] = defaultdict(list)
     for pod in filter(_is_of_running_job, pods):
         member = member_of(pod, read)
         members[member.run.name].append((member, pod))
     for ranked in members.values():
         ranked.sort(key=lambda pair: pair[0].rank)
-        first_member = ranked[0][0]
+        first_member, _ = ranked[0]
         run_pods = [pod for _, pod in ranked]
         unwrapped = [pod for pod in run_pods if not wrapping.is_wrapped(pod)]
         reason = first_member.reason
@@ -119,11 +123,14 @@ def _needs_driver_now(pod: Any) -> bool:
 
 
 def _missing_drivers(api: KubernetesApi, nodes: Sequence[str]) -> Iterator[str]:
-    registered = {
-        node["metadata"]["name"]
-        for node in (_items(api, "/apis/storage.k8s.io/v1/csinodes") if nodes else ())
-        if any(driver["name"] == wrapping.DRIVER for driver in node["spec"].get("drivers") or ())
-    }
+    """Yield a warning for each of these nodes on which our CSI driver is not registered."""
+    if not nodes:
+        return
+    registered = set()
+    for csi_node in _items(api, "/apis/storage.k8s.io/v1/csinodes"):
+        drivers = csi_node["spec"].get("drivers") or ()
+        if any(driver["name"] == wrapping.DRIVER for driver in drivers):
+            registered.add(csi_node["metadata"]["name"])
     for node in nodes:
         if node not in registered:
             command = f"kubectl get pods -n cw-snapshot --field-selector spec.nodeName={node}"

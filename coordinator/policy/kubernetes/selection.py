@@ -14,13 +14,16 @@ from cw_snapshot.coordinator.schedulers.kubernetes.pods import POD_LABEL, PodInf
 def record_by_policy(run: PodRun, pod: Any, document: PolicyDocument) -> PodRunRecord:
     """Return a run's first record. The namespace's label has asked for protection, so that is the default."""
     labels = {RUN_LABEL: run.name, "kubernetes.namespace": run.namespace, POD_LABEL: pod["metadata"]["name"]}
-    job = RunningJob(PodRunRecord(run).job, 0, 0, labels, namespace=run.namespace, pod=PodInfo.from_json(pod))
+    job_id = PodRunRecord(run).job
+    job = RunningJob(
+        job_id, incarnation=0, begun=0, labels=labels, namespace=run.namespace, pod=PodInfo.from_json(pod)
+    )
     policy = next((policy for policy in document.policies if selects(policy.selector, job)), None)
     if policy is None or policy.unchanged_jobs == "ignore":
         return PodRunRecord(run, UnprotectedReason("not-selected"))
     if policy.unchanged_jobs == "observe":
         return PodRunRecord(run, UnprotectedReason("observed"))
-    # It turns off NCCL's NVLS and SHARP, so it is the administrator's choice.
+    # Protecting a GPU job turns off NCCL's NVLS and SHARP, so the administrator must ask for it.
     if run.gpus and not rules_of(document)[policy.name].gpu:
         return PodRunRecord(run, UnprotectedReason("gpu-off"))
     return PodRunRecord(run, resume_wait=policy.resume_wait.total_seconds())

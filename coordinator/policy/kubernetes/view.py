@@ -1,4 +1,8 @@
-"""Which running jobs of the labelled namespaces are protected. Pure."""
+"""Decides which running jobs of the labelled namespaces are protected, and why the others are not. Pure.
+
+A run is one Kubernetes workload across the restarts of its pods. It is "adopted" once the agents have
+recorded all its pods as one job.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +22,12 @@ _SETTLES_WITHIN = 120
 
 
 def view_of_pods(facts: KubernetesFacts, agents: Set[str], now: float) -> FleetView:
-    """:param agents: the nodes with a working agent."""
+    """Return the view of all runs. `agents` are the nodes with a working agent."""
     return FleetView([job for _, job in judged_runs(facts, agents, now)])
 
 
 def judged_runs(facts: KubernetesFacts, agents: Set[str], now: float) -> Iterator[tuple[ListedRun, FleetJob]]:
+    """Yield each run with its entry for the view, ordered by namespace and title."""
     records = {(record.run.namespace, record.run.name): record for record in facts.records}
     fresh_takes = [takes for takes in facts.takes if now - takes.at < 2 * PUBLISH_SECONDS]
     takes_by_job = {takes.job: takes for takes in fresh_takes}
@@ -30,8 +35,12 @@ def judged_runs(facts: KubernetesFacts, agents: Set[str], now: float) -> Iterato
     for listed in sorted(facts.runs, key=lambda listed: (listed.run.namespace, listed.run.title)):
         namespace = listed.run.namespace
         record = records.get((namespace, listed.run.name))
-        by_hand = next(filter(None, (takes_by_pod.get((namespace, pod)) for pod in listed.pods)), None)
-        reason = _reason(listed, record, takes_by_job.get(record.job) if record else by_hand, agents, now)
+        if record:
+            takes = takes_by_job.get(record.job)
+        else:  # its pods may start cw-standby themselves, with a job id of their own
+            pod_keys = [(namespace, pod) for pod in listed.pods]
+            takes = next((takes_by_pod[key] for key in pod_keys if key in takes_by_pod), None)
+        reason = _reason(listed, record, takes, agents, now)
         why_anew = record.generation.why_anew if record else ""
         job = FleetJob(
             listed.run.title, namespace, compress(listed.nodes), listed.gpus, started_anew=why_anew
@@ -42,11 +51,13 @@ def judged_runs(facts: KubernetesFacts, agents: Set[str], now: float) -> Iterato
 def _reason(
     listed: ListedRun, record: PodRunRecord | None, takes: PodJobTakes | None, agents: Set[str], now: float
 ) -> UnprotectedReason | None:
+    """Return why a run is not protected, or None if it is."""
     is_taken_without_run = record is None and takes is not None
     if is_taken_without_run and not listed.reason:
         return UnprotectedReason("not-adopted", "the record of its run was deleted")
     known_reason = listed.reason or (record.reason if record else None)
-    if known_reason and not is_taken_without_run:  # such a pod starts cw-standby itself
+    # A pod that starts cw-standby itself has a reason against it, but is taken all the same.
+    if known_reason and not is_taken_without_run:
         return known_reason
     without_agent = set(listed.nodes) - agents
     if without_agent:
@@ -64,7 +75,7 @@ def _reason(
 
 
 def _why_unsettled(listed: ListedRun, record: PodRunRecord, now: float) -> UnprotectedReason | None:
-    """Return why a run is not one whole running job of ours."""
+    """Return why a run is not running as one whole adopted job, or None if it is."""
     generation = record.generation
     if generation.state == "ended":
         return UnprotectedReason("tasks-ended")
@@ -73,9 +84,13 @@ def _why_unsettled(listed: ListedRun, record: PodRunRecord, now: float) -> Unpro
             return UnprotectedReason("not-adopted", generation.obstacle)
         is_late = len(listed.pods) >= record.run.size and now - generation.since > _SETTLES_WITHIN
         return UnprotectedReason("not-adopted" if is_late else "too-young")
-    # Only a waiting pod has the run's pods listed.
+
+    # The census, a listing of the run's pods, is made only while a pod waits to be resumed.
     census = generation.census
-    if census is None or census.is_migrating or census.at < max(generation.since, now - _SETTLES_WITHIN):
+    if census is None or census.is_migrating:
+        return None
+    is_stale = census.at < max(generation.since, now - _SETTLES_WITHIN)
+    if is_stale:
         return None
     if census.overdue_node:
         return UnprotectedReason("needs-proof", census.overdue_node)

@@ -33,9 +33,9 @@ on the job.
 """
 
 _AFTER_SAVE = 15.0
-"""Seconds until a take is repeated that has caught the job in a save; doubles each time."""
+"""Seconds until a take is repeated that has caught the job saving its own files; doubles each time."""
 REPEATS_IN_SAVE = 5
-"""How often that is done in a row. A file that is open for longer is no save."""
+"""How often such a take is repeated in a row. A file that stays open for longer is not part of a save."""
 
 _NOTICE_RETRY = 1.0
 _NOTICE_TRIES = 5
@@ -179,11 +179,13 @@ def urgent_run(job: ScheduledJob, last_run: LastRun, now: Instant) -> DueRun | N
         return None
     if last_run.noticed:
         return DueRun(now.ticks if last_run.retry is None else last_run.retry, RunReason.NOTICE)
-    if job.limit is None or job.timing.before_limit is None or last_run.warned:
+    if job.limit is None or job.timing.before_limit is None:
+        return None
+    if last_run.warned:  # that take has been made
         return None
     limit = now.ticks_at(job.limit)
     ticks = limit - job.timing.before_limit
-    if ticks < job.begun < limit:  # the whole allocation is shorter
+    if ticks < job.begun < limit:  # the job has less time than `before_limit`, so take it halfway
         ticks = (job.begun + limit) / 2
     return DueRun(ticks, RunReason.TIME_LIMIT)
 
@@ -199,18 +201,26 @@ def next_run(job: ScheduledJob, last_run: LastRun, now: Instant) -> DueRun | Non
     urgent = urgent_run(job, last_run, now)
     if urgent is not None and urgent.why is RunReason.NOTICE:
         return urgent
+
     ticks = _by_schedule(job, last_run, now)
     due = None if ticks is None else DueRun(ticks, RunReason.SCHEDULE)
-    if last_run.retry is not None and (due is None or last_run.retry < due.ticks):
-        due = DueRun(last_run.retry, RunReason.RETRY)
-    if job.unskippable_step and last_run.begun is not None and last_run.retry is None:
+    if last_run.retry is not None:
+        if due is None or last_run.retry < due.ticks:
+            due = DueRun(last_run.retry, RunReason.RETRY)
+    elif job.unskippable_step and last_run.begun is not None:
         # The gap keeps a job that saves very often from being taken all the time.
         soonest = last_run.begun + max(_FIRST_RETRY, (job.timing.every or 0) / 10)
         if due is not None and soonest < due.ticks:
             due = DueRun(soonest, RunReason.UNSKIPPABLE_STEP)
-    if job.healed is not None and (last_run.begun is None or last_run.begun < job.healed):
-        due = DueRun(job.healed, RunReason.HEALED)
-    if urgent is not None and (due is None or urgent.ticks <= due.ticks):
+
+    if job.healed is not None:
+        was_taken_since = last_run.begun is not None and last_run.begun >= job.healed
+        if not was_taken_since:
+            due = DueRun(job.healed, RunReason.HEALED)
+
+    if urgent is None:
+        return due
+    if due is None or urgent.ticks <= due.ticks:
         return urgent
     return due
 
@@ -230,6 +240,7 @@ def _by_schedule(job: ScheduledJob, last_run: LastRun, now: Instant) -> float | 
         return max(job.begun + wait, last_run.seen) + _jitter_offset(job)
     intervals = 1
     if not timing.queue and last_run.ended is not None:
+        # Skip the runs that fell due while the last one was in progress.
         intervals = max(1, math.ceil((last_run.ended - last_run.begun) / timing.every))
     return last_run.begun + intervals * timing.every
 
@@ -253,7 +264,7 @@ def begin_run(job: ScheduledJob, last_run: LastRun, why: RunReason, now: Instant
         ended=None,
         retry=None,
         warned=last_run.warned or why is RunReason.TIME_LIMIT,
-        noticed=why in URGENT_REASONS,  # until it has ended: its runner may die
+        noticed=why in URGENT_REASONS,  # stays set during the take, so that a new runner repeats it as urgent
         tries=last_run.tries if why is RunReason.NOTICE else 0,
     )
 
@@ -292,12 +303,14 @@ def end_run(
     noticed = last_run.noticed
     tries = last_run.tries
     if why in URGENT_REASONS:
-        tries += outcome is RunOutcome.FAILED
+        if outcome is RunOutcome.FAILED:
+            tries += 1
         has_quick_tries = tries < _NOTICE_TRIES
         noticed = outcome in (RunOutcome.BUSY, RunOutcome.FAILED) and (
             has_quick_tries or urgent_for < job.grace
         )
-        retry = now.ticks + (_NOTICE_RETRY if has_quick_tries else _BUSY) if noticed else retry
+        if noticed:
+            retry = now.ticks + (_NOTICE_RETRY if has_quick_tries else _BUSY)
     return last_run._replace(
         cursor=cursor, ended=now.ticks, failures=failures, retry=retry, noticed=noticed, tries=tries
     )
@@ -312,9 +325,12 @@ def after_clock_change(job: ScheduledJob, last_run: LastRun, now: Instant) -> La
         return last_run
     next_match = cron.next_after(last_run.cursor)
     period = max(next_match - last_run.cursor, cron.next_after(next_match) - next_match)
-    latest = (last_run.seen if last_run.begun is None else last_run.begun) + _LONGEST_GAP * period
+    was_set_far_back = last_run.cursor - now.wall > period
+    # A retry is on the monotonic clock, so it bounds the wait whatever the wall clock says.
+    waiting_since = last_run.seen if last_run.begun is None else last_run.begun
+    latest = waiting_since + _LONGEST_GAP * period
     return last_run._replace(
-        cursor=now.wall if last_run.cursor - now.wall > period else last_run.cursor,
+        cursor=now.wall if was_set_far_back else last_run.cursor,
         retry=latest if last_run.retry is None else min(last_run.retry, latest),
     )
 

@@ -55,8 +55,9 @@ def choose_interval(
     ideal = daly_interval(pause, mtbf)
     nodes_text = f"{nodes} nodes" if nodes > 1 else "1 node"
     why = f"a pause of {pause * 1e3:.0f} ms, one failure in {mtbf / 3600:.0f} h on {nodes_text}"
-    if ideal < _MIN_DURABLE_MULTIPLE * durable and least < _MIN_DURABLE_MULTIPLE * durable:
-        ideal = min(_MIN_DURABLE_MULTIPLE * durable, most)
+    shortest_for_upload = _MIN_DURABLE_MULTIPLE * durable
+    if ideal < shortest_for_upload and least < shortest_for_upload:
+        ideal = min(shortest_for_upload, most)
         return IntervalChoice(
             ideal, f"{why}; not less than twice the {durable:.0f} s until a snapshot is durable"
         )

@@ -1,4 +1,8 @@
-"""Finds the steps that have started behind cw-task, and records each as a job that policies take."""
+"""Adopts the steps of unchanged Slurm jobs: records each new step as a job of ours, which policies then take.
+
+Our Slurm plugin starts each task of a step behind the wrapper cw-task. The batch script itself counts as the
+step `BATCH`, which is adopted only if the script starts no other steps.
+"""
 
 from __future__ import annotations
 
@@ -41,6 +45,7 @@ _TRANSIENT_REASONS = (
     "container",
     "observed",
 )
+"""The reasons against protecting a step that may go away, so that its nodes are asked again."""
 _LONGEST_CLUSTER_NAME = 20
 _JOBS_AT_ONCE = 16
 
@@ -55,7 +60,7 @@ class SelectedJob:
     steps: Mapping[str, str]
     """The hostlist of each step that srun has started."""
     stopped_steps: set[str] = field(default_factory=set)
-    """Those that a take has stopped. Their tasks wait for a requeue."""
+    """The steps that a take has stopped. Their tasks wait for a requeue."""
 
 
 class StepAdopter:
@@ -70,28 +75,28 @@ class StepAdopter:
         self._jobs = jobs
         self._tracker = tracker
         self._log = log
-        self._asked: dict[str, float] = {}
+        self._asked_at: dict[str, float] = {}
         """When the nodes of each JOB.STEP were last asked, if that was not long ago."""
 
     def look(self, selected_jobs: Sequence[SelectedJob], cluster: Cluster, cluster_name: str) -> None:
         """Ask the nodes of the steps that are new, and update each job's `record`."""
         now = runtime.monotonic()
-        self._asked = {
-            name: asked_at for name, asked_at in self._asked.items() if now - asked_at < _ASK_AGAIN_SECONDS
+        self._asked_at = {
+            name: asked_at for name, asked_at in self._asked_at.items() if now - asked_at < _ASK_AGAIN_SECONDS
         }
         active = self._jobs.listed()
-        wanted = [(selected, dict(self._steps_to_ask(selected, active))) for selected in selected_jobs]
-        questions = {
-            f"{selected.job.number}.{step}": (selected.job.uid, node_lists.parse(hostlist))
-            for selected, steps in wanted
-            for step, hostlist in steps.items()
-        }
+        steps_to_ask = [(selected, dict(self._steps_to_ask(selected, active))) for selected in selected_jobs]
+        jobs_to_review = [(selected, steps) for selected, steps in steps_to_ask if steps]
+
+        questions = {}
+        for selected, steps in jobs_to_review:
+            for step, hostlist in steps.items():
+                questions[f"{selected.job.number}.{step}"] = (selected.job.uid, node_lists.parse(hostlist))
         # Only the script's node sees where a step's output goes.
-        questions |= {
-            f"{c.job.number}.{BATCH}": (c.job.uid, [c.job.batch_host]) for c, steps in wanted if steps
-        }
+        for selected, _ in jobs_to_review:
+            questions[f"{selected.job.number}.{BATCH}"] = (selected.job.uid, [selected.job.batch_host])
         surveys = survey_steps(cluster, questions)
-        self._asked |= dict.fromkeys(surveys, now)
+        self._asked_at |= dict.fromkeys(surveys, now)
         prefix = "slurm-" + re.sub(r"[^a-zA-Z0-9-]", "_", cluster_name)[:_LONGEST_CLUSTER_NAME]
 
         def review_job(selected: SelectedJob, steps: Mapping[str, str]) -> None:
@@ -104,29 +109,36 @@ class StepAdopter:
                     self._review(selected, step, surveys[name], cluster, f"{prefix}-{name}")
 
         with runtime.thread_pool(_JOBS_AT_ONCE) as pool:
-            for selected, steps in (pair for pair in wanted if pair[1]):
+            for selected, steps in jobs_to_review:
                 pool.submit(review_job, selected, steps)
 
     def _steps_to_ask(self, selected: SelectedJob, active: set[str]) -> Iterator[tuple[str, str]]:
+        """Yield the steps whose nodes must be asked, with their hostlists.
+
+        :param active: the ids of our jobs that the cluster's store lists as active.
+        """
         record = selected.record
         running = {step.step: step.id for step in record.running}
         finished = {
             step.step for step in record.steps if (step.attempt, step.state) == (record.attempt, "finished")
         }
+        # One more than the limit, so that the excess gets reported.
         steps = dict(list(selected.steps.items())[: reasons.MOST_STEPS_AT_ONCE + 1])
-        if not running.keys() - {BATCH}:
+        if running.keys() <= {BATCH}:
             steps[BATCH] = selected.job.batch_host
         for step, hostlist in steps.items():
             reason = record.reasons.get(step)
             is_urgent = selected.job.preempted and not record.save
-            is_due = is_urgent or f"{record.number}.{step}" not in self._asked
+            is_due = is_urgent or f"{record.number}.{step}" not in self._asked_at
             is_settled = reason and not (reason.code in _TRANSIENT_REASONS and is_due)
-            if not (is_settled or step in finished or running.get(step) in active):
+            needs_no_question = is_settled or step in finished or running.get(step) in active
+            if not needs_no_question:
                 yield step, hostlist
 
     def _review(
         self, selected: SelectedJob, step: str, survey: StepSurvey, cluster: Cluster, name: str
     ) -> None:
+        """Act on what a step's nodes have answered: adopt the step, or record why it is not protected."""
         if any(running_step.step == step for running_step in selected.record.running):
             if any(task["is_saved"] for task in survey.tasks):
                 selected.stopped_steps.add(step)
@@ -144,19 +156,22 @@ class StepAdopter:
             self._adopt(selected, step, survey, cluster, self._unused_id(selected.record, name))
 
     def _abandon_script(self, selected: SelectedJob) -> None:
-        """A script that starts steps must run from its top after a requeue."""
+        """Stop protecting the batch script. One that starts steps must run from its top after a requeue."""
         for script in (step for step in selected.record.unfinished if step.step == BATCH):
             self._tracker.stop([script])
             edit = partial(SlurmJobRecord.end_step, job=script.id, state="abandoned")
             selected.record = self._documents.change(selected.record, edit)
 
     def _unused_id(self, record: SlurmJobRecord, name: str) -> str:
-        """Each start from the top gets a new id. So it keeps the snapshots of the last, and resumes none."""
+        """Return the job id for a new step: `name`, or `name-N`.
+
+        Each start from the top gets a new id, so that it neither resumes nor replaces the earlier snapshots.
+        """
         used = {step.id for step in record.steps}
         for number in count(record.attempt):
             job = f"{name}-{number}" if number else name
             existing = self._jobs.find(job)
-            # One that still runs is from a runner that has died in `_adopt`.
+            # An unrecorded job that should still run was left by a runner that has died in `_adopt`.
             is_free = existing is None or (existing.should_run and existing.owner == of_uid(record.uid))
             if is_free and job not in used:
                 break
@@ -165,6 +180,7 @@ class StepAdopter:
     def _adopt(
         self, selected: SelectedJob, step: str, survey: StepSurvey, cluster: Cluster, job: str
     ) -> None:
+        """Have the agents adopt the step's tasks as trees. Then record our job, and last the step."""
         first_task = survey.tasks[0]
         owner = of_uid(selected.job.uid)
         gpu = selected.rule.gpu and first_task["gpu"]
@@ -176,11 +192,9 @@ class StepAdopter:
         for node, task in survey.placed:
             questions[node]["tasks"].append(task)
         with cluster.connect(list(questions)) as clients:
-            answers_of(
-                ask_each(
-                    SLURM_ADOPT, {node: (clients[node], questions[node]) for node in clients}, 2 * ANSWER_TIME
-                )
-            )
+            requests = {node: (clients[node], questions[node]) for node in clients}
+            answers_of(ask_each(SLURM_ADOPT, requests, 2 * ANSWER_TIME))  # raises if a node has failed
+
         digests = step_digests(step, first_task["folder"], first_task["command"], selected.job.nodes)
         protected_step = ProtectedStep(
             job,
@@ -217,25 +231,25 @@ class StepAdopter:
 
 def _why_unprotected(selected: SelectedJob, step: str, survey: StepSurvey) -> UnprotectedReason | None:
     record = selected.record
-    if "+" in step:
+    if "+" in step:  # Slurm's notation for a component
         return UnprotectedReason("heterogeneous")
     if survey.silent:
         return UnprotectedReason("no-agent", compress(survey.silent))
-    observes = selected.rule.mode == "observe"
-    # The code may come from a user's variable, and becomes a metric's label.
-    reason = (
-        survey.reason
-        if survey.reason is None or survey.reason.code in reasons.SLURM_TEXTS
-        else UnprotectedReason("no-plugin")
-    )
-    if observes and (reason is None or reason.code == "no-plugin"):
+
+    reason = survey.reason
+    # The code may come from a user's variable, and becomes a metric's label. So only known codes pass.
+    if reason is not None and reason.code not in reasons.SLURM_TEXTS:
+        reason = UnprotectedReason("no-plugin")
+    could_be_protected = reason is None or reason.code == "no-plugin"
+    if selected.rule.mode == "observe" and could_be_protected:
         return UnprotectedReason("observed")
     if reason:
         return reason
-    if step == BATCH and (
-        len(selected.job.nodes) > 1 or any(known.step != BATCH for known in record.unfinished)
-    ):
-        return UnprotectedReason("between-steps")
+
+    if step == BATCH:
+        has_other_steps = any(unfinished.step != BATCH for unfinished in record.unfinished)
+        if len(selected.job.nodes) > 1 or has_other_steps:
+            return UnprotectedReason("between-steps")
     has_too_many_steps = (
         len(record.steps) >= reasons.MOST_STEPS or len(record.running) >= reasons.MOST_STEPS_AT_ONCE
     )

@@ -1,4 +1,7 @@
-"""Keeps the records of Slurm's jobs in step with its queue: their attempts, steps and ends."""
+"""Keeps our records of Slurm's jobs up to date with its queue: their attempts, steps and ends.
+
+An attempt is one run of a Slurm job; a requeue begins the next. A look is one poll of the queue.
+"""
 
 from __future__ import annotations
 
@@ -28,18 +31,23 @@ class AttemptTracker:
         self._owners_of_unknown: set[int] = set()
 
     def note_queue(self, jobs: Iterable[SqueueJob], records: Mapping[int, SlurmJobRecord]) -> None:
-        """Call this first in each look."""
+        """Note which users run a job of which no step is recorded. Call this first in each look."""
         jobs_with_steps = {number for number, record in records.items() if record.steps}
         self._owners_of_unknown = {job.uid for job in jobs if job.runs and job.number not in jobs_with_steps}
 
     def _choose_files(self, record: SlurmJobRecord) -> None:
-        """A checkpoint in the job's folder may be of its owner's other job, whose folders we don't know."""
+        """Choose what the job's restore does about files that have changed since its snapshot.
+
+        Nothing is set aside if the owner runs another job whose folders we don't know: a newer checkpoint in
+        this job's folder may belong to that job.
+        """
         record.files = "rewind" if record.uid in self._owners_of_unknown else "set-aside"
 
     def follow(self, job: SqueueJob, record: SlurmJobRecord | None, steps: Collection[str]) -> SlurmJobRecord:
-        """Return the record of a running job.
+        """Create or update the record of a running job, and return it.
 
-        :param record: as it was before Slurm listed the steps, so that a missing step has ended.
+        :param record: must have been read before Slurm listed `steps`. Only then is a recorded step that is
+            missing from them known to have ended.
         """
         if record and _is_of_another_job(record, job):
             self._end(record)
@@ -73,7 +81,7 @@ class AttemptTracker:
     def follow_others(self, records: Collection[SlurmJobRecord], queue: Mapping[int, SqueueJob]) -> None:
         """Note why these jobs have lost their nodes, and which of them have ended for good."""
         unclosed = [record for record in records if not record.is_over]
-        # Those first whose cause Slurm is about to forget.
+        # Jobs with unfinished steps come first: Slurm is about to forget why they were requeued.
         unclosed.sort(key=lambda record: not record.unfinished)
         for record in unclosed[:JOBS_IN_A_LOOK]:
             with isolate_job_errors(f"{record.number} of Slurm", self._log):
@@ -89,7 +97,7 @@ class AttemptTracker:
             for record in ended[:JOBS_IN_A_LOOK]:
                 self._end(record)
             if len(ended) > JOBS_IN_A_LOOK:
-                self._listed_at = -math.inf
+                self._listed_at = -math.inf  # go on in the next look
 
     def stop(self, steps: Iterable[ProtectedStep]) -> None:
         """Record that nobody is to take these steps or wait for them."""
@@ -106,10 +114,14 @@ class AttemptTracker:
             stored.note_cause(cause)
             self._choose_files(stored)
 
-        if self._documents.change(record, note_end).attempt == record.attempt:
-            for step_job in filter(None, step_jobs):
-                self._jobs.mark_stopped(step_job)
-            self._documents.change(record, lambda stored: setattr(stored, "is_over", True))
+        def mark_over(stored: SlurmJobRecord) -> None:
+            stored.is_over = True
+
+        if self._documents.change(record, note_end).attempt != record.attempt:
+            return  # the next attempt has begun
+        for step_job in filter(None, step_jobs):
+            self._jobs.mark_stopped(step_job)
+        self._documents.change(record, mark_over)
 
     def _end(self, record: SlurmJobRecord) -> None:
         self.stop(record.steps)
@@ -117,7 +129,10 @@ class AttemptTracker:
 
 
 def _is_of_another_job(record: SlurmJobRecord, job: SqueueJob) -> bool:
-    """Slurm uses a number again after MaxJobId, or when it has lost its state."""
+    """Return whether the record belongs to an earlier job with the same number.
+
+    Slurm uses a number again after MaxJobId, or when it has lost its state.
+    """
     if record.uid != job.uid or job.attempt < record.attempt:
         return True
     return job.attempt == record.attempt and job.started != record.started

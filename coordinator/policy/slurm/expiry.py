@@ -1,4 +1,4 @@
-"""Deletes the snapshots of unchanged Slurm jobs that have ended long ago. Retention leaves some."""
+"""Deletes the snapshots of unchanged Slurm jobs long after their end. Retention always keeps the newest."""
 
 from __future__ import annotations
 
@@ -12,7 +12,10 @@ from cw_snapshot.storage.catalog.repository import Repository
 
 
 def expire(documents: SlurmDocuments, opened: Callable[[], Repository], now: float) -> Iterator[str]:
-    """Delete, and yield the id of each deleted snapshot."""
+    """Delete the snapshots and records of jobs that ended over `KEPT` ago. Yield each snapshot's id.
+
+    :param opened: returns the repository; called only if there is something to delete.
+    """
     expired = {
         key: record for key, record in documents.ended().items() if now - record.ended > KEPT.total_seconds()
     }

@@ -1,4 +1,7 @@
-"""Connects the policy runner to Slurm's queue. Quick to import: a runner without Slurm loads no more."""
+"""Connects the policy runner to Slurm's queue.
+
+`watcher` does the work. It is imported only when needed, so that a runner without Slurm does not load it.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,7 @@ if TYPE_CHECKING:
 
 
 class SlurmFleet(AllocationEndTimes):
-    """Also answers for the jobs' time limits, so that Slurm is not asked for each."""
+    """The runner's view of Slurm's jobs. It also gives their time limits, which saves a request for each."""
 
     def __init__(self, election: Election, log: Callable[[str], None]) -> None:
         super().__init__()
@@ -31,17 +34,21 @@ class SlurmFleet(AllocationEndTimes):
         self._log = log
         self._watcher: SlurmWatcher | None = None
         self._has_watcher = asyncio.Event()
-        self._taken: list[JobSnapshotStatus] = []
+        self._statuses: list[JobSnapshotStatus] = []
 
     def set_policy(self, document: PolicyDocument, settings: Settings, executor: TaskExecutor) -> None:
-        """:raises UsageError: a policy has `unchanged_jobs`, and the cluster has no store."""
+        """Apply a policy file, and create the watcher if there is a Slurm to watch.
+
+        :raises UsageError: a policy has `unchanged_jobs`, and the cluster has no store.
+        """
         is_needed = any(policy.is_for_slurms_plugin for policy in document.policies)
         if is_needed and not self._election.status.shared:
             raise UsageError(
                 what="`unchanged_jobs` needs a cluster with a store; see docs/guides/slurm-cluster.md"
             )
         has_slurm = self._election.status.shared and settings.ask_slurm and slurm_queue.is_configured()
-        if self._watcher is None and (is_needed or has_slurm):
+        needs_watcher = is_needed or has_slurm
+        if self._watcher is None and needs_watcher:
             from cw_snapshot.coordinator.policy.slurm.watcher import SlurmWatcher  # it imports gRPC
 
             self._watcher = SlurmWatcher(settings, self._election, self._log)
@@ -60,17 +67,22 @@ class SlurmFleet(AllocationEndTimes):
         return self._watcher.end_time(labels.get(JOB_LABEL, ""))
 
     def note_jobs(self, jobs: Sequence[RunningJob], states: Mapping[str, PolicyJobState]) -> None:
-        self._taken = []
-        for job in (job for job in jobs if JOB_LABEL in job.labels and job.id in states):
+        """Note how the takes go of those of our jobs that run under Slurm, for :meth:`view`."""
+        self._statuses = []
+        for job in jobs:
+            if JOB_LABEL not in job.labels or job.id not in states:
+                continue
             stats = states[job.id].stats
             has_snapshot = bool(stats.newest or (job.shared and job.shared.restored_from))
             failure = stats.failing.get(PolicyTask.TAKE.value, "")
-            self._taken.append(
-                JobSnapshotStatus(job.id, job.labels[JOB_LABEL], job.owner, has_snapshot, True, failure)
+            self._statuses.append(
+                JobSnapshotStatus(
+                    job.id, job.labels[JOB_LABEL], job.owner, has_snapshot, has_policy=True, failure=failure
+                )
             )
 
     def queue(self) -> list[slurm_queue.SqueueJob]:
         return list(self._watcher.queue.values()) if self._watcher else []
 
     def view(self) -> FleetView | None:
-        return self._watcher.view(self._taken) if self._watcher else None
+        return self._watcher.view(self._statuses) if self._watcher else None

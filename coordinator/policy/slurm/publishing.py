@@ -1,4 +1,4 @@
-"""Turns the policy file into the rules of the plugin, and sends those to the nodes."""
+"""Turns the policy file into the rules of our Slurm plugin, and sends those to the nodes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from cw_snapshot.errors import CwError
 
 
 def fleet_of(document: PolicyDocument, repository: str, slurm_conf: Mapping[str, str]) -> FleetDocument:
-    """Return what the runner applies, with what is wrong in Slurm's configuration."""
+    """Return the plugin's rules for this policy file, and what is wrong in Slurm's configuration."""
     rules_by_policy = rules_of(document)
     rules = [
         FleetRule(
@@ -30,7 +30,9 @@ def fleet_of(document: PolicyDocument, repository: str, slurm_conf: Mapping[str,
         for policy in document.policies
         if policy.unchanged_jobs and policy.is_for_slurms_plugin
     ]
-    # cw-task could not hold a SIGTERM then, and the job would get each signal twice.
+
+    # With either setting, Slurm signals every process of a task. The wrapper cw-task could not hold back a
+    # SIGTERM then, and the job would get each signal twice.
     obstacle = ""
     if slurm_conf.get("ProctrackType") != "proctrack/cgroup":
         obstacle = f"ProctrackType={slurm_conf.get('ProctrackType')}"
@@ -57,7 +59,7 @@ def _patterns(selector_field: str | list[str] | None) -> list[str]:
 
 
 def send_rules(fleet: FleetDocument, cluster: Cluster) -> list[str]:
-    """Return the nodes that have taken the rules."""
+    """Send the rules to all nodes of `cluster`. Return the nodes that have accepted them."""
     question = SlurmRulesQuestion(text=plugin_text(fleet))
     with cluster.connect(list(cluster.nodes)) as clients:
         answers = ask_each(

@@ -1,4 +1,7 @@
-"""Saves all steps of a job that is about to lose its nodes, and requeues it."""
+"""Saves a Slurm job that is about to lose its nodes: takes and stops each step, then requeues the job.
+
+The record's field `save` tells how far that has come: "", "saving", "saved" or "failed".
+"""
 
 from __future__ import annotations
 
@@ -19,24 +22,28 @@ from cw_snapshot.coordinator.schedulers import slurm_queue
 
 _WHILE_BUSY_SECONDS = 1.0
 _AFTER_FAILURE_SECONDS = 4.0
-"""An agent may be restarting."""
+"""The wait before a failed take is repeated. An agent may be restarting."""
 _TRIES = 3
 
 
 def is_due(selected: SelectedJob, rules: JobRules, now: float) -> bool:
+    """Return whether the job must be saved now, or an interrupted save must go on."""
     job = selected.job
     record = selected.record
     if selected.rule.mode != "protect":
         return False
     if record.save == "failed":
+        # Stopped steps would wait for ever, so the job still needs its requeue.
         return bool(selected.stopped_steps) and not _needs_grace_time(selected)
     # A short time limit must leave time for work.
     lead_seconds = min(rules.grace.total_seconds(), (job.ends - job.started) / 2)
+    # `continues`: the owner wants the job to go on past its time limit.
     is_at_limit = record.continues and record.running and 0 < job.ends < now + lead_seconds
     return bool(record.save or job.preempted or is_at_limit or selected.stopped_steps)
 
 
 def _needs_grace_time(selected: SelectedJob) -> bool:
+    """Return whether a preempted job has steps that still run. A requeue would end their grace time."""
     return bool(selected.job.preempted and selected.steps.keys() - selected.stopped_steps)
 
 
@@ -53,20 +60,30 @@ class JobSaver:
     leads: Callable[[], bool]
 
     async def run(self, room: asyncio.Semaphore) -> None:
-        """:param room: limits the saves at once. The tasks hold their SIGTERM while this waits for it."""
+        """Save and requeue the job.
+
+        :param room: limits how many saves run at once. The tasks hold back their SIGTERM during the wait.
+        """
+
+        def begin(stored: SlurmJobRecord) -> None:
+            stored.save = stored.save or "saving"
+
         job = self.chosen.job
-        record = await self._change(lambda stored: setattr(stored, "save", stored.save or "saving"))
-        if record.attempt != job.attempt:
+        record = await self._change(begin)
+        if record.attempt != job.attempt:  # it has been requeued meanwhile
             return
+
         async with room:
             stopped = await asyncio.gather(*(self._save(step.id) for step in record.running))
         if not (all(stopped) or self.leads()):
             return  # a former leader's takes are refused; the next leader saves the job
         # A job that has not reached its saved step yet has nothing new to lose.
         is_saved = all(stopped) and bool(record.unfinished)
-        if is_saved and job.preempted and self.chosen.steps.keys() - record.protected_numbers:
-            return  # a requeue would end the grace time of those steps; the next look comes back here
-        # The tasks of a stopped step wait for ever.
+        unprotected_steps = self.chosen.steps.keys() - record.protected_numbers
+        has_steps_in_grace_time = job.preempted and unprotected_steps
+        if is_saved and has_steps_in_grace_time:
+            return  # a requeue would end that time; the next poll of the queue comes back here
+        # A partly saved job is requeued too, or the tasks of its stopped steps would wait for ever.
         requeues = is_saved or (any(stopped) and not _needs_grace_time(self.chosen))
 
         def conclude(stored: SlurmJobRecord) -> None:
@@ -85,13 +102,16 @@ class JobSaver:
     async def _change(self, edit: Callable[[SlurmJobRecord], None]) -> SlurmJobRecord:
         return await asyncio.to_thread(self.documents.change, self.chosen.record, edit)
 
+    def _is_past_time_limit(self) -> bool:
+        return 0 < self.chosen.job.ends < runtime.time()
+
     async def _save(self, job: str) -> bool:
         """Take one step and stop it. Return whether it is stopped."""
         # The job's record says whether it has GPUs.
         rules = replace(self.rules, stop_on_notice=True, gpu=False)
         why = RunReason.NOTICE if self.chosen.job.preempted else RunReason.TIME_LIMIT
         failures = 0
-        while self.leads() and not 0 < self.chosen.job.ends < runtime.time():
+        while self.leads() and not self._is_past_time_limit():
             record = await asyncio.to_thread(self.jobs.find, job)
             if record is None or record.should_run is False:
                 return record is not None and record.stop_asked
@@ -101,7 +121,8 @@ class JobSaver:
             if outcome in (RunOutcome.GOOD, RunOutcome.IN_SAVE):
                 return True
             is_busy = outcome is RunOutcome.BUSY  # a regular take is under way
-            failures += not is_busy
+            if not is_busy:
+                failures += 1
             if failures == _TRIES:
                 break
             await asyncio.sleep(_WHILE_BUSY_SECONDS if is_busy else _AFTER_FAILURE_SECONDS)

@@ -38,7 +38,11 @@ def view_of(
     *,
     has_runner: bool,
 ) -> FleetView:
-    """:param silent: the nodes whose agents are known not to answer."""
+    """Return Slurm's running jobs, each protected or with the reason why it is not.
+
+    :param taken: our own running jobs. A Slurm job has one for each protected step.
+    :param silent: the nodes whose agents are known not to answer.
+    """
     statuses_by_slurm_job: dict[str, list[JobSnapshotStatus]] = {}
     for status in taken:
         statuses_by_slurm_job.setdefault(status.slurm_job, []).append(status)
@@ -47,20 +51,19 @@ def view_of(
         record = records.get(job.number)
         if record is None or (record.uid, record.attempt) != (job.uid, job.attempt):
             record = SlurmJobRecord(job.number, job.uid)
-        # A user can put any Slurm job into a label.
+        # A user can name any Slurm job in a label, so the owners must match too, unless one is root.
         statuses = [
             status
             for status in statuses_by_slurm_job.get(job.name, ())
             if job.uid == 0 or status.owner in (of_uid(job.uid), ROOT)
         ]
         reason = _reason(job, fleet, record, statuses) if has_runner else UnprotectedReason("no-runner")
-        # A healed job has left its dead node, which Slurm still lists.
+        # Check our jobs' nodes, not Slurm's: a healed job has left its dead node, which Slurm still lists.
         unreachable = silent & {node for status in statuses for node in status.nodes}
         if unreachable and reason is None:
             reason = UnprotectedReason("no-agent", compress(unreachable))
-        why_anew = "; ".join(
-            filter(None, [record.why_anew, *(start.why for start in record.starts.values())])
-        )
+        causes = [record.why_anew, *(start.why for start in record.starts.values())]
+        why_anew = "; ".join(cause for cause in causes if cause)
         fleet_job = FleetJob(job.name, job.user, job.hostlist, job.gpus, started_anew=why_anew)
         jobs.append(fleet_job.with_reason(reason, SLURM_TEXTS))
     return FleetView(jobs)
@@ -69,14 +72,19 @@ def view_of(
 def _reason(
     job: SqueueJob, fleet: FleetDocument, record: SlurmJobRecord, statuses: Sequence[JobSnapshotStatus]
 ) -> UnprotectedReason | None:
+    """Return why a Slurm job is not protected, or None if it is."""
     step_reasons = [reason for step, reason in record.reasons.items() if step != BATCH]
     if not any(status.has_policy for status in statuses):
         recorded = step_reasons if record.running else [*step_reasons, *record.reasons.values()]
-        return by_slurms_facts(job, fleet) or next(iter(recorded), UnprotectedReason("too-young"))
-    # A step without our variable was started from outside, to look at the job.
-    for reason in step_reasons if record.running else ():
-        if reason.code not in ("no-plugin", "terminal", "opted-out", "input"):
-            return reason
+        first_recorded = recorded[0] if recorded else UnprotectedReason("too-young")
+        return by_slurms_facts(job, fleet) or first_recorded
+
+    if record.running:
+        for reason in step_reasons:
+            # Such a step does not count. It may have been started from outside, to look at the job.
+            is_side_step = reason.code in ("no-plugin", "terminal", "opted-out", "input")
+            if not is_side_step:
+                return reason
     for status in statuses:
         if status.failure:
             return UnprotectedReason("takes-fail", f"{status.id}: {status.failure}")

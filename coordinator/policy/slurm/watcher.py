@@ -1,4 +1,7 @@
-"""The leading runner's loops over Slurm's queue. Each look asks Slurm twice, however many jobs there are."""
+"""The leading runner's loops over Slurm's queue: adopt new steps, save preempted jobs, and send the rules.
+
+A look is one poll of the queue. It asks Slurm twice, however many jobs there are.
+"""
 
 from __future__ import annotations
 
@@ -38,13 +41,13 @@ _LOOK_SECONDS = 5.0
 _IDLE_LOOK_SECONDS = 60.0
 """If no policy has `unchanged_jobs`, only the metrics need the queue."""
 _RENEW_SECONDS = 300.0
-"""For Slurm's configuration, and for the rules of a node that was installed anew."""
+"""How often Slurm's configuration is read and the rules are sent again. A node may have been reinstalled."""
 _EXPIRY_SECONDS = 3600.0
 _SAVES_AT_ONCE = 64
 
 
 class SlurmWatcher:
-    """Call :meth:`set_policy` first."""
+    """Follows Slurm's queue while this runner leads. Call :meth:`set_policy` before :meth:`run`."""
 
     def __init__(self, settings: Settings, election: Election, log: Callable[[str], None]) -> None:
         self._settings = settings
@@ -60,15 +63,15 @@ class SlurmWatcher:
         self._renewed_at = -math.inf
         self._looked_at = -math.inf
         self._cluster_name = ""
-        self._told: dict[str, FleetDocument] = {}
-        """What each node has got."""
+        self._rules_sent: dict[str, FleetDocument] = {}
+        """The rules that each node has accepted, by node."""
         self.queue: dict[str, SqueueJob] = {}
         self._records: dict[int, SlurmJobRecord] = {}
         self._saves: dict[int, asyncio.Task[None]] = {}
         self._room = asyncio.Semaphore(_SAVES_AT_ONCE)
 
     def set_policy(self, document: PolicyDocument, settings: Settings, executor: TaskExecutor) -> None:
-        """:param settings: with the policy file's repository."""
+        """Apply a policy file from now on. `settings` must have that file's repository."""
         self._policy = document
         self._rules = rules_of(document)
         self._settings = settings
@@ -95,7 +98,7 @@ class SlurmWatcher:
             await asyncio.gather(*self._saves.values())  # their jobs are about to be killed
 
     def view(self, taken: Sequence[JobSnapshotStatus]) -> FleetView | None:
-        """None unless this runner has a recent list of Slurm's jobs."""
+        """Return which of Slurm's jobs are protected; None unless this runner has a recent list of them."""
         if self._fleet is None or not self._is_current():
             return None
         return view_of(self.queue.values(), self._fleet, self._records, taken, has_runner=True)
@@ -106,8 +109,12 @@ class SlurmWatcher:
         if job is None:
             return None
         record = self._records.get(job.number)
-        is_saved_here = job.preempted or not job.runs or (record and record.continues)
-        return None if is_saved_here else job.ends or None
+        continues_past_limit = record and record.continues
+        if job.preempted or continues_past_limit:  # this watcher saves such a job itself
+            return None
+        if not job.runs:
+            return None
+        return job.ends or None
 
     def _is_current(self) -> bool:
         return self._election.leads and runtime.monotonic() - self._looked_at < 2 * _IDLE_LOOK_SECONDS
@@ -115,7 +122,7 @@ class SlurmWatcher:
     async def _repeat(self, failure: str, work: Callable[[], Awaitable[None]], seconds: float) -> None:
         def leads() -> bool:
             if not self._election.leads:
-                self._renewed_at = -math.inf
+                self._renewed_at = -math.inf  # publish the rules as soon as this runner leads again
             return self._election.leads
 
         await repeat(failure, work, seconds, leads, self._log)
@@ -126,6 +133,7 @@ class SlurmWatcher:
         return Cluster.load(self._settings.cluster)
 
     def _renew(self) -> FleetDocument:
+        """Return the plugin's rules. Compute and publish them again if they are old."""
         if self._fleet is None or runtime.monotonic() - self._renewed_at > _RENEW_SECONDS:
             policy = self._policy
             slurm_conf = slurm_queue.configuration()
@@ -134,17 +142,20 @@ class SlurmWatcher:
             if fleet.rules or self._documents.fleet():
                 self._documents.publish(fleet)
             self._fleet = fleet
+            # This runs on a thread, so the policy file may have been reloaded meanwhile.
             self._renewed_at = runtime.monotonic() if policy is self._policy else -math.inf
         return self._fleet
 
     def _tell_nodes(self) -> None:
         fleet = self._renew()
         cluster = self._cluster()
-        nodes_to_update = [node for node in cluster.nodes if self._told.get(node) is not fleet]
-        # A cluster that has never had such a policy gets no file and no socket.
-        if nodes_to_update and (fleet.rules or self._documents.fleet()):
+        nodes_to_update = [node for node in cluster.nodes if self._rules_sent.get(node) is not fleet]
+        if not nodes_to_update:
+            return
+        # The nodes of a cluster that has never had such a policy get no rules file and no socket.
+        if fleet.rules or self._documents.fleet():
             nodes_to_update = publishing.send_rules(fleet, cluster.only(nodes_to_update))
-        self._told |= dict.fromkeys(nodes_to_update, fleet)
+        self._rules_sent |= dict.fromkeys(nodes_to_update, fleet)
 
     def _expire(self) -> None:
         def open_audited() -> Repository:
@@ -154,9 +165,13 @@ class SlurmWatcher:
             self._log(f"deleted {snapshot}: its Slurm job has ended {KEPT.days} days ago")
 
     async def _look(self, on_change: Callable[[], None]) -> None:
+        """Poll the queue, and start the saves that are due."""
         fleet = self._fleet
-        if fleet is None or (not fleet.rules and runtime.monotonic() - self._looked_at < _IDLE_LOOK_SECONDS):
+        if fleet is None:
             return
+        if not fleet.rules and runtime.monotonic() - self._looked_at < _IDLE_LOOK_SECONDS:
+            return
+
         running_before = self._running_ids()
         selected_jobs = await asyncio.to_thread(self._follow_queue, fleet)
         if running_before != self._running_ids():
@@ -165,8 +180,9 @@ class SlurmWatcher:
         self._saves = {number: task for number, task in self._saves.items() if not task.done()}
         for selected_job in selected_jobs:
             rules = self._rules.get(selected_job.rule.policy)
-            is_due = rules and saving.is_due(selected_job, rules, runtime.time())
-            if documents and rules and is_due and selected_job.job.number not in self._saves:
+            if not rules or not saving.is_due(selected_job, rules, runtime.time()):
+                continue
+            if documents and selected_job.job.number not in self._saves:
                 self._saves[selected_job.job.number] = asyncio.create_task(
                     self._save(selected_job, replace(rules, term=documents.term))
                 )
@@ -190,8 +206,8 @@ class SlurmWatcher:
     def _follow_queue(self, fleet: FleetDocument) -> list[SelectedJob]:
         leaders_state = self._election.documents
         if leaders_state:
-            leaders_state.confirm()
-        # In this order: a recorded step that is missing while its job still runs has ended by itself.
+            leaders_state.confirm()  # raises if another runner leads by now
+        # Read in this order. Then a recorded step that is missing while its job runs has ended by itself.
         records = self._documents.jobs()
         steps = slurm_queue.running_steps() if fleet.rules else {}
         queue = {job.number: job for job in slurm_queue.active_jobs()}
@@ -217,9 +233,12 @@ class SlurmWatcher:
         records: Mapping[int, SlurmJobRecord],
         steps: Mapping[int, Mapping[str, str]],
     ) -> list[SelectedJob]:
+        """Return the running jobs that a rule selects, with their records brought up to date."""
         selected = []
         new_job_count = 0
-        for job in (job for job in queue.values() if job.runs):
+        for job in queue.values():
+            if not job.runs:
+                continue
             rule = rule_for(fleet.rules, job.partition, job.account, job.user)
             if rule is None or by_slurms_facts(job, fleet):
                 continue
