@@ -36,12 +36,12 @@ def open_tree(repository: Repository, ref: ManifestRef) -> TreeReader:
     reader = TreeReader(repository, ref)
     name = manifest_name(ref.digest)
     _check_metadata(reader.metadata, name)
-    files = {name for name, stream in reader.streams.items() if stream.size is not None}
+    file_streams = {name for name, stream in reader.streams.items() if stream.size is not None}
     records = [*reader.metadata["files"], *closed_files_of(reader.metadata)]
     carried = {file.get("carried", "") for file in records} - {""}
     carried |= {build.stream(file) for build in stored_builds(reader.metadata) for file in build.sizes}
     carried |= set(copies_of(reader.metadata).values())
-    absent = sorted((carried | streams_of(reader.metadata)) - files)
+    absent = sorted((carried | streams_of(reader.metadata)) - file_streams)
     if absent:
         raise ManifestDamagedError(
             name=name, what=f"the stream {absent[0]}, which holds the content of a file, is missing"

@@ -49,11 +49,13 @@ def allowance(owner: str, budgets: Mapping[str, int], others: Sequence[MemoryCla
     """
 
     def within(place: str) -> int:
-        there = [other for other in others if place in other.budgets]
-        budget = min([budgets[place], *(other.budgets[place] for other in there)])  # the same for all of them
-        owners = [owner, *(other.owner for other in there)]
-        fair = budget // len(set(owners)) // owners.count(owner)
-        return min(fair, budget - sum(other.size for other in there))
+        competitors = [other for other in others if place in other.budgets]
+        budget = min(
+            [budgets[place], *(other.budgets[place] for other in competitors)]
+        )  # the same for all of them
+        owners = [owner, *(other.owner for other in competitors)]
+        fair_share = budget // len(set(owners)) // owners.count(owner)
+        return min(fair_share, budget - sum(other.size for other in competitors))
 
     return max(0, min(map(within, budgets)))
 
@@ -113,8 +115,8 @@ class MemoryShare:
                 try:
                     fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
                 except BlockingIOError:
-                    data = file.read()
-                    owner, budgets, *_ = json.loads(data[_NUMBER:])
-                    yield MemoryClaim(owner, budgets, int.from_bytes(data[:_NUMBER]))
+                    content = file.read()
+                    owner, budgets, *_ = json.loads(content[_NUMBER:])
+                    yield MemoryClaim(owner, budgets, int.from_bytes(content[:_NUMBER]))
                 else:
                     path.unlink()

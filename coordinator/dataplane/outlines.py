@@ -31,16 +31,16 @@ def outline_of(metadata: Mapping[str, Any], inner: Collection[tuple[str, str]] =
         left out too.
     """
     groups: dict[tuple[str, str], SocketGroup] = {}
-    hosts = set()
+    inner_hosts = set()
     for sock in metadata["sockets"]:
         if sock["kind"] == "tcp" and (sock["local"], sock["remote"]) in inner:
-            hosts.add(sock["local"].rpartition(":")[0])
+            inner_hosts.add(sock["local"].rpartition(":")[0])
         elif sock["kind"] != "unix":
             empty = SocketGroup(kind=sock["kind"], state=sock["state"], local=[], remote=[])
             group = groups.setdefault((sock["kind"], sock["state"]), empty)
             group["local"].append(sock["local"])
             group["remote"].append(sock["remote"])
-    outline = TreeOutline(sockets=list(groups.values()), inner_hosts=sorted(hosts))
+    outline = TreeOutline(sockets=list(groups.values()), inner_hosts=sorted(inner_hosts))
     if metadata.get("container", {}).get("own_network"):
         outline["interfaces"] = metadata["container"]["interfaces"]
     if "gpu" in metadata:

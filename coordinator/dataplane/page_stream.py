@@ -152,21 +152,21 @@ class _StreamEnd:
         if isinstance(error, OSError):
             error = PageStreamError(address=address or self._address, why=_reason(error))
         self._failure = self._failure or error
-        for one in self._sockets:
+        for sock in self._sockets:
             with suppress(OSError):
-                one.shutdown(socket.SHUT_RDWR)
+                sock.shutdown(socket.SHUT_RDWR)
         return self._failure
 
-    def _keep(self, one: socket.socket) -> socket.socket:
-        self._sockets.append(one)
+    def _keep(self, sock: socket.socket) -> socket.socket:
+        self._sockets.append(sock)
         if self._failure:
             raise self._failure
-        return one
+        return sock
 
     def close(self) -> None:
         self.fail(ConnectionError("it was closed"))
-        for one in self._sockets:
-            one.close()
+        for sock in self._sockets:
+            sock.close()
 
 
 class _Lane:
@@ -268,9 +268,9 @@ class PageStreamSender(_StreamEnd):
         gone, since they have no time limit. The destination can, and then closes this connection.
         """
         with suppress(OSError, ValueError):  # we have closed it
-            ended = select.poll()
-            ended.register(express, select.POLLRDHUP)
-            ended.poll()
+            poller = select.poll()
+            poller.register(express, select.POLLRDHUP)
+            poller.poll()
             code = express.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
             self.fail(
                 ConnectionError(os.strerror(code) if code else "the other node has closed the connection")
@@ -282,75 +282,79 @@ class PageStreamSender(_StreamEnd):
         before :meth:`send`.
         """
         lanes = self._lanes
-        whole, rates = self._measure(lanes)
-        best = max(rates.values())
-        slow = set[str]()
-        for address in (one for one, rate in rates.items() if rate < _TOO_SLOW * best):
+        total_rate, rates = self._measure(lanes)
+        best_rate = max(rates.values())
+        slow_addresses = set[str]()
+        for address in (one for one, rate in rates.items() if rate < _TOO_SLOW * best_rate):
             # On a busy node its threads may only have come late, so it gets a trial of its own.
-            alone, _ = self._measure([lane for lane in lanes if lane.address == address])
-            if alone < _TOO_SLOW * best:
-                slow.add(address)
+            rate_alone, _ = self._measure([lane for lane in lanes if lane.address == address])
+            if rate_alone < _TOO_SLOW * best_rate:
+                slow_addresses.add(address)
                 why = (
-                    f"that interface carries only {alone / 1e6:.0f} MB/s, "
-                    f"and another carries {best / 1e6:.0f} MB/s"
+                    f"that interface carries only {rate_alone / 1e6:.0f} MB/s, "
+                    f"and another carries {best_rate / 1e6:.0f} MB/s"
                 )
                 self.notes.append(f"no pages are sent from {address}: {why}")
-        self._use([lane for lane in lanes if lane.address not in slow])
+        self._use([lane for lane in lanes if lane.address not in slow_addresses])
         if lanes[0].connection.peer_revision >= 2:
             used = Counter(lane.address for lane in self._lanes)
-            self.batch_bytes = batch_bytes_for(min(rates[one] / used[one] for one in rates.keys() - slow))
-        return self._measure(self._lanes)[0] if slow else whole
+            self.batch_bytes = batch_bytes_for(
+                min(rates[one] / used[one] for one in rates.keys() - slow_addresses)
+            )
+        return self._measure(self._lanes)[0] if slow_addresses else total_rate
 
     def _measure(self, lanes: list[_Lane]) -> tuple[float, dict[str, float]]:
         """Return the bytes per second of these lanes together, and by address."""
         self._use(lanes)
         for lane in lanes:
             lane.acknowledged_bytes = 0
-        begun = time.monotonic()
-        more = repeat(_pack_probe, _PROBE_BATCHES * len(lanes))
-        in_time = takewhile(lambda _: time.monotonic() - begun < _PROBE_SECONDS, more)
+        started_at = time.monotonic()
+        further_probes = repeat(_pack_probe, _PROBE_BATCHES * len(lanes))
+        in_time = takewhile(lambda _: time.monotonic() - started_at < _PROBE_SECONDS, further_probes)
         self._send_all(chain([_pack_probe] * len(lanes), in_time), _PROBE, urgent=False)
 
-        def rate(some: Sequence[_Lane]) -> float:
-            seconds = max(lane.acknowledged_at for lane in some) - begun
-            return sum(lane.acknowledged_bytes for lane in some) / seconds
+        def rate(measured_lanes: Sequence[_Lane]) -> float:
+            seconds = max(lane.acknowledged_at for lane in measured_lanes) - started_at
+            return sum(lane.acknowledged_bytes for lane in measured_lanes) / seconds
 
-        used = sorted({lane.address for lane in lanes if lane.acknowledged_bytes})
-        return rate(lanes), {one: rate([lane for lane in lanes if lane.address == one]) for one in used}
+        used_addresses = sorted({lane.address for lane in lanes if lane.acknowledged_bytes})
+        return rate(lanes), {
+            address: rate([lane for lane in lanes if lane.address == address]) for address in used_addresses
+        }
 
     def send(self, batches: Iterable[BatchPacker], *, urgent: bool = False) -> None:
         self._send_all(batches, _RAW, urgent=urgent)
 
     def _send_all(self, batches: Iterable[BatchPacker], kind: int, *, urgent: bool) -> None:
         waiting = iter(batches)
-        turn = threading.Lock()
+        batches_lock = threading.Lock()
         lanes = self._express if urgent else self._free
 
-        def take() -> BatchPacker | None:
-            with turn:
+        def next_batch() -> BatchPacker | None:
+            with batches_lock:
                 return None if self._failure else next(waiting, None)
 
         def work() -> None:
             lane = None
             try:
-                first = take()
+                first = next_batch()
                 if first:
                     lane = lanes.get()
                     if kind == _RAW and not urgent:
                         # The kernel would also end a connection whose reader makes it wait (tcp(7)).
                         lane.link.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
-                    self._stream(lane, kind, chain([first], iter(take, None)))
+                    self._stream(lane, kind, chain([first], iter(next_batch, None)))
             except Exception as error:
                 self.fail(error, lane.address if lane else "")
             finally:
                 if lane:
                     lanes.put(lane)
 
-        others = [] if urgent else [self._threads.submit(work) for _ in self._lanes[1:]]
+        other_lanes_work = [] if urgent else [self._threads.submit(work) for _ in self._lanes[1:]]
         work()
-        for other in others:
-            if not other.cancel():
-                other.result()
+        for future in other_lanes_work:
+            if not future.cancel():
+                future.result()
         if self._failure:
             raise self._failure
 
@@ -362,27 +366,29 @@ class PageStreamSender(_StreamEnd):
             sent_as = kind
             data = lane.buffer[: pack(lane.buffer)]
             if kind == _RAW and self._pace.should_compress():
-                begun = time.monotonic()
-                small = lane.compressor.compress(data)
-                self._pace.compressed(len(data), len(data) - len(small), time.monotonic() - begun)
-                if len(small) < len(data):
+                started_at = time.monotonic()
+                compressed = lane.compressor.compress(data)
+                self._pace.compressed(len(data), len(data) - len(compressed), time.monotonic() - started_at)
+                if len(compressed) < len(data):
                     sent_as = _ZSTD
-                    data = memoryview(small)
-            begun = time.monotonic()
+                    data = memoryview(compressed)
+            started_at = time.monotonic()
             lane.connection.send(sent_as, data)
-            lane.unacknowledged.append((len(data), time.monotonic() - begun))
+            lane.unacknowledged.append((len(data), time.monotonic() - started_at))
             if len(lane.unacknowledged) == WINDOW:
                 self._await_acknowledgement(lane, kind)
         while lane.unacknowledged:
             self._await_acknowledgement(lane, kind)
 
     def _await_acknowledgement(self, lane: _Lane, kind: int) -> None:
-        begun = time.monotonic()
-        (handling,) = _receive(lane.connection, _ACK, _HANDLING)
-        nbytes, sending = lane.unacknowledged.popleft()
+        started_at = time.monotonic()
+        (handling_seconds,) = _receive(lane.connection, _ACK, _HANDLING)
+        nbytes, sending_seconds = lane.unacknowledged.popleft()
         lane.acknowledged_bytes, lane.acknowledged_at = lane.acknowledged_bytes + nbytes, time.monotonic()
         with self._counting:
-            self._pace.sent(nbytes, max(0.0, sending + lane.acknowledged_at - begun - handling))
+            self._pace.sent(
+                nbytes, max(0.0, sending_seconds + lane.acknowledged_at - started_at - handling_seconds)
+            )
             self.wire_bytes += 0 if kind == _PROBE else nbytes
 
     def close(self) -> None:
@@ -392,8 +398,8 @@ class PageStreamSender(_StreamEnd):
 
 def _receive(connection: EncryptedConnection, kind: int, body: struct.Struct) -> tuple[float, ...]:
     """Return the numbers in the next frame, which must be of this kind."""
-    got, data = connection.receive()
-    if got != kind or len(data) != body.size:
+    received_kind, data = connection.receive()
+    if received_kind != kind or len(data) != body.size:
         raise ConnectionError("the other end has sent an unexpected frame")
     return body.unpack(data)
 
@@ -467,16 +473,18 @@ class PageStreamReceiver(_StreamEnd):
         try:
             while len(opened) < count:
                 opened.append(self._dial(usable[len(opened) % len(usable)]._replace(limit=limit), key, limit))
-            for number, one in enumerate(opened):
+            for number, dialled in enumerate(opened):
                 if revision:
-                    one.connection.send(_JOIN, _PLACE.pack(number, count))
-                threading.Thread(target=self._serve, args=[one], daemon=True).start()
+                    dialled.connection.send(_JOIN, _PLACE.pack(number, count))
+                threading.Thread(target=self._serve, args=[dialled], daemon=True).start()
         except OSError as error:
             raise self.fail(error, usable[len(opened) % len(usable)].host) from error
 
     def _dial(self, path: PagePath, key: bytes, limit: timedelta) -> _Dialled:
-        own = (path.own, 0) if path.own else None
-        link = self._keep(socket.create_connection((path.host, path.port), path.limit.total_seconds(), own))
+        local_address = (path.own, 0) if path.own else None
+        link = self._keep(
+            socket.create_connection((path.host, path.port), path.limit.total_seconds(), local_address)
+        )
         connection = EncryptedConnection(link, key, LARGEST_BATCH, limit, dialled=True, revision=_REVISION)
         if connection.peer_revision:
             link.settimeout(limit.total_seconds())
@@ -492,13 +500,13 @@ class PageStreamReceiver(_StreamEnd):
         try:
             while True:
                 kind, data = lane.connection.receive()
-                begun = time.monotonic()
+                started_at = time.monotonic()
                 if kind == _ZSTD:
                     if not 0 <= zstandard.frame_content_size(data) <= LARGEST_BATCH:
                         raise ConnectionError("a batch of pages is too large")
                     data = memoryview(decompressor.decompress(data))
                 if kind != _PROBE:
                     self._take_in(data)
-                lane.connection.send(_ACK, _HANDLING.pack(time.monotonic() - begun))
+                lane.connection.send(_ACK, _HANDLING.pack(time.monotonic() - started_at))
         except Exception as error:
             self._failed(self.fail(error, lane.host))

@@ -36,7 +36,9 @@ class AgentCache:
 
     @classmethod
     def find(cls, state_dir: Path) -> AgentCache | None:
-        found = read_json(state_dir / _FILE)
-        if found is None:
+        document = read_json(state_dir / _FILE)
+        if document is None:
             return None
-        return cls(found["node"], Path(found["cluster"]), NodeCache(Path(found["folder"]), found["size"]))
+        return cls(
+            document["node"], Path(document["cluster"]), NodeCache(Path(document["folder"]), document["size"])
+        )

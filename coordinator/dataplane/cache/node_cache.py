@@ -65,8 +65,8 @@ def is_cacheable(name: str) -> bool:
     return _OBJECT.fullmatch(name) is not None
 
 
-def _file_name(name: str, form: re.Pattern[str]) -> str:
-    if not form.fullmatch(name):
+def _file_name(name: str, pattern: re.Pattern[str]) -> str:
+    if not pattern.fullmatch(name):
         raise UsageError(what=f"{name[:200]!r} is not a valid name in a cache")
     return name.replace("/", "_")
 
@@ -87,8 +87,10 @@ class NodeCache:
         """Return a node's cache. It gets a folder of its own within `cache_dir`, which may hold
         other files.
         """
-        named = settings.cache_dir
-        return cls(named / f"cw-cache-{node}" if named else settings.state_dir / "cache", settings.cache_size)
+        cache_dir = settings.cache_dir
+        return cls(
+            cache_dir / f"cw-cache-{node}" if cache_dir else settings.state_dir / "cache", settings.cache_size
+        )
 
     @contextmanager
     def locked(self) -> Iterator[None]:
@@ -96,9 +98,9 @@ class NodeCache:
         to reserve space.
         """
         refuse_foreign_links(self.folder)
-        who = other_writers(make_private_dir(self.folder).lstat())
-        if who:
-            raise UntrustedPathError(path=self.folder, why=f"{who} can write it")
+        writers = other_writers(make_private_dir(self.folder).lstat())
+        if writers:
+            raise UntrustedPathError(path=self.folder, why=f"{writers} can write it")
         with flocked(self.folder, fcntl.LOCK_EX):
             yield
 
@@ -178,7 +180,7 @@ class CacheEntry:
         """Return the size in bytes of each repository object (pack, index or manifest) in this take's cache
         folder, by object name.
         """
-        sizes = {name.replace("_", "/"): seen.st_size for name, seen in self.files()}
+        sizes = {name.replace("_", "/"): status.st_size for name, status in self.files()}
         return {name: size for name, size in sizes.items() if _OBJECT.fullmatch(name)}
 
     @contextmanager
@@ -205,9 +207,9 @@ class CacheEntry:
         :meth:`in_use`.
         """
         target = self.path(name)
-        partial = self.folder / f".{secrets.token_hex(8)}"
+        temporary = self.folder / f".{secrets.token_hex(8)}"
         try:
-            with os.fdopen(os.open(partial, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+            with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
                 with flocked(self._cache.folder, fcntl.LOCK_EX):  # `in_use` has checked who can write it
                     self._cache.reserve(len(data))
                     file.truncate(len(data))  # from now on it counts
@@ -215,9 +217,9 @@ class CacheEntry:
             with flocked(
                 self._cache.folder, fcntl.LOCK_EX
             ):  # a count during the rename could miss both names
-                partial.replace(target)
+                temporary.replace(target)
         finally:
-            partial.unlink(missing_ok=True)
+            temporary.unlink(missing_ok=True)
 
     def link_existing(self, name: str, size: int) -> bool:
         """Hard-link a repository object into this take's cache folder from that of another take of the same

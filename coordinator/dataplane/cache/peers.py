@@ -52,36 +52,36 @@ class CacheServer:
 
     def _serve(self, link: socket.socket) -> None:
         with suppress(ValueError, struct.error, CwError):
-            version, padded = _HELLO.unpack(_receive(link, memoryview(bytearray(_HELLO.size))))
+            version, padded_job = _HELLO.unpack(_receive(link, memoryview(bytearray(_HELLO.size))))
             if version != _VERSION:
                 return
-            job = padded.rstrip(b"\0").decode()
-            sealed = EncryptedConnection(link, self.key(job), _FRAME, HANDSHAKE)
+            job = padded_job.rstrip(b"\0").decode()
+            encrypted = EncryptedConnection(link, self.key(job), _FRAME, HANDSHAKE)
             self._acceptor.trust(link)
             with link:
                 while True:
-                    self._answer(link, sealed, job)
+                    self._answer(link, encrypted, job)
 
-    def _answer(self, link: socket.socket, sealed: EncryptedConnection, job: str) -> None:
-        request = bytes(sealed.receive()[1])
+    def _answer(self, link: socket.socket, encrypted: EncryptedConnection, job: str) -> None:
+        request = bytes(encrypted.receive()[1])
         offset, length = _RANGE.unpack_from(request)
         with suppress(FileNotFoundError), self._cache.open(job, request[_RANGE.size :].decode()) as file:
             if offset + length <= os.fstat(file.fileno()).st_size:
-                sealed.send(_HERE, b"")
+                encrypted.send(_HERE, b"")
                 if length and link.sendfile(file, offset, length) != length:
                     raise ConnectionError("the object has shrunk")
                 return
-        sealed.send(_MISSING, b"")
+        encrypted.send(_MISSING, b"")
 
 
-def _receive(link: socket.socket, data: memoryview) -> memoryview:
-    at = 0
-    while at < len(data):
-        got = link.recv_into(data[at:], 0, socket.MSG_WAITALL)
-        if not got:
+def _receive(link: socket.socket, buffer: memoryview) -> memoryview:
+    filled = 0
+    while filled < len(buffer):
+        received = link.recv_into(buffer[filled:], 0, socket.MSG_WAITALL)
+        if not received:
             raise ConnectionError("the other node has closed the connection")
-        at += got
-    return data
+        filled += received
+    return buffer
 
 
 class CachePeer:
@@ -105,16 +105,16 @@ class CachePeer:
         """
         link = None
         try:
-            link, sealed = self._connection()
-            sealed.send(_READ, _RANGE.pack(offset, len(buffer)) + name.encode())
-            data = _receive(link, buffer) if sealed.receive()[0] == _HERE else None
+            link, encrypted = self._connection()
+            encrypted.send(_READ, _RANGE.pack(offset, len(buffer)) + name.encode())
+            data = _receive(link, buffer) if encrypted.receive()[0] == _HERE else None
         except OSError as error:
             self.failed = True
             if link:
                 link.close()
             raise ConnectionError("no answer from {} port {}: {}".format(*self._address, error)) from error
         self.failed = False
-        self._idle.append((link, sealed))
+        self._idle.append((link, encrypted))
         if data is None:
             raise FileNotFoundError(f"{name} is not in the cache")
         return data
@@ -125,13 +125,13 @@ class CachePeer:
         link = socket.create_connection(self._address, _HANDSHAKE.total_seconds())
         try:
             link.sendall(_HELLO.pack(_VERSION, self._job.encode()))
-            sealed = EncryptedConnection(link, self._key, _FRAME, _HANDSHAKE, dialled=True)
+            encrypted = EncryptedConnection(link, self._key, _FRAME, _HANDSHAKE, dialled=True)
         except OSError:
             link.close()
             raise
         # Python's timeouts make a socket non-blocking, and MSG_WAITALL would then return small pieces.
         link.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", _STALLED.seconds, 0))
-        return link, sealed
+        return link, encrypted
 
     def close(self) -> None:
         while self._idle:

@@ -71,8 +71,8 @@ class CachePin:
         schema version.
         """
         try:
-            known = document["schema"] in (_BY_INDEX, _BY_SHARES)
-            intact = known and document["checksum"] == _checksum(document["pin"])
+            has_known_schema = document["schema"] in (_BY_INDEX, _BY_SHARES)
+            intact = has_known_schema and document["checksum"] == _checksum(document["pin"])
             return cls(**document["pin"]) if intact else None
         except (KeyError, TypeError):
             return None
@@ -86,7 +86,7 @@ def config_and_keys(store: Backend) -> dict[str, str]:
     """Read a repository's config and key objects, which are needed to open it. Return their content in
     base64, by object name, as :attr:`CachePin.small` holds it.
     """
-    names = [layout.CONFIG, *(found.name for found in store.list(layout.KEYS))]
+    names = [layout.CONFIG, *(key_object.name for key_object in store.list(layout.KEYS))]
     return {name: b64encode(store.get_range(name)).decode() for name in names}
 
 

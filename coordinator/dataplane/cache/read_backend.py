@@ -60,12 +60,12 @@ class CacheLocations:
         """
         objects = dict(self.objects)
         listings = dict.fromkeys(self.listings)
-        reached = dict(self.peers)
+        needed_peers = dict(self.peers)
         for share in shares:
             objects |= {name: (size, share.nodes) for name, size in share.objects.items()}
             listings[listing_of(share.objects)] = None
-            reached |= {node: peers[node] for node in share.nodes}
-        return replace(self, peers=reached, objects=objects, listings=list(listings))
+            needed_peers |= {node: peers[node] for node in share.nodes}
+        return replace(self, peers=needed_peers, objects=objects, listings=list(listings))
 
     def to_json(self) -> dict[str, Any]:
         """Return the arguments of the constructor. Older agents know all but `listings`."""
@@ -199,8 +199,8 @@ class NearestFirstBackend(ForwardingBackend):
         else:
             self._peers[node].read(name, offset, data)
         # Readers of packs verify each chunk, and turn to `replicas`.
-        addressed = length == size and not name.startswith(layout.PACKS)
-        if addressed and layout.content_digest(data) != layout.digest_of(name):
+        can_verify = length == size and not name.startswith(layout.PACKS)
+        if can_verify and layout.content_digest(data) != layout.digest_of(name):
             raise OSError(f"{name} is damaged")
         return data
 

@@ -42,14 +42,14 @@ class CachedRepository(Repository):
 
         :param knows_shares: false for an agent of an older release. It reads such a snapshot from the store.
         """
-        where = self._whole.get(snapshot, self._others)
-        if where.whole and where.objects:  # pinned by an index
-            return where
+        locations = self._whole.get(snapshot, self._others)
+        if locations.whole and locations.objects:  # pinned by an index
+            return locations
         if not knows_shares:
             return self._others
         shares = [self._shares.get(name) for name in names_for_restore(tree)]
-        whole = where.whole and all(share and share.complete for share in shares)
-        return replace(where, whole=whole).with_shares(filter(None, shares), self._peers)
+        is_whole = locations.whole and all(share and share.complete for share in shares)
+        return replace(locations, whole=is_whole).with_shares(filter(None, shares), self._peers)
 
     def is_cached(self, snapshot: str) -> bool:
         """Return whether a snapshot is restored by what the caches know, without the store's index."""

@@ -35,8 +35,8 @@ def write_share(entry: CacheEntry, ref: ManifestRef, packs: Mapping[str, int]) -
 
     :param packs: the size in bytes of each pack in the tree's locations, by name.
     """
-    data = json.dumps(packs, sort_keys=True, separators=(",", ":")).encode()
-    entry.put(listing := LISTINGS + layout.content_digest(data), data)
+    content = json.dumps(packs, sort_keys=True, separators=(",", ":")).encode()
+    entry.put(listing := LISTINGS + layout.content_digest(content), content)
     names = (listing, layout.manifest_name(ref.digest), *ref.shortcuts)
     return {name: entry.path(name).stat().st_size for name in names}
 
@@ -50,9 +50,9 @@ def is_complete(entry: CacheEntry, share: Share, present: Mapping[str, int]) -> 
     """Return whether `entry`, whose objects have the sizes `present`, has all of a share."""
     listing = listing_of(share)
     with suppress(OSError):
-        data = entry.path(listing).read_bytes()
-        if layout.content_digest(data) == layout.digest_of(listing):
-            return all(present.get(name) == size for name, size in (share | json.loads(data)).items())
+        content = entry.path(listing).read_bytes()
+        if layout.content_digest(content) == layout.digest_of(listing):
+            return all(present.get(name) == size for name, size in (share | json.loads(content)).items())
     return False
 
 

@@ -88,8 +88,8 @@ class WriteBehindBackend(ForwardingBackend):
         if self.troubles and self._failures:  # it can be neither recoverable nor durable
             raise self._failures[0]
         if not name.startswith(layout.PACKS):
-            kept = bytes(data)
-            self._enqueue(lambda: self._target.put(name, kept), len(kept), in_order=True)
+            own_copy = bytes(data)
+            self._enqueue(lambda: self._target.put(name, own_copy), len(own_copy), in_order=True)
         elif cached:
             self.upload_cached(name, layout.content_digest(data), len(data))
         else:
@@ -152,9 +152,9 @@ class WriteBehindBackend(ForwardingBackend):
         :param progress: gets bytes done and total bytes; may raise to end the wait.
         """
         total = sum(self._uploads.values())
-        left = set(self._uploads)
-        while (left := wait(left, _POLL_SECONDS).not_done) and not self._failures:
-            progress(total - sum(self._uploads[upload] for upload in left), total)
+        pending = set(self._uploads)
+        while (pending := wait(pending, _POLL_SECONDS).not_done) and not self._failures:
+            progress(total - sum(self._uploads[upload] for upload in pending), total)
         if self._failures:
             raise self._failures[0]
 

@@ -28,7 +28,9 @@ class ChunkSample:
 
     def add(self, ids: Sequence[bytes]) -> None:
         if len(self._smallest) < _SAMPLE_SIZE or (ids and min(ids) < self._smallest[-1]):
-            self._smallest = sorted({*self._smallest, *(one[:_PREFIX] for one in ids)})[:_SAMPLE_SIZE]
+            self._smallest = sorted({*self._smallest, *(chunk_id[:_PREFIX] for chunk_id in ids)})[
+                :_SAMPLE_SIZE
+            ]
 
     def hex(self) -> str:
         return b"".join(self._smallest).hex()
@@ -45,8 +47,8 @@ def choose_groups(
     """
     groups: list[list[int]] = []
     for replicas in _replica_sets(samples if len(samples) == trees else [""] * trees):
-        for at in range(0, len(replicas), GROUP_SIZE):
-            part = replicas[at : at + GROUP_SIZE]
+        for start in range(0, len(replicas), GROUP_SIZE):
+            part = replicas[start : start + GROUP_SIZE]
             if groups and len(groups[-1]) + len(part) <= GROUP_SIZE:
                 groups[-1] += part
             else:
@@ -60,12 +62,12 @@ def choose_groups(
 
 def _values(sample: str) -> set[str]:
     step = 2 * _PREFIX
-    return {sample[at : at + step] for at in range(0, len(sample), step)}
+    return {sample[start : start + step] for start in range(0, len(sample), step)}
 
 
 def _stored(groups: Sequence[Sequence[int]], samples: Sequence[str]) -> int:
     """Return how many of the sampled chunks these groups would store."""
-    return sum(len({value for tree in group for value in _values(samples[tree])}) for group in groups)
+    return sum(len({prefix for tree in group for prefix in _values(samples[tree])}) for group in groups)
 
 
 def _replica_sets(samples: Sequence[str]) -> list[list[int]]:

@@ -96,7 +96,7 @@ class GroupMember:
     def _answer_calls(self) -> None:
         """Ask for all threads that wait, so that the round trips don't limit how fast chunks are stored."""
         calls = [self._calls.popleft() for _ in range(len(self._calls))]
-        ids = [one for call in calls for one in call.ids]
+        ids = [chunk_id for call in calls for chunk_id in call.ids]
         self.sample.add(ids)
         new = b"".join(self._ask(b"".join(ids[at : at + MAX_IDS])) for at in range(0, len(ids), MAX_IDS))
         for call in calls:

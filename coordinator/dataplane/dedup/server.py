@@ -38,14 +38,14 @@ class ClaimServer:
         self._acceptor.start()
 
     def _serve(self, link: socket.socket) -> None:
-        sealed = EncryptedConnection(link, self._key, MAX_IDS * ID_BYTES, HANDSHAKE)
+        encrypted = EncryptedConnection(link, self._key, MAX_IDS * ID_BYTES, HANDSHAKE)
         self._acceptor.trust(link)
         with link:
             while True:
-                kind, ids = sealed.receive()
+                kind, ids = encrypted.receive()
                 if kind != CLAIMS or len(ids) % ID_BYTES:
                     return
-                sealed.send(CLAIMS, self.claimed.add(bytes(ids)))
+                encrypted.send(CLAIMS, self.claimed.add(bytes(ids)))
 
     def close(self) -> None:
         """Stop accepting connections. Those that exist are served until their trees close them."""

@@ -48,22 +48,22 @@ def main(fd: int, parent_pid: int, started_as: str, modules: Iterable[str]) -> N
     for name in modules:
         with suppress(ImportError):  # the task reports it
             importlib.import_module(name)
-    has_released_parent = present_name(started_as) != started_as
-    connection = ReleasedConnection(fd) if has_released_parent else Connection(fd)
+    has_older_parent = present_name(started_as) != started_as
+    connection = ReleasedConnection(fd) if has_older_parent else Connection(fd)
     parent = ParentLink(connection)
-    last: TaskDone[object] | TaskFailed
+    last_message: TaskDone[object] | TaskFailed
     try:
         assignment: Assignment = connection.recv()
         parent.receive_descriptors(assignment.descriptors)
         os.environ.update(assignment.variables)
-        last = TaskDone(assignment.task.run(parent))
+        last_message = TaskDone(assignment.task.run(parent))
     except (CwError, OSError) as error:
-        last = TaskFailed(error)
+        last_message = TaskFailed(error)
     except Exception as error:  # it might not survive pickling
         log_unexpected(error)
-        last = TaskFailed(InternalError(what=f"{type(error).__name__}: {error}"))
+        last_message = TaskFailed(InternalError(what=f"{type(error).__name__}: {error}"))
     with suppress(OSError):
-        parent.tell(last)
+        parent.tell(last_message)
     os._exit(0)
 
 

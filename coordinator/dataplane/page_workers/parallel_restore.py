@@ -102,7 +102,7 @@ class ParallelRestore:
         large = {name: sink for name, sink in sinks.items() if self.is_large(name)}
         small = {name: sink for name, sink in sinks.items() if name not in large}
         downloads = request_limits(self._settings)
-        here = partial(
+        restore_small = partial(
             self._reader.restore_pages,
             small,
             threads=self._settings.threads,
@@ -112,12 +112,12 @@ class ParallelRestore:
             memory=self._memory,
         )
         if not large:
-            here(progress=progress)
+            restore_small(progress=progress)
             return
         monitor = PipelineMonitor()
         total = sum(map(self._bytes, sinks))
 
-        def count(number: int, done: int, _: int = 0) -> None:
+        def note_progress(number: int, done: int, _: int = 0) -> None:
             monitor.check()
             with self._lock:
                 self._done[number] = done
@@ -125,8 +125,11 @@ class ParallelRestore:
 
         with closing(self):  # few packs make fewer parts than there are workers
             tasks = self._tasks(large)
-            work = [partial(here, progress=partial(count, 0))]
-            work += [partial(self._run, task, partial(count, n), monitor) for n, task in enumerate(tasks, 1)]
+            work = [partial(restore_small, progress=partial(note_progress, 0))]
+            work += [
+                partial(self._run, task, partial(note_progress, number), monitor)
+                for number, task in enumerate(tasks, 1)
+            ]
             with suppress(StoppedError):  # another thread has seen the first error before this one
                 run_workers(monitor, work, lambda: lambda one: one(), name="cw-parts", threads=len(work))
         if monitor.failure is not None:
@@ -140,20 +143,31 @@ class ParallelRestore:
         destinations = {}
         self._done[-1] = 0
         for name, sink in large.items():
-            data, zeros = page_runs(self._reader.streams[name].extents)
-            destinations[name] = sink.destinations(data)
-            if len(zeros):
-                sink.zero(zeros)
-                self._done[-1] += int(zeros[:, 1].sum())
+            data_runs, zero_runs = page_runs(self._reader.streams[name].extents)
+            destinations[name] = sink.destinations(data_runs)
+            if len(zero_runs):
+                sink.zero(zero_runs)
+                self._done[-1] += int(zero_runs[:, 1].sum())
         workers = min(len(large), self._most_workers)
         settings = self._settings
         threads = min(MOST_THREADS, settings.threads // workers)
         downloads = request_limits(settings, workers)
-        opener = self._open_caches or partial(open_backend, repository_url(settings), known_to_work=True)
+        open_worker_backend = self._open_caches or partial(
+            open_backend, repository_url(settings), known_to_work=True
+        )
         config = self._repository.config
         memory = self._memory // workers - PROCESS_BYTES
         return [
-            RestoreTask(part, destinations, opener, config, threads, downloads.most, memory, downloads.first)
+            RestoreTask(
+                part,
+                destinations,
+                open_worker_backend,
+                config,
+                threads,
+                downloads.most,
+                memory,
+                downloads.first,
+            )
             for part in divide(self._reader, self._ref, list(large), workers)
         ]
 

@@ -125,8 +125,10 @@ class ParallelWriter(MemorySharingWriter):
         """
         with self._dividing:
             for name, source in streams:
-                possible = self._most_workers and isinstance(source, ProcessPages | FileBytes)
-                if possible and needs_worker(sum(nbytes for _, nbytes in source.runs()), self._settings):
+                worker_can_read = self._most_workers and isinstance(source, ProcessPages | FileBytes)
+                if worker_can_read and needs_worker(
+                    sum(nbytes for _, nbytes in source.runs()), self._settings
+                ):
                     self._large.add(name)
             self.resize(self._allowed)
 
@@ -167,7 +169,7 @@ class ParallelWriter(MemorySharingWriter):
     def _task(self, pages: PageFile, begin: float, *, report_reads: bool) -> StoreTask:
         settings = self._settings
         workers = self._workers
-        behind = self._behind
+        cache_backend = self._behind
         uploads = request_limits(settings, workers)
         pack_target = WriterSizes.pack_target
         if self._config.large:
@@ -179,7 +181,7 @@ class ParallelWriter(MemorySharingWriter):
             report_reads,
             repository_url(settings),
             self._config,
-            behind.entry if behind and not behind.troubles else None,
+            cache_backend.entry if cache_backend and not cache_backend.troubles else None,
             settings.compression,
             threads=min(MOST_THREADS, settings.threads // workers),
             uploads=uploads.most,

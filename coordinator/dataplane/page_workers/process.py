@@ -80,19 +80,21 @@ class PageWorker:
 
         self._stream = stream
         environment = {
-            k: v for k, v in os.environ.items() if not k.startswith((*STORE_VARIABLES, "CW_SNAPSHOT_PASS"))
+            name: value
+            for name, value in os.environ.items()
+            if not name.startswith((*STORE_VARIABLES, "CW_SNAPSHOT_PASS"))
         }
-        ours, theirs = socket.socketpair()
-        with ours, theirs:
+        parent_end, worker_end = socket.socketpair()
+        with parent_end, worker_end:
             self._process = subprocess.Popen(
-                [sys.executable, *_PROGRAM, str(theirs.fileno()), str(os.getpid()), *modules],
-                pass_fds=[theirs.fileno(), *descriptors],
+                [sys.executable, *_PROGRAM, str(worker_end.fileno()), str(os.getpid()), *modules],
+                pass_fds=[worker_end.fileno(), *descriptors],
                 env={**environment, **log_variables(), "OPENBLAS_NUM_THREADS": "1"},
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
                 start_new_session=True,  # for a priority of its own
             )
-            self._connection = Connection(ours.detach())
+            self._connection = Connection(parent_end.detach())
 
     def run(
         self,
@@ -108,7 +110,7 @@ class PageWorker:
         :param descriptors: those of the task that were opened after the worker's start.
         :raises PageWorkerDiedError: the worker has ended without a result.
         """
-        variables = {k: v for k, v in os.environ.items() if k.startswith(STORE_VARIABLES)}
+        variables = {name: value for name, value in os.environ.items() if name.startswith(STORE_VARIABLES)}
         self._send(Assignment(task, variables, tuple(descriptors)))
         with suppress(ConnectionError), socket.socket(fileno=os.dup(self._connection.fileno())) as link:
             for fd in descriptors:

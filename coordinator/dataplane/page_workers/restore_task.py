@@ -34,18 +34,21 @@ class RestoreTask:
 
     def run(self, parent: ParentLink) -> dict[str, int]:
         """Return the bytes that came from each kind of source, in a restore from the agents' caches."""
-        told = 0.0
+        reported_at = 0.0
 
         def progress(done: int, total: int) -> None:
-            nonlocal told
-            if done == total or time.monotonic() - told > STATUS_SECONDS:
-                told = time.monotonic()
+            nonlocal reported_at
+            if done == total or time.monotonic() - reported_at > STATUS_SECONDS:
+                reported_at = time.monotonic()
                 parent.tell(done)
 
         backend = self.open_backend()
         destinations = {
-            name: [replace(one, fd=parent.descriptor(one.fd)) for one in several]
-            for name, several in self.destinations.items()
+            name: [
+                replace(destination, fd=parent.descriptor(destination.fd))
+                for destination in stream_destinations
+            ]
+            for name, stream_destinations in self.destinations.items()
         }
         replace(self, destinations=destinations).write(Repository(backend, self.config), progress)
         return backend.source_bytes if isinstance(backend, NearestFirstBackend) else {}

@@ -146,12 +146,12 @@ class StoreTask:
         writer.resize(0)
         share = _renew_share(parent, writer, None)
         pool = ThreadPoolExecutor(1, "read", initializer=thread_priority.yield_to_job)
-        stored = pool.submit(self._store, parent, writer)
-        while not wait([stored], STATUS_SECONDS).done and monitor.failure is None:
+        storing = pool.submit(self._store, parent, writer)
+        while not wait([storing], STATUS_SECONDS).done and monitor.failure is None:
             share = _renew_share(parent, writer, share)
         if monitor.failure is not None:  # the first, and not one that it caused
             raise monitor.failure
-        return stored.result(), writer.stats
+        return storing.result(), writer.stats
 
     def _store(self, parent: ParentLink, writer: StreamWriter) -> StoredStream:
         was_read = (lambda start, end: parent.tell(RangeRead(start, end))) if self.report_reads else None
