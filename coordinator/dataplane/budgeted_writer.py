@@ -29,7 +29,8 @@ class MemorySharingWriter(TreeWriter):
         """
         try:
             share = MemoryShare(work_folder.private_base_folder(), owner, budgets)
-        except (OSError, work_folder.UnsafeTmpfsError):  # a take's preflight reports that; a copy can go on
+        except (OSError, work_folder.UnsafeTmpfsError):
+            # A take's preflight reports that. The writer also works without a share.
             return
         self._closed = threading.Event()
         self.resize(0)  # until it has claimed more
@@ -42,7 +43,7 @@ class MemorySharingWriter(TreeWriter):
         if self._sharing is not None:
             self._closed.set()
             self._sharing.join()
-        self.resize(0)  # the writer may live on for an upload
+        self.resize(0)  # free the buffers now: this object may live on until an upload ends
 
     def _renew(self, share: MemoryShare) -> None:
         with suppress(OSError):  # out of descriptors: the last share stands

@@ -26,7 +26,7 @@ def open_tree(repository: Repository, ref: ManifestRef) -> TreeReader:
     :raises UnsupportedFormatError: a newer version of cw-snapshot wrote the tree.
     :raises IntegrityError: the manifest can't be trusted.
     """
-    # Late: a coordinator reads only metadata, and starts sooner without these and numpy.
+    # Imported late: a coordinator reads only metadata, and starts sooner without these and numpy.
     from cw_snapshot.snapshot.files.container.changes_format import streams_of
     from cw_snapshot.snapshot.files.container.standby_libraries import stored_builds
     from cw_snapshot.snapshot.files.libraries.take import copies_of
@@ -36,6 +36,8 @@ def open_tree(repository: Repository, ref: ManifestRef) -> TreeReader:
     reader = TreeReader(repository, ref)
     name = manifest_name(ref.digest)
     _check_metadata(reader.metadata, name)
+
+    # Each file whose content the snapshot carries must have its stream.
     file_streams = {name for name, stream in reader.streams.items() if stream.size is not None}
     records = [*reader.metadata["files"], *closed_files_of(reader.metadata)]
     carried = {file.get("carried", "") for file in records} - {""}
@@ -46,10 +48,14 @@ def open_tree(repository: Repository, ref: ManifestRef) -> TreeReader:
         raise ManifestDamagedError(
             name=name, what=f"the stream {absent[0]}, which holds the content of a file, is missing"
         )
+
     for arena in reader.metadata.get("gpu", {}).get("arenas", ()):
-        stream = reader.streams.get(wanted := stream_name(arena["pid"], arena["uuid"]))
+        arena_name = stream_name(arena["pid"], arena["uuid"])
+        stream = reader.streams.get(arena_name)
         if stream is None or stream.size != arena["bytes"]:
-            raise ManifestDamagedError(name=name, what=f"the stream {wanted} is missing or has another size")
+            raise ManifestDamagedError(
+                name=name, what=f"the stream {arena_name} is missing or has another size"
+            )
     return reader
 
 

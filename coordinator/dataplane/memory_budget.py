@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 _PREFIX = "memory."
-_NUMBER = 8
+_SIZE_FIELD_BYTES = 8
 """The length in bytes of the integer that says how much buffer memory a take claims. It starts the file in
 /dev/shm through which the take tells other takes of its claim. The take's owner and memory budgets follow as
 JSON, and never change.
@@ -50,9 +50,8 @@ def allowance(owner: str, budgets: Mapping[str, int], others: Sequence[MemoryCla
 
     def within(place: str) -> int:
         competitors = [other for other in others if place in other.budgets]
-        budget = min(
-            [budgets[place], *(other.budgets[place] for other in competitors)]
-        )  # the same for all of them
+        # Using the smallest figure makes all these takes agree on the budget.
+        budget = min([budgets[place], *(other.budgets[place] for other in competitors)])
         owners = [owner, *(other.owner for other in competitors)]
         fair_share = budget // len(set(owners)) // owners.count(owner)
         return min(fair_share, budget - sum(other.size for other in competitors))
@@ -75,9 +74,10 @@ class MemoryShare:
         self._path = folder / f"{_PREFIX}{secrets.token_hex(8)}"
         self._fd = os.open(folder, os.O_TMPFILE | os.O_RDWR, 0o600)
         try:
-            os.write(self._fd, bytes(_NUMBER) + json.dumps([owner, dict(budgets)]).encode())
+            os.write(self._fd, bytes(_SIZE_FIELD_BYTES) + json.dumps([owner, dict(budgets)]).encode())
             fcntl.flock(self._fd, fcntl.LOCK_EX)
-            # Named only now, or it would look abandoned. With a descriptor, Python calls linkat(2).
+            # The file gets its name only once it is locked, or it would look abandoned. `src_dir_fd` makes
+            # Python call linkat(2), which can follow the link in /proc.
             os.link(f"/proc/self/fd/{self._fd}", self._path, src_dir_fd=self._fd)
         except OSError:
             os.close(self._fd)
@@ -90,7 +90,8 @@ class MemoryShare:
         :param held: the most bytes that the take can be using until it applies the new limit.
         """
         allowed = self._allowance()
-        if allowed > self._claimed:  # claim, then look again: of two that grow at once, one sees the other
+        if allowed > self._claimed:
+            # Claim first, then look again. Of two takes that grow at once, at least one sees the other.
             self._claim(max(allowed, held))
             allowed = min(allowed, self._allowance())
         self._claim(max(allowed, held))
@@ -101,22 +102,23 @@ class MemoryShare:
         os.close(self._fd)
 
     def _claim(self, size: int) -> None:
-        os.pwrite(self._fd, size.to_bytes(_NUMBER), 0)
+        os.pwrite(self._fd, size.to_bytes(_SIZE_FIELD_BYTES), 0)
         self._claimed = size
 
     def _allowance(self) -> int:
         return allowance(self._owner, self._budgets, list(self._others()))
 
     def _others(self) -> Iterator[MemoryClaim]:
+        """Yield the claims of the other takes that are alive, and delete the files of dead ones."""
         for path in self._path.parent.glob(f"{_PREFIX}*"):
             if path == self._path:
                 continue
             with suppress(FileNotFoundError), path.open("rb") as file:
                 try:
                     fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-                except BlockingIOError:
+                except BlockingIOError:  # its take is alive, and holds the lock
                     content = file.read()
-                    owner, budgets, *_ = json.loads(content[_NUMBER:])
-                    yield MemoryClaim(owner, budgets, int.from_bytes(content[:_NUMBER]))
+                    owner, budgets, *_ = json.loads(content[_SIZE_FIELD_BYTES:])
+                    yield MemoryClaim(owner, budgets, int.from_bytes(content[:_SIZE_FIELD_BYTES]))
                 else:
                     path.unlink()

@@ -1,6 +1,7 @@
 """The outlines of a snapshot's trees: the part of their metadata from which a coordinator places them.
 
-They are in the commit, so that placing a job reads no object and no inner connection of any tree (P12).
+They are in the commit, so that placing a job reads no object of any tree (P12). They leave out the "inner"
+connections, whose two ends both belong to the job.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from cw_snapshot.storage.format.commit import Commit
 
 _log = logging.getLogger(__name__)
 _MOST_BYTES = 128 << 20
-"""Of all outlines as JSON. Whoever can write a commit must not exhaust its reader's memory."""
+"""The size limit of all outlines as JSON. Whoever can write a commit must not exhaust its reader's memory."""
 
 
 def outline_of(metadata: Mapping[str, Any], inner: Collection[tuple[str, str]] = ()) -> TreeOutline:
@@ -34,7 +35,8 @@ def outline_of(metadata: Mapping[str, Any], inner: Collection[tuple[str, str]] =
     inner_hosts = set()
     for sock in metadata["sockets"]:
         if sock["kind"] == "tcp" and (sock["local"], sock["remote"]) in inner:
-            inner_hosts.add(sock["local"].rpartition(":")[0])
+            host, _, _ = sock["local"].rpartition(":")
+            inner_hosts.add(host)
         elif sock["kind"] != "unix":
             empty = SocketGroup(kind=sock["kind"], state=sock["state"], local=[], remote=[])
             group = groups.setdefault((sock["kind"], sock["state"]), empty)

@@ -15,6 +15,7 @@ it cost. Waking a thread costs more than copying a packet, so a lane's reader sl
 
 from __future__ import annotations
 
+import math
 import os
 import queue
 import select
@@ -40,19 +41,21 @@ from cw_snapshot.snapshot.migration.sender import BATCH_BYTES, BatchPacker
 
 WINDOW = 4
 """The most batches that a lane has sent and the destination has not yet acknowledged."""
-MIN_LANES, MAX_LANES = 4, 48
+MIN_LANES = 4
+MAX_LANES = 48
 """The bounds of a tree's lanes, of which there is one for each core. A lane carries 1 to 3 GB/s."""
 _OLD_CONNECTIONS = 7
 """The number of connections between two ends of which one has revision 0."""
 _REVISION = 2
-"""Since revision 1, the destination chooses the number of connections, and sends a `_JOIN` on each. Since 2,
-it accepts batches of LARGEST_BATCH.
+"""The revision of the protocol. Since 1, the destination chooses the number of connections, and sends a
+`_JOIN` on each. Since 2, it accepts batches of LARGEST_BATCH.
 """
 LARGEST_BATCH = 32 << 20
 """The most bytes in a batch on a fast link. Each batch takes the GIL for about the same time, whatever its
 size, and that must not limit the rate.
 """
 _RAW, _ZSTD, _PROBE, _ACK, _JOIN = range(5)
+"""The kinds of frames."""
 _HANDLING = struct.Struct("<d")
 """The body of a migration destination's acknowledgement of a batch of pages: the seconds that it spent on the
 batch.
@@ -61,7 +64,8 @@ _PLACE = struct.Struct("<HH")
 """The body of a `_JOIN`: the connection's number, and how many there are. Number 0 is for messages."""
 _FULL_PACKETS = bytes(32 << 10)
 """What the source sends first on each connection. It does not arrive if the interfaces' MTUs don't fit."""
-_PROBE_BATCHES, _PROBE_SECONDS = 16, 0.25
+_PROBE_BATCHES = 16
+_PROBE_SECONDS = 0.25
 """Measuring the link ends after this many batches for each lane, or this time."""
 _TOO_SLOW = 1 / 8
 """An interface with less than this part of the fastest one's rate is left out: waiting for its last batches
@@ -85,7 +89,9 @@ def batch_bytes_for(rate: float) -> int:
     """Return the size of batches for lanes of `rate` bytes per second each: the largest power of two that one
     carries in 0.1 s, within the bounds. That limits the buffers, and the wait for the last batch.
     """
-    return min(max(1 << int(rate * 0.1).bit_length() >> 1, BATCH_BYTES), LARGEST_BATCH)
+    carried_bytes = int(rate * 0.1)
+    power_of_two = (1 << carried_bytes.bit_length()) // 2
+    return min(max(power_of_two, BATCH_BYTES), LARGEST_BATCH)
 
 
 class CompressionChooser:
@@ -93,7 +99,8 @@ class CompressionChooser:
     sooner.
     """
 
-    _SAMPLE_EVERY, _SAMPLE_RARELY = 32, 512
+    _SAMPLE_EVERY = 32
+    _SAMPLE_RARELY = 512
     """The batches from one trial of compression to the next. Trials are rare while a batch is sent in less
     time than compressing it would take.
     """
@@ -101,29 +108,43 @@ class CompressionChooser:
     """The estimated time to compress and then decompress a batch of pages, as a multiple of the time to
     compress it.
     """
+    _SEND_DECAY = 0.8
+    _COMPRESS_DECAY = 0.7
+    """The weights that the sums of earlier measurements keep when a new measurement is added."""
 
     def __init__(self) -> None:
         self._batches = 0
-        self._sent = self._sending = self._tried = self._saved = self._saving = 0.0
+        self._sent_bytes = 0.0
+        self._send_seconds = 0.0
+        self._input_bytes = 0.0
+        self._saved_bytes = 0.0
+        self._compress_seconds = 0.0
 
     def should_compress(self) -> bool:
         """Return whether to compress the next batch of pages. Now and then it says yes only to get a new
         measurement.
         """
         self._batches += 1
-        cost = self._UNPACKING * self._saving * self._sent
-        every = self._SAMPLE_EVERY if self._tried * self._sending >= cost else self._SAMPLE_RARELY
-        return self._saved * self._sending > cost or self._batches % every == 0
+        # Compression pays if sending the saved bytes would take longer than compressing and decompressing.
+        # All three times are multiplied by `_sent_bytes`, which avoids a division by zero.
+        cost = self._UNPACKING * self._compress_seconds * self._sent_bytes
+        gain = self._saved_bytes * self._send_seconds
+        best_possible_gain = self._input_bytes * self._send_seconds
+        trial_interval = self._SAMPLE_EVERY if best_possible_gain >= cost else self._SAMPLE_RARELY
+        return gain > cost or self._batches % trial_interval == 0
 
     def sent(self, nbytes: int, seconds: float) -> None:
-        self._sent, self._sending = 0.8 * self._sent + nbytes, 0.8 * self._sending + seconds
+        self._sent_bytes = self._SEND_DECAY * self._sent_bytes + nbytes
+        self._send_seconds = self._SEND_DECAY * self._send_seconds + seconds
 
     def compressed(self, nbytes: int, saved_bytes: int, seconds: float) -> None:
-        self._tried = 0.7 * self._tried + nbytes
-        self._saved, self._saving = 0.7 * self._saved + saved_bytes, 0.7 * self._saving + seconds
+        self._input_bytes = self._COMPRESS_DECAY * self._input_bytes + nbytes
+        self._saved_bytes = self._COMPRESS_DECAY * self._saved_bytes + saved_bytes
+        self._compress_seconds = self._COMPRESS_DECAY * self._compress_seconds + seconds
 
 
 def _pack_probe(_buffer: memoryview) -> int:
+    """Make a batch for measuring the link: whatever the buffer holds."""
     return BATCH_BYTES
 
 
@@ -158,6 +179,7 @@ class _StreamEnd:
         return self._failure
 
     def _keep(self, sock: socket.socket) -> socket.socket:
+        """Register a socket for `fail` and `close`. Raise if the stream has failed already."""
         self._sockets.append(sock)
         if self._failure:
             raise self._failure
@@ -212,11 +234,12 @@ class PageStreamSender(_StreamEnd):
             except OSError as error:
                 self.notes.append(f"no pages are sent from {other}: {_reason(error)}")
         self.port = self.ports[host]
-        self._pace = CompressionChooser()
+        self._compression = CompressionChooser()
         self._joined: dict[int, _Lane] = {}
         self._lanes: list[_Lane] = []
         self._free: queue.Queue[_Lane] = queue.Queue()
-        self._express: queue.Queue[_Lane] = queue.Queue()
+        self._control_lane: queue.Queue[_Lane] = queue.Queue()
+        """Holds the one connection for control messages, while it is free."""
         self._threads = ThreadPoolExecutor(4 * MAX_LANES, "page link")
         self._counting = threading.Lock()
         self.batch_bytes = BATCH_BYTES
@@ -227,7 +250,8 @@ class PageStreamSender(_StreamEnd):
         family = socket.AF_INET6 if ":" in host else socket.AF_INET
         listener = self._keep(socket.create_server((host, 0), family=family, backlog=socket.SOMAXCONN))
         acceptor: Acceptor = Acceptor(listener, lambda caller: self._shake_hands(caller, acceptor), HANDSHAKE)
-        self._listeners[listener], self.ports[host] = acceptor, listener.getsockname()[1]
+        self.ports[host] = listener.getsockname()[1]
+        self._listeners[listener] = acceptor
 
     def accept(self, limit: timedelta) -> None:
         """Wait for the destination's connections. Callers without the key are turned away."""
@@ -239,7 +263,7 @@ class PageStreamSender(_StreamEnd):
             for listener in self._listeners:
                 listener.close()
         self._use(self._lanes)
-        self._express.put(self._joined[0])
+        self._control_lane.put(self._joined[0])
         threading.Thread(target=self._watch, args=[self._joined[0].link], daemon=True).start()
 
     def _shake_hands(self, caller: socket.socket, acceptor: Acceptor) -> None:
@@ -251,27 +275,30 @@ class PageStreamSender(_StreamEnd):
             connection.send(_PROBE, _FULL_PACKETS)
             place = _receive(connection, _JOIN, _PLACE)
         with self._counting:
+            # A destination of revision 0 sends no `_JOIN`, so its connections are numbered as they arrive.
             number, count = place or (len(self._joined), _OLD_CONNECTIONS)
             self._joined[int(number)] = _Lane(caller, connection)
-            if not self._lanes and count > 1 and self._joined.keys() == set(range(int(count))):
+            all_have_joined = count > 1 and self._joined.keys() == set(range(int(count)))
+            if all_have_joined and not self._lanes:
                 self._lanes = [self._joined[number] for number in range(1, int(count))]
                 for listener in self._listeners:
                     listener.shutdown(socket.SHUT_RDWR)  # ends `accept`
 
     def _use(self, lanes: list[_Lane]) -> None:
-        self._lanes, self._free = lanes, queue.Queue()
+        self._lanes = lanes
+        self._free = queue.Queue()
         for lane in lanes:
             self._free.put(lane)
 
-    def _watch(self, express: socket.socket) -> None:
+    def _watch(self, control_socket: socket.socket) -> None:
         """Fail when the connection for messages ends. Lanes can't tell by themselves that the destination is
         gone, since they have no time limit. The destination can, and then closes this connection.
         """
         with suppress(OSError, ValueError):  # we have closed it
             poller = select.poll()
-            poller.register(express, select.POLLRDHUP)
+            poller.register(control_socket, select.POLLRDHUP)
             poller.poll()
-            code = express.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+            code = control_socket.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
             self.fail(
                 ConnectionError(os.strerror(code) if code else "the other node has closed the connection")
             )
@@ -285,7 +312,8 @@ class PageStreamSender(_StreamEnd):
         total_rate, rates = self._measure(lanes)
         best_rate = max(rates.values())
         slow_addresses = set[str]()
-        for address in (one for one, rate in rates.items() if rate < _TOO_SLOW * best_rate):
+        suspects = [address for address, rate in rates.items() if rate < _TOO_SLOW * best_rate]
+        for address in suspects:
             # On a busy node its threads may only have come late, so it gets a trial of its own.
             rate_alone, _ = self._measure([lane for lane in lanes if lane.address == address])
             if rate_alone < _TOO_SLOW * best_rate:
@@ -296,12 +324,15 @@ class PageStreamSender(_StreamEnd):
                 )
                 self.notes.append(f"no pages are sent from {address}: {why}")
         self._use([lane for lane in lanes if lane.address not in slow_addresses])
-        if lanes[0].connection.peer_revision >= 2:
-            used = Counter(lane.address for lane in self._lanes)
-            self.batch_bytes = batch_bytes_for(
-                min(rates[one] / used[one] for one in rates.keys() - slow_addresses)
-            )
-        return self._measure(self._lanes)[0] if slow_addresses else total_rate
+
+        accepts_large_batches = lanes[0].connection.peer_revision >= 2
+        if accepts_large_batches:
+            lane_counts = Counter(lane.address for lane in self._lanes)
+            lane_rates = [rates[address] / lane_counts[address] for address in rates.keys() - slow_addresses]
+            self.batch_bytes = batch_bytes_for(min(lane_rates))
+        if slow_addresses:
+            total_rate, _ = self._measure(self._lanes)
+        return total_rate
 
     def _measure(self, lanes: list[_Lane]) -> tuple[float, dict[str, float]]:
         """Return the bytes per second of these lanes together, and by address."""
@@ -326,9 +357,13 @@ class PageStreamSender(_StreamEnd):
         self._send_all(batches, _RAW, urgent=urgent)
 
     def _send_all(self, batches: Iterable[BatchPacker], kind: int, *, urgent: bool) -> None:
+        """Send batches over all lanes, with a thread for each, and return when all are acknowledged.
+
+        :param urgent: use the connection for control messages instead.
+        """
         waiting = iter(batches)
         batches_lock = threading.Lock()
-        lanes = self._express if urgent else self._free
+        lanes = self._control_lane if urgent else self._free
 
         def next_batch() -> BatchPacker | None:
             with batches_lock:
@@ -341,7 +376,8 @@ class PageStreamSender(_StreamEnd):
                 if first:
                     lane = lanes.get()
                     if kind == _RAW and not urgent:
-                        # The kernel would also end a connection whose reader makes it wait (tcp(7)).
+                        # No time limit: the destination may stop reading for minutes, and the kernel would
+                        # end the connection for that too (tcp(7)).
                         lane.link.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
                     self._stream(lane, kind, chain([first], iter(next_batch, None)))
             except Exception as error:
@@ -364,11 +400,14 @@ class PageStreamSender(_StreamEnd):
             lane.buffer = frame_buffer(self.batch_bytes)
         for pack in batches:
             sent_as = kind
-            data = lane.buffer[: pack(lane.buffer)]
-            if kind == _RAW and self._pace.should_compress():
+            packed_bytes = pack(lane.buffer)
+            data = lane.buffer[:packed_bytes]
+            if kind == _RAW and self._compression.should_compress():
                 started_at = time.monotonic()
                 compressed = lane.compressor.compress(data)
-                self._pace.compressed(len(data), len(data) - len(compressed), time.monotonic() - started_at)
+                self._compression.compressed(
+                    len(data), len(data) - len(compressed), time.monotonic() - started_at
+                )
                 if len(compressed) < len(data):
                     sent_as = _ZSTD
                     data = memoryview(compressed)
@@ -384,12 +423,13 @@ class PageStreamSender(_StreamEnd):
         started_at = time.monotonic()
         (handling_seconds,) = _receive(lane.connection, _ACK, _HANDLING)
         nbytes, sending_seconds = lane.unacknowledged.popleft()
-        lane.acknowledged_bytes, lane.acknowledged_at = lane.acknowledged_bytes + nbytes, time.monotonic()
+        lane.acknowledged_bytes += nbytes
+        lane.acknowledged_at = time.monotonic()
+        wire_seconds = sending_seconds + lane.acknowledged_at - started_at - handling_seconds
         with self._counting:
-            self._pace.sent(
-                nbytes, max(0.0, sending_seconds + lane.acknowledged_at - started_at - handling_seconds)
-            )
-            self.wire_bytes += 0 if kind == _PROBE else nbytes
+            self._compression.sent(nbytes, max(0.0, wire_seconds))
+            if kind != _PROBE:
+                self.wire_bytes += nbytes
 
     def close(self) -> None:
         super().close()
@@ -426,7 +466,8 @@ def lanes_for_each(paths: int, cores: int) -> int:
     """Return the number of lanes on each of `paths` interfaces. There are at least two, so that one keeps the
     wire busy while the other reads pages.
     """
-    return max(2, -(-min(max(cores, MIN_LANES), MAX_LANES) // paths))
+    total_lanes = min(max(cores, MIN_LANES), MAX_LANES)
+    return max(2, math.ceil(total_lanes / paths))
 
 
 class PageStreamReceiver(_StreamEnd):
@@ -450,7 +491,7 @@ class PageStreamReceiver(_StreamEnd):
         """Open all connections to the source, and receive on each in a thread. An address that does not
         answer is left out, with a note.
 
-        :param cores: of the node that has fewer.
+        :param cores: the number of cores of the source or the destination, whichever has fewer.
         :raises PageStreamError: the source can't be reached at any address, or has another key.
         """
         paths = [PagePath(self._address, port, "", limit), *more]
@@ -466,13 +507,16 @@ class PageStreamReceiver(_StreamEnd):
         if not reached:
             raise self.fail(errors[self._address], ", ".join(errors)) from errors[self._address]
         self.notes += [f"no pages come from {host}: {_reason(error)}" for host, error in errors.items()]
+
+        # Open the other connections on the usable paths in turn: the lanes, and one for control messages.
         opened = list(reached.values())
         usable = list(reached)
         revision = opened[0].connection.peer_revision
         count = 1 + len(usable) * lanes_for_each(len(usable), cores) if revision else _OLD_CONNECTIONS
         try:
             while len(opened) < count:
-                opened.append(self._dial(usable[len(opened) % len(usable)]._replace(limit=limit), key, limit))
+                path = usable[len(opened) % len(usable)]
+                opened.append(self._dial(path._replace(limit=limit), key, limit))
             for number, dialled in enumerate(opened):
                 if revision:
                     dialled.connection.send(_JOIN, _PLACE.pack(number, count))
@@ -489,7 +533,7 @@ class PageStreamReceiver(_StreamEnd):
         if connection.peer_revision:
             link.settimeout(limit.total_seconds())
             try:
-                connection.receive()
+                connection.receive()  # the source's `_FULL_PACKETS`
             except TimeoutError as error:
                 raise TimeoutError("large packets don't arrive; compare the MTUs") from error
             link.settimeout(None)
@@ -502,6 +546,7 @@ class PageStreamReceiver(_StreamEnd):
                 kind, data = lane.connection.receive()
                 started_at = time.monotonic()
                 if kind == _ZSTD:
+                    # Check the declared size first, since decompressing allocates that much.
                     if not 0 <= zstandard.frame_content_size(data) <= LARGEST_BATCH:
                         raise ConnectionError("a batch of pages is too large")
                     data = memoryview(decompressor.decompress(data))

@@ -20,8 +20,9 @@ _LOCAL_FILE_SYSTEMS = frozenset(
     ("btrfs", "ext2", "ext3", "ext4", "f2fs", "overlay", "ramfs", "tmpfs", "xfs", "zfs")
 )
 """Any other counts as remote: clusters have many kinds of network file systems."""
-_SAMPLES, _SAMPLE_SECONDS = 3, 0.0005
-"""The lowest of several counts of runnable tasks leaves out those that only pass on a message."""
+_SAMPLES = 3
+_SAMPLE_SECONDS = 0.0005
+"""The runnable tasks are counted several times. The lowest count leaves out those that wake only briefly."""
 
 
 @dataclass(frozen=True)
@@ -47,7 +48,9 @@ def read_cpu_supply() -> CpuAvailability:
     runnable = []
     for _ in range(_SAMPLES):
         time.sleep(_SAMPLE_SECONDS)
-        runnable.append(int((procfs.PROC / "loadavg").read_text().split()[3].partition("/")[0]))
+        tasks = (procfs.PROC / "loadavg").read_text().split()[3]  # RUNNABLE/TOTAL, see proc(5)
+        runnable_now, _, _ = tasks.partition("/")
+        runnable.append(int(runnable_now))
     allowed = len(os.sched_getaffinity(0))
     quota = cgroups.cpu_quota(cgroups.folders([os.getpid()], "cpu"))
     return CpuAvailability(os.cpu_count() or allowed, allowed, quota, max(0, min(runnable) - 1))
@@ -59,8 +62,10 @@ def is_remote(backend: Backend) -> bool:
         return True
     folder = Path(backend.location).resolve()
     table = mounts.visible_to(os.getpid())
-    mount = next((table[str(path)] for path in (folder, *folder.parents) if str(path) in table), None)
-    return mount is None or mount.kind not in _LOCAL_FILE_SYSTEMS
+    for path in (folder, *folder.parents):  # the nearest mount point decides
+        if str(path) in table:
+            return table[str(path)].kind not in _LOCAL_FILE_SYSTEMS
+    return True
 
 
 def prefetch_threads(backend: Backend, threads: int) -> int:

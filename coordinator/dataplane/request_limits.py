@@ -1,4 +1,7 @@
-"""The bounds within which a tree's requests to the store follow the link (`storage/request_window.py`)."""
+"""Limits on a tree's concurrent requests to the store, and on the memory of a restore.
+
+Within these limits, `storage/request_window.py` adapts the number of requests to the link's speed.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ class RequestLimits(NamedTuple):
 
     most: int
     first: int
-    """0 if the number does not follow the link."""
+    """The number of requests at once to start with; 0 if the number is fixed at `most`."""
 
 
 def request_limits(settings: Settings, processes: int = 1) -> RequestLimits:
@@ -32,8 +35,13 @@ def request_limits(settings: Settings, processes: int = 1) -> RequestLimits:
     usual = settings.upload_limit // processes
     if settings.uploads:
         return RequestLimits(usual, 0)
-    allowed = [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_NOFILE, resource.RLIMIT_NPROC)]
-    allowed = [count for count in allowed if count != resource.RLIM_INFINITY]
+
+    # Each request needs a descriptor and a thread.
+    allowed = []
+    for kind in (resource.RLIMIT_NOFILE, resource.RLIMIT_NPROC):
+        soft_limit, _ = resource.getrlimit(kind)
+        if soft_limit != resource.RLIM_INFINITY:
+            allowed.append(soft_limit)
     allowed += [group.limit - group.tasks for group in cgroups.pids_of([os.getpid()])]
     most = min([MOST_REQUESTS, *(count // _PARTS for count in allowed)])
     return RequestLimits(max(usual, most // processes), usual)

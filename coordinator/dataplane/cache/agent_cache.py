@@ -1,6 +1,7 @@
 """How a take or restore of one container finds the cache of its node's agent.
 
-Those run in the command's own process, whose settings need not be the agent's and name no node.
+They run in the command's own process, whose settings may differ from the agent's and don't name the node. So
+the agent describes its cache in a file of the state directory.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ class AgentCache:
     @staticmethod
     def publish(settings: Settings, node: str | None) -> None:
         """Describe a starting agent's cache in the state directory, or note that it has none."""
-        if not (node and settings.cluster and settings.cache_size):
+        if not (node and settings.cluster and settings.cache_size):  # a cache needs all three
             (settings.state_dir / _FILE).unlink(missing_ok=True)
             return
         folder = NodeCache.of(node, settings).folder.absolute()

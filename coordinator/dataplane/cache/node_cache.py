@@ -31,7 +31,11 @@ if TYPE_CHECKING:
     from cw_snapshot.storage.pages import Bytes
 
 PIN = "pin.json"
-DURABLE, SUPERSEDED, IDLE, PARTNER = FLAGS = ("durable", "superseded", "idle", "partner")
+DURABLE = "durable"
+SUPERSEDED = "superseded"
+IDLE = "idle"
+PARTNER = "partner"
+FLAGS = (DURABLE, SUPERSEDED, IDLE, PARTNER)
 """The names of the flag files in a cached snapshot's folder.
 
 - `durable`: the snapshot was committed in the repository.
@@ -46,6 +50,7 @@ Space is added before it is used, so the total is never too low, whoever is kill
 is counted anew. It is deleted whenever an entry is opened or removed, which also takes in what older releases
 have written.
 """
+_TOTAL_BYTES = 8
 _OBJECT = re.compile(r"(packs/[0-9a-f]{2}|index|locations|metadata|manifests|listings)/[0-9a-f]{64}")
 _FOLDER = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 
@@ -66,6 +71,7 @@ def is_cacheable(name: str) -> bool:
 
 
 def _file_name(name: str, pattern: re.Pattern[str]) -> str:
+    """Return the file name for a name that may come from another node. `pattern` keeps it in the cache."""
     if not pattern.fullmatch(name):
         raise UsageError(what=f"{name[:200]!r} is not a valid name in a cache")
     return name.replace("/", "_")
@@ -97,6 +103,7 @@ class NodeCache:
         """Hold the cache's lock, which is needed to add a take's folder, mark it complete or remove it, and
         to reserve space.
         """
+        # The cache holds the memory of jobs, so no other user may redirect or write its folder.
         refuse_foreign_links(self.folder)
         writers = other_writers(make_private_dir(self.folder).lstat())
         if writers:
@@ -125,7 +132,11 @@ class NodeCache:
 
     def used_bytes(self) -> int:
         """Return the bytes in use, counting hard-linked objects once."""
-        return sum({s.st_ino: s.st_size for entry in self.entries() for _, s in entry.files()}.values())
+        sizes_by_inode = {}
+        for entry in self.entries():
+            for _, status in entry.files():
+                sizes_by_inode[status.st_ino] = status.st_size
+        return sum(sizes_by_inode.values())
 
     def reserve(self, size: int) -> None:
         """Add `size` bytes to the running total, evicting cached takes if they don't fit. The caller holds
@@ -135,10 +146,10 @@ class NodeCache:
         with suppress(FileNotFoundError):
             total = (self.folder / _TOTAL).read_bytes()
         used = int.from_bytes(total, "little")
-        if len(total) != 8 or used + size > self.limit:
+        if len(total) != _TOTAL_BYTES or used + size > self.limit:
             used = self._make_room(size)
         with os.fdopen(os.open(self.folder / _TOTAL, os.O_WRONLY | os.O_CREAT, 0o600), "wb") as file:
-            file.write((used + size).to_bytes(8, "little"))
+            file.write((used + size).to_bytes(_TOTAL_BYTES, "little"))
 
     def forget_total(self) -> None:
         """Make the next reservation count the cache's files. The caller holds the cache's lock."""
@@ -150,12 +161,16 @@ class NodeCache:
         Those that were never marked complete go first, then those that a newer durable snapshot has replaced
         or whose job has left this node. Others are never evicted.
         """
-        spare = [s for s in self.entries() if not s.pinned or {SUPERSEDED, IDLE} & set(s.flags)]
-        spare.sort(key=lambda entry: (entry.pinned, entry.name))
-        while (used := self.used_bytes()) + size > self.limit:
-            if not spare or size > self.limit:
+        evictable = [
+            entry for entry in self.entries() if not entry.pinned or {SUPERSEDED, IDLE} & set(entry.flags)
+        ]
+        evictable.sort(key=lambda entry: (entry.pinned, entry.name))
+        used = self.used_bytes()
+        while used + size > self.limit:
+            if not evictable or size > self.limit:
                 raise CacheFullError(limit=self.limit >> 20)
-            spare.pop(0).remove()
+            evictable.pop(0).remove()
+            used = self.used_bytes()  # counted anew, since other entries may link the same objects
         return used
 
 
@@ -212,11 +227,10 @@ class CacheEntry:
             with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
                 with flocked(self._cache.folder, fcntl.LOCK_EX):  # `in_use` has checked who can write it
                     self._cache.reserve(len(data))
-                    file.truncate(len(data))  # from now on it counts
+                    file.truncate(len(data))  # from now on, a count of the files includes its full size
                 file.write(data)
-            with flocked(
-                self._cache.folder, fcntl.LOCK_EX
-            ):  # a count during the rename could miss both names
+            # Under the lock, because a count of the files during the rename could miss both names.
+            with flocked(self._cache.folder, fcntl.LOCK_EX):
                 temporary.replace(target)
         finally:
             temporary.unlink(missing_ok=True)
@@ -271,5 +285,5 @@ class CacheEntry:
         self._cache.forget_total()
         if not self.busy:
             shutil.rmtree(self.folder)
-            with suppress(OSError):
+            with suppress(OSError):  # the job has other entries
                 self.folder.parent.rmdir()

@@ -21,10 +21,15 @@ from cw_snapshot.coordinator.protocol.encrypted_connection import EncryptedConne
 from cw_snapshot.errors import CwError
 
 _HELLO = struct.Struct("10s64s")
+"""What a client sends first, unencrypted: `_VERSION`, and the job id padded with zeros."""
 _VERSION = b"cw-cache 1"
 _RANGE = struct.Struct("<QQ")
+"""The start of a request: offset and length. The object's name follows."""
 _READ, _HERE, _MISSING = range(3)
+"""The kinds of frames: a request, and its two answers. After `_HERE`, the bytes follow outside any frame."""
 _FRAME = 256
+"""The most bytes in a frame."""
+_TIMEVAL = struct.Struct("ll")
 _HANDSHAKE = timedelta(seconds=3)
 _STALLED = timedelta(seconds=10)
 
@@ -48,6 +53,7 @@ class CacheServer:
         self._listener.shutdown(socket.SHUT_RDWR)
 
     def key(self, job: str) -> bytes:
+        """Return the key that grants access to one job's cached data, and to no other job's."""
         return hmac.digest(self._secret, job.encode(), "sha256")
 
     def _serve(self, link: socket.socket) -> None:
@@ -56,6 +62,7 @@ class CacheServer:
             if version != _VERSION:
                 return
             job = padded_job.rstrip(b"\0").decode()
+            # The handshake fails unless the client has the key of the job that it has named.
             encrypted = EncryptedConnection(link, self.key(job), _FRAME, HANDSHAKE)
             self._acceptor.trust(link)
             with link:
@@ -63,7 +70,8 @@ class CacheServer:
                     self._answer(link, encrypted, job)
 
     def _answer(self, link: socket.socket, encrypted: EncryptedConnection, job: str) -> None:
-        request = bytes(encrypted.receive()[1])
+        _, body = encrypted.receive()
+        request = bytes(body)
         offset, length = _RANGE.unpack_from(request)
         with suppress(FileNotFoundError), self._cache.open(job, request[_RANGE.size :].decode()) as file:
             if offset + length <= os.fstat(file.fileno()).st_size:
@@ -107,12 +115,14 @@ class CachePeer:
         try:
             link, encrypted = self._connection()
             encrypted.send(_READ, _RANGE.pack(offset, len(buffer)) + name.encode())
-            data = _receive(link, buffer) if encrypted.receive()[0] == _HERE else None
+            answer, _ = encrypted.receive()
+            data = _receive(link, buffer) if answer == _HERE else None
         except OSError as error:
             self.failed = True
             if link:
                 link.close()
-            raise ConnectionError("no answer from {} port {}: {}".format(*self._address, error)) from error
+            host, port = self._address
+            raise ConnectionError(f"no answer from {host} port {port}: {error}") from error
         self.failed = False
         self._idle.append((link, encrypted))
         if data is None:
@@ -130,9 +140,10 @@ class CachePeer:
             link.close()
             raise
         # Python's timeouts make a socket non-blocking, and MSG_WAITALL would then return small pieces.
-        link.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, struct.pack("ll", _STALLED.seconds, 0))
+        link.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _TIMEVAL.pack(_STALLED.seconds, 0))
         return link, encrypted
 
     def close(self) -> None:
         while self._idle:
-            self._idle.pop()[0].close()
+            link, _ = self._idle.pop()
+            link.close()

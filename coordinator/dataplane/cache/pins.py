@@ -1,5 +1,8 @@
 """The pin file, which marks a snapshot as complete in a node's cache. It holds the metadata with which a
 recovery restores that snapshot while the store is unreachable.
+
+A snapshot is cached "by shares" (see `shares.py`): each node's pin names only what it holds. With older
+releases it is cached "by index": each pin names all objects of the snapshot.
 """
 
 from __future__ import annotations
@@ -102,8 +105,10 @@ def choose_replica_nodes(
     def merit(node: str) -> tuple[bool, int]:
         return node in having, needs.get(node, 0)
 
-    at = nodes.index(max(nodes, key=merit))
-    return [nodes[at], max([*nodes[at + 1 :], *nodes[:at]], key=merit)]
+    first = max(nodes, key=merit)
+    index = nodes.index(first)
+    following = [*nodes[index + 1 :], *nodes[:index]]
+    return [first, max(following, key=merit)]
 
 
 def is_same_repository(first: Mapping[str, str], second: Mapping[str, str]) -> bool:
@@ -111,6 +116,9 @@ def is_same_repository(first: Mapping[str, str], second: Mapping[str, str]) -> b
     if first[layout.CONFIG] == second[layout.CONFIG]:
         return True
     try:
-        return len({parse_object(b64decode(small[layout.CONFIG]))["id"] for small in (first, second)}) == 1
+        repository_ids = {
+            parse_object(b64decode(objects[layout.CONFIG]))["id"] for objects in (first, second)
+        }
+        return len(repository_ids) == 1
     except (ValueError, KeyError, TypeError):  # a damaged config
         return False

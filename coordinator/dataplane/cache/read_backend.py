@@ -49,7 +49,9 @@ class CacheLocations:
     the store.
     """
     listings: list[str] = field(default_factory=list)
-    """The names of those `objects` that list a share's packs. The packs are where their listing is."""
+    """The names of those `objects` that list the packs of a tree's share (see `shares.py`). The nodes that
+    hold a listing also hold its packs.
+    """
 
     def with_shares(
         self, shares: Iterable[HeldShare], peers: Mapping[str, tuple[str, int, str]]
@@ -71,7 +73,9 @@ class CacheLocations:
         """Return the arguments of the constructor. Older agents know all but `listings`."""
         # Not `asdict`, whose deep copy would cost a millisecond for each node.
         arguments = {part.name: getattr(self, part.name) for part in fields(self)}
-        return {key: value for key, value in arguments.items() if value or key != "listings"}
+        if not self.listings:
+            del arguments["listings"]
+        return arguments
 
 
 class NearestFirstBackend(ForwardingBackend):
@@ -95,6 +99,7 @@ class NearestFirstBackend(ForwardingBackend):
         self._listing_lock = threading.Lock()
         self._peers = {name: CachePeer(where.job, *peer) for name, peer in where.peers.items()}
         self._only: Sequence[str] = ()
+        """In a view from `replicas`, the only source to read from."""
         self._lock = threading.Lock()
         self.source_bytes = {"cache": 0, "peers": 0, "store": 0}
 
@@ -111,17 +116,19 @@ class NearestFirstBackend(ForwardingBackend):
                     self._holders[name] = [*self._holders.get(name, ()), *self._holders[listing]]
         return self._sizes
 
-    def _learn_of(self, name: str) -> None:
+    def _read_listings_for(self, name: str) -> None:
         """Read the listings if `name` is that of a pack, or the start of one. The packs of a listing that
         can't be read will come from the store.
         """
-        while name.startswith(layout.PACKS):
+        if not name.startswith(layout.PACKS):
+            return
+        while True:  # each failure has removed one listing from `_unread`
             with suppress(CwError):
                 self.cached_objects()
                 return
 
     def head(self, name: str) -> int | None:
-        self._learn_of(name)
+        self._read_listings_for(name)
         if name in self._sizes:
             return self._sizes[name]
         # Readers can do without these two, and must not wait for a store that the caches stand in for.
@@ -134,7 +141,7 @@ class NearestFirstBackend(ForwardingBackend):
     def list(self, prefix: str) -> Iterator[StoredObject]:
         if not self.where.whole:
             return super().list(prefix)
-        self._learn_of(prefix or layout.PACKS)
+        self._read_listings_for(prefix or layout.PACKS)
         sizes = self._sizes.copy()  # another thread may be reading the listings
         return (StoredObject(name, size, 0) for name, size in sizes.items() if name.startswith(prefix))
 
@@ -156,9 +163,11 @@ class NearestFirstBackend(ForwardingBackend):
         for source in self._only or self._sources(name):
             try:
                 if source == _STORE and buffer:
-                    kind, data = "store", self._store().get_range_into(name, offset, buffer)
+                    kind = "store"
+                    data = self._store().get_range_into(name, offset, buffer)
                 elif source == _STORE:
-                    kind, data = "store", super().get_range(name, offset, length)
+                    kind = "store"
+                    data = super().get_range(name, offset, length)
                 else:
                     kind = "cache" if source == self._node else "peers"
                     data = self._cached(source, name, offset, length, buffer)
@@ -180,7 +189,8 @@ class NearestFirstBackend(ForwardingBackend):
             yield view
 
     def _sources(self, name: str) -> Sequence[str]:
-        self._learn_of(name)
+        """Return the sources in the order to try: this node, its peers, the store, and silent peers."""
+        self._read_listings_for(name)
         nodes = sorted(dict.fromkeys(self._holders.get(name, ())), key=lambda node: node != self._node)
         silent = [node for node in nodes if self._peers[node].failed]
         return [*(node for node in nodes if node not in silent), _STORE, *silent]
@@ -198,7 +208,8 @@ class NearestFirstBackend(ForwardingBackend):
                     raise OSError(f"{name} is truncated")
         else:
             self._peers[node].read(name, offset, data)
-        # Readers of packs verify each chunk, and turn to `replicas`.
+        # Other objects are named by their digest. Packs are left to their readers, which verify each chunk
+        # and try `replicas` if one is damaged.
         can_verify = length == size and not name.startswith(layout.PACKS)
         if can_verify and layout.content_digest(data) != layout.digest_of(name):
             raise OSError(f"{name} is damaged")

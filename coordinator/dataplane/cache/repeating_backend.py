@@ -1,9 +1,9 @@
 """Repeats the requests of one node's take after the store's backend has given up on them.
 
 Otherwise one node's failed upload would discard what all nodes have stored, and the job would be paused
-again. The unit is the request and not the tree, because a shadow frees its pages as they are read: the
-failed pack's buffer or cached file is their only copy. So the tree also keeps the chunks that it has claimed
-for its group, and it votes only when they are durable (P3).
+again. Only the request is repeated, not the whole tree, because a shadow frees its pages as they are read:
+the failed pack's buffer or cached file is their only copy. Meanwhile the tree stays responsible for the
+chunks that it has claimed for its deduplication group. It reports success only when they are durable (P3).
 """
 
 from __future__ import annotations
@@ -22,8 +22,10 @@ from cw_snapshot.storage.request_pool import note_retry
 
 _log = logging.getLogger(__name__)
 _T = TypeVar("_T")
-_MAY_PASS = (StoreUnreachableError, StoreKeysError)
-"""The credentials have worked before the pause, so a refusal suggests that their renewal is late."""
+_TRANSIENT_ERRORS = (StoreUnreachableError, StoreKeysError)
+"""The errors after which a request may be repeated. Refused credentials are among them: they have worked
+before the pause, so their renewal is probably late.
+"""
 
 
 class RequestFailed(NamedTuple):
@@ -43,7 +45,9 @@ class UploadRepeats:
         """Whether the coordinator has given up the take."""
 
     def allows(self, failed: RequestFailed) -> bool:
-        if not self.job_runs or self.abandoned or failed.times > deadlines.UPLOAD_REPEATS:
+        if not self.job_runs or self.abandoned:
+            return False
+        if failed.times > deadlines.UPLOAD_REPEATS:
             return False
         _log.warning("repeating a request (%d of %d): %s", failed.times, deadlines.UPLOAD_REPEATS, failed.why)
         return True
@@ -80,7 +84,7 @@ class RepeatingBackend(ForwardingBackend):
         while True:
             try:
                 return request()
-            except _MAY_PASS as error:
+            except _TRANSIENT_ERRORS as error:
                 failures += 1
                 if self._stopped() or not self._allows(RequestFailed(failures, error.message)):
                     if failures > 1:

@@ -17,10 +17,10 @@ if TYPE_CHECKING:
 class CachedRepository(Repository):
     """A repository that also knows which nodes cache each snapshot.
 
-    :param whole: by snapshot id, for those that can be restored without the store's index: the repository's
-        config, and the objects that the snapshot's pin names.
-    :param others: the objects that any pin names.
-    :param shares: those of all cached snapshots.
+    :param whole: by snapshot id, the locations of each snapshot that can be restored without the store's
+        index. They cover the repository's config, and the objects that the snapshot's pin file names.
+    :param others: the locations for all other snapshots: the objects that any pin file names.
+    :param shares: the shares (see `shares.py`) of all cached snapshots.
     """
 
     def __init__(
@@ -40,10 +40,11 @@ class CachedRepository(Repository):
     def cache_locations(self, snapshot: str, tree: ManifestRef, *, knows_shares: bool) -> CacheLocations:
         """Return where the node that restores one tree finds its objects.
 
-        :param knows_shares: false for an agent of an older release. It reads such a snapshot from the store.
+        :param knows_shares: false for an agent of an older release. It reads from the store what is cached
+            by shares.
         """
         locations = self._whole.get(snapshot, self._others)
-        if locations.whole and locations.objects:  # pinned by an index
+        if locations.whole and locations.objects:  # a pin of the older format names all objects itself
             return locations
         if not knows_shares:
             return self._others

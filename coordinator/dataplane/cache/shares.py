@@ -16,6 +16,7 @@ from cw_snapshot.storage.backends import layout
 from cw_snapshot.storage.format.manifest import ManifestRef
 
 LISTINGS = "listings/"
+_COMMIT_COPIES = 3
 Share = dict[str, int]
 """The size in bytes of each object of a share that is not a pack, by name. One of them is the listing."""
 
@@ -36,7 +37,8 @@ def write_share(entry: CacheEntry, ref: ManifestRef, packs: Mapping[str, int]) -
     :param packs: the size in bytes of each pack in the tree's locations, by name.
     """
     content = json.dumps(packs, sort_keys=True, separators=(",", ":")).encode()
-    entry.put(listing := LISTINGS + layout.content_digest(content), content)
+    listing = LISTINGS + layout.content_digest(content)
+    entry.put(listing, content)
     names = (listing, layout.manifest_name(ref.digest), *ref.shortcuts)
     return {name: entry.path(name).stat().st_size for name in names}
 
@@ -52,7 +54,8 @@ def is_complete(entry: CacheEntry, share: Share, present: Mapping[str, int]) -> 
     with suppress(OSError):
         content = entry.path(listing).read_bytes()
         if layout.content_digest(content) == layout.digest_of(listing):
-            return all(present.get(name) == size for name, size in (share | json.loads(content)).items())
+            expected_sizes = share | json.loads(content)
+            return all(present.get(name) == size for name, size in expected_sizes.items())
     return False
 
 
@@ -62,7 +65,9 @@ def names_for_restore(ref: ManifestRef) -> list[str]:
 
 
 def commit_keepers(nodes: Collection[str]) -> list[str]:
-    """Return the nodes whose pins hold the commit: three that are far apart, or all of fewer. The commit
-    names every tree, so a copy on each node would grow with the square of their number.
+    """Return the nodes whose pin files hold the commit: up to three, far apart in the list.
+
+    The commit names every tree, so a copy on each node would grow with the square of their number.
     """
-    return list(nodes)[:: max(1, len(nodes) // 3)][:3]
+    stride = max(1, len(nodes) // _COMMIT_COPIES)
+    return list(nodes)[::stride][:_COMMIT_COPIES]

@@ -45,7 +45,8 @@ class WriteBehindBackend(ForwardingBackend):
     cache has failed, packs go straight to the store.
 
     :param uploads: the most uploads at once. A thread is started only while all others are busy.
-    :param first_uploads: unless 0, the uploads follow the link from this number on.
+    :param first_uploads: the number of uploads at once to start with, which then adapts to the link's speed.
+        With 0 it is always `uploads`.
     :param repeats: decides whether a request that has failed in the store is repeated.
     """
 
@@ -69,12 +70,14 @@ class WriteBehindBackend(ForwardingBackend):
         self._window = TimedRequestWindow(uploads, first_uploads)
         self._pool = RequestPool(self._window, "cw-behind", yield_to_job)
         self._uploads: dict[Future[None], int] = {}
+        """The size in bytes of each queued upload."""
         self._failures: list[Exception] = []
         self.troubles: list[str] = []
         """The errors that kept objects out of the cache."""
         self._try_cache(lambda: self._held.enter_context(entry.in_use()))
 
     def _try_cache(self, action: Callable[[], object]) -> bool:
+        """Run a write to the cache, and return whether it worked. After one failure, no more are tried."""
         try:
             if not self.troubles:
                 action()
@@ -85,7 +88,8 @@ class WriteBehindBackend(ForwardingBackend):
 
     def put(self, name: str, data: Bytes) -> None:
         cached = is_cacheable(name) and self._try_cache(lambda: self.entry.put(name, data))
-        if self.troubles and self._failures:  # it can be neither recoverable nor durable
+        # Both the cache and an upload have failed, so the snapshot can be neither recoverable nor durable.
+        if self.troubles and self._failures:
             raise self._failures[0]
         if not name.startswith(layout.PACKS):
             own_copy = bytes(data)
@@ -134,6 +138,8 @@ class WriteBehindBackend(ForwardingBackend):
         self._enqueue(delete, 0, in_order=True)
 
     def _enqueue(self, action: Callable[[], None], size: int, *, in_order: bool) -> None:
+        """Run `action` in the background; with `in_order`, only after everything that was queued before."""
+
         def run() -> None:
             wait(earlier)
             try:
@@ -153,7 +159,10 @@ class WriteBehindBackend(ForwardingBackend):
         """
         total = sum(self._uploads.values())
         pending = set(self._uploads)
-        while (pending := wait(pending, _POLL_SECONDS).not_done) and not self._failures:
+        while True:
+            pending = wait(pending, _POLL_SECONDS).not_done
+            if not pending or self._failures:
+                break
             progress(total - sum(self._uploads[upload] for upload in pending), total)
         if self._failures:
             raise self._failures[0]

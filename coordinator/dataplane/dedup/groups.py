@@ -27,7 +27,9 @@ class ChunkSample:
         self._smallest: list[bytes] = []
 
     def add(self, ids: Sequence[bytes]) -> None:
-        if len(self._smallest) < _SAMPLE_SIZE or (ids and min(ids) < self._smallest[-1]):
+        has_room = len(self._smallest) < _SAMPLE_SIZE
+        may_change = has_room or (ids and min(ids) < self._smallest[-1])
+        if may_change:
             self._smallest = sorted({*self._smallest, *(chunk_id[:_PREFIX] for chunk_id in ids)})[
                 :_SAMPLE_SIZE
             ]
@@ -53,14 +55,17 @@ def choose_groups(
                 groups[-1] += part
             else:
                 groups.append(part)
-    # So many more groups come only from a take whose trees had none.
-    may_stay = len(samples) == trees == sum(map(len, before)) and len(before) < 2 * len(groups)
+
+    has_same_trees = len(samples) == trees == sum(map(len, before))
+    # If the last take had twice as many groups or more, its trees were not grouped at all.
+    may_stay = has_same_trees and len(before) < 2 * len(groups)
     if may_stay and _stored(groups, samples) >= _WORTH_REGROUPING * _stored(before, samples):
         return list(before)
     return sorted(map(sorted, groups))
 
 
 def _values(sample: str) -> set[str]:
+    """Split a sample, which is in hex, into its prefixes of chunk ids."""
     step = 2 * _PREFIX
     return {sample[start : start + step] for start in range(0, len(sample), step)}
 
@@ -76,13 +81,18 @@ def _replica_sets(samples: Sequence[str]) -> list[list[int]]:
     Comparing all pairs would be quadratic. Sorting by the values that other trees have too makes replicas
     neighbours. Values that most trees have, such as those of libraries, tell no shards apart.
     """
-    values = list(map(_values, samples))
-    holders = Counter(value for own in values for value in own)
-    shared = [sorted(value for value in own if 1 < holders[value] <= len(values) / 2) for own in values]
+    values_by_tree = [_values(sample) for sample in samples]
+    holders = Counter(value for values in values_by_tree for value in values)
+    distinctive = {value for value, count in holders.items() if 1 < count <= len(samples) / 2}
+    signatures = [sorted(values & distinctive) for values in values_by_tree]
+
     sets: list[list[int]] = []
-    for tree in sorted(range(len(samples)), key=shared.__getitem__):
-        if sets and len(set(shared[tree]).intersection(shared[sets[-1][-1]])) >= _LEAST_OVERLAP:
+    previous_signature: list[str] = []
+    for tree in sorted(range(len(samples)), key=lambda tree: signatures[tree]):
+        overlap = set(signatures[tree]).intersection(previous_signature)
+        if len(overlap) >= _LEAST_OVERLAP:
             sets[-1].append(tree)
         else:
             sets.append([tree])
+        previous_signature = signatures[tree]
     return sorted(map(sorted, sets))

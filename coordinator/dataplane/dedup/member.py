@@ -1,4 +1,8 @@
-"""One tree's side of the claims within its group."""
+"""One tree's side of the deduplication within its group of trees.
+
+Before a tree stores a chunk, it claims the chunk's id from the group's first tree. Only the tree whose claim
+comes first stores the chunk.
+"""
 
 from __future__ import annotations
 
@@ -22,8 +26,11 @@ from cw_snapshot.storage.write.claimed_chunks import ClaimedChunks, to_claims
 
 @dataclass(slots=True)
 class _Call:
+    """One thread's claims, waiting for their answer."""
+
     ids: Sequence[bytes]
     new: bytes | None = None
+    """The answer: for each id, 1 if this tree is to store the chunk, else 0."""
 
 
 class GroupMember:
@@ -36,7 +43,7 @@ class GroupMember:
 
     def __init__(self, request: GroupRequest, tree: int) -> None:
         self._request = request
-        self._own = ClaimedChunks()
+        self._own_claims = ClaimedChunks()
         self._calls: deque[_Call] = deque()
         self._asking = threading.Lock()
         self._server: ClaimServer | None = None
@@ -79,28 +86,32 @@ class GroupMember:
             self.trouble = f"no connection to {self._request.host} port {port}: {error.strerror or error}"
 
     def claim(self, ids: Sequence[bytes]) -> Sequence[Claim]:
-        new_here = self._own.add(b"".join(ids))
+        # The group is asked only about the chunks that this tree has not claimed before.
+        new_here = self._own_claims.add(b"".join(ids))
         call = _Call(list(compress(ids, new_here)))
         if not call.ids:
             return to_claims(new_here)
         self._calls.append(call)
         with self._asking:
-            if call.new is None:
+            if call.new is None:  # otherwise another thread has asked for this call too
                 self._answer_calls()
         assert call.new is not None
         if len(call.new) == len(ids):
             return to_claims(call.new)
+        # Put the group's answers in the places of the ids that it was asked about.
         answers = iter(call.new)
-        return to_claims(bytes(new and next(answers) for new in new_here))
+        return to_claims(bytes(next(answers) if was_asked else 0 for was_asked in new_here))
 
     def _answer_calls(self) -> None:
         """Ask for all threads that wait, so that the round trips don't limit how fast chunks are stored."""
         calls = [self._calls.popleft() for _ in range(len(self._calls))]
         ids = [chunk_id for call in calls for chunk_id in call.ids]
         self.sample.add(ids)
-        new = b"".join(self._ask(b"".join(ids[at : at + MAX_IDS])) for at in range(0, len(ids), MAX_IDS))
+        frames = (b"".join(ids[start : start + MAX_IDS]) for start in range(0, len(ids), MAX_IDS))
+        answers = b"".join(self._ask(frame) for frame in frames)
         for call in calls:
-            call.new, new = new[: len(call.ids)], new[len(call.ids) :]
+            call.new = answers[: len(call.ids)]
+            answers = answers[len(call.ids) :]
 
     def _ask(self, ids: bytes) -> bytes:
         if self._server:
@@ -108,10 +119,12 @@ class GroupMember:
         if self._link:
             try:
                 self._link.send(CLAIMS, ids)
-                return bytes(self._link.receive()[1])
+                _, answer = self._link.receive()
+                return bytes(answer)
             except OSError as error:
                 self._link = None
                 self.trouble = f"the connection to {self._request.host} broke: {error.strerror or error}"
+        # Without an answer, this tree stores all these chunks.
         return b"\1" * (len(ids) // ID_BYTES)
 
     def close(self) -> None:

@@ -37,9 +37,12 @@ _PR_SET_PDEATHSIG = 1
 
 
 def main(fd: int, parent_pid: int, started_as: str, modules: Iterable[str]) -> NoReturn:
-    """:param started_as: the name by which the parent has started this module."""
+    """Run the task that the parent sends on the socket `fd`, report its result, and exit.
+
+    :param started_as: the name by which the parent has started this module.
+    """
     LIBC.prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
-    if os.getppid() != parent_pid:
+    if os.getppid() != parent_pid:  # the parent died before the prctl, so no signal will come
         os._exit(1)
     ignore_signals()  # the parent decides what they mean
     Path("/proc/self/comm").write_text("cw-pages")
@@ -48,6 +51,8 @@ def main(fd: int, parent_pid: int, started_as: str, modules: Iterable[str]) -> N
     for name in modules:
         with suppress(ImportError):  # the task reports it
             importlib.import_module(name)
+
+    # A parent of an older release starts this module by its old name, and pickles with the old module names.
     has_older_parent = present_name(started_as) != started_as
     connection = ReleasedConnection(fd) if has_older_parent else Connection(fd)
     parent = ParentLink(connection)

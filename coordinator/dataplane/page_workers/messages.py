@@ -33,7 +33,7 @@ class ParentLink:
         """Receive the descriptors that have these numbers in the parent."""
         with socket.socket(fileno=os.dup(self._connection.fileno())) as link:
             for number in numbers:
-                received = socket.recv_fds(link, 1, 1)[1]
+                _, received, _, _ = socket.recv_fds(link, bufsize=1, maxfds=1)
                 if not received:
                     raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))  # the kernel has dropped it
                 self._descriptors[number] = received[0]

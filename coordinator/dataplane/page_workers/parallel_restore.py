@@ -37,6 +37,9 @@ from cw_snapshot.storage.read.reader import TreeReader
 from cw_snapshot.storage.read.tree_parts import divide
 
 Progress = Callable[[int, int], None]
+_ZERO_PAGES = -1
+_SMALL_STREAMS = 0
+"""The numbers under which this process counts its own progress. The workers' tasks are numbered from 1."""
 
 
 class ParallelRestore:
@@ -66,6 +69,7 @@ class ParallelRestore:
         self._settings = settings
         self._most_workers = min(settings.threads, settings.upload_limit, memory // LEAST_SHARE)
         self._done: dict[int, int] = {}
+        """The bytes written so far, by the number of the part of the work."""
         self._lock = threading.Lock()
         self._waiting: list[PageWorker] = []
 
@@ -85,7 +89,10 @@ class ParallelRestore:
 
     def close(self) -> None:
         """End the workers that have got no task."""
-        while worker := self._next_worker():
+        while True:
+            worker = self._next_worker()
+            if worker is None:
+                return
             worker.close()
 
     def _next_worker(self) -> PageWorker | None:
@@ -123,15 +130,19 @@ class ParallelRestore:
                 self._done[number] = done
                 progress(sum(self._done.values()), total)
 
-        with closing(self):  # few packs make fewer parts than there are workers
+        def run_part(part: Callable[[], object]) -> None:
+            part()
+
+        # With few packs there are fewer tasks than workers. `close` ends those that are left over.
+        with closing(self):
             tasks = self._tasks(large)
-            work = [partial(restore_small, progress=partial(note_progress, 0))]
+            work = [partial(restore_small, progress=partial(note_progress, _SMALL_STREAMS))]
             work += [
                 partial(self._run, task, partial(note_progress, number), monitor)
                 for number, task in enumerate(tasks, 1)
             ]
             with suppress(StoppedError):  # another thread has seen the first error before this one
-                run_workers(monitor, work, lambda: lambda one: one(), name="cw-parts", threads=len(work))
+                run_workers(monitor, work, lambda: run_part, name="cw-parts", threads=len(work))
         if monitor.failure is not None:
             raise monitor.failure
 
@@ -141,13 +152,15 @@ class ParallelRestore:
     def _tasks(self, large: Mapping[str, PageSink]) -> list[RestoreTask]:
         """Write the zero pages of the large streams, and return the tasks that write the rest."""
         destinations = {}
-        self._done[-1] = 0
+        self._done[_ZERO_PAGES] = 0
         for name, sink in large.items():
             data_runs, zero_runs = page_runs(self._reader.streams[name].extents)
             destinations[name] = sink.destinations(data_runs)
             if len(zero_runs):
                 sink.zero(zero_runs)
-                self._done[-1] += int(zero_runs[:, 1].sum())
+                run_lengths = zero_runs[:, 1]
+                self._done[_ZERO_PAGES] += int(run_lengths.sum())
+
         workers = min(len(large), self._most_workers)
         settings = self._settings
         threads = min(MOST_THREADS, settings.threads // workers)
@@ -172,7 +185,10 @@ class ParallelRestore:
         ]
 
     def _run(self, task: RestoreTask, count: Callable[..., None], monitor: PipelineMonitor) -> None:
-        descriptors = {one.fd for several in task.destinations.values() for one in several}
+        """Run a task in a waiting worker, or in this process if there is none."""
+        descriptors: set[int] = set()
+        for destinations in task.destinations.values():
+            descriptors.update(destination.fd for destination in destinations)
         worker = self._next_worker()
         if worker is None:
             task.write(self._repository, count)

@@ -73,18 +73,26 @@ class ParallelWriter(MemorySharingWriter):
         self._report = progress
         self._claims = broker
         self._config = repository.config
-        self._behind = repository.backend if isinstance(repository.backend, WriteBehindBackend) else None
-        self._usual = self._limit = self._allowed = memory
+        self._cache_backend = (
+            repository.backend if isinstance(repository.backend, WriteBehindBackend) else None
+        )
+        self._usual_memory = memory
+        self._limit = memory
+        """The usual memory, plus what `allow_more` has added."""
+        self._allowed = memory
+        """What the last `resize` has granted to all processes together; at most `_limit`."""
         self._most_memory = max(memory, most_memory)
+        # One share of the memory is for this process.
         self._most_workers = max(0, min(settings.threads, settings.upload_limit, memory // LEAST_SHARE - 1))
-        self._room = threading.Semaphore(self._most_workers)
+        self._worker_slots = threading.Semaphore(self._most_workers)
         self._large: set[str] = set()
         """The streams for workers that are not stored yet."""
         self._held: dict[str, int] = {}
         """The most bytes that each running worker can be using."""
         self._counts: dict[str, WriteStats] = {}
-        self._dividing = threading.RLock()
-        self._counting = threading.Lock()
+        """The statistics of each worker by its stream's name, and those of this process under ""."""
+        self._shares_lock = threading.RLock()
+        self._stats_lock = threading.Lock()
         uploads = request_limits(settings)
         super().__init__(
             repository,
@@ -105,11 +113,11 @@ class ParallelWriter(MemorySharingWriter):
 
     @property
     def buffer_bytes(self) -> int:
-        with self._dividing:
+        with self._shares_lock:
             return super().buffer_bytes + sum(self._held.values())
 
     def resize(self, memory: int) -> None:
-        with self._dividing:
+        with self._shares_lock:
             self._allowed = min(memory, self._limit)
             super().resize(self._share)
 
@@ -117,13 +125,13 @@ class ParallelWriter(MemorySharingWriter):
         """Let uploads in flight use `spare` bytes beyond `memory`, from the next `resize` on. A link that
         needs fewer uploads leaves them unused.
         """
-        self._limit = min(self._usual + spare, self._most_memory)
+        self._limit = min(self._usual_memory + spare, self._most_memory)
 
     def expect(self, streams: Iterable[tuple[str, PageSource]]) -> None:
         """Choose those of the named sources that go to workers. Call it before they are added, so that the
         first worker leaves the others their shares.
         """
-        with self._dividing:
+        with self._shares_lock:
             for name, source in streams:
                 worker_can_read = self._most_workers and isinstance(source, ProcessPages | FileBytes)
                 if worker_can_read and needs_worker(
@@ -139,7 +147,7 @@ class ParallelWriter(MemorySharingWriter):
             super().add_stream(name, source, lane, size, begin=begin)
             return
         assert isinstance(source, ProcessPages | FileBytes)
-        with self._monitor.reporting(), self._room, ExitStack() as stack:
+        with self._monitor.reporting(), self._worker_slots, ExitStack() as stack:
             self._monitor.check()
             stack.callback(self._release, name)
             pages = source.open_page_file()
@@ -149,6 +157,8 @@ class ParallelWriter(MemorySharingWriter):
             except OSError:  # a limit on tasks or memory
                 super().add_stream(name, source, lane, size, begin=begin)
                 return
+
+            # This process stores the pages that the worker can't read from its file.
             rest = Ranges.of(source.runs()) - Ranges.of(pages.ranges)
             super().add_stream(name, _SomePages(source, rest.runs()), lane, size)
             was_read = source.was_read if isinstance(source, ProcessPages) else None
@@ -164,12 +174,13 @@ class ParallelWriter(MemorySharingWriter):
 
     @property
     def _share(self) -> int:
+        """The bytes for each worker, and for this process."""
         return self._allowed // (self._workers + 1)
 
     def _task(self, pages: PageFile, begin: float, *, report_reads: bool) -> StoreTask:
         settings = self._settings
         workers = self._workers
-        cache_backend = self._behind
+        cache_backend = self._cache_backend
         uploads = request_limits(settings, workers)
         pack_target = WriterSizes.pack_target
         if self._config.large:
@@ -187,7 +198,7 @@ class ParallelWriter(MemorySharingWriter):
             uploads=uploads.most,
             memory=self._limit,
             first_uploads=uploads.first,
-            backlog=self._usual // (workers + 1),
+            backlog=self._usual_memory // (workers + 1),
             pack_target=pack_target,
             folder=self.folder,
             may_repeat=self._repeats is not None,
@@ -196,13 +207,15 @@ class ParallelWriter(MemorySharingWriter):
     def _handle(
         self, name: str, source: PageSource, was_read: Callable[[int, int], None] | None, message: object
     ) -> object:
+        """Handle a message from the worker of the stream `name`. Return the answer, if it expects one."""
         match message:
             case ClaimsWanted(ids):
                 return self._claims.claim(ids)
             case StoreStatus(stats, buffer_bytes):
                 self._count(name, stats)
-                with self._dividing:
+                with self._shares_lock:
                     memory = self._share - PROCESS_BYTES
+                    # The worker may keep its present buffers until it has applied a smaller share.
                     self._held[name] = PROCESS_BYTES + max(memory, buffer_bytes)
                     return WorkerShare(memory, thread_priority.job_waits(), self._workers)
             case IndexedPack():
@@ -211,10 +224,10 @@ class ParallelWriter(MemorySharingWriter):
                 was_read(start, end)
             case AllRead():
                 source.finish()
-            case PackCached(pack, digest, size) if self._behind:
-                self._behind.upload_cached(pack, digest, size)
-            case CacheFailed(why) if self._behind:
-                self._behind.troubles.append(why)
+            case PackCached(pack, digest, size) if self._cache_backend:
+                self._cache_backend.upload_cached(pack, digest, size)
+            case CacheFailed(why) if self._cache_backend:
+                self._cache_backend.troubles.append(why)
             case RequestFailed() if self._repeats:
                 return self._repeats.allows(message)
             case _:
@@ -222,12 +235,12 @@ class ParallelWriter(MemorySharingWriter):
         return None
 
     def _count(self, name: str, stats: WriteStats) -> None:
-        with self._counting:
+        with self._stats_lock:
             self._counts[name] = stats
             self._report(self.stats)
 
     def _release(self, name: str) -> None:
-        with self._dividing:
+        with self._shares_lock:
             self._large.remove(name)
             self._held.pop(name, None)
             self.resize(self._allowed)
@@ -235,7 +248,7 @@ class ParallelWriter(MemorySharingWriter):
 
 @dataclass(frozen=True)
 class _SomePages:
-    """The pages that a source's worker can't read: those copied in the pause, or a file's padded last."""
+    """The pages that a worker can't read: those copied in the pause, or the padded last page of a file."""
 
     source: PageSource
     ranges: Sequence[Run]

@@ -4,9 +4,9 @@ A worker is a new program and not a fork, because its parent has threads, and de
 the guard's pipe that must close when the parent dies. It inherits only those that it is given.
 
 With an AWS role, each worker fetches its own credentials, and the workers of all nodes do so in the same
-second. The parent has shown that the address works, so a worker retries that fetch, and its first request,
-for all of the address's `patience`. Only in a restore from the nodes' caches does a worker give up after 10
-s.
+second. The parent has shown that the store's address works. So a worker retries that fetch, and its first
+request, for as long as the address's option `patience` allows. Only in a restore from the nodes' caches does
+a worker give up after 10 s.
 """
 
 from __future__ import annotations
@@ -42,7 +42,9 @@ LEAST_SHARE = 256 << 20
 STATUS_SECONDS = 0.1
 """How often a worker reports its progress, and its parent checks whether it is still needed."""
 _DEFAULT_SIZE = 2 << 30
-"""Starting a worker costs up to a second of CPU time, which is about what storing half of this costs."""
+"""The least size of a stream that gets a worker, unless `page_worker_size` is set. Starting a worker costs up
+to a second of CPU time, about as much as storing half of this.
+"""
 _PROGRAM = ("-I", "-m", "cw_snapshot.coordinator.dataplane.page_workers.main")
 _EXIT_SECONDS = 1.0
 
@@ -79,6 +81,7 @@ class PageWorker:
         from multiprocessing.connection import Connection  # most takes have no worker
 
         self._stream = stream
+        # Keep secrets out of the worker's environment. It gets the store's credentials with its task.
         environment = {
             name: value
             for name, value in os.environ.items()
@@ -151,6 +154,8 @@ class PageWorker:
         how = "stopped answering"
         with suppress(subprocess.TimeoutExpired):
             status = self._process.wait(_EXIT_SECONDS)
-            killed = f"was killed by signal {-status} ({signal.strsignal(-status)})" if status < 0 else ""
-            how = killed or f"exited with status {status}"
+            if status < 0:
+                how = f"was killed by signal {-status} ({signal.strsignal(-status)})"
+            else:
+                how = f"exited with status {status}"
         return PageWorkerDiedError(stream=self._stream, pid=self._process.pid, how=how)

@@ -43,6 +43,7 @@ class RestoreTask:
                 parent.tell(done)
 
         backend = self.open_backend()
+        # The task has the parent's descriptor numbers; translate them to ours.
         destinations = {
             name: [
                 replace(destination, fd=parent.descriptor(destination.fd))

@@ -1,6 +1,7 @@
 """What a page worker does in a take: it stores one stream, with a store client of its own.
 
-Its parent decides which chunks it stores, and gets each pack's entries and in the end the stream's cuts.
+Its parent decides which chunks it stores. The parent gets the index entries of each pack, and in the end how
+the stream was cut into chunks.
 """
 
 from __future__ import annotations
@@ -102,21 +103,25 @@ class StoreTask:
     """The most bytes that a `WorkerShare` will grant."""
     first_uploads: int = 0
     backlog: int | None = None
-    """As in `WriterSizes`. A parent of an older release sends neither, nor the next three."""
+    """This and `first_uploads` are as in `WriterSizes`. An older release's parent sends no field that has a
+    default.
+    """
     pack_target: int = WriterSizes.pack_target
     folder: str = ""
-    """That of the tree's packs, in a large repository."""
+    """The folder of the tree's packs, in a large repository."""
     may_repeat: bool = False
     """Whether the parent answers `RequestFailed`, with whether to repeat the request."""
 
     def run(self, parent: ParentLink) -> tuple[StoredStream, WriteStats]:
         """Return how the pages were cut, and the final counts."""
         source = self.source
-        numa_nodes.run_on(
-            numa_nodes.node_of_process(source.pid, source.ranges)
-            if source.pid
-            else numa_nodes.node_of_file(source.fd, source.ranges)
-        )
+        # Run on the NUMA node that holds the pages.
+        if source.pid:
+            numa_node = numa_nodes.node_of_process(source.pid, source.ranges)
+        else:
+            numa_node = numa_nodes.node_of_file(source.fd, source.ranges)
+        numa_nodes.run_on(numa_node)
+
         monitor = PipelineMonitor()
         backend = (
             _PackBackend(self.url, self.cache, parent)
@@ -143,13 +148,15 @@ class StoreTask:
             restorable=False,
             folder=self.folder,
         )
-        writer.resize(0)
+        writer.resize(0)  # until the parent has granted a share
+
+        # Another thread stores the pages, while this one reports to the parent and applies its answers.
         share = _renew_share(parent, writer, None)
         pool = ThreadPoolExecutor(1, "read", initializer=thread_priority.yield_to_job)
         storing = pool.submit(self._store, parent, writer)
         while not wait([storing], STATUS_SECONDS).done and monitor.failure is None:
             share = _renew_share(parent, writer, share)
-        if monitor.failure is not None:  # the first, and not one that it caused
+        if monitor.failure is not None:  # the first error; the thread's own may be only its consequence
             raise monitor.failure
         return storing.result(), writer.stats
 
@@ -172,8 +179,8 @@ def _renew_share(parent: ParentLink, writer: StreamWriter, before: WorkerShare |
 
 
 class ParentBroker:
-    """A `ChunkBroker` that asks the parent's. That may have to ask another node, so the claims of all threads
-    that have gathered meanwhile go in one message.
+    """A `ChunkBroker` that asks the parent's broker. That one may have to ask another node, so the claims of
+    all threads that have queued up meanwhile go in one message.
     """
 
     def __init__(self, parent: ParentLink) -> None:
@@ -185,15 +192,22 @@ class ParentBroker:
         answers: list[Claim] = []
         self._waiting.append((ids, answers))
         with self._lock:
-            if not answers and (batch := [self._waiting.popleft() for _ in range(len(self._waiting))]):
-                claims = self._parent.ask(ClaimsWanted([one for asked, _ in batch for one in asked]))
-                at = 0
-                for asked, theirs in batch:
-                    theirs += claims[at : at + len(asked)]
-                    at += len(asked)
+            # The thread that held the lock before may have asked for this one too.
+            if not answers and self._waiting:
+                self._ask_for_waiting_threads()
         if len(answers) != len(ids):
             raise ConnectionError("the parent process has not answered")
         return answers
+
+    def _ask_for_waiting_threads(self) -> None:
+        """Send the ids of all waiting threads in one message, and fill each thread's list of answers."""
+        batch = [self._waiting.popleft() for _ in range(len(self._waiting))]
+        all_ids = [chunk_id for ids, _ in batch for chunk_id in ids]
+        claims = self._parent.ask(ClaimsWanted(all_ids))
+        start = 0
+        for ids, answers in batch:
+            answers.extend(claims[start : start + len(ids)])
+            start += len(ids)
 
 
 class _PackBackend(ForwardingBackend):
