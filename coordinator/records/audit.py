@@ -35,7 +35,7 @@ _SYSLOG_SECONDS = 0.2
 _LONGEST_TEXT = 256
 _LONGEST_LIST = 32
 _USERS = ("socket", "standby")
-_stuck: set[str] = set()
+_stuck_sockets: set[str] = set()
 """The paths of the syslog sockets to which the last audit line could not be sent. Later sends to them don't
 block, until one succeeds.
 """
@@ -65,8 +65,8 @@ def on_repository(
     """Return a context that writes audit lines before and after an action on a repository or one of its
     snapshots.
     """
-    named = {"job": ref.job, "snapshot": ref.snapshot} if ref else {}
-    return action(settings, name, **named, repository=repository.backend.location, **what)
+    snapshot_fields = {"job": ref.job, "snapshot": ref.snapshot} if ref else {}
+    return action(settings, name, **snapshot_fields, repository=repository.backend.location, **what)
 
 
 def denied(settings: Settings, name: str, error: BaseException, **what: Any) -> None:
@@ -91,9 +91,9 @@ def _truncate(value: Any) -> Any:
     text, and syslog would cut off a line that is too long.
     """
     if isinstance(value, Mapping):
-        return {key: _truncate(one) for key, one in value.items()}
+        return {key: _truncate(member) for key, member in value.items()}
     if isinstance(value, list | tuple):
-        return [_truncate(one) for one in value[:_LONGEST_LIST]]
+        return [_truncate(member) for member in value[:_LONGEST_LIST]]
     return value if value is None or isinstance(value, int | float) else str(value)[:_LONGEST_TEXT]
 
 
@@ -106,24 +106,27 @@ def _write(settings: Settings, event: str, fields: Mapping[str, Any]) -> None:
     line = json.dumps(entry).encode()
     file = settings.audit_file or settings.state_dir / "audit.jsonl"
     append = partial(_append, denial=event == "denied", users=entry["who"].get("via") in _USERS)
-    for put, where in ((_send, settings.audit_socket), (append, str(file))):
+    for write_line, destination in ((_send, settings.audit_socket), (append, str(file))):
         try:
-            if where:
-                put(where, line)
+            if destination:
+                write_line(destination, line)
         except OSError as error:
-            warn_once(f"audit lines don't reach {where}: {error.strerror or error}")
+            warn_once(f"audit lines don't reach {destination}: {error.strerror or error}")
 
 
-def _send(path: str, line: bytes, kind: int = socket.SOCK_DGRAM) -> None:
-    with socket.socket(socket.AF_UNIX, kind) as syslog, dropping(FileNotFoundError):  # there may be none
-        syslog.settimeout(0 if path in _stuck else _SYSLOG_SECONDS)
+def _send(path: str, line: bytes, socket_type: int = socket.SOCK_DGRAM) -> None:
+    with (
+        socket.socket(socket.AF_UNIX, socket_type) as syslog,
+        dropping(FileNotFoundError),
+    ):  # there may be none
+        syslog.settimeout(0 if path in _stuck_sockets else _SYSLOG_SECONDS)
         try:
             syslog.connect(path)
             syslog.sendall(b"<%d>cw-snapshot-audit[%d]: %s\n" % (_AUTHPRIV_INFO, os.getpid(), line))
-            _stuck.discard(path)
+            _stuck_sockets.discard(path)
         except OSError as error:
-            if error.errno != errno.EPROTOTYPE or kind == socket.SOCK_STREAM:
-                _stuck.add(path)
+            if error.errno != errno.EPROTOTYPE or socket_type == socket.SOCK_STREAM:
+                _stuck_sockets.add(path)
                 raise
             _send(path, line, socket.SOCK_STREAM)
 
@@ -141,14 +144,18 @@ def _append(path: str, line: bytes, *, denial: bool, users: bool) -> None:
     with open_path(Path(path).parent, make=0o700) as folder:
         fd = os.open(Path(path).name, flags, 0o600, dir_fd=folder.fd)
     try:
-        seen = os.fstat(fd)
-        if is_foreign(seen) and seen.st_uid != folder.stat.st_uid:
-            raise OSError(errno.EPERM, f"it belongs to uid {seen.st_uid}")
+        file_stat = os.fstat(fd)
+        if is_foreign(file_stat) and file_stat.st_uid != folder.stat.st_uid:
+            raise OSError(errno.EPERM, f"it belongs to uid {file_stat.st_uid}")
         disk = os.fstatvfs(fd)
         free, reserve = disk.f_bavail * disk.f_frsize, disk_reserve.reserve(disk)
-        if reserve and ((denial and seen.st_size > (free - reserve) / 2) or (users and free < reserve / 2)):
+        if reserve and (
+            (denial and file_stat.st_size > (free - reserve) / 2) or (users and free < reserve / 2)
+        ):
             raise OSError(errno.ENOSPC, "its disk is nearly full; rotate it, or free space")
-        if seen.st_size and os.pread(fd, 1, seen.st_size - 1) != b"\n":  # a full disk tore the last line
+        if (
+            file_stat.st_size and os.pread(fd, 1, file_stat.st_size - 1) != b"\n"
+        ):  # a full disk tore the last line
             line = b"\n" + line
         if os.write(fd, line + b"\n") <= len(line):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

@@ -11,10 +11,10 @@ _RENDEZVOUS = re.compile(
     r"(?<![a-z])(rdzv.id|endpoint|port|addr|address|host|ip|dist.url|init.method|coordinator)[= ]+\S+",
     re.IGNORECASE,
 )
-_NAME = re.compile(r"[\w-]+")
+_WORD = re.compile(r"[\w-]+")
 _ADDRESS = re.compile(r"\b\d{1,3}(\.\d{1,3}){3}\b")
 _TIME = re.compile(r"(?<![\d.])(\d{8,}|20\d\d[-_/]\d\d|\d{4}[-_]\d{4,6}|\d\d:\d\d)([-_/:.T]\d+)*")
-_OF_ALLOCATION = re.compile(
+_ALLOCATION_VARIABLE = re.compile(
     r"^(SLURM|SRUN|PMI|OLDPWD|XDG_|KRB5)|ADDR|PORT|HOST|NODE|RDZV|TMP|DEVICE|AFFINITY", re.IGNORECASE
 )
 
@@ -33,15 +33,17 @@ def digest(text: str) -> str:
 
 def digests_of(command: Sequence[str], nodes: Collection[str] = ()) -> CommandDigests:
     """:param nodes: the names of the job's nodes."""
-    names = set(nodes)
+    node_names = set(nodes)
     # As one text, since all may be one argument of `bash -c`.
     text = _RENDEZVOUS.sub(r"\1", " ".join(command))
-    text = _NAME.sub(lambda name: "" if name[0] in names else name[0], text)
+    text = _WORD.sub(lambda name: "" if name[0] in node_names else name[0], text)
     text = _ADDRESS.sub("", text)
     return CommandDigests(digest(text), digest(_TIME.sub("", text)))
 
 
 def digest_of_variables(variables: Mapping[str, str]) -> str:
     """Return a digest of the variables that stay the same on other nodes."""
-    own = [f"{name}={value}" for name, value in variables.items() if not _OF_ALLOCATION.search(name)]
-    return digests_of(sorted(own)).without_times
+    assignments = [
+        f"{name}={value}" for name, value in variables.items() if not _ALLOCATION_VARIABLE.search(name)
+    ]
+    return digests_of(sorted(assignments)).without_times

@@ -125,11 +125,11 @@ def write_json(path: Path, document: Any, *, durable: bool = True) -> None:
 
 def sync_folder(folder: Path) -> None:
     """Sync a folder, so that its entries survive a crash."""
-    directory = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(directory)
+        os.fsync(fd)
     finally:
-        os.close(directory)
+        os.close(fd)
 
 
 def read_json(path: Path) -> Any:
@@ -156,7 +156,7 @@ def parse_record(document: Any, form: type[T], path: object) -> T | None:
     if document is None:
         return None
     try:
-        return form(**{part.name: document[part.name] for part in fields(form) if part.name in document})
+        return form(**{field.name: document[field.name] for field in fields(form) if field.name in document})
     except TypeError as error:
         raise StateDamagedError(path=path, why=str(error)) from error
 
@@ -173,14 +173,14 @@ def read_typed(path: Path, form: type[T]) -> T | None:
 def parse_typed(document: Any, form: type[T], path: object) -> T | None:
     """As :func:`read_typed`, for a document that was read from `path`."""
     record = parse_record(document, form, path)
-    for part in fields(form) if record else ():
-        value = getattr(record, part.name)
-        kind = str(part.type)
-        fits = isinstance(value, _TYPES.get(kind.partition("[")[0], object))
-        if fits and kind in ("list[str]", "dict[str, str]"):
+    for field in fields(form) if record else ():
+        value = getattr(record, field.name)
+        annotation = str(field.type)
+        fits = isinstance(value, _TYPES.get(annotation.partition("[")[0], object))
+        if fits and annotation in ("list[str]", "dict[str, str]"):
             fits = all(isinstance(one, str) for one in (value.values() if isinstance(value, dict) else value))
         if not fits:
-            raise StateDamagedError(path=path, why=f"its field {part.name} is not of type {kind}")
+            raise StateDamagedError(path=path, why=f"its field {field.name} is not of type {annotation}")
     return record
 
 
@@ -202,15 +202,15 @@ def lock_holder(fd: int) -> list[str]:
     """Return one line for an error message, with the pid and command line of the process that holds a file's
     flock(2), from proc_locks(5). Return [] if the holder is unknown.
     """
-    file = os.fstat(fd)
-    wanted = f"{os.major(file.st_dev):02x}:{os.minor(file.st_dev):02x}:{file.st_ino}"
+    file_stat = os.fstat(fd)
+    file_id = f"{os.major(file_stat.st_dev):02x}:{os.minor(file_stat.st_dev):02x}:{file_stat.st_ino}"
     with dropping(OSError):
         for line in Path("/proc/locks").read_text().splitlines():
-            _, kind, _, _, pid, where, *_ = line.replace("-> ", "").split()
-            if kind == "FLOCK" and where == wanted:
+            _, kind, _, _, pid, locked_file_id, *_ = line.replace("-> ", "").split()
+            if kind == "FLOCK" and locked_file_id == file_id:
                 words = Path(f"/proc/{pid}/cmdline").read_text(errors="replace").split("\0")
-                command, ours, arguments = " ".join(words).strip().partition(" -m cw_snapshot.cli ")
-                return [f"pid {pid}: cw-snapshot {arguments}" if ours else f"pid {pid}: {command}"]
+                command, is_our_cli, arguments = " ".join(words).strip().partition(" -m cw_snapshot.cli ")
+                return [f"pid {pid}: cw-snapshot {arguments}" if is_our_cli else f"pid {pid}: {command}"]
     return []
 
 

@@ -30,23 +30,25 @@ class Epochs:
 
     def _read(self) -> dict[str, int]:
         """:raises StateDamagedError: the file holds anything but a whole number for each job."""
-        known = read_json(self._path) or {}
-        if not isinstance(known, dict) or not all(isinstance(epoch, int) for epoch in known.values()):
+        epochs = read_json(self._path) or {}
+        if not isinstance(epochs, dict) or not all(isinstance(epoch, int) for epoch in epochs.values()):
             raise StateDamagedError(path=self._path, why="it must hold a whole number for each job")
-        return known
+        return epochs
 
     def newest(self, job: str) -> int:
         """Return the number (epoch) of the job's newest operation, or 0 if it has had none."""
-        known = self._read()
-        return known.get(job, known.get(_FORGOTTEN, 0))
+        epochs = self._read()
+        return epochs.get(job, epochs.get(_FORGOTTEN, 0))
 
     def newest_of_trees(self, job: str) -> int:
         """Return the number (epoch) of the newest operation on any of this node's trees of a job. They are
         kept under the keys JOB/TREE.
         """
-        known = self._read()
-        wanted = (job, _FORGOTTEN)
-        return max((epoch for key, epoch in known.items() if key.partition("/")[0] in wanted), default=0)
+        epochs = self._read()
+        key_prefixes = (job, _FORGOTTEN)
+        return max(
+            (epoch for key, epoch in epochs.items() if key.partition("/")[0] in key_prefixes), default=0
+        )
 
     def next(self, job: str, seen: int = 0) -> int:
         """Record and return the number (epoch) of a new operation on a job, which is larger than all before.
@@ -63,11 +65,11 @@ class Epochs:
         record nothing, if an operation with this number or a higher one has already begun.
         """
         with self._lock:
-            known = self._read()
-            if epoch <= known.get(job, known.get(_FORGOTTEN, 0)):
+            epochs = self._read()
+            if epoch <= epochs.get(job, epochs.get(_FORGOTTEN, 0)):
                 return False
             make_private_dir(self._path.parent)
-            write_json(self._path, _newest({**known, job: epoch}))
+            write_json(self._path, _without_oldest_jobs({**epochs, job: epoch}))
             return True
 
     def trim(self) -> None:
@@ -75,14 +77,14 @@ class Epochs:
         has let it grow too large.
         """
         with self._lock, dropping(OSError, CwError):
-            known = self._read()
-            if len(known) > _MAX_JOBS + 1:
-                write_json(self._path, _newest(known))
+            epochs = self._read()
+            if len(epochs) > _MAX_JOBS + 1:
+                write_json(self._path, _without_oldest_jobs(epochs))
 
 
-def _newest(known: dict[str, int]) -> dict[str, int]:
-    jobs = sorted(known.keys() - {_FORGOTTEN}, key=known.__getitem__)
+def _without_oldest_jobs(epochs: dict[str, int]) -> dict[str, int]:
+    jobs = sorted(epochs.keys() - {_FORGOTTEN}, key=epochs.__getitem__)
     if len(jobs) <= _MAX_JOBS:
-        return known
-    forgotten = max(known.get(_FORGOTTEN, 0), known[jobs[-_MAX_JOBS - 1]])
-    return {_FORGOTTEN: forgotten, **{job: known[job] for job in jobs[-_MAX_JOBS:]}}
+        return epochs
+    forgotten = max(epochs.get(_FORGOTTEN, 0), epochs[jobs[-_MAX_JOBS - 1]])
+    return {_FORGOTTEN: forgotten, **{job: epochs[job] for job in jobs[-_MAX_JOBS:]}}

@@ -37,8 +37,8 @@ def current_leader(store: ClusterStore) -> str | None:
 
 def check_term(store: ClusterStore, term: str) -> None:
     """Raise NotLeaderError if another term has begun since `term`."""
-    found = store.get(KEY)
-    if found is None or found.document.get("term") != term:
+    stored = store.get(KEY)
+    if stored is None or stored.document.get("term") != term:
         raise NotLeaderError
 
 

@@ -90,39 +90,39 @@ def find_operation(state_dir: Path, wanted: str) -> Path:
     :raises SeveralOwnersError: several owners have used the job id, and `latest:JOB` does not say which is
         meant.
     """
-    kept = [folder.name for folder in operations_by_age(state_dir)]
+    names = [folder.name for folder in operations_by_age(state_dir)]
     parent = operations_dir(state_dir)
-    return parent / choose_operation(kept, wanted, lambda name: read_record(parent / name))
+    return parent / choose_operation(names, wanted, lambda name: read_record(parent / name))
 
 
 def choose_operation(kept: Sequence[str], wanted: str, record_of: _RecordReader) -> str:
     """Return the id that `wanted` names among those `kept`, which are oldest first. See
     :func:`find_operation`.
     """
-    whole = [name for name in kept if not is_node_part(name)]
-    found = _matching(whole, wanted, record_of) or _matching(kept, wanted, record_of)
-    if len(found) == 1:
-        return found[0]
-    suggestions = found or (whole or kept)[-_MAX_SUGGESTIONS:]
-    more = f", but {len(found)} operations begin with that prefix" if found else ""
+    whole_operations = [name for name in kept if not is_node_part(name)]
+    matches = _matching(whole_operations, wanted, record_of) or _matching(kept, wanted, record_of)
+    if len(matches) == 1:
+        return matches[0]
+    suggestions = matches or (whole_operations or kept)[-_MAX_SUGGESTIONS:]
+    more = f", but {len(matches)} operations begin with that prefix" if matches else ""
     error = OperationNotFoundError(wanted=wanted, more=more, evidence=list(suggestions))
-    error.ambiguous = bool(found)
+    error.ambiguous = bool(matches)
     raise error
 
 
-def _matching(kept: Sequence[str], wanted: str, record_of: _RecordReader) -> Sequence[str]:
+def _matching(names: Sequence[str], wanted: str, record_of: _RecordReader) -> Sequence[str]:
     if wanted == "latest":
-        return kept[-1:]
+        return names[-1:]
     if wanted.startswith(LATEST):
-        return _latest(kept, record_of, *parse_latest(wanted))
+        return _latest(names, record_of, *parse_latest(wanted))
     job, slash, snapshot = wanted.partition("/")
     if slash:  # a snapshot as commands print it; its take has the same id
-        return [name for name in kept if name == snapshot and record_of(name).get("job") == job]
-    found = [name for name in kept if wanted and name.startswith(wanted)]
-    return [wanted] if wanted in found else found
+        return [name for name in names if name == snapshot and record_of(name).get("job") == job]
+    matches = [name for name in names if wanted and name.startswith(wanted)]
+    return [wanted] if wanted in matches else matches
 
 
-def _latest(kept: Sequence[str], record_of: _RecordReader, job: str, owner: str | None) -> list[str]:
+def _latest(names: Sequence[str], record_of: _RecordReader, job: str, owner: str | None) -> list[str]:
     """Return the id of a job's newest operation, in a list of at most one.
 
     If several owners have used the job id and `owner` is None, this raises `SeveralOwnersError`. The
@@ -131,7 +131,7 @@ def _latest(kept: Sequence[str], record_of: _RecordReader, job: str, owner: str 
     """
     own = [
         (name, record)
-        for name in kept
+        for name in names
         if (record := record_of(name)).get("job") == job and owner in (None, record.get("owner"))
     ]
     # A take of a container that has no job record is root's, whoever owns the container.
@@ -149,8 +149,10 @@ def operations_by_age(state_dir: Path) -> list[Path]:
     if not folder.is_dir():
         return []
     uid = caller_context.ordinary_uid()
-    seen = (path for path in folder.iterdir() if uid is None or read_record(path).get("owner") == of_uid(uid))
-    return sorted(seen, key=age_of)
+    visible_folders = (
+        path for path in folder.iterdir() if uid is None or read_record(path).get("owner") == of_uid(uid)
+    )
+    return sorted(visible_folders, key=age_of)
 
 
 def age_of(folder: Path) -> tuple[str, int]:
@@ -267,8 +269,8 @@ def status_of(record: Mapping[str, Any]) -> str:
     if command and command["boot"] == boot_id() and command.get("space"):
         # This machine, under whatever name: the nodes of a lab have their own.
         return DIED if is_our_pid_namespace(command["space"]) else ELSEWHERE
-    there = record.get("who", {}).get("host")
-    return ELSEWHERE if there and there != host() else DIED
+    command_host = record.get("who", {}).get("host")
+    return ELSEWHERE if command_host and command_host != host() else DIED
 
 
 def running_restore(state_dir: Path, job: str) -> str | None:
@@ -285,8 +287,10 @@ def summary(folder: Path) -> dict[str, Any]:
     """Return an operation as `status --json` reports it: the record without its result, plus its progress."""
     record = read_record(folder)
     status = status_of(record)
-    at = read_progress(folder)
-    shown = {key: value for key, value in record.items() if key not in ("schema", "settings", "result")}
+    progress = read_progress(folder)
+    shown_fields = {
+        key: value for key, value in record.items() if key not in ("schema", "settings", "result")
+    }
     return {
         "id": folder.name,
         "kind": "unknown",
@@ -297,12 +301,12 @@ def summary(folder: Path) -> dict[str, Any]:
         "ended": None,
         "exit_code": None,
         "message": None,
-        **shown,
+        **shown_fields,
         "standing": status,
-        "phase": record.get("phase") or at.get("phase", ""),
-        "phase_begun": at.get("phase_begun") if status in (RUNNING, ELSEWHERE) else None,
+        "phase": record.get("phase") or progress.get("phase", ""),
+        "phase_begun": progress.get("phase_begun") if status in (RUNNING, ELSEWHERE) else None,
         "recoverable": read_recoverable(folder) or None,
-        "progress": at.get("nodes", {}),
+        "progress": progress.get("nodes", {}),
         "snapshot": record.get("result", {}).get("snapshot") or record.get("snapshot") or None,
         **_figures(record.get("kind"), record.get("result", {}), record.get("waited_seconds")),
     }
@@ -313,18 +317,20 @@ def _figures(kind: object, result: Mapping[str, Any], waited: float | None) -> d
 
     :param waited: for how many seconds a policy had seen the job down when a recovery began.
     """
-    found: dict[str, Any] = {"moves": {}, "migration": None, "recovery": None}
-    found["pause_seconds"] = result.get("pause_seconds")
+    figures: dict[str, Any] = {"moves": {}, "migration": None, "recovery": None}
+    figures["pause_seconds"] = result.get("pause_seconds")
     if kind in ("migrate", "recover"):
-        found["moves"] = {t["from"]: t["to"] for t in result.get("trees", ()) if t["from"] != t["to"]}
+        figures["moves"] = {
+            tree["from"]: tree["to"] for tree in result.get("trees", ()) if tree["from"] != tree["to"]
+        }
     if kind == "migrate":
-        found["migration"] = {key: result.get(key) for key in ("bytes", "wire_bytes")}
+        figures["migration"] = {key: result.get(key) for key in ("bytes", "wire_bytes")}
     if result.get("recovered"):
         outage = outage_seconds(result, waited)
-        copied = {key: result.get(key) for key in ("redone_seconds", "redone_steps", "death_timed_by")}
+        copied_fields = {key: result.get(key) for key in ("redone_seconds", "redone_steps", "death_timed_by")}
         skipped = (result.get("same_step") or {}).get("skipped_steps", 0)
-        found["recovery"] = {"outage_seconds": outage, "skipped_steps": skipped, **copied}
-    return found
+        figures["recovery"] = {"outage_seconds": outage, "skipped_steps": skipped, **copied_fields}
+    return figures
 
 
 def outage_seconds(result: Mapping[str, Any], waited: float | None) -> float | None:

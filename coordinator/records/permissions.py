@@ -21,9 +21,9 @@ _KNOWN_ENTRIES = frozenset(
     | {"operations-index.json", "operations-unpublished"}
     | {"uses-cluster-store", "last-read", "fences.json"}
 )
-_PUBLIC = ("/tmp", "/var/tmp", "/dev/shm", "/run/lock")
-_OPEN = stat.S_IRWXG | stat.S_IRWXO
-_WRITABLE = stat.S_IWGRP | stat.S_IWOTH
+_PUBLIC_FOLDERS = ("/tmp", "/var/tmp", "/dev/shm", "/run/lock")
+_ACCESS_FOR_OTHERS = stat.S_IRWXG | stat.S_IRWXO
+_WRITABLE_BY_OTHERS = stat.S_IWGRP | stat.S_IWOTH
 
 
 def secure_state_dir(path: Path) -> None:
@@ -37,11 +37,11 @@ def secure_state_dir(path: Path) -> None:
         log_dropped(error)
         return
     try:
-        seen = os.fstat(fd)
-        if is_foreign(seen) and seen.st_uid != _our_uid_in(fd):
-            raise UntrustedPathError(path=path, why=f"this state directory belongs to uid {seen.st_uid}")
-        if seen.st_mode & _OPEN:
-            _restrict_access(path, fd, seen)
+        dir_stat = os.fstat(fd)
+        if is_foreign(dir_stat) and dir_stat.st_uid != _our_uid_in(fd):
+            raise UntrustedPathError(path=path, why=f"this state directory belongs to uid {dir_stat.st_uid}")
+        if dir_stat.st_mode & _ACCESS_FOR_OTHERS:
+            _restrict_access(path, fd, dir_stat)
     finally:
         os.close(fd)
 
@@ -55,34 +55,38 @@ def _our_uid_in(folder: int) -> int | None:
     return None
 
 
-def _restrict_access(path: Path, fd: int, seen: os.stat_result) -> None:
-    mode = stat.S_IMODE(seen.st_mode)
+def _restrict_access(path: Path, fd: int, dir_stat: os.stat_result) -> None:
+    mode = stat.S_IMODE(dir_stat.st_mode)
     names = set(os.listdir(fd))
     # Somebody may have named /tmp or a project's folder: restricting that would lock its users out.
-    real = path.resolve()
-    volume = real.is_mount() and str(real) not in _PUBLIC  # a new tmpfs has mode 1777
-    others = [name for name in names - _KNOWN_ENTRIES if not fnmatchcase(name, ".*.json.*.tmp")]
-    shared = bool(others or (mode & stat.S_ISVTX and not volume))
-    if shared and mode & _WRITABLE:
+    real_path = path.resolve()
+    is_own_volume = (
+        real_path.is_mount() and str(real_path) not in _PUBLIC_FOLDERS
+    )  # a new tmpfs has mode 1777
+    unknown_entries = [name for name in names - _KNOWN_ENTRIES if not fnmatchcase(name, ".*.json.*.tmp")]
+    has_other_uses = bool(unknown_entries or (mode & stat.S_ISVTX and not is_own_volume))
+    if has_other_uses and mode & _WRITABLE_BY_OTHERS:
         why = f"others can write it (mode {mode:04o}), and a state directory needs a folder of its own"
         raise UntrustedPathError(path=path, why=why)
-    folders = list(_accessible_folders(path, names & _KNOWN_ENTRIES, seen.st_uid))
-    if not shared:
+    open_folders = list(_accessible_folders(path, names & _KNOWN_ENTRIES, dir_stat.st_uid))
+    if not has_other_uses:
         with dropping(OSError):  # a read-only file system, or one without modes
             os.fchmod(fd, 0o700)
-    if os.fstat(fd).st_mode & _WRITABLE:
+    if os.fstat(fd).st_mode & _WRITABLE_BY_OTHERS:
         raise UntrustedPathError(
             path=path, why=f"others can write it, and its mode {mode:04o} can't be changed"
         )
     try:
-        if folders or mode & _WRITABLE:  # again: somebody may have added a file before the chmod
-            for folder in _accessible_folders(path, set(os.listdir(fd)) & _KNOWN_ENTRIES, seen.st_uid):
+        if (
+            open_folders or mode & _WRITABLE_BY_OTHERS
+        ):  # again: somebody may have added a file before the chmod
+            for folder in _accessible_folders(path, set(os.listdir(fd)) & _KNOWN_ENTRIES, dir_stat.st_uid):
                 with dropping(OSError):
                     folder.chmod(0o700)
     except UntrustedPathError:
         os.fchmod(fd, mode)  # so that the next command also checks and refuses
         raise
-    if mode & _WRITABLE:
+    if mode & _WRITABLE_BY_OTHERS:
         warn_once(f"others could write the state directory {path} (mode {mode:04o}); it is now 0700")
 
 
@@ -95,10 +99,12 @@ def _accessible_folders(folder: Path, names: set[str], owner: int) -> Iterator[P
     for name in sorted(names):
         path = folder / name
         with dropping(FileNotFoundError):  # other commands work here too
-            seen = path.lstat()
-            jobs_own = name == "output.log" and stat.S_ISREG(seen.st_mode)
-            if is_foreign(seen) and seen.st_uid != owner and not jobs_own:
-                raise UntrustedPathError(path=path, why=f"uid {seen.st_uid} put it in the state directory")
-            if stat.S_ISDIR(seen.st_mode) and seen.st_mode & _OPEN:
+            entry_stat = path.lstat()
+            jobs_own = name == "output.log" and stat.S_ISREG(entry_stat.st_mode)
+            if is_foreign(entry_stat) and entry_stat.st_uid != owner and not jobs_own:
+                raise UntrustedPathError(
+                    path=path, why=f"uid {entry_stat.st_uid} put it in the state directory"
+                )
+            if stat.S_ISDIR(entry_stat.st_mode) and entry_stat.st_mode & _ACCESS_FOR_OTHERS:
                 yield path
                 yield from _accessible_folders(path, set(os.listdir(path)), owner)

@@ -58,17 +58,17 @@ def read_recoveries(store: ClusterStore) -> list[PastRecovery]:
 
     :raises StateDamagedError, ClusterStoreUnreachableError: the list can't be read.
     """
-    found = store.get(KEY)
-    return _parse(found.document if found else None)
+    stored = store.get(KEY)
+    return _parse(stored.document if stored else None)
 
 
 def add_recoveries(store: ClusterStore, recoveries: Iterable[PastRecovery]) -> None:
     """Add the recoveries that the list lacks, and drop all but the newest `KEPT`."""
-    new = set(recoveries)
+    new_recoveries = set(recoveries)
 
     def with_new(document: Document | None) -> Document:
-        kept = sorted(new.union(_parse(document)))[-KEPT:]
-        return {"schema": SCHEMA, "recoveries": [asdict(recovery) for recovery in kept]}
+        newest_recoveries = sorted(new_recoveries.union(_parse(document)))[-KEPT:]
+        return {"schema": SCHEMA, "recoveries": [asdict(recovery) for recovery in newest_recoveries]}
 
     store.update(KEY, with_new)
 

@@ -41,12 +41,12 @@ def identify_requester(environment: Mapping[str, str] | None = None) -> dict[str
     """
     uid = caller_context.identity.get("uid", os.getuid())
     sudo_user = (os.environ if environment is None else environment).get("SUDO_USER")
-    found = {"user": _name(uid), "uid": uid, "host": host()}
+    requester = {"user": _name(uid), "uid": uid, "host": host()}
     if caller_context.identity:
-        return found | caller_context.identity
-    if sudo_user and sudo_user != found["user"]:
-        found["sudo_user"] = sudo_user
-    return found
+        return requester | caller_context.identity
+    if sudo_user and sudo_user != requester["user"]:
+        requester["sudo_user"] = sudo_user
+    return requester
 
 
 def origin() -> dict[str, Any]:
@@ -55,8 +55,12 @@ def origin() -> dict[str, Any]:
     """
     if caller_context.identity:
         return {}
-    ssh = os.environ.get("SSH_CONNECTION", "").partition(" ")[0]
-    return {"via": os.environ.get(VIA, "command"), **login_of(os.getpid()), **({"ssh": ssh} if ssh else {})}
+    ssh_client = os.environ.get("SSH_CONNECTION", "").partition(" ")[0]
+    return {
+        "via": os.environ.get(VIA, "command"),
+        **login_of(os.getpid()),
+        **({"ssh": ssh_client} if ssh_client else {}),
+    }
 
 
 def login_of(pid: int) -> dict[str, int]:

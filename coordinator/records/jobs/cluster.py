@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.config.settings import Settings
     from cw_snapshot.storage.format.commit import Commit
 
-_NAMED_JOBS = 5
+_MAX_JOBS_IN_WARNING = 5
 _LATER_FIELDS = ("kind", "should_run", "exit_code", "stopping", "awaits_lease", "folder", "mentioned_paths")
 """The fields that releases up to a357bd17 don't know. A migration changes none of them."""
 
@@ -144,8 +144,8 @@ class ClusterJob:
 
     def after_migration(self, after: ClusterJob) -> ClusterJob:
         """Return the record that a migration has computed, with what that has left out or can't know."""
-        kept = {name: getattr(self, name) for name in (*_LATER_FIELDS, "stop_asked")}
-        return replace(after, **kept)
+        preserved_fields = {name: getattr(self, name) for name in (*_LATER_FIELDS, "stop_asked")}
+        return replace(after, **preserved_fields)
 
     @property
     def in_containers(self) -> bool:
@@ -202,29 +202,29 @@ class OpenMigration:
 
 def _document_of(record: ClusterJob | OpenMigration) -> Document:
     """As `asdict`, without its deep copy: a field may have a million entries."""
-    return {part.name: getattr(record, part.name) for part in fields(record)}
+    return {record_field.name: getattr(record, record_field.name) for record_field in fields(record)}
 
 
 def _migration_document(migration: OpenMigration) -> Document:
     # Older versions fail at a field of `after` that they don't know.
-    unknown = ("start_findings", "first_nodes", *_LATER_FIELDS)
-    after = {name: value for name, value in migration.after.items() if name not in unknown}
+    newer_fields = ("start_findings", "first_nodes", *_LATER_FIELDS)
+    after = {name: value for name, value in migration.after.items() if name not in newer_fields}
     if not after.get("witnesses"):
         after.pop("witnesses", None)
     document = _document_of(replace(migration, after=after))
     return {name: value for name, value in document.items() if name != "alone" or value}
 
 
-def _checked(job: str) -> str:
+def _checked_id(job: str) -> str:
     return check_name("job id", job)
 
 
 def unimported_warning(state_dir: Path) -> str:
     """Return a warning if a machine that uses a shared store has own records of jobs that may run, or ""."""
-    own = ClusterJobStore(state_dir).active() if (state_dir / "cluster-jobs").is_dir() else []
+    local_records = ClusterJobStore(state_dir).active() if (state_dir / "cluster-jobs").is_dir() else []
     # An agent imports those of its pods by itself.
-    jobs = sorted(job.id for job in own if not job.owner.startswith("kubernetes:"))
-    named = ", ".join(jobs[:_NAMED_JOBS]) + ", …" * (len(jobs) > _NAMED_JOBS)
+    jobs = sorted(job.id for job in local_records if not job.owner.startswith("kubernetes:"))
+    named = ", ".join(jobs[:_MAX_JOBS_IN_WARNING]) + ", …" * (len(jobs) > _MAX_JOBS_IN_WARNING)
     return named and (
         f"{state_dir} has records of jobs that may run ({named}), but only the records in the cluster store "
         "count. `cw-snapshot cluster import` moves them there"
@@ -252,7 +252,7 @@ class ClusterJobStore:
     def __init__(self, state_dir: Path, opener: Callable[[], ClusterStore] | None = None) -> None:
         self._state_dir = state_dir
         self._opener = opener
-        self._opened: JobDocuments = DirectoryJobDocuments(state_dir)
+        self._open_documents: JobDocuments = DirectoryJobDocuments(state_dir)
 
     @staticmethod
     def of(settings: Settings) -> ClusterJobStore:
@@ -261,11 +261,11 @@ class ClusterJobStore:
 
     @property
     def _documents(self) -> JobDocuments:
-        if self._opener and not self._opened.shared and (store := self._opener()).shared:
+        if self._opener and not self._open_documents.shared and (store := self._opener()).shared:
             from cw_snapshot.coordinator.records.jobs.storage.shared import SharedJobDocuments
 
-            self._opened = SharedJobDocuments(store, self._state_dir)
-        return self._opened
+            self._open_documents = SharedJobDocuments(store, self._state_dir)
+        return self._open_documents
 
     @property
     def shared(self) -> bool:
@@ -283,11 +283,13 @@ class ClusterJobStore:
 
     def _find_any(self, job: str) -> ClusterJob | None:
         documents = self._documents
-        return parse_typed(documents.get(_checked(job), "record"), ClusterJob, documents.place(job, "record"))
+        return parse_typed(
+            documents.get(_checked_id(job), "record"), ClusterJob, documents.place(job, "record")
+        )
 
     def find(self, job: str) -> ClusterJob | None:
-        found = self._find_any(job)
-        return found if found and self._is_visible(found) else None
+        record = self._find_any(job)
+        return record if record and self._is_visible(record) else None
 
     def _change(
         self, job: str, change: Callable[[ClusterJob | None], ClusterJob | None]
@@ -298,18 +300,18 @@ class ClusterJobStore:
         documents = self._documents
         new = None
 
-        def changed(old: Document | None) -> Document | None:
+        def change_document(old: Document | None) -> Document | None:
             nonlocal new
-            found = parse_typed(old, ClusterJob, documents.place(job, "record"))
-            seen = found if found and self._is_visible(found) else None
-            new = change(seen)
-            if new is seen:
+            stored_record = parse_typed(old, ClusterJob, documents.place(job, "record"))
+            visible_record = stored_record if stored_record and self._is_visible(stored_record) else None
+            new = change(visible_record)
+            if new is visible_record:
                 return old
-            if found:
-                self._refuse_replacing(found)
+            if stored_record:
+                self._refuse_replacing(stored_record)
             return _document_of(new) if new else None
 
-        documents.update(_checked(job), "record", changed)
+        documents.update(_checked_id(job), "record", change_document)
         if new and new.stopped:
             self.mark_inactive(new)
         return new
@@ -322,11 +324,13 @@ class ClusterJobStore:
         that of the incarnation `job`, change nothing and return `job`.
         """
 
-        def is_same(now: ClusterJob) -> bool:
-            return (now.incarnation, now.started) == (job.incarnation, job.started)
+        def is_same_incarnation(current: ClusterJob) -> bool:
+            return (current.incarnation, current.started) == (job.incarnation, job.started)
 
-        new = self._change(job.id, lambda now: replace(now, **changes) if now and is_same(now) else now)
-        return new if new and is_same(new) else job
+        new = self._change(
+            job.id, lambda now: replace(now, **changes) if now and is_same_incarnation(now) else now
+        )
+        return new if new and is_same_incarnation(new) else job
 
     def mark_stop_requested(self, job: ClusterJob) -> ClusterJob:
         """Note in a job's record that a user has asked to stop this incarnation, so that it is not recovered.
@@ -348,11 +352,11 @@ class ClusterJobStore:
 
         An error is ignored: whoever looks at the job next sees its end too.
         """
-        ended = replace(job, should_run=False, exit_code=exit_code)
+        ended_record = replace(job, should_run=False, exit_code=exit_code)
         if job.should_run and not self.outage(job.id):
             with dropping(OSError, CwError):
-                if self._change(job.id, lambda now: ended if now == job else now) == ended:
-                    return ended
+                if self._change(job.id, lambda now: ended_record if now == job else now) == ended_record:
+                    return ended_record
         return job
 
     def mark_leaving(self, job: ClusterJob, nodes: list[str]) -> None:
@@ -390,7 +394,7 @@ class ClusterJobStore:
 
     def forget(self, job: str) -> None:
         """Delete the record and locks of a job that has ended. The caller must hold the job's lock."""
-        self._documents.forget(_checked(job))
+        self._documents.forget(_checked_id(job))
 
     def stopped_before(self, job: str, time: float) -> bool:
         """Return whether `stop` ended the job on all nodes before a time, in seconds since 1970."""
@@ -428,10 +432,10 @@ class ClusterJobStore:
 
     def _has_ended(self, job: str) -> bool:
         try:
-            found = self._find_any(job)
+            record = self._find_any(job)
         except CwError as error:
             return isinstance(error, InvalidNameError)
-        return found is None or found.stopped
+        return record is None or record.stopped
 
     def listed(self) -> set[str]:
         """Return the ids in the index of jobs that may be running, whoever owns them."""
@@ -455,7 +459,7 @@ class ClusterJobStore:
 
     def _documents_to_hold(self, job: str) -> JobDocuments:
         """Return the place of the records, if the user of this object may lock the job."""
-        _checked(job)
+        _checked_id(job)
         return self._documents
 
     def lock(self, job: str) -> AbstractContextManager[None]:
@@ -523,20 +527,20 @@ class ClusterJobStore:
 
     def save_migration(self, migration: OpenMigration) -> None:
         document = _migration_document(migration)
-        self._documents.update(_checked(migration.job), "migration", lambda _: document)
+        self._documents.update(_checked_id(migration.job), "migration", lambda _: document)
 
     def revise_migration(self, migration: OpenMigration) -> None:
         """Save a migration during its job's pause. A shared store is not waited for, and must have an earlier
         form of it already.
         """
-        self._documents.revise_migration(_checked(migration.job), _migration_document(migration))
+        self._documents.revise_migration(_checked_id(migration.job), _migration_document(migration))
 
     def open_migration(self, job: str) -> OpenMigration | None:
         """Return the unfinished migration of the job's current incarnation, or None. A stopped job
         has none.
         """
         documents = self._documents
-        document = documents.get(_checked(job), "migration")
+        document = documents.get(_checked_id(job), "migration")
         migration = parse_record(document, OpenMigration, documents.place(job, "migration"))
         return (
             migration if migration and (migration.alone or _is_migrating(self.find(job), migration)) else None
@@ -547,31 +551,31 @@ class ClusterJobStore:
         the record of a later job.
         """
 
-        def followed(now: ClusterJob | None) -> ClusterJob:
-            if now is None or now.started < job.started:
+        def choose_record(current: ClusterJob | None) -> ClusterJob:
+            if current is None or current.started < job.started:
                 return job
-            is_over = now.started > job.started or now.stopped
-            return now if is_over else now.after_migration(job)
+            is_over = current.started > job.started or current.stopped
+            return current if is_over else current.after_migration(job)
 
-        self._change(job.id, followed)
+        self._change(job.id, choose_record)
 
     def record_outcome(self, migration: OpenMigration, outcome: str) -> None:
         """Record a migration's outcome. If it has committed, first update the job's record to the
         new nodes.
         """
 
-        def moved(now: ClusterJob | None) -> ClusterJob | None:
-            if now is None or not _is_migrating(now, migration):
-                return now
-            after = now.after_migration(migration.job_after)
-            return replace(after, first_nodes=now.start_nodes, start_findings=now.start_findings)
+        def apply_migration(current: ClusterJob | None) -> ClusterJob | None:
+            if current is None or not _is_migrating(current, migration):
+                return current
+            after = current.after_migration(migration.job_after)
+            return replace(after, first_nodes=current.start_nodes, start_findings=current.start_findings)
 
         if outcome == "went" and not migration.alone and self.open_migration(migration.job):
-            self._change(migration.job, moved)
+            self._change(migration.job, apply_migration)
         self.save_migration(replace(migration, verdict=outcome))
 
     def close_migration(self, job: str) -> None:
-        self._documents.update(_checked(job), "migration", lambda _: None)
+        self._documents.update(_checked_id(job), "migration", lambda _: None)
 
 
 def _is_migrating(job: ClusterJob | None, migration: OpenMigration) -> bool:
@@ -600,12 +604,12 @@ class JobRecords(JobStore):
         if any(view.runs for view in read_records([job], self.find)):
             return None
         try:
-            known = self.cluster.find(job)
+            cluster_job = self.cluster.find(job)
         except ClusterStoreUnreachableError:
             if self.knows(job):
                 return None
             raise
         with dropping(JobNotFoundError):
-            if known is not None and self.find(job).record.started > known.started:
+            if cluster_job is not None and self.find(job).record.started > cluster_job.started:
                 return None
-        return known
+        return cluster_job

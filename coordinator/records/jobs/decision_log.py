@@ -19,7 +19,7 @@ from cw_snapshot.coordinator.records.directory import make_private_dir, read_jso
 from cw_snapshot.coordinator.records.jobs.local import check_name
 from cw_snapshot.errors import CwError
 
-_KEPT = timedelta(days=90)
+_RETENTION = timedelta(days=90)
 """How long a node remembers whether a migration committed or aborted. A node that was unreachable may ask
 long afterwards.
 """
@@ -39,10 +39,10 @@ class DecisionLog:
 
         :param key: the key that signs the messages about the outcome, if this node decides it; else None.
         """
-        for old in make_private_dir(self._migrations).iterdir():
+        for earlier_folder in make_private_dir(self._migrations).iterdir():
             with dropping(FileNotFoundError):
-                if runtime.time() - old.stat().st_mtime > _KEPT.total_seconds():
-                    shutil.rmtree(old)
+                if runtime.time() - earlier_folder.stat().st_mtime > _RETENTION.total_seconds():
+                    shutil.rmtree(earlier_folder)
         folder = make_private_dir(self._folder(operation))
         if key is not None:
             write_json(folder / "key.json", key)

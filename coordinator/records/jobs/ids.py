@@ -51,8 +51,8 @@ def is_named_for(job: str, owner: str) -> bool:
     namespace, followed by a dot.
     """
     kind, _, name = owner.partition(":")
-    names = id_prefixes(int(name)) if kind == "uid" and name.isdigit() else [name]
-    return job.startswith(tuple(f"{one}." for one in names))
+    prefixes = id_prefixes(int(name)) if kind == "uid" and name.isdigit() else [name]
+    return job.startswith(tuple(f"{prefix}." for prefix in prefixes))
 
 
 def is_shared(job: str, one: str, other: str) -> bool:

@@ -267,10 +267,10 @@ class JobStore:
         :param log: gets the error of each damaged record.
         """
         entries = self.index.jobs()
-        found = {view.record.id: view for view in read_records(entries, self.find, log) if view.runs}
-        for job in entries.keys() - found.keys():
+        running_views = {view.record.id: view for view in read_records(entries, self.find, log) if view.runs}
+        for job in entries.keys() - running_views.keys():
             self.index.drop_if_ended(job, entries[job])
-        return list(found.values())
+        return list(running_views.values())
 
     def _has_ended(self, job: str) -> bool:
         """Return whether a job, whoever owns it, has certainly ended, and has no unfinished migration that
@@ -419,11 +419,11 @@ def view_of(record: JobRecord) -> JobView:
         state = JobState.RUNNING
     else:
         state = JobState.ELSEWHERE if runs_elsewhere(status, Path(record.log)) else JobState.LOST
-    ended = read_json(status)
-    if ended is None:
+    exit_status = read_json(status)
+    if exit_status is None:
         return JobView(record, state)
     try:
-        return JobView(record, JobState.ENDED, int(ended["exit_code"]), int(ended["signal"]))
+        return JobView(record, JobState.ENDED, int(exit_status["exit_code"]), int(exit_status["signal"]))
     except (KeyError, TypeError, ValueError) as error:
         raise StateDamagedError(path=status, why=repr(error)) from error
 

@@ -24,7 +24,7 @@ from cw_snapshot.coordinator.records.owners import of_uid, owner_of
 from cw_snapshot.errors import CwError, ExitCode
 
 _SWEEP_EVERY = timedelta(hours=1)
-_SWEEP_PARTS = 20
+_SLEEP_PER_CPU_SECOND = 20
 """How many times longer than it has computed the thread that deletes long-ended jobs' records then sleeps, so
 that the rest of its process keeps answering requests.
 """
@@ -48,8 +48,8 @@ def stores_with_job(state_dir: Path, job: str, uid: int | None) -> list[JobStore
     """Return the folders of job records (`JobStore`) on this node that have the job or one of its trees; with
     `uid`, only where that user owns it.
     """
-    known = [store for store in _stores(state_dir) if store.knows(job)]
-    return [store for store in known if uid is None or owner_of(store.find(job).record) == of_uid(uid)]
+    stores = [store for store in _stores(state_dir) if store.knows(job)]
+    return [store for store in stores if uid is None or owner_of(store.find(job).record) == of_uid(uid)]
 
 
 def remove(state_dir: Path, job: str, uid: int | None, ended_before: float | None = None) -> bool:
@@ -60,11 +60,13 @@ def remove(state_dir: Path, job: str, uid: int | None, ended_before: float | Non
     :raises JobNotEndedError, JobBeingRestoredError, BusyError: the job is in use.
     """
     with ExitStack() as locks:
-        locked = stores_with_job(state_dir, job, uid)
-        for store in locked:
+        locked_stores = stores_with_job(state_dir, job, uid)
+        for store in locked_stores:
             locks.enter_context(job_lock(store.lock_path(job), job))
-        records = [(store, store.find(job).record) for store in locked]
-        records = [(s, record) for s, record in records if uid is None or owner_of(record) == of_uid(uid)]
+        records = [(store, store.find(job).record) for store in locked_stores]
+        records = [
+            (store, record) for store, record in records if uid is None or owner_of(record) == of_uid(uid)
+        ]
         if not records or (ended_before and any(_end_of(record) > ended_before for _, record in records)):
             return False
         operation = running_restore(state_dir, job)
@@ -73,7 +75,7 @@ def remove(state_dir: Path, job: str, uid: int | None, ended_before: float | Non
         # The record may be that of an earlier stay here, while the only copy of a tree awaits an outcome.
         if any(
             (store.folder(job) / name).exists()
-            for store in locked
+            for store in locked_stores
             for name in (PREPARED_FILE, FOOTPRINT_FILE)
         ):
             fix = f"to finish it, run `cw-snapshot settle {job}` on the machine where the job was started"
@@ -92,12 +94,16 @@ def _clear(store: JobStore, record: JobRecord, uid: int | None) -> None:
     repeated.
     """
     folder = store.folder(record.id)
-    for own in [entry for entry in folder.iterdir() if entry.is_dir()]:
-        if uid is None or own == Path(record.status).parent or not _belongs_to_other_user(own, uid):
-            shutil.rmtree(own)
+    for incarnation_folder in [entry for entry in folder.iterdir() if entry.is_dir()]:
+        if (
+            uid is None
+            or incarnation_folder == Path(record.status).parent
+            or not _belongs_to_other_user(incarnation_folder, uid)
+        ):
+            shutil.rmtree(incarnation_folder)
     store.forget(record.id)
-    for rest in [entry for entry in folder.iterdir() if not entry.is_dir()]:
-        rest.unlink(missing_ok=True)
+    for file in [entry for entry in folder.iterdir() if not entry.is_dir()]:
+        file.unlink(missing_ok=True)
     with dropping(OSError):
         folder.rmdir()
 
@@ -167,11 +173,11 @@ def expire_in_background(settings: Settings) -> None:
 
     def sweep(age: timedelta) -> None:
         while True:
-            began = runtime.thread_time()
+            cpu_time_before = runtime.thread_time()
             try:
                 for _ in expire(settings, runtime.time() - age.total_seconds()):
-                    runtime.sleep((runtime.thread_time() - began) * _SWEEP_PARTS)
-                    began = runtime.thread_time()
+                    runtime.sleep((runtime.thread_time() - cpu_time_before) * _SLEEP_PER_CPU_SECOND)
+                    cpu_time_before = runtime.thread_time()
             except (OSError, ValueError, CwError) as error:
                 warn_once(f"ended jobs could not be listed: {error}")
             runtime.sleep(max(1, min(age, _SWEEP_EVERY).total_seconds()))

@@ -16,7 +16,7 @@ from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.kernel.work_folder import private_base_folder
 
 _PREFIX = "rescue."
-_OWNER = "owner"
+_BACK_LINK = "owner"
 
 
 def rescues_folder(state_dir: Path, job: str) -> Path:
@@ -33,7 +33,7 @@ def make_memory_folder(rescue: Path) -> Path:
     folder = private_base_folder() / f"{_PREFIX}{name}"
     folder.mkdir(mode=0o700, exist_ok=True)
     with dropping(FileExistsError):
-        (folder / _OWNER).symlink_to(rescue.absolute())
+        (folder / _BACK_LINK).symlink_to(rescue.absolute())
     return folder
 
 
@@ -49,5 +49,5 @@ def free_orphaned_memory() -> None:
     """Delete the folders in memory whose rescues have been deleted."""
     with dropping(CwError, OSError):
         for folder in private_base_folder().glob(f"{_PREFIX}*"):
-            if (folder / _OWNER).is_symlink() and not (folder / _OWNER).exists():
+            if (folder / _BACK_LINK).is_symlink() and not (folder / _BACK_LINK).exists():
                 shutil.rmtree(folder, ignore_errors=True)

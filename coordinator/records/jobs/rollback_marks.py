@@ -74,16 +74,16 @@ def save_replay_outcome(
 
 def replay_outcome(state_dir: Path, job: str) -> dict[str, Any] | None:
     """Return what :func:`save_replay_outcome` has kept, or a report that says why there is nothing."""
-    saved = read_json(tree_store(state_dir, 0).folder(job) / _REPLAY)
-    if saved is None:
+    document = read_json(tree_store(state_dir, 0).folder(job) / _REPLAY)
+    if document is None:
         return {"reason": "rank 0's container has not begun a same-step replay"}
-    if saved["report"] is None and not pid_of(saved["leader"]):
+    if document["report"] is None and not pid_of(document["leader"]):
         return {
             "reason": (
                 "the agent of rank 0 has ended before the same-step replay was verified; see the job's log"
             )
         }
-    report: dict[str, Any] | None = saved["report"]
+    report: dict[str, Any] | None = document["report"]
     return report
 
 

@@ -19,17 +19,17 @@ from cw_snapshot.snapshot.preflight.running import CheckHistory
 
 _FILE = "findings.json"
 _AGENTS_FILE = "agent-findings.json"
-_DAMAGE = (StateDamagedError, AttributeError, KeyError, TypeError, ValueError)
+_DAMAGE_ERRORS = (StateDamagedError, AttributeError, KeyError, TypeError, ValueError)
 
 
 def read_history(record: JobRecord) -> CheckHistory:
     """Return what the checks of a tree have found. A damaged file counts as none: it must not hide the job,
     and the next checks replace it.
     """
-    with dropping(*_DAMAGE):
-        kept = read_json(Path(record.status).with_name(_FILE))
-        if kept:
-            return CheckHistory(tuple(from_record(kept["shown"])), tuple(from_record(kept["last"])))
+    with dropping(*_DAMAGE_ERRORS):
+        document = read_json(Path(record.status).with_name(_FILE))
+        if document:
+            return CheckHistory(tuple(from_record(document["shown"])), tuple(from_record(document["last"])))
     return CheckHistory()
 
 
@@ -41,19 +41,19 @@ def write_history(record: JobRecord, history: CheckHistory) -> None:
 
 def add(record: JobRecord, finding: Finding) -> None:
     """Keep a finding that the agent has made, and that no check of the tree would repeat."""
-    kept = [*(one for one in _added(record) if one != finding), finding]
-    write_json(Path(record.status).with_name(_AGENTS_FILE), to_json(kept), durable=False)
+    findings = [*(other for other in _agent_findings(record) if other != finding), finding]
+    write_json(Path(record.status).with_name(_AGENTS_FILE), to_json(findings), durable=False)
 
 
-def _added(record: JobRecord) -> list[Finding]:
-    with dropping(*_DAMAGE):
+def _agent_findings(record: JobRecord) -> list[Finding]:
+    with dropping(*_DAMAGE_ERRORS):
         return from_record(read_json(Path(record.status).with_name(_AGENTS_FILE)) or ())
     return []
 
 
 def of_tree(record: JobRecord) -> list[Finding]:
     """Return the findings to show for a running tree of this node."""
-    return [*read_history(record).shown, *_added(record)]
+    return [*read_history(record).shown, *_agent_findings(record)]
 
 
 def of_view(view: JobView) -> list[Finding]:
@@ -62,13 +62,13 @@ def of_view(view: JobView) -> list[Finding]:
 
 
 def to_json(findings: Iterable[Finding]) -> list[dict[str, Any]]:
-    return [one.to_json() for one in findings]
+    return [finding.to_json() for finding in findings]
 
 
 def to_wire(view: JobView) -> str:
     """Return the findings of a tree for the field `findings` of its agent's `JobFacts`."""
-    found = of_view(view)
-    return json.dumps(to_json(found)) if found else ""
+    findings = of_view(view)
+    return json.dumps(to_json(findings)) if findings else ""
 
 
 def of_nodes(nodes: Sequence[str], answers: Mapping[int, str]) -> list[Finding]:
@@ -77,11 +77,11 @@ def of_nodes(nodes: Sequence[str], answers: Mapping[int, str]) -> list[Finding]:
     :param nodes: the node of each tree.
     :param answers: what :func:`to_wire` has returned for each tree whose node answers.
     """
-    found: list[Finding] = []
+    findings: list[Finding] = []
     for tree, text in sorted(answers.items()):
-        with dropping(*_DAMAGE):
-            found += from_record(json.loads(text or "[]"), nodes[tree])
-    return sorted(merge_similar(found), key=lambda one: -one.severity)
+        with dropping(*_DAMAGE_ERRORS):
+            findings += from_record(json.loads(text or "[]"), nodes[tree])
+    return sorted(merge_similar(findings), key=lambda one: -one.severity)
 
 
 def since_start(found: Iterable[Finding], at_start: Iterable[Mapping[str, Any]]) -> list[Finding]:

@@ -56,9 +56,11 @@ def mark_saved(record: JobRecord) -> None:
 
 def write_exit_status(record: JobRecord, wait_status: int) -> None:
     """Record the end of a tree that has no cw-init."""
-    number = os.WTERMSIG(wait_status)
-    code = 128 + number if number else os.WEXITSTATUS(wait_status)
-    write_json(Path(record.status), {"exit_code": code, "signal": number, "ended": int(runtime.time())})
+    signal_number = os.WTERMSIG(wait_status)
+    code = 128 + signal_number if signal_number else os.WEXITSTATUS(wait_status)
+    write_json(
+        Path(record.status), {"exit_code": code, "signal": signal_number, "ended": int(runtime.time())}
+    )
 
 
 def mark_replaced(record: JobRecord, successor: str) -> None:
@@ -213,9 +215,9 @@ class StandbyRegistry:
 
         :param init: the pid of the container's first process, which identifies the container.
         """
-        for old in make_private_dir(self._folder).glob("[0-9]*"):
-            if not _process_alive(old):
-                old.unlink(missing_ok=True)
+        for old_file in make_private_dir(self._folder).glob("[0-9]*"):
+            if not _process_alive(old_file):
+                old_file.unlink(missing_ok=True)
         path = self._path(init, "job")
         with dropping(FileExistsError):
             path.symlink_to(job)  # atomic, with its content
@@ -227,23 +229,25 @@ class StandbyRegistry:
         find it. Inside another such context, it replaces that announcement for the time.
         """
         path = self._path(os.getpid(), "json")
-        outer = read_json(path)
+        outer_announcement = read_json(path)
         self.announce(standby)
         try:
             yield
         finally:
-            if outer is None:
+            if outer_announcement is None:
                 path.unlink()
             else:
-                write_json(path, outer, durable=False)
+                write_json(path, outer_announcement, durable=False)
 
     def announce(self, standby: Standby) -> None:
         """Change what :meth:`announced` lists for this process."""
         write_json(self._path(os.getpid(), "json"), asdict(standby), durable=False)
 
     def waiting(self, job: str) -> list[Standby]:
-        found = (read_json(path) for path in sorted(self._folder.glob("[0-9]*.json")) if _process_alive(path))
-        return [Standby.from_json(document) for document in found if document and document["job"] == job]
+        documents = (
+            read_json(path) for path in sorted(self._folder.glob("[0-9]*.json")) if _process_alive(path)
+        )
+        return [Standby.from_json(document) for document in documents if document and document["job"] == job]
 
     @contextmanager
     def rescuing(self, job: str) -> Iterator[None]:
@@ -256,7 +260,9 @@ class StandbyRegistry:
             path.unlink()
 
     def is_rescuing(self, job: str) -> bool:
-        return any(read_json(one) == job for one in self._folder.glob("[0-9]*.rescue") if _process_alive(one))
+        return any(
+            read_json(path) == job for path in self._folder.glob("[0-9]*.rescue") if _process_alive(path)
+        )
 
     def answer(self, key: str, answer: Mapping[str, Any]) -> None:
         """Write the file that tells a waiting standby to start its tree from the beginning, or why its job

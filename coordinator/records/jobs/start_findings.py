@@ -37,10 +37,12 @@ def to_record(job: str, findings: Iterable[Finding], *, strict: bool) -> list[di
     :param strict: the setting `strict_start`, which forbids starting a job that has findings.
     :raises StartRefusedError: there are findings, and `strict` is set.
     """
-    found = [replace(one, evidence=one.evidence[:_LONGEST]) for one in merge_similar(findings)]
-    if found and strict:
-        raise StartRefusedError(job=job, evidence=list(map(str, found)))
-    return [one.to_json() for one in found]
+    short_findings = [
+        replace(finding, evidence=finding.evidence[:_LONGEST]) for finding in merge_similar(findings)
+    ]
+    if short_findings and strict:
+        raise StartRefusedError(job=job, evidence=list(map(str, short_findings)))
+    return [finding.to_json() for finding in short_findings]
 
 
 def from_record(kept: Iterable[Mapping[str, Any]], place: str = "") -> list[Finding]:
@@ -48,12 +50,14 @@ def from_record(kept: Iterable[Mapping[str, Any]], place: str = "") -> list[Find
 
     :param place: the node or container where they were found, to be added to each finding's text.
     """
-    found = list(map(Finding.from_json, kept))
-    return [one.at(place) for one in found] if place else found
+    findings = list(map(Finding.from_json, kept))
+    return [finding.at(place) for finding in findings] if place else findings
 
 
 def warnings(job: str, kept: Iterable[Mapping[str, Any]]) -> list[str]:
     """Return a warning line for the user for each preflight finding that was recorded at a job's start."""
     loud = " IS NOT PROTECTED"
-    lines = (f"warning: job {job}{loud if refusals([one]) else ''}: {one}" for one in from_record(kept))
+    lines = (
+        f"warning: job {job}{loud if refusals([finding]) else ''}: {finding}" for finding in from_record(kept)
+    )
     return [" ".join(line.split()) for line in lines]

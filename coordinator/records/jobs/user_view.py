@@ -44,14 +44,14 @@ def blocks_id(job: JobView | ClusterJob, claimant: str) -> bool:
     name of both owners, which can happen if a user and a Kubernetes namespace have the same name.
     """
     if isinstance(job, JobView):
-        name = job.record.id
+        job_id = job.record.id
         owner = owner_of(job.record)
-        over = not job.runs
+        has_ended = not job.runs
     else:
-        name = job.id
+        job_id = job.id
         owner = owner_of(job)
-        over = job.stopped or job.stop_asked
-    return owner != claimant and not (over and is_shared(name, owner, claimant))
+        has_ended = job.stopped or job.stop_asked
+    return owner != claimant and not (has_ended and is_shared(job_id, owner, claimant))
 
 
 class _UserClusterJobStore(ClusterJobStore):
@@ -78,9 +78,9 @@ class _UserClusterJobStore(ClusterJobStore):
         return super().active()  # a damaged record may be anybody's
 
     def refuse_foreign(self, job: str) -> None:
-        found = self._find_any(job)
-        if found:
-            self._refuse_replacing(found)
+        record = self._find_any(job)
+        if record:
+            self._refuse_replacing(record)
 
 
 class UserJobRecords(JobRecords):

@@ -52,11 +52,11 @@ class PodRunDocuments:
         """
         key = _key(namespace, run)
 
-        def edited(document: Document | None) -> Document | None:
+        def edit_document(document: Document | None) -> Document | None:
             record = edit(parse_as(key, document, PodRunRecord) if document else None)
             return dict(msgspec.to_builtins(record)) if record else None
 
-        document = self._store.update(key, edited)
+        document = self._store.update(key, edit_document)
         return parse_as(key, document, PodRunRecord) if document else None
 
     def change_generation(
@@ -64,12 +64,12 @@ class PodRunDocuments:
     ) -> RunGeneration | None:
         """Edit the generation that has this job id, and return it; None if the run has gone on without it."""
 
-        def edited(record: PodRunRecord | None) -> PodRunRecord | None:
+        def edit_record(record: PodRunRecord | None) -> PodRunRecord | None:
             if record is None or record.job != job:
                 return record
             return replace(record, generation=edit(record.generation))
 
-        record = self.change(namespace, run, edited)
+        record = self.change(namespace, run, edit_record)
         return record.generation if record and record.job == job else None
 
     def note_snapshot(self, namespace: str, run: str, job: str) -> None:

@@ -114,7 +114,7 @@ class OperationSilentError(CwError):
     exit_code = ExitCode.ABORTED
 
 
-_STATE = {
+_JOB_STATE_AFTER_DEATH = {
     "take": "The job is resumed automatically. The take has made no snapshot, unless `list` shows one.",
     "restore": (
         "The restored processes are killed automatically, unless the whole job had resumed: check `ps`."
@@ -176,7 +176,7 @@ def _final_record(folder: Path) -> dict[str, Any]:
         raise OperationDiedError(
             operation=folder.name,
             phase=f", in phase {phase}" if phase else "",
-            state=_STATE.get(str(record.get("kind")), ""),
+            state=_JOB_STATE_AFTER_DEATH.get(str(record.get("kind")), ""),
             evidence=[f"pid {record.get('command', {}).get('pid', '?')}"],
         )
     return record
@@ -214,31 +214,31 @@ def _wait_remote(operation: RemoteOperation) -> dict[str, Any]:
     """Poll the store until another machine's operation has ended. A short outage of the store is waited out,
     and afterwards the command gets time to hold its key again.
     """
-    answered = runtime.monotonic()
-    trusted_from = 0.0
+    answered_at = runtime.monotonic()
+    believe_death_after = 0.0
     while True:
         try:
-            record, answered = _read_remote(operation), runtime.monotonic()
+            record, answered_at = _read_remote(operation), runtime.monotonic()
         except ClusterStoreUnreachableError:
-            if runtime.monotonic() > answered + _SILENCE.total_seconds():
+            if runtime.monotonic() > answered_at + _SILENCE.total_seconds():
                 raise
-            trusted_from = runtime.monotonic() + _SILENCE.total_seconds()
+            believe_death_after = runtime.monotonic() + _SILENCE.total_seconds()
         else:
             if record["outcome"] != RUNNING:
                 return record
-            if record["standing"] == DIED and answered > trusted_from:
+            if record["standing"] == DIED and answered_at > believe_death_after:
                 phase = f"; it was last seen in phase {record['phase']}" if record["phase"] else ""
                 raise OperationSilentError(operation=operation.name, host=record["who"]["host"], phase=phase)
         runtime.sleep(_STORE_POLL.total_seconds())
 
 
 def _abort_here(folder: Path) -> dict[str, Any]:
-    with _open_command(folder) as (command, runs):
+    with _open_command(folder) as (pidfd, runs):
         if not runs:
             raise OperationEndedError(operation=folder.name, outcome=describe_outcome(read_record(folder)))
         with dropping(ProcessLookupError):  # it is already exiting
-            signal.pidfd_send_signal(command, signal.SIGTERM)
-        _await(folder, command)
+            signal.pidfd_send_signal(pidfd, signal.SIGTERM)
+        _wait_for_exit(folder, pidfd)
     return _final_record(folder)
 
 
@@ -247,9 +247,9 @@ def abort_remote_takes_and_migrations(settings: Settings, job: str, patience: ti
     shared = SharedOperations.of(settings)
     if shared is None:
         return []
-    own = {folder.name for folder in operations_by_age(settings.state_dir)}
+    local_names = {folder.name for folder in operations_by_age(settings.state_dir)}
     running = (name for name, record in shared.all().items() if _is_running_take_or_migration(record, job))
-    remote = [name for name in running if name not in own]
+    remote = [name for name in running if name not in local_names]
     for name in remote:
         shared.request_abort(name, patience)
     deadline = runtime.monotonic() + (patience + _SILENCE).total_seconds()
@@ -267,20 +267,20 @@ def abort_takes_and_migrations(state_dir: Path, job: str, patience: timedelta) -
     """Abort a job's running takes and migrations, and return their ids. After `patience` their cleanup is
     interrupted too, and seconds later they are killed.
     """
-    ended = []
+    aborted_names = []
     for folder in operations_by_age(state_dir):
         record = {} if is_node_part(folder.name) else read_record(folder)
         if _is_running_take_or_migration(record, job):
-            ended.append(folder.name)
-            with dropping(OperationDiedError, ProcessLookupError), _open_command(folder) as (command, runs):
+            aborted_names.append(folder.name)
+            with dropping(OperationDiedError, ProcessLookupError), _open_command(folder) as (pidfd, runs):
                 steps = recovery_signals(record["command"]["pid"], patience.total_seconds())
                 for number, seconds in steps if runs else ():
-                    signal.pidfd_send_signal(command, number)
+                    signal.pidfd_send_signal(pidfd, number)
                     gone = select.poll()
-                    gone.register(command, select.POLLIN)
+                    gone.register(pidfd, select.POLLIN)
                     if gone.poll(seconds * 1e3):
                         break
-    return ended
+    return aborted_names
 
 
 def wait(operation: Path | RemoteOperation) -> dict[str, Any]:
@@ -291,24 +291,24 @@ def wait(operation: Path | RemoteOperation) -> dict[str, Any]:
     """
     if isinstance(operation, RemoteOperation):
         return _wait_remote(operation)
-    with _open_command(operation) as (command, runs):
+    with _open_command(operation) as (pidfd, runs):
         if runs:
-            _await(operation, command)
+            _wait_for_exit(operation, pidfd)
     return _final_record(operation)
 
 
-def _await(folder: Path, command: int) -> None:
-    """Wait until the process that coordinates an operation exits; `command` is its pidfd. If the process
+def _wait_for_exit(folder: Path, pidfd: int) -> None:
+    """Wait until the process that coordinates an operation exits; `pidfd` is its pidfd. If the process
     lives on after the operation, as a program that uses our Python API does, return a few seconds after the
     operation has ended.
     """
-    gone = select.poll()
-    gone.register(command, select.POLLIN)
-    ended: float | None = None
-    while not gone.poll(_POLL.total_seconds() * 1e3):
-        if ended is None and status_of(read_record(folder)) != RUNNING:
-            ended = runtime.monotonic()
-        if ended is not None and runtime.monotonic() > ended + _EXIT_TIMEOUT.total_seconds():
+    exit_poll = select.poll()
+    exit_poll.register(pidfd, select.POLLIN)
+    ended_at: float | None = None
+    while not exit_poll.poll(_POLL.total_seconds() * 1e3):
+        if ended_at is None and status_of(read_record(folder)) != RUNNING:
+            ended_at = runtime.monotonic()
+        if ended_at is not None and runtime.monotonic() > ended_at + _EXIT_TIMEOUT.total_seconds():
             return
 
 

@@ -78,10 +78,12 @@ def expired_records(
     :param keep: says whether to keep a record that would otherwise be deleted.
     :param newest: records that are exempt from the limit `most`, and are deleted only for their age.
     """
-    ours = sorted(name for name in names if _NAME.fullmatch(name))
-    oldest = f"{now.astimezone(UTC) - longest:%Y%m%dT%H%M%SZ}"
-    surplus = set(ours[: max(0, len(ours) - most)]).difference(newest)
-    return [name for name in ours if (name in surplus or _time(name) < oldest) and not keep(name)]
+    operation_ids = sorted(name for name in names if _NAME.fullmatch(name))
+    cutoff_time = f"{now.astimezone(UTC) - longest:%Y%m%dT%H%M%SZ}"
+    surplus = set(operation_ids[: max(0, len(operation_ids) - most)]).difference(newest)
+    return [
+        name for name in operation_ids if (name in surplus or _time(name) < cutoff_time) and not keep(name)
+    ]
 
 
 def delete_old_records(state_dir: Path, most: int, longest: timedelta) -> None:
@@ -90,7 +92,7 @@ def delete_old_records(state_dir: Path, most: int, longest: timedelta) -> None:
     """
     folder = records.operations_dir(state_dir)
 
-    def runs(name: str) -> bool:
+    def may_be_running(name: str) -> bool:
         record = records.read_record(folder / name)
         if record:
             return records.status_of(record) in (records.RUNNING, records.ELSEWHERE)
@@ -103,7 +105,7 @@ def delete_old_records(state_dir: Path, most: int, longest: timedelta) -> None:
     with dropping(OSError):
         names = [path.name for path in folder.iterdir()]
         newest = newest_of_jobs(_entries(state_dir, names)) if len(names) > most else ()
-        for name in expired_records(names, runtime.now(), most, longest, runs, newest):
+        for name in expired_records(names, runtime.now(), most, longest, may_be_running, newest):
             shutil.rmtree(folder / name, ignore_errors=True)
 
 
@@ -117,15 +119,17 @@ def _entries(state_dir: Path, names: Sequence[str]) -> dict[str, OperationSummar
     They are cached in one JSON file, so that each record is read only once. The cache needs no lock: these
     fields never change, and whatever it lacks is read from the record again.
     """
-    known: dict[str, OperationSummary] = {}
+    cached_entries: dict[str, OperationSummary] = {}
     with dropping(StateDamagedError, AttributeError, TypeError, ValueError):
         rows = read_json(state_dir / _INDEX).items()
-        known = {
-            name: OperationSummary(str(who), str(job), bool(made), int(at))
-            for name, (who, job, made, at) in rows
+        cached_entries = {
+            name: OperationSummary(str(owner), str(job), bool(made_snapshot), int(written))
+            for name, (owner, job, made_snapshot, written) in rows
         }
-    entries = {name: entry for name in names if (entry := known.get(name) or _entry(state_dir, name))}
-    if entries != known:
+    entries = {
+        name: entry for name in names if (entry := cached_entries.get(name) or _entry(state_dir, name))
+    }
+    if entries != cached_entries:
         with dropping(OSError):  # a full disk must not keep us from making room
             write_json(state_dir / _INDEX, entries, durable=False)
     return entries
@@ -136,8 +140,8 @@ def _entry(state_dir: Path, name: str) -> OperationSummary | None:
     with dropping(OSError, KeyError, TypeError, AttributeError):  # just starting, deleted or damaged
         record = records.read_record(folder)
         if records.status_of(record) not in (records.RUNNING, records.ELSEWHERE):
-            made = record["kind"] == "take" and bool(records.snapshot_of(folder, record))
+            made_snapshot = record["kind"] == "take" and bool(records.snapshot_of(folder, record))
             return OperationSummary(
-                str(record.get("owner", "")), str(record["job"]), made, folder.stat().st_mtime_ns
+                str(record.get("owner", "")), str(record["job"]), made_snapshot, folder.stat().st_mtime_ns
             )
     return None

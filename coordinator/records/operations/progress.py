@@ -32,19 +32,19 @@ class ProgressFile:
         self._changed = runtime.new_event()
         self._closed = runtime.new_event()
         self._thread: runtime.Thread | None = None
-        self._first = True
+        self._is_first_phase = True
         self._nodes: dict[str, dict[str, int]] = {}
-        self._begun = ""
+        self._phase_begun = ""
         self.phase_name = ""
 
     def phase(self, name: str) -> None:
         """Record the start of a phase on all nodes."""
         with self._lock:
-            self.phase_name, self._begun = name, now_text()
+            self.phase_name, self._phase_begun = name, now_text()
             self._nodes = {}
-        if self._first:
+        if self._is_first_phase:
             # No thread yet: on one node, the next step measures how this machine forks.
-            self._first = False
+            self._is_first_phase = False
             self._write()
             return
         self._schedule_write()
@@ -75,7 +75,7 @@ class ProgressFile:
             document: dict[str, Any] = {
                 "schema": "cw-snapshot/operation-progress/1",
                 "phase": self.phase_name,
-                "phase_begun": self._begun,
+                "phase_begun": self._phase_begun,
                 "written": now_text(),
                 "nodes": dict(self._nodes),
             }

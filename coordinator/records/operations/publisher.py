@@ -66,10 +66,10 @@ def publish_outcomes(shared: SharedOperations, state_dir: Path) -> None:
         for marker in sorted((state_dir / _UNPUBLISHED).iterdir()):
             folder = operations_dir(state_dir) / marker.name
             if read_record(folder):
-                found = summary(folder)
-                if found["standing"] in (RUNNING, ELSEWHERE):
+                operation = summary(folder)
+                if operation["standing"] in (RUNNING, ELSEWHERE):
                     continue
-                shared.save(shorten(found))
+                shared.save(shorten(operation))
             marker.unlink(missing_ok=True)
 
 
@@ -80,23 +80,23 @@ class _Publisher:
         self, shared: SharedOperations, settings: Settings, operation: str, phase: Callable[[], str]
     ) -> None:
         state_dir = settings.state_dir
-        self._quiet = min(_QUIET_SECONDS, settings.pause_limit.total_seconds())
+        self._quiet_seconds = min(_QUIET_SECONDS, settings.pause_limit.total_seconds())
         self._shared = shared
         self._state_dir = state_dir
         self._id = operation
         self._phase = phase
         self._folder = operations_dir(state_dir) / operation
-        self._pauses = read_record(self._folder).get("kind") in ("take", "migrate")
+        self._pauses_job = read_record(self._folder).get("kind") in ("take", "migrate")
         self._seen = "", 0.0
         """The newest phase, and when the thread first saw it."""
-        self._held = ExitStack()
+        self._hold_stack = ExitStack()
         self._hold: Hold | None = None
-        self._saved: Document = {}
+        self._saved_document: Document = {}
         self._saved_at = 0.0
         self._unanswered_since: float | None = None
         self._aborted = False
         self._ended = runtime.new_event()
-        self._signalling = runtime.new_lock()
+        self._signal_lock = runtime.new_lock()
         self._marker = state_dir / _UNPUBLISHED / operation
         with dropping(OSError):
             self._marker.parent.mkdir(mode=0o700, exist_ok=True)
@@ -105,7 +105,7 @@ class _Publisher:
 
     def close(self) -> None:
         """Publish the outcome, unless the store is away. Afterwards no signal is sent."""
-        with self._signalling:
+        with self._signal_lock:
             self._ended.set()
         since = self._unanswered_since or runtime.monotonic()
         self._thread.join(max(0.0, since + _PATIENCE_SECONDS - runtime.monotonic()))
@@ -118,27 +118,27 @@ class _Publisher:
         now = runtime.monotonic()
         if phase != self._seen[0]:
             self._seen = phase, now
-        return self._pauses and phase in (*PAUSING, "pause") and now - self._seen[1] < self._quiet
+        return self._pauses_job and phase in (*PAUSING, "pause") and now - self._seen[1] < self._quiet_seconds
 
     @contextmanager
-    def _asking(self) -> Iterator[None]:
+    def _calling_store(self) -> Iterator[None]:
         self._unanswered_since = self._unanswered_since or runtime.monotonic()
         yield
         self._unanswered_since = None
 
     def _run(self) -> None:
         # Whatever is wrong with the store, the operation goes on.
-        with dropping(Exception), self._held:
+        with dropping(Exception), self._hold_stack:
             while not self._ended.is_set():
                 with dropping(Exception):
-                    for step in (self._keep_hold, self._publish, self._obey):
+                    for step in (self._keep_hold, self._publish, self._handle_abort_request):
                         if not (self._ended.is_set() or self._in_short_pause()):
                             step()
                 self._ended.wait(POLL_SECONDS)
             self._shared.save(last := shorten(summary(self._folder)))
             if last["standing"] != RUNNING:  # it is, if the disk was too full for the outcome
                 self._marker.unlink(missing_ok=True)
-            self._held.close()
+            self._hold_stack.close()
             publish_outcomes(self._shared, self._state_dir)
             if self._id.endswith("0"):  # one operation in 16, since this lists them all
                 self._shared.delete_old()
@@ -148,37 +148,37 @@ class _Publisher:
             with dropping(HoldLostError):
                 self._hold.check()
                 return
-        with self._asking():
+        with self._calling_store():
             self._hold = None
-            self._held.close()
-            self._hold = self._held.enter_context(self._shared.hold(self._id))
+            self._hold_stack.close()
+            self._hold = self._hold_stack.enter_context(self._shared.hold(self._id))
 
     def _publish(self) -> None:
         if self._hold is None:  # readers would take the command for dead
             return
         now = runtime.monotonic()
         document = shorten(summary(self._folder))
-        changed = {key for key, value in document.items() if value != self._saved.get(key)}
-        if changed - {"progress"} or (changed and now - self._saved_at > _PROGRESS_SECONDS):
-            with self._asking():
+        changed_keys = {key for key, value in document.items() if value != self._saved_document.get(key)}
+        if changed_keys - {"progress"} or (changed_keys and now - self._saved_at > _PROGRESS_SECONDS):
+            with self._calling_store():
                 self._shared.save(document)
-            self._saved = document
+            self._saved_document = document
             self._saved_at = now
 
-    def _obey(self) -> None:
-        with self._asking():
+    def _handle_abort_request(self) -> None:
+        with self._calling_store():
             request = self._shared.abort_request(self._id)
         if request is None:
             return
         if request.get("kill_after") is not None:  # a recovery's
-            for number, seconds in recovery_signals(os.getpid(), request["kill_after"]):
-                self._signal(number)
+            for signal_number, seconds in recovery_signals(os.getpid(), request["kill_after"]):
+                self._signal(signal_number)
                 self._ended.wait(seconds)
         elif not self._aborted:
             self._aborted = True
             self._signal(signal.SIGTERM)
 
     def _signal(self, number: int) -> None:
-        with self._signalling:
+        with self._signal_lock:
             if not self._ended.is_set():
                 os.kill(os.getpid(), number)

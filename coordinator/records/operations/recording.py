@@ -138,20 +138,24 @@ def operation(
     :param name: the record's name, if the operation was started elsewhere; None generates a new id.
     """
     name = name or new_operation_id(kind)
-    what = {key: details[key] for key in ("owner", "snapshot", "repository", "options") if key in details}
-    trail = audit.action(settings, kind, id=name, job=job, nodes=nodes or [host()], **what)
+    audit_fields = {
+        key: details[key] for key in ("owner", "snapshot", "repository", "options") if key in details
+    }
+    trail = audit.action(settings, kind, id=name, job=job, nodes=nodes or [host()], **audit_fields)
     with (
         _logged(name, kind, job),
-        nullcontext(what) if kind in ("plan", "recover") else trail as line,  # a recovery writes its own
+        nullcontext(audit_fields)
+        if kind in ("plan", "recover")
+        else trail as audit_line,  # a recovery writes its own
         _recorded(settings, kind, job, details, nodes, name) as op,
     ):
         try:
             yield op
         finally:
             if op.result.get("snapshot"):
-                line["snapshot"] = op.result["snapshot"]
+                audit_line["snapshot"] = op.result["snapshot"]
             if op.failure:
-                line |= audit.outcome_of(op.failure)
+                audit_line |= audit.outcome_of(op.failure)
 
 
 @contextmanager
@@ -205,9 +209,9 @@ def _recorded(
     except OSError as error:
         shutil.rmtree(folder, ignore_errors=True)
         raise NoStateDirError(path=settings.state_dir, why=error.strerror) from error
-    shared = nodes is not None and not is_node_part(name)
+    is_published = nodes is not None and not is_node_part(name)
     with (
-        published(settings, name, lambda: op._progress.phase_name) if shared else nullcontext(),
+        published(settings, name, lambda: op._progress.phase_name) if is_published else nullcontext(),
         _outcome_recorded(op, record),
     ):
         yield op

@@ -29,9 +29,9 @@ KEPT = 500
 """How many of the newest operations stay in the store, besides the newest of `KEPT_JOBS` jobs."""
 KEPT_JOBS = 250
 _KEPT_FOR = timedelta(days=180)
-_NODES, _LINES, _CHARACTERS = 16, 3, 500
+_MAX_NODES, _MAX_EVIDENCE_LINES, _MAX_CHARACTERS = 16, 3, 500
 """How many node names, lines of evidence and characters of a text a document holds."""
-_WHOLE = (
+_UNSHORTENED_FIELDS = (
     *("id", "kind", "job", "owner", "who", "begun", "ended", "outcome", "standing", "exit_code", "phase"),
     *("phase_begun", "snapshot", "recoverable", "pause_seconds", "migration", "recovery", "within"),
 )
@@ -44,12 +44,12 @@ def shorten(summary: Mapping[str, Any]) -> Document:
     progress = summary["progress"].values()
     total = {key: sum(node[key] for node in progress) for key in ("done_bytes", "total_bytes")}
     return {
-        **{key: summary[key] for key in _WHOLE if key in summary},
-        **{key: summary.get(key) and summary[key][:_CHARACTERS] for key in ("message", "fix")},
-        "evidence": [line[:_CHARACTERS] for line in summary.get("evidence", [])[:_LINES]],
-        "nodes": nodes[:_NODES],
-        "moves": dict(list(summary["moves"].items())[:_NODES]),
-        "more_nodes": len(nodes[_NODES:]),
+        **{key: summary[key] for key in _UNSHORTENED_FIELDS if key in summary},
+        **{key: summary.get(key) and summary[key][:_MAX_CHARACTERS] for key in ("message", "fix")},
+        "evidence": [line[:_MAX_CHARACTERS] for line in summary.get("evidence", [])[:_MAX_EVIDENCE_LINES]],
+        "nodes": nodes[:_MAX_NODES],
+        "moves": dict(list(summary["moves"].items())[:_MAX_NODES]),
+        "more_nodes": len(nodes[_MAX_NODES:]),
         "progress": {"all": total} if progress else {},
     }
 
@@ -75,20 +75,22 @@ class SharedOperations:
 
     def all(self) -> dict[str, Document]:
         """Return the summary of each operation, by its id."""
-        listed = (found.document for found in self._store.list("operations").values())
-        checked = (self._checked(document) for document in listed if _is_visible(document))
-        return {document["id"]: document for document in checked if document}
+        documents = (stored.document for stored in self._store.list("operations").values())
+        checked_documents = (
+            self._check_liveness(document) for document in documents if _is_visible(document)
+        )
+        return {document["id"]: document for document in checked_documents if document}
 
     def find(self, operation: str) -> Document | None:
         """Return the summary of an operation, or None if the store has none."""
         document = self._read(operation)
-        return document and self._checked(document)
+        return document and self._check_liveness(document)
 
     def _read(self, operation: str) -> Document | None:
-        found = self._store.get(f"operations/{operation}.json")
-        return found.document if found and _is_visible(found.document) else None
+        stored = self._store.get(f"operations/{operation}.json")
+        return stored.document if stored and _is_visible(stored.document) else None
 
-    def _checked(self, document: Document) -> Document | None:
+    def _check_liveness(self, document: Document) -> Document | None:
         """Mark an operation as `died` if it has no outcome and nobody holds its key."""
         if document["standing"] != RUNNING or self._store.holder(f"operations/{document['id']}.lock"):
             return document
@@ -115,8 +117,8 @@ class SharedOperations:
         self._store.update(f"abort/{operation}.json", lambda _: request)
 
     def abort_request(self, operation: str) -> Document | None:
-        found = self._store.get(f"abort/{operation}.json")
-        return found.document if found else None
+        stored = self._store.get(f"abort/{operation}.json")
+        return stored.document if stored else None
 
     def delete_old(self) -> None:
         """Delete all but the newest operations, and the requests to abort those that have ended."""
@@ -132,7 +134,7 @@ class SharedOperations:
             runtime.now(),
             KEPT,
             _KEPT_FOR,
-            lambda name: (self._checked(known[name]) or {}).get("standing") == RUNNING,
+            lambda name: (self._check_liveness(known[name]) or {}).get("standing") == RUNNING,
             newest_of_jobs(entries, KEPT_JOBS),
         )
         running = {f"abort/{name}.json" for name, d in known.items() if d["standing"] == RUNNING}

@@ -60,16 +60,16 @@ class PastTake:
 def past_takes(state_dir: Path) -> Iterator[PastTake]:
     """Yield the takes that succeeded on this node, newest first."""
     folder = state_dir / "operations"
-    names = sorted((p.name for p in folder.glob("*-take-*")), reverse=True) if folder.is_dir() else []
+    names = sorted((path.name for path in folder.glob("*-take-*")), reverse=True) if folder.is_dir() else []
     for name in names[:_MAX_RECORDS]:
         try:
             record = read_json(folder / name / "operation.json")
         except StateDamagedError as error:
             log_dropped(error)
             continue
-        found = _past_take(record)
-        if found:
-            yield found
+        take = _past_take(record)
+        if take:
+            yield take
 
 
 def _past_take(record: Any) -> PastTake | None:
@@ -106,18 +106,18 @@ def _pause_ratio(result: Mapping[str, Any]) -> float | None:
 
 
 def _gpu_seconds_per_byte(result: Mapping[str, Any]) -> float | None:
-    parts = result.get("pause_parts_seconds", {})
+    times = result.get("pause_parts_seconds", {})
     nbytes = (result["predicted"] or {}).get("gpu_bytes")
-    if not nbytes or not {"held", "went"} <= parts.keys():
+    if not nbytes or not {"held", "went"} <= times.keys():
         return None
     return float(
-        (parts["held"] - parts["locked"] + parts.get("released", parts["went"]) - parts["shadowed"]) / nbytes
+        (times["held"] - times["locked"] + times.get("released", times["went"]) - times["shadowed"]) / nbytes
     )
 
 
 def _nccl_seconds(result: Mapping[str, Any]) -> float | None:
-    parts = result.get("pause_parts_seconds", {})
-    return float(parts["locked"] + parts["went"] - parts["released"]) if "released" in parts else None
+    times = result.get("pause_parts_seconds", {})
+    return float(times["locked"] + times["went"] - times["released"]) if "released" in times else None
 
 
 def predict_rates(takes: Sequence[PastTake], job: str, repository: str | None, cores: int) -> MeasuredRates:
@@ -126,33 +126,35 @@ def predict_rates(takes: Sequence[PastTake], job: str, repository: str | None, c
 
     :param takes: this node's earlier takes, newest first.
     """
-    of_job = [t for t in takes if t.job == job and t.repository == (repository or t.repository)][
-        :_MEDIAN_TAKES
-    ]
-    into = [t for t in takes if t.repository == repository][:_MEDIAN_TAKES]
-    factor = _pause_factor([t.pause_ratio for t in takes if t.job == job and t.pause_ratio][:_MEDIAN_TAKES])
-    assumed = float(ASSUMED_RATE_OF_CORE * cores)
-    found = MeasuredRates(assumed, "assumed, no large take yet", _stored_share(of_job), factor)
-    found = _with_gpu_rates(found, takes, job)
-    for chosen, source in (
-        (of_job, "earlier takes of this job"),
-        (into, "earlier takes into this repository"),
+    job_takes = [
+        take for take in takes if take.job == job and take.repository == (repository or take.repository)
+    ][:_MEDIAN_TAKES]
+    repository_takes = [take for take in takes if take.repository == repository][:_MEDIAN_TAKES]
+    factor = _pause_factor(
+        [take.pause_ratio for take in takes if take.job == job and take.pause_ratio][:_MEDIAN_TAKES]
+    )
+    assumed_rate = float(ASSUMED_RATE_OF_CORE * cores)
+    rates = MeasuredRates(assumed_rate, "assumed, no large take yet", _stored_share(job_takes), factor)
+    rates = _with_gpu_rates(rates, takes, job)
+    for sample, source in (
+        (job_takes, "earlier takes of this job"),
+        (repository_takes, "earlier takes into this repository"),
     ):
-        rate = _rate(chosen)
+        rate = _rate(sample)
         if rate:
-            return replace(found, bytes_per_second=rate, source=source)
-    return found
+            return replace(rates, bytes_per_second=rate, source=source)
+    return rates
 
 
 def _rate(takes: Sequence[PastTake]) -> float | None:
-    large = [t for t in takes if t.seen_bytes >= _LEAST_FOR_RATE and t.store_seconds > 0]
-    found = [t.seen_bytes / t.store_seconds for t in large]
-    return median(found) if found else None
+    large_takes = [take for take in takes if take.seen_bytes >= _LEAST_FOR_RATE and take.store_seconds > 0]
+    rates = [take.seen_bytes / take.store_seconds for take in large_takes]
+    return median(rates) if rates else None
 
 
 def _stored_share(takes: Sequence[PastTake]) -> float | None:
-    found = [t.stored_bytes / t.seen_bytes for t in takes if t.seen_bytes]
-    return median(found) if found else None
+    shares = [take.stored_bytes / take.seen_bytes for take in takes if take.seen_bytes]
+    return median(shares) if shares else None
 
 
 def _pause_factor(ratios: Sequence[float]) -> float:

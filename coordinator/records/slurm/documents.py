@@ -52,14 +52,14 @@ class SlurmDocuments:
         """
         key = f"{_JOBS}/{record.number}.json"
 
-        def edited(document: Document | None) -> Document | None:
+        def edit_document(document: Document | None) -> Document | None:
             stored = parse_as(key, document, SlurmJobRecord) if document else None
             if stored is None or (stored.uid, stored.attempt) != (record.uid, record.attempt):
                 return document
             edit(stored)
             return dict(msgspec.to_builtins(stored))
 
-        document = self.store.update(key, edited)
+        document = self.store.update(key, edit_document)
         return parse_as(key, document, SlurmJobRecord) if document else record
 
     def change_if_needed(

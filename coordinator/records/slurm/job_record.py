@@ -121,9 +121,11 @@ class SlurmJobRecord:
 
         If the script skips what is done, a saved step gets the number of the first that has finished.
         """
-        saved = [step.step for step in self.resumable]
-        finished = [step.step for step in self.steps if step.state == "finished" and step.step != BATCH]
-        return [*saved, *finished[:1]] if saved else []
+        saved_numbers = [step.step for step in self.resumable]
+        finished_numbers = [
+            step.step for step in self.steps if step.state == "finished" and step.step != BATCH
+        ]
+        return [*saved_numbers, *finished_numbers[:1]] if saved_numbers else []
 
     @property
     def protected_numbers(self) -> set[str]:
@@ -157,18 +159,18 @@ class SlurmJobRecord:
         """Choose which saved step, if any, a waiting one continues."""
         if number in self.starts:
             return
-        taken = {start.id for start in self.starts.values()}
-        free = [step for step in self.resumable if step.id not in taken and step.size == size]
+        claimed_ids = {start.id for start in self.starts.values()}
+        candidates = [step for step in self.resumable if step.id not in claimed_ids and step.size == size]
         # Steps in the background get their numbers in any order.
-        free.sort(key=lambda step: step.step != number)
-        same = [step for step in free if step.digests.exact == digests.exact]
+        candidates.sort(key=lambda step: step.step != number)
+        matches = [step for step in candidates if step.digests.exact == digests.exact]
         # Nothing comes before step 0, so there a time in the run's name may differ.
         if number == "0" and {step.step for step in self.steps if step.step.isdecimal()} == {"0"}:
-            same += [step for step in free if step.digests.without_times == digests.without_times]
-        same = [step for step in same if not self._may_be_another(step, number, variables)]
-        if same:
-            has_old_time = same[0].digests.exact != digests.exact
-            self.starts[number] = StepStartDecision("waiting", same[0].id, has_old_time=has_old_time)
+            matches += [step for step in candidates if step.digests.without_times == digests.without_times]
+        matches = [step for step in matches if not self._may_be_another(step, number, variables)]
+        if matches:
+            has_old_time = matches[0].digests.exact != digests.exact
+            self.starts[number] = StepStartDecision("waiting", matches[0].id, has_old_time=has_old_time)
         elif any(step.step == number for step in self.resumable):
             why = f"step {number} has another command, folder, environment or size than before the requeue"
             self.starts[number] = StepStartDecision("anew", why=why)
@@ -177,13 +179,15 @@ class SlurmJobRecord:
 
     def _may_be_another(self, saved: ProtectedStep, number: str, variables: str) -> bool:
         """Return whether a waiting step with a saved one's command may be another step of the script."""
-        others = [step for step in self.steps if step is not saved and step.digests == saved.digests]
-        finished = [step for step in others if step.state == "finished"]
+        steps_with_same_command = [
+            step for step in self.steps if step is not saved and step.digests == saved.digests
+        ]
+        finished = [step for step in steps_with_same_command if step.state == "finished"]
         # The script runs its finished steps again.
         if number != saved.step and any(step.variables == variables for step in finished):
             return True
         # Variables differ for many harmless reasons, so they count only where the command says too little.
-        is_repeated = bool(finished) or any(step.step != saved.step for step in others)
+        is_repeated = bool(finished) or any(step.step != saved.step for step in steps_with_same_command)
         return is_repeated and saved.variables != variables
 
     def start_anew(self, number: str, why: str) -> None:
@@ -203,17 +207,17 @@ class SlurmJobRecord:
 
     def add_step(self, new: ProtectedStep) -> None:
         """Record a step that has started from the top. It replaces a saved one with its number."""
-        taken = {start.id for number, start in self.starts.items() if number != new.step}
+        claimed_ids = {start.id for number, start in self.starts.items() if number != new.step}
         for step in self.resumable:
-            if step.step == new.step and step.id not in taken:
+            if step.step == new.step and step.id not in claimed_ids:
                 step.state = "abandoned"
         self.steps.append(new)
         self.reasons.pop(new.step, None)
 
     def finish(self, number: str) -> None:
         """Note that a step of this attempt has succeeded. It may have, before its restorer has said so."""
-        resumed = [self.starts[number].id] if number in self.starts else []
-        for job in [*resumed, *(step.id for step in self.running if step.step == number)]:
+        resumed_ids = [self.starts[number].id] if number in self.starts else []
+        for job in [*resumed_ids, *(step.id for step in self.running if step.step == number)]:
             self.end_step(job, "finished")
 
     def end_step(self, job: str, state: Literal["finished", "abandoned"]) -> None:

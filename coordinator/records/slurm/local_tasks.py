@@ -17,7 +17,7 @@ from cw_snapshot.snapshot.kernel import procfs
 
 ADOPTED = b"A"
 SAVED = b"S"
-_NAME = "/memfd:cw-task (deleted)"
+_MEMFD_NAME = "/memfd:cw-task (deleted)"
 _MOST_BYTES = 64 << 10
 _STATES = {"w": "waiting", "s": "started", "r": "restored", "t": "terminating"}
 _HEAD = re.compile(
@@ -56,31 +56,31 @@ def parse(data: bytes) -> WrapperFacts | None:
 
 def read(pid: int) -> WrapperFacts | None:
     """Return the facts of a cw-task's reaper; None for any other process."""
-    with dropping(OSError, procfs.ProcessGoneError), _opened(pid) as fd:
+    with dropping(OSError, procfs.ProcessGoneError), _open_memfd(pid) as fd:
         return parse(os.pread(fd, _MOST_BYTES, 0))
     return None
 
 
 def leave_mark(pid: int, mark: bytes) -> None:
     """Does nothing to any other process, such as a cw-standby."""
-    with dropping(OSError, procfs.ProcessGoneError), _opened(pid) as fd:
+    with dropping(OSError, procfs.ProcessGoneError), _open_memfd(pid) as fd:
         os.pwrite(fd, mark, 1)
 
 
 @contextmanager
-def _opened(pid: int) -> Iterator[int]:
-    number = next((held.fd for held in procfs.descriptors(pid) if held.target == _NAME), -1)
-    with ExitStack() as opened:
+def _open_memfd(pid: int) -> Iterator[int]:
+    number = next((held.fd for held in procfs.descriptors(pid) if held.target == _MEMFD_NAME), -1)
+    with ExitStack() as stack:
         # The user may have put another file there by now, which root must not open.
         handle = os.open(procfs.PROC / f"{pid}/fd/{number}", os.O_PATH)
-        opened.callback(os.close, handle)
+        stack.callback(os.close, handle)
         sample = os.memfd_create("sample")
-        opened.callback(os.close, sample)
+        stack.callback(os.close, sample)
         if (
             os.fstat(handle).st_dev != os.fstat(sample).st_dev
-            or os.readlink(f"/proc/self/fd/{handle}") != _NAME
+            or os.readlink(f"/proc/self/fd/{handle}") != _MEMFD_NAME
         ):
-            raise FileNotFoundError(_NAME)
+            raise FileNotFoundError(_MEMFD_NAME)
         fd = os.open(f"/proc/self/fd/{handle}", os.O_RDWR | os.O_NONBLOCK)
-        opened.callback(os.close, fd)
+        stack.callback(os.close, fd)
         yield fd

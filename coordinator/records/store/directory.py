@@ -64,25 +64,25 @@ class DirectoryStore(ClusterStore):
 
     def get(self, key: str) -> StoredDocument | None:
         path = self.state_dir / check_key(key, document=True)
-        data = _read(path)
-        return None if data is None else decode_document(data, path, _version(data))
+        content = _read(path)
+        return None if content is None else decode_document(content, path, _version(content))
 
     def put(self, key: str, document: Document | None, version: str | None) -> str | None:
         path = self.state_dir / check_key(key, document=True)
         self._make_folders(key)
-        data = None if document is None else f"{indented_json(document)}\n".encode()
+        content = None if document is None else f"{indented_json(document)}\n".encode()
         with ExitStack() as stack:
-            temporary = None if data is None else stack.enter_context(_synced_copy(path, data))
+            temporary = None if content is None else stack.enter_context(_synced_copy(path, content))
             with self._writing(path.parent):
-                old = _read(path)
-                if version != (None if old is None else _version(old)):
+                old_content = _read(path)
+                if version != (None if old_content is None else _version(old_content)):
                     raise StoreConflictError(key=key)
                 if temporary:
                     temporary.replace(path)
                 else:
                     path.unlink(missing_ok=True)
         sync_folder(path.parent)
-        return None if data is None else _version(data)
+        return None if content is None else _version(content)
 
     def list(self, folder: str) -> dict[str, StoredDocument]:
         prefix = folder_prefix(folder)
@@ -97,9 +97,9 @@ class DirectoryStore(ClusterStore):
     def hold(self, key: str, who: str = "") -> Iterator[Hold]:
         path = self.state_dir / check_key(key, document=False)
         self._make_folders(key)
-        with ExitStack() as held:
+        with ExitStack() as stack:
             try:
-                held.enter_context(job_lock(path, path.stem))
+                stack.enter_context(job_lock(path, path.stem))
             except BusyError as error:
                 raise busy_error(key, _noted_holder(path) or error.holder) from error
             with dropping(OSError):  # a full disk must not keep a job from being stopped
@@ -130,10 +130,10 @@ class DirectoryStore(ClusterStore):
     def _writing(self, folder: Path) -> Iterator[None]:
         """Keep other writers out of a folder, for a comparison and a rename."""
         deadline = runtime.monotonic() + _LOCK_SECONDS
-        with ExitStack() as held:
+        with ExitStack() as stack:
             while True:
                 with dropping(BlockingIOError):
-                    held.enter_context(flocked(folder, fcntl.LOCK_EX | fcntl.LOCK_NB))
+                    stack.enter_context(flocked(folder, fcntl.LOCK_EX | fcntl.LOCK_NB))
                     break
                 if runtime.monotonic() > deadline:
                     why = f"a stopped process has locked {folder}; `lslocks` shows which"

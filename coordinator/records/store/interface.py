@@ -186,13 +186,13 @@ class ClusterStore(ABC):
         `change` is called again whenever another writer was faster. It must not modify its argument.
         """
         while True:
-            found = self.get(key)
-            old = found.document if found else None
+            stored = self.get(key)
+            old = stored.document if stored else None
             new = change(old)
             if new == old:
                 return new
             with dropping(StoreConflictError):
-                self.put(key, new, found.version if found else None)
+                self.put(key, new, stored.version if stored else None)
                 return new
 
 
@@ -247,15 +247,15 @@ def readable_documents(
     keys: Iterable[str], read: Callable[[str], StoredDocument | None]
 ) -> dict[str, StoredDocument]:
     """Read the documents of a listing. A damaged one is left out with a warning: it must hide no other."""
-    found = {}
+    documents = {}
     for key in keys:
         try:
             stored = read(key)
             if stored:
-                found[key] = stored
+                documents[key] = stored
         except StateDamagedError as error:
             warn_once(error.message)
-    return found
+    return documents
 
 
 def busy_error(key: str, who: str) -> BusyError:

@@ -68,8 +68,8 @@ def kubernetes_api(settings: Settings) -> KubernetesApi | None:
 def _stamp(path: Path) -> tuple[int, ...]:
     """Return what changes when a file does."""
     with dropping(OSError):
-        seen = path.stat()
-        return seen.st_ino, seen.st_size, seen.st_mtime_ns, seen.st_ctime_ns
+        file_stat = path.stat()
+        return file_stat.st_ino, file_stat.st_size, file_stat.st_mtime_ns, file_stat.st_ctime_ns
     return ()
 
 

@@ -24,7 +24,7 @@ _SLACK_NANOSECONDS = 2 * 10**9
 """The tolerance, in nanoseconds, when checking whether a job's record has changed since the index of running
 jobs was last complete. Some file systems round file times.
 """
-_searching = runtime.new_lock()
+_scan_lock = runtime.new_lock()
 """The lock held while all job records are scanned to fill the index, so that an agent's threads share one
 scan.
 """
@@ -41,17 +41,17 @@ def backfill_index(
     :return: the ids of the jobs that may be running, even if they could not be added to the index because the
         state directory is full or read-only.
     """
-    before = index.stamp
-    with _searching:
-        if index.stamp != before:
+    stamp_before = index.stamp
+    with _scan_lock:
+        if index.stamp != stamp_before:
             return set(index.entries())
         times = written()
-        found = {job for job in times if not is_over(job)}
-        if index.add_missing(found):
+        active_jobs = {job for job in times if not is_over(job)}
+        if index.add_missing(active_jobs):
             with dropping(OSError, NoStateDirError):
                 index.mark_complete(stamp)
-                index.note_ended(sorted(times.keys() - found, key=times.__getitem__)[-RECENT:])
-        return found
+                index.note_ended(sorted(times.keys() - active_jobs, key=times.__getitem__)[-RECENT:])
+        return active_jobs
 
 
 def change_times(folder: Path, suffix: str = "", since: int | None = None) -> dict[str, int]:
@@ -60,15 +60,15 @@ def change_times(folder: Path, suffix: str = "", since: int | None = None) -> di
 
     :param since: also skip entries that last changed before this time.
     """
-    found = {}
+    times = {}
     with os.scandir(folder) as entries:
         for entry in entries:
             if entry.name.endswith(suffix):
                 with dropping(FileNotFoundError):
-                    at = entry.stat().st_ctime_ns
-                    if since is None or at >= since - _SLACK_NANOSECONDS:
-                        found[entry.name.removesuffix(suffix)] = at
-    return found
+                    changed_at = entry.stat().st_ctime_ns
+                    if since is None or changed_at >= since - _SLACK_NANOSECONDS:
+                        times[entry.name.removesuffix(suffix)] = changed_at
+    return times
 
 
 def modification_time(folder: Path) -> int | None:
@@ -101,28 +101,32 @@ def jobs_with_processes(jobs: Path) -> set[str]:
     Any user can start a process that looks like a cw-init, so this proves nothing: it only says which records
     are worth reading.
     """
-    found = set(_inits(int(runtime.monotonic() / _PROCESSES_SECONDS)).get(os.path.realpath(jobs), ()))
+    job_ids = set(
+        _scan_init_processes(int(runtime.monotonic() / _PROCESSES_SECONDS)).get(os.path.realpath(jobs), ())
+    )
     state_dir = jobs.parents[2] if jobs.parent.parent.name == "trees" else jobs.parent
     for link in (state_dir / "standbys" / procfs.boot_id()).glob("*.job"):  # see `StandbyRegistry.bind`
         with dropping(OSError):
-            found.add(os.readlink(link))
-    return found
+            job_ids.add(os.readlink(link))
+    return job_ids
 
 
 @lru_cache(maxsize=1)
-def _inits(_period: int) -> dict[str, set[str]]:
+def _scan_init_processes(_period: int) -> dict[str, set[str]]:
     """Scan /proc for cw-init processes, and return their job ids, grouped by the folder that holds the job's
     record.
     """
-    found: dict[str, set[str]] = {}
+    jobs_by_folder: dict[str, set[str]] = {}
     for pid in filter(str.isdigit, os.listdir(procfs.PROC)):
         # The name first: reading a command line waits for the process's memory.
-        with dropping(OSError), open(f"{procfs.PROC}/{pid}/comm", "rb", buffering=0) as name:  # noqa: PTH123
-            if name.read(16) == b"cw-init\n":
+        with dropping(OSError), open(f"{procfs.PROC}/{pid}/comm", "rb", buffering=0) as comm_file:  # noqa: PTH123
+            if comm_file.read(16) == b"cw-init\n":
                 words = os.fsdecode((procfs.PROC / pid / "cmdline").read_bytes()).split("\0")
-                status = next((word for word in words if word.startswith("--status=")), None)
-                if status:
+                status_option = next((word for word in words if word.startswith("--status=")), None)
+                if status_option:
                     # cw-init cuts the file's name off in place, so the folder may be all that is left.
-                    job = Path(status.removeprefix("--status=").removesuffix("status.json")).parent
-                    found.setdefault(str(job.parent), set()).add(job.name)
-    return found
+                    job_folder = Path(
+                        status_option.removeprefix("--status=").removesuffix("status.json")
+                    ).parent
+                    jobs_by_folder.setdefault(str(job_folder.parent), set()).add(job_folder.name)
+    return jobs_by_folder

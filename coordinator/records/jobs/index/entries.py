@@ -42,18 +42,18 @@ class JobIndex:
 
     def entries(self) -> dict[str, list[str]]:
         """Return, by job id, the names of the empty files that mark the job as possibly running."""
-        found: dict[str, list[str]] = {}
+        entries_by_job: dict[str, list[str]] = {}
         for name in _names(self._folder):
             if not name.startswith("."):
-                found.setdefault(name.partition("@")[0], []).append(name)
-        return found
+                entries_by_job.setdefault(name.partition("@")[0], []).append(name)
+        return entries_by_job
 
     @contextmanager
     def adding(self, job: str) -> Iterator[None]:
         """Mark a job as possibly running, with an index file that stays locked so that nobody removes it.
         Write the job's record within this context.
         """
-        with self._file(f"{job}@{runtime.token_hex(8)}"):
+        with self._create_locked_file(f"{job}@{runtime.token_hex(8)}"):
             if self._durable:
                 sync_folder(self._folder)
             yield
@@ -77,25 +77,25 @@ class JobIndex:
 
         :param is_over: reads the record again to confirm that the job has ended. Its answer is returned.
         """
-        settled = [name for name in entries if lock_is_held(self._folder / name) is False]
+        unlocked_entries = [name for name in entries if lock_is_held(self._folder / name) is False]
         if not is_over():
             return False
         with dropping(OSError):
-            for name in settled:
+            for name in unlocked_entries:
                 (self._folder / name).unlink(missing_ok=True)
             self.note_ended([job])
         return True
 
     def note_ended(self, jobs: Iterable[str]) -> None:
         """Add jobs to the list of recently ended ones. Pass the oldest first."""
-        ended = self._folder / ".ended"
-        ended.mkdir(mode=0o700, exist_ok=True)
+        ended_folder = self._folder / ".ended"
+        ended_folder.mkdir(mode=0o700, exist_ok=True)
         for job in jobs:
-            (ended / job).touch(0o600)
-        names = _names(ended)
+            (ended_folder / job).touch(0o600)
+        names = _names(ended_folder)
         if len(names) > 2 * RECENT:
-            for name in sorted(names, key=lambda name: (ended / name).stat().st_mtime_ns)[:-RECENT]:
-                (ended / name).unlink(missing_ok=True)
+            for name in sorted(names, key=lambda name: (ended_folder / name).stat().st_mtime_ns)[:-RECENT]:
+                (ended_folder / name).unlink(missing_ok=True)
 
     def recent(self) -> set[str]:
         """Return the ids of the jobs that may be running or have ended recently, or of all jobs if there are
@@ -103,9 +103,9 @@ class JobIndex:
         """
         names = {*self.entries(), *_names(self._folder / ".ended")}
         with dropping(FileNotFoundError), os.scandir(self._records) as records:
-            few = list(islice(records, RECENT + 1))
-            if len(few) <= RECENT:
-                names.update(entry.name.removesuffix(".json") for entry in few)
+            first_records = list(islice(records, RECENT + 1))
+            if len(first_records) <= RECENT:
+                names.update(entry.name.removesuffix(".json") for entry in first_records)
         return names
 
     @property
@@ -124,11 +124,11 @@ class JobIndex:
 
         :param stamp: the modification time of the folder of records for which that holds, in nanoseconds.
         """
-        with self._file(".complete", stamp):
+        with self._create_locked_file(".complete", stamp):
             pass
 
     @contextmanager
-    def _file(self, name: str, stamp: int = 0) -> Iterator[None]:
+    def _create_locked_file(self, name: str, stamp: int = 0) -> Iterator[None]:
         """Create an empty file that is already locked when it appears under its name, and hold the lock."""
         if not self._folder.is_dir():
             for folder in (self._folder.parent, self._folder):

@@ -36,17 +36,17 @@ class NodeJobIndex(JobIndex):
         """
         if not self._jobs.is_dir():
             return {}
-        found = set[str]()
+        backfilled_jobs = set[str]()
         if self.stamp is None:
-            found = backfill.backfill_index(
+            backfilled_jobs = backfill.backfill_index(
                 self, 0, partial(backfill.change_times, self._jobs), self._is_over
             )
         entries = self.entries()
-        seen = backfill.jobs_with_processes(self._jobs) - entries.keys()
-        missing = {job for job in seen if not self._is_over(job)}
+        unindexed_jobs = backfill.jobs_with_processes(self._jobs) - entries.keys()
+        missing = {job for job in unindexed_jobs if not self._is_over(job)}
         if missing:
             self.add_missing(missing)
-        return {job: entries.get(job, []) for job in sorted({*entries, *found, *missing})}
+        return {job: entries.get(job, []) for job in sorted({*entries, *backfilled_jobs, *missing})}
 
     def drop_if_ended(self, job: str, entries: list[str]) -> bool:
         return self.drop(job, entries, partial(self._is_over, job))

@@ -31,27 +31,27 @@ class DirectoryJobDocuments(JobDocuments):
         self._store = DirectoryStore(state_dir)
         self._folder = state_dir / FOLDER
         self._index = JobIndex(state_dir, FOLDER, durable=True)
-        self._own_change = partial(backfill.indexed_change, self._index, self._folder)
+        self._indexed_change = partial(backfill.indexed_change, self._index, self._folder)
 
     def get(self, job: str, kind: DocumentKind) -> Document | None:
-        found = self._store.get(_key(job, kind))
-        return found.document if found else None
+        stored = self._store.get(_key(job, kind))
+        return stored.document if stored else None
 
     def place(self, job: str, kind: DocumentKind) -> str:
         return str(self._store.path(_key(job, kind)))
 
     def update(self, job: str, kind: DocumentKind, change: DocumentChange) -> None:
         while True:
-            found = self._store.get(key := _key(job, kind))
-            old = found.document if found else None
+            stored = self._store.get(key := _key(job, kind))
+            old = stored.document if stored else None
             new = change(old)
             if new is old:
                 return
-            with dropping(StoreConflictError), ExitStack() as around:
+            with dropping(StoreConflictError), ExitStack() as stack:
                 if kind == "record" and new and not new.get("stopped"):
-                    around.enter_context(self._index.adding(job))
-                with self._own_change():
-                    self._store.put(key, new, found.version if found else None)
+                    stack.enter_context(self._index.adding(job))
+                with self._indexed_change():
+                    self._store.put(key, new, stored.version if stored else None)
                 return
 
     def forget(self, job: str) -> None:
@@ -66,23 +66,23 @@ class DirectoryJobDocuments(JobDocuments):
 
     @contextmanager
     def hold(self, job: str, kind: HoldKind) -> Iterator[None]:
-        with ExitStack() as held:
-            with self._own_change():
-                held.enter_context(self._store.hold(f"{FOLDER}/{job}.{kind}"))
+        with ExitStack() as stack:
+            with self._indexed_change():
+                stack.enter_context(self._store.hold(f"{FOLDER}/{job}.{kind}"))
             yield
 
     def is_held(self, job: str, kind: HoldKind) -> bool:
         return bool(lock_is_held(self._folder / f"{job}.{kind}"))
 
     def candidates(self, has_ended: Callable[[str], bool]) -> set[str]:
-        found = set[str]()
+        backfilled_jobs = set[str]()
         stamp = self._index.stamp
-        now = backfill.modification_time(self._folder)
-        if now is not None and now != stamp:  # an older release may have written records
-            since = stamp if stamp is not None and stamp < now else None
-            written = partial(backfill.change_times, self._folder, ".json", since)
-            found = backfill.backfill_index(self._index, now, written, has_ended)
-        return found | self.listed()
+        folder_mtime = backfill.modification_time(self._folder)
+        if folder_mtime is not None and folder_mtime != stamp:  # an older release may have written records
+            since = stamp if stamp is not None and stamp < folder_mtime else None
+            change_times = partial(backfill.change_times, self._folder, ".json", since)
+            backfilled_jobs = backfill.backfill_index(self._index, folder_mtime, change_times, has_ended)
+        return backfilled_jobs | self.listed()
 
     def listed(self) -> set[str]:
         return set(self._index.entries())

@@ -68,8 +68,8 @@ class JobEntries:
 
     def last_read(self, job: str) -> JobEntry | None:
         """Return this machine's copy of a job's entry, or else this process's."""
-        found = self.copies.load(job, self._newest.get(job, _NOTHING)) or self._newest.get(job)
-        return found.entry if found else None
+        packed = self.copies.load(job, self._newest.get(job, _NOTHING)) or self._newest.get(job)
+        return packed.entry if packed else None
 
     def keep_only(self, jobs: Collection[str]) -> None:
         """Drop the copies of all other jobs."""
@@ -90,8 +90,8 @@ class JobEntries:
                 if entry is old.entry or (entry is None and version is None):
                     return
                 new = pack(entry, old) if entry else _NOTHING
-                tidy = entry is None or new.parts.keys() != old.parts.keys()
-                stored = store.list(_parts_folder(job)) if tidy else {}
+                parts_change = entry is None or new.parts.keys() != old.parts.keys()
+                stored_parts = store.list(_parts_folder(job)) if parts_change else {}
                 for name in new.parts.keys() - old.parts.keys():
                     with dropping(StoreConflictError):  # only our own write can have this name
                         store.put(_part_key(job, name), {"zstd": new.parts[name]}, None)
@@ -100,31 +100,33 @@ class JobEntries:
                     break
         self._remember(job, new)
         with dropping(ClusterStoreUnreachableError), self.reaching() as store:
-            for key in stored.keys() - {_part_key(job, name) for name in new.parts}:
+            for key in stored_parts.keys() - {_part_key(job, name) for name in new.parts}:
                 with dropping(StoreConflictError):
-                    store.put(key, None, stored[key].version)
+                    store.put(key, None, stored_parts[key].version)
 
     def _read(self, job: str) -> tuple[PackedEntry, str | None]:
-        damaged = None
-        while found := self.store.get(_key(job)):
+        unreadable_version = None
+        while stored := self.store.get(_key(job)):
             before = self._newest.get(job, _NOTHING)
             try:
-                packed = unpack(found.document, partial(self._read_part, job), before)
+                packed = unpack(stored.document, partial(self._read_part, job), before)
             except ValueError as error:
-                if found.version == damaged:
+                if stored.version == unreadable_version:
                     raise StateDamagedError(path=self.place(job), why=str(error)) from error
-                damaged = found.version  # or a writer has just replaced the entry, and deleted its parts
+                unreadable_version = (
+                    stored.version
+                )  # or a writer has just replaced the entry, and deleted its parts
             else:
                 self._remember(job, packed)
-                return packed, found.version
+                return packed, stored.version
         self._remember(job, _NOTHING)
         return _NOTHING, None
 
     def _read_part(self, job: str, name: str) -> str:
-        found = self.store.get(_part_key(job, name))
-        if found is None:
+        stored = self.store.get(_part_key(job, name))
+        if stored is None:
             raise ValueError(f"its part {name} is missing")
-        return str(found.document["zstd"])
+        return str(stored.document["zstd"])
 
     def _remember(self, job: str, packed: PackedEntry) -> None:
         before = self._newest.get(job)

@@ -17,7 +17,7 @@ from cw_snapshot.coordinator.records.store.interface import Document
 from cw_snapshot.errors import CwError
 
 LAST_READ = "last-read"
-_writing = runtime.new_lock()
+_write_lock = runtime.new_lock()
 """`write_json` has one temporary name for all threads of a process."""
 
 
@@ -65,13 +65,13 @@ class LastReadCopies:
     def migration(self, job: str, operation: object) -> Document | None:
         """Return what :meth:`save_migration` has kept of an operation."""
         with dropping(CwError):
-            kept = read_json(self.folder / f"{job}.move")
-            if isinstance(kept, dict) and kept.get("operation") == operation:
-                return kept
+            migration = read_json(self.folder / f"{job}.move")
+            if isinstance(migration, dict) and migration.get("operation") == operation:
+                return migration
         return None
 
     def _write(self, name: str, document: Any) -> None:
-        with _writing, dropping(OSError, CwError):
+        with _write_lock, dropping(OSError, CwError):
             write_json(make_private_dir(self.folder) / name, document, durable=False)
 
     def _delete(self, job: str) -> None:

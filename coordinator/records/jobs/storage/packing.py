@@ -61,16 +61,16 @@ def pack(entry: JobEntry, before: PackedEntry) -> PackedEntry:
     for kind, fields in entry.documents.items():
         document[kind] = {}
         for name, value in fields.items():
-            names = before.parts_of(kind, name)
-            if names and ((old := before.entry.documents[kind][name]) is value or old == value):
-                own = {part: before.parts[part] for part in names}
+            part_names = before.parts_of(kind, name)
+            if part_names and ((old := before.entry.documents[kind][name]) is value or old == value):
+                field_parts = {part: before.parts[part] for part in part_names}
             elif len(text := json.dumps(value, separators=(",", ":"))) > _LARGEST_FIELD:
-                own = _split(text)
+                field_parts = _split(text)
             else:
                 document[kind][name] = value
                 continue
-            document["parts"].setdefault(kind, {})[name] = list(own)
-            parts |= own
+            document["parts"].setdefault(kind, {})[name] = list(field_parts)
+            parts |= field_parts
     return PackedEntry(entry, document, parts)
 
 
@@ -85,11 +85,11 @@ def unpack(document: Document, read_part: Callable[[str], str], before: PackedEn
         documents = {kind: dict(document[kind]) for kind in _KINDS if kind in document}
         parts: dict[str, str] = {}
         for kind, fields in documents.items():
-            for name, names in document["parts"].get(kind, {}).items():
-                own = {part: before.parts.get(part) or read_part(part) for part in names}
-                is_known = own and names == before.parts_of(kind, name)
-                fields[name] = before.entry.documents[kind][name] if is_known else _join(own)
-                parts |= own
+            for name, part_names in document["parts"].get(kind, {}).items():
+                field_parts = {part: before.parts.get(part) or read_part(part) for part in part_names}
+                is_unchanged = field_parts and part_names == before.parts_of(kind, name)
+                fields[name] = before.entry.documents[kind][name] if is_unchanged else _join(field_parts)
+                parts |= field_parts
         entry = JobEntry(
             documents, int(document["epoch"]), dict(document["holders"]), float(document["changed"])
         )
@@ -105,8 +105,8 @@ def _digest(data: bytes) -> str:
 def _split(text: str) -> dict[str, str]:
     import zstandard
 
-    data = zstandard.compress(text.encode())
-    pieces = (data[at : at + _PART_BYTES] for at in range(0, len(data), _PART_BYTES))
+    compressed = zstandard.compress(text.encode())
+    pieces = (compressed[offset : offset + _PART_BYTES] for offset in range(0, len(compressed), _PART_BYTES))
     return {f"{_digest(piece)}-{runtime.token_hex(8)}": b64encode(piece).decode() for piece in pieces}
 
 
@@ -114,9 +114,9 @@ def _join(parts: Mapping[str, str]) -> Any:
     import zstandard
 
     pieces = {name: b64decode(text) for name, text in parts.items()}
-    bad = [name for name, piece in pieces.items() if name.partition("-")[0] != _digest(piece)]
-    if bad:
-        raise ValueError(f"its part {bad[0]} is damaged")
+    damaged_parts = [name for name, piece in pieces.items() if name.partition("-")[0] != _digest(piece)]
+    if damaged_parts:
+        raise ValueError(f"its part {damaged_parts[0]} is damaged")
     try:
         return json.loads(zstandard.decompress(b"".join(pieces.values())))
     except zstandard.ZstdError as error:

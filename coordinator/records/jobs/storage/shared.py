@@ -74,20 +74,20 @@ class SharedJobDocuments(JobDocuments):
         return entry
 
     def _write(self, job: str, change: Callable[[JobEntry], JobEntry | None]) -> None:
-        def fenced(entry: JobEntry) -> JobEntry | None:
+        def change_if_still_held(entry: JobEntry) -> JobEntry | None:
             for kind in _HOLDS:
                 token = self._tokens.get((job, kind))
                 if token and entry.holders.get(kind) != token:
                     raise HoldLostError(key=_hold_key(job, kind))
             return change(entry)
 
-        self._entries.update(job, fenced)
+        self._entries.update(job, change_if_still_held)
 
     def get(self, job: str, kind: DocumentKind) -> Document | None:
-        found = self._read(job).documents.get(kind)
-        if kind == "migration" and found and not found.get("verdict"):
-            return self._entries.copies.migration(job, found.get("operation")) or found
-        return found
+        document = self._read(job).documents.get(kind)
+        if kind == "migration" and document and not document.get("verdict"):
+            return self._entries.copies.migration(job, document.get("operation")) or document
+        return document
 
     def place(self, job: str, kind: DocumentKind) -> str:
         return self._entries.place(job)
@@ -98,31 +98,33 @@ class SharedJobDocuments(JobDocuments):
         """
         to_list = set[str]()
 
-        def changed(entry: JobEntry) -> JobEntry:
+        def change_entry(entry: JobEntry) -> JobEntry:
             new = change(old := entry.documents.get(kind))
             if new is old:
                 return entry
             if kind == "record" and new and not new.get("stopped"):
-                self._list(job)
+                self._add_to_index(job)
                 to_list.add(job)
-            documents = {name: one for name, one in {**entry.documents, kind: new}.items() if one}
+            documents = {
+                name: document for name, document in {**entry.documents, kind: new}.items() if document
+            }
             return replace(
                 entry, documents=documents, changed=runtime.time() if kind == "record" else entry.changed
             )
 
-        self._write(job, changed)
+        self._write(job, change_entry)
         self.list_again(to_list)
 
     def revise_migration(self, job: str, migration: Document) -> None:
         """Keep it on this machine, and send it to the store without waiting."""
 
-        def revised(old: Document | None) -> Document | None:
+        def revise_if_open(old: Document | None) -> Document | None:
             is_open = old and old.get("operation") == migration["operation"] and not old.get("verdict")
             return migration if is_open and old != migration else old
 
         def send() -> None:
             with dropping(CwError):  # it is written again with the outcome
-                self.update(job, "migration", revised)
+                self.update(job, "migration", revise_if_open)
 
         self._entries.copies.save_migration(job, migration)
         runtime.start_thread(send, name="migration")
@@ -137,27 +139,30 @@ class SharedJobDocuments(JobDocuments):
         return self._read(job).changed
 
     def names(self) -> list[str]:
-        listed = self._listing(FOLDER)
-        if listed is None:
+        documents = self._listing(FOLDER)
+        if documents is None:
             return sorted(self._entries.copies.jobs())
-        return sorted(job for job, document in listed.items() if "record" in document)
+        return sorted(job for job, document in documents.items() if "record" in document)
 
     def _listing(self, folder: str) -> dict[str, Document] | None:
         try:
             with self._entries.reaching() as store:
-                found = store.list(folder)
+                listing = store.list(folder)
         except ClusterStoreUnreachableError as error:
             self._outages[""] = error
             return None
         self._outages.pop("", None)
-        return {PurePosixPath(key).stem: one.document for key, one in found.items()}
+        return {PurePosixPath(key).stem: stored.document for key, stored in listing.items()}
 
     def claim_sweep(self, period: timedelta) -> bool:
         """Every agent and runner asks, and one in each period is enough."""
         with dropping(ClusterStoreUnreachableError, StoreConflictError), self._entries.reaching() as store:
-            last = store.get(_SWEEP)
-            if last is None or abs(runtime.time() - last.document.get("at", 0)) >= period.total_seconds():
-                store.put(_SWEEP, {"at": runtime.time()}, last.version if last else None)
+            last_sweep = store.get(_SWEEP)
+            if (
+                last_sweep is None
+                or abs(runtime.time() - last_sweep.document.get("at", 0)) >= period.total_seconds()
+            ):
+                store.put(_SWEEP, {"at": runtime.time()}, last_sweep.version if last_sweep else None)
                 return True
         return False
 
@@ -167,7 +172,7 @@ class SharedJobDocuments(JobDocuments):
     def hold(self, job: str, kind: HoldKind) -> Iterator[None]:
         token = runtime.token_hex(8)
 
-        def taken(entry: JobEntry) -> JobEntry:
+        def add_holder(entry: JobEntry) -> JobEntry:
             holders = {**entry.holders, kind: token}
             # A recovery that has lost its hold must not go on after another command has had the job.
             is_others = "returning" in holders and kind == "lock" and (job, "returning") not in self._tokens
@@ -175,43 +180,43 @@ class SharedJobDocuments(JobDocuments):
                 del holders["returning"]
             return replace(entry, holders=holders)
 
-        with ExitStack() as held:
+        with ExitStack() as stack:
             with self._entries.reaching() as store:
-                held.enter_context(store.hold(_hold_key(job, kind), ""))
+                stack.enter_context(store.hold(_hold_key(job, kind), ""))
                 if not self._tokens:  # a command that has its job finishes, since that may be halfway stopped
                     require_term(store)
-            self._raise_epoch(job, 0, taken)
+            self._raise_epoch(job, 0, add_holder)
             self._tokens[job, kind] = token
-            held.callback(self._release, job, kind)
+            stack.callback(self._release, job, kind)
             yield
 
     def _release(self, job: str, kind: HoldKind) -> None:
         """Forget a hold. A job that has no record needs no entry either."""
         token = self._tokens.pop((job, kind))
 
-        def released(entry: JobEntry) -> JobEntry | None:
+        def remove_holder(entry: JobEntry) -> JobEntry | None:
             if entry.documents or entry.holders.get(kind) != token:
                 return entry
-            others = {name: one for name, one in entry.holders.items() if name != kind}
-            is_needed = any(name in others and self.is_held(job, name) for name in _HOLDS)
-            return replace(entry, holders=others) if is_needed else None
+            other_holders = {name: other_token for name, other_token in entry.holders.items() if name != kind}
+            is_needed = any(name in other_holders and self.is_held(job, name) for name in _HOLDS)
+            return replace(entry, holders=other_holders) if is_needed else None
 
-        known = self._entries.last_read(job)
-        if known and "record" not in known.documents:
+        last_entry = self._entries.last_read(job)
+        if last_entry and "record" not in last_entry.documents:
             with dropping(CwError):
-                self._entries.update(job, released)
-        if not any(name == job for name, _ in list(self._tokens)):
+                self._entries.update(job, remove_holder)
+        if not any(held_job == job for held_job, _ in list(self._tokens)):
             self._epochs.pop(job, None)
 
     @contextmanager
     def hold_for_take(self, job: str) -> Iterator[None]:
-        with ExitStack() as held:
+        with ExitStack() as stack:
             try:
-                held.enter_context(self.hold(job, "lock"))
+                stack.enter_context(self.hold(job, "lock"))
             except ClusterStoreUnreachableError as error:
                 log_dropped(error)
                 # Each node locks its trees too, which keeps other machines' takes out.
-                held.enter_context(job_lock(self._entries.copies.folder / f"{job}.lock", job))
+                stack.enter_context(job_lock(self._entries.copies.folder / f"{job}.lock", job))
             yield
 
     def is_held(self, job: str, kind: HoldKind) -> bool:
@@ -230,13 +235,13 @@ class SharedJobDocuments(JobDocuments):
     def _raise_epoch(self, job: str, above: int, change: Callable[[JobEntry], JobEntry]) -> None:
         epoch = 0
 
-        def raised(entry: JobEntry) -> JobEntry:
+        def with_next_epoch(entry: JobEntry) -> JobEntry:
             nonlocal epoch
             # The time keeps it above the epochs of a removed job, and of the time before the store.
             epoch = max(entry.epoch + 1, above + 1, runtime.time_ns() // 1_000_000)
             return replace(change(entry), epoch=epoch)
 
-        self._write(job, raised)
+        self._write(job, with_next_epoch)
         self._epochs[job] = epoch
 
     # -- outages ------------------------------------------------------------------------
@@ -253,16 +258,16 @@ class SharedJobDocuments(JobDocuments):
         return self.listed()
 
     def listed(self) -> set[str]:
-        listed = self._listing(_INDEX)
-        if listed is None:
+        index = self._listing(_INDEX)
+        if index is None:
             return self._entries.copies.jobs()
-        self._entries.keep_only({*listed, *self._epochs})
-        return set(listed)
+        self._entries.keep_only({*index, *self._epochs})
+        return set(index)
 
     def recent(self) -> set[str]:
         return self.listed()
 
-    def _list(self, job: str) -> None:
+    def _add_to_index(self, job: str) -> None:
         """Give a job's key in the index a new version, so that a reader who is about to drop it fails."""
         with self._entries.reaching() as store:
             store.update(f"{_INDEX}/{job}.json", lambda _: {"write": runtime.token_hex(8)})
@@ -270,7 +275,7 @@ class SharedJobDocuments(JobDocuments):
     def list_again(self, jobs: Iterable[str]) -> None:
         with dropping(CwError):
             for job in jobs:
-                self._list(job)
+                self._add_to_index(job)
 
     def unlist(self, job: str, is_over: Callable[[], bool]) -> None:
         with dropping(CwError), self._entries.reaching() as store:

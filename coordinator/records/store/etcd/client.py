@@ -80,7 +80,7 @@ class EtcdClient:
         self._channels: dict[str, tuple[grpc.aio.Channel, grpc.ChannelCredentials]] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
         self._preferred = 0
-        self._away = False
+        self._last_call_failed = False
         self._pid: int | None = None
 
     @property
@@ -117,31 +117,35 @@ class EtcdClient:
         order = cycle((*endpoints[self._preferred :], *endpoints[: self._preferred]))
         attempts: dict[asyncio.Task[_M | str], str] = {}
         failures: dict[str, str] = {}
-        sent = failed = 0
+        attempts_sent = attempts_failed = 0
         try:
-            while (left := deadline - loop.time()) > 0:
+            while (seconds_left := deadline - loop.time()) > 0:
                 endpoint = next(order)
-                attempts[asyncio.create_task(self.attempt(endpoint, method, request, answer, left))] = (
-                    endpoint
-                )
-                sent += 1
+                attempts[
+                    asyncio.create_task(self.attempt(endpoint, method, request, answer, seconds_left))
+                ] = endpoint
+                attempts_sent += 1
                 done, _ = await asyncio.wait(
-                    attempts, timeout=min(left, _HEDGE_SECONDS), return_when=asyncio.FIRST_COMPLETED
+                    attempts, timeout=min(seconds_left, _HEDGE_SECONDS), return_when=asyncio.FIRST_COMPLETED
                 )
                 for task in done:
                     endpoint = attempts.pop(task)
-                    result = task.result()
-                    if not isinstance(result, str):
+                    answer_or_reason = task.result()
+                    if not isinstance(answer_or_reason, str):
                         self._preferred = endpoints.index(endpoint)
-                        self._away = False
-                        return EtcdAnswer(result, repeated=sent > 1)
-                    failures[endpoint] = result
-                    sent -= bool(_NOT_CONNECTED.search(result))
-                    failed += 1
+                        self._last_call_failed = False
+                        return EtcdAnswer(answer_or_reason, repeated=attempts_sent > 1)
+                    failures[endpoint] = answer_or_reason
+                    attempts_sent -= bool(_NOT_CONNECTED.search(answer_or_reason))
+                    attempts_failed += 1
                 # No election is worth waiting for if no member runs, or if the last call has waited in vain.
-                if len(failures) == len(endpoints) and not attempts and (self._away or not sent):
+                if (
+                    len(failures) == len(endpoints)
+                    and not attempts
+                    and (self._last_call_failed or not attempts_sent)
+                ):
                     break
-                if done and failed % len(endpoints) == 0:
+                if done and attempts_failed % len(endpoints) == 0:
                     await asyncio.sleep(_PAUSE_SECONDS)
             for endpoint in attempts.values():
                 self._disconnect(endpoint)
@@ -149,7 +153,7 @@ class EtcdClient:
             for task in attempts:
                 if not task.cancel():
                     task.exception()  # or asyncio would log it
-        self._away = True
+        self._last_call_failed = True
         raise self.outage({endpoint: failures.get(endpoint, _SILENT) for endpoint in endpoints})
 
     async def attempt(
@@ -163,7 +167,7 @@ class EtcdClient:
             f"/etcdserverpb.{method}", type(request).SerializeToString, answer.FromString
         )
         try:
-            found: _M = await call(request, timeout=seconds, metadata=_NEEDS_LEADER)
+            response: _M = await call(request, timeout=seconds, metadata=_NEEDS_LEADER)
         except grpc.aio.AioRpcError as error:
             details = error.details() or error.code().name
             refusal = self._refusal(error.code(), details)
@@ -174,7 +178,7 @@ class EtcdClient:
             if _HUNG_UP.search(details):
                 return await self._tls_alert(endpoint) or details
             return _SILENT if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED else details
-        return found
+        return response
 
     def outage(self, failures: Mapping[str, str]) -> ClusterStoreUnreachableError:
         """Return the error for a call that failed at each of these members, for these reasons."""

@@ -81,28 +81,31 @@ class EtcdFacts:
 async def examine(client: EtcdClient) -> EtcdFacts:
     """Ask every member. Takes one deadline if a member is silent."""
     endpoints = client.config.endpoints
-    inside = api.Range(key=f"{client.config.prefix}/".encode())
+    permitted_read = api.Range(key=f"{client.config.prefix}/".encode())
     try:
-        reads = (client.attempt(one, "KV/Range", inside, api.Entries, DEADLINE_SECONDS) for one in endpoints)
+        reads = (
+            client.attempt(endpoint, "KV/Range", permitted_read, api.Entries, DEADLINE_SECONDS)
+            for endpoint in endpoints
+        )
         answers = dict(zip(endpoints, await asyncio.gather(*reads), strict=True))
     except ClusterStoreUnreachableError as error:
         return EtcdFacts(endpoints, error)
     down = {endpoint: why for endpoint, why in answers.items() if isinstance(why, str)}
-    up = {endpoint: one.header for endpoint, one in answers.items() if not isinstance(one, str)}
-    if not up:
+    headers = {endpoint: answer.header for endpoint, answer in answers.items() if not isinstance(answer, str)}
+    if not headers:
         return EtcdFacts(endpoints, client.outage(down))
-    facts = EtcdFacts(endpoints, down=down, clusters=len({header.cluster for header in up.values()}))
-    return await _examine_member(client, facts, up, key=inside.key)
+    facts = EtcdFacts(endpoints, down=down, clusters=len({header.cluster for header in headers.values()}))
+    return await _examine_member(client, facts, headers, key=permitted_read.key)
 
 
 async def _examine_member(
-    client: EtcdClient, facts: EtcdFacts, up: Mapping[str, api.Header], *, key: bytes
+    client: EtcdClient, facts: EtcdFacts, headers: Mapping[str, api.Header], *, key: bytes
 ) -> EtcdFacts:
     """Add to `facts` what the first member that answers tells, and which checks could not be made.
 
     :param key: a key that our certificate may read.
     """
-    endpoint, header = next(iter(up.items()))
+    endpoint, header = next(iter(headers.items()))
     probe = _Probe(client, endpoint)
     unchecked = [_RIGHTS, _HISTORY, _MEMBERS, _SPACE, _ALARMS]
     why = "etcd denies that request to this machine's certificate"
@@ -120,7 +123,7 @@ async def _examine_member(
         facts = replace(facts, quota=int(metrics.get("etcd_server_quota_backend_bytes", 0)) or DEFAULT_QUOTA)
         status = await probe.optional("Maintenance/Status", api.Status)
         if status:
-            leader = next((one for one in up if up[one].member == status.leader), "")
+            leader = next((one for one in headers if headers[one].member == status.leader), "")
             facts = replace(facts, leader=leader, database_bytes=status.database_bytes)
         elif (size := metrics.get("etcd_mvcc_db_total_size_in_bytes")) is not None:
             facts = replace(facts, database_bytes=int(size))
@@ -144,10 +147,10 @@ class _Probe:
     endpoint: str
 
     async def ask(self, method: str, request: Message, answer: type[_M]) -> _M:
-        found = await self.client.attempt(self.endpoint, method, request, answer, DEADLINE_SECONDS)
-        if isinstance(found, str):
-            raise self.client.outage({self.endpoint: found})
-        return found
+        answer_or_reason = await self.client.attempt(self.endpoint, method, request, answer, DEADLINE_SECONDS)
+        if isinstance(answer_or_reason, str):
+            raise self.client.outage({self.endpoint: answer_or_reason})
+        return answer_or_reason
 
     async def optional(self, method: str, answer: type[_M]) -> _M | None:
         """Ask what some versions of etcd tell only their root user."""
@@ -163,11 +166,15 @@ class _Probe:
         """
         if status is not None:
             return frozenset(re.findall(r"alarm:(\w+)", " ".join(status.errors)))
-        listed = await self.optional("Maintenance/Alarm", api.Alarms)
-        if listed:
-            return frozenset(_ALARM_NAMES.get(one.kind, str(one.kind)) for one in listed.alarms if one.kind)
-        raised = " ".join(name for name, value in metrics.items() if value and "_server_alarms{" in name)
-        return frozenset(re.findall(r'alarm_type="(\w+)"', raised)) or None
+        alarm_list = await self.optional("Maintenance/Alarm", api.Alarms)
+        if alarm_list:
+            return frozenset(
+                _ALARM_NAMES.get(alarm.kind, str(alarm.kind)) for alarm in alarm_list.alarms if alarm.kind
+            )
+        alarm_metrics = " ".join(
+            name for name, value in metrics.items() if value and "_server_alarms{" in name
+        )
+        return frozenset(re.findall(r'alarm_type="(\w+)"', alarm_metrics)) or None
 
     async def is_confined(self) -> bool:
         try:
@@ -218,8 +225,8 @@ def judge(facts: EtcdFacts) -> StoreHealth:
         evidence = f" ({'; '.join(facts.error.evidence)})" if facts.error.evidence else ""
         why = str(facts.error.fields["why"]).removesuffix(".") + evidence
         return StoreHealth(usable=False, summary=why)
-    listed = len(facts.endpoints)
-    summary = [f"{listed - len(facts.down)} of {listed} members answer"]
+    endpoint_count = len(facts.endpoints)
+    summary = [f"{endpoint_count - len(facts.down)} of {endpoint_count} members answer"]
     if facts.leader:
         summary.append(f"the leader is {facts.leader}")
     if facts.database_bytes is not None:
@@ -229,50 +236,50 @@ def judge(facts: EtcdFacts) -> StoreHealth:
 
 
 def _warnings(facts: EtcdFacts) -> list[str]:
-    found = [
+    warnings = [
         f"The member at {endpoint} can't be used: {short_reason(why)}. Bring it back before another fails."
         for endpoint, why in facts.down.items()
     ]
-    found += [
+    warnings += [
         f"Not checked: etcd's {check}, since {why}. Run {_BY_HAND[check]} as etcd's root user."
         for check, why in facts.unchecked.items()
     ]
     if facts.voters is not None and facts.voters > len(facts.endpoints):
-        found.append(
+        warnings.append(
             f"The cluster file lists {len(facts.endpoints)} of etcd's {facts.voters} members. "
             "List all under `endpoints`, so that any of them can answer."
         )
     if not facts.alarms and (facts.database_bytes or 0) > NEARLY_FULL * facts.quota:
-        found.append(
+        warnings.append(
             f"etcd is near its quota, at which it refuses writes. Compact and defragment it ({_GUIDE})."
         )
     if facts.long_history:
-        found.append(
+        warnings.append(
             f"etcd keeps at least {facts.long_history:,} old revisions, and will fill up. "
             "Start it with --auto-compaction-mode=revision --auto-compaction-retention=1000."
         )
     if facts.authenticates and not facts.confined:
-        found.append(
+        warnings.append(
             "This machine's certificate may also read etcd keys that are not cw-snapshot's. Limit its "
             f"role to the prefix ({_GUIDE})."
         )
-    return found
+    return warnings
 
 
 def _failures(facts: EtcdFacts) -> list[str]:
-    found = []
+    failures = []
     if not facts.authenticates:
-        found.append(
+        failures.append(
             "etcd has no authentication: whoever can connect may write job records, and so act as root on "
             f"every node. Create its roles and run `etcdctl auth enable` ({_GUIDE})."
         )
     if facts.clusters > 1:
-        found.append("The endpoints belong to different etcd clusters. List the members of only one.")
+        failures.append("The endpoints belong to different etcd clusters. List the members of only one.")
     for alarm in sorted(facts.alarms):
         fix = (
             ClusterStoreFullError(store="").fix
             if alarm == "NOSPACE"
             else f"restore it from a backup ({_GUIDE})."
         )
-        found.append(f"etcd has raised the alarm {alarm}, and refuses writes: {fix}")
-    return found
+        failures.append(f"etcd has raised the alarm {alarm}, and refuses writes: {fix}")
+    return failures

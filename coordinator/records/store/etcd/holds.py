@@ -37,11 +37,11 @@ class EtcdLease:
         self._renewing = client.start(self._keep_alive())
 
     async def renew(self) -> None:
-        began = time.monotonic()
+        started_at = time.monotonic()
         with dropping(ClusterStoreUnreachableError):  # etcd extends all leases when it has a leader again
             answer = await self._client.call("Lease/LeaseKeepAlive", api.LeaseId(id=self.id), api.Renewal)
             self.ended |= answer.message.seconds <= 0
-        self.asked = began
+        self.asked = started_at
 
     async def revoke(self) -> None:
         """End the lease, which deletes its keys."""
@@ -105,25 +105,25 @@ class EtcdHolds:
         :raises BusyError: somebody else holds it.
         """
         async with hold.changing:
-            found = await self._keys.read(hold.key)  # a refusal then costs no write
-            while found is None or found.value in self._abandoned:
+            entry = await self._keys.read(hold.key)  # a refusal then costs no write
+            while entry is None or entry.value in self._abandoned:
                 if self._lease is None or self._lease.ended:
                     self._lease = EtcdLease(self._client)
                 lease = hold.lease = self._lease
                 lease.holds.add(hold)
                 await lease.granted
                 try:
-                    replaces = 0 if found is None else found.modified
-                    written = await self._keys.write(hold.key, hold.value, replaces, lease.id)
+                    replaces = 0 if entry is None else entry.modified
+                    write = await self._keys.write(hold.key, hold.value, replaces, lease.id)
                 except ClusterStoreUnreachableError as error:
                     if not refused_with(error, _NO_LEASE):
                         raise
                     lease.ended = True
                     continue
-                if written.revision is not None:
+                if write.revision is not None:
                     return
-                found = written.found
-            raise busy_error(hold.key, holder_of(found))
+                entry = write.found
+            raise busy_error(hold.key, holder_of(entry))
 
     async def release(self, hold: EtcdHold) -> None:
         """End a hold. If etcd is away, that is repeated in the background."""

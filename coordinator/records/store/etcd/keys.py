@@ -50,22 +50,22 @@ class EtcdKeys:
 
     async def read(self, key: str, revision: int = 0) -> api.Entry | None:
         """Read a key, linearizably; or as it was at a revision."""
-        found = await self._range(api.Range(key=self.name(key), revision=revision))
-        return next(iter(found.entries), None)
+        response = await self._range(api.Range(key=self.name(key), revision=revision))
+        return next(iter(response.entries), None)
 
     async def read_folder(self, prefix: str) -> dict[str, api.Entry]:
         """Read the keys that begin with `prefix` and have no further slash."""
         folder = start = self.name(prefix)
-        found = {}
+        entries = {}
         while True:
             page = await self._range(api.Range(key=start, end=folder[:-1] + _AFTER_SLASH, limit=PAGE))
             for entry in page.entries:
                 name, nested, _ = entry.key.removeprefix(folder).partition(b"/")
                 start = folder + name + (_AFTER_SLASH if nested else b"\0")  # skips the rest of a subfolder
                 if not nested:
-                    found[prefix + name.decode(errors="surrogateescape")] = entry
+                    entries[prefix + name.decode(errors="surrogateescape")] = entry
             if not page.more:
-                return found
+                return entries
 
     async def write(self, key: str, value: bytes, replaces: int, lease: int = 0) -> EtcdWrite:
         """Write a key if its last write has the revision `replaces`, or with 0 if it does not exist.
@@ -78,10 +78,10 @@ class EtcdKeys:
             conditions = [self._modified_at(key, replaces)]
             if not replaces:
                 conditions.append(self._not_deleted_since(key))
-            result, again = await self._transact(conditions, [put], [self._read_step(key)])
+            result, was_repeated = await self._transact(conditions, [put], [self._read_step(key)])
             if result.succeeded:
                 return EtcdWrite(result.header.revision)
-            repeated |= again
+            repeated |= was_repeated
             found = entry = next(iter(result.results[0].read.entries), None)
             if found is None and not replaces:
                 continue
@@ -102,14 +102,16 @@ class EtcdKeys:
 
     async def withdraw(self, key: str, value: bytes) -> None:
         """Delete a key if it has this value. A creation of it that is still under way fails too."""
-        ours = api.Condition(field=api.Condition.VALUE, key=self.name(key), value=value)
+        has_our_value = api.Condition(field=api.Condition.VALUE, key=self.name(key), value=value)
         marker = self._marker_step(key)
-        await self._transact([ours], [api.Step(delete=api.Delete(key=self.name(key))), marker], [marker])
+        await self._transact(
+            [has_our_value], [api.Step(delete=api.Delete(key=self.name(key))), marker], [marker]
+        )
 
     async def _range(self, request: api.Range) -> api.Entries:
-        found = (await self._client.call("KV/Range", request, api.Entries)).message
-        self._revision = found.header.revision
-        return found
+        response = (await self._client.call("KV/Range", request, api.Entries)).message
+        self._revision = response.header.revision
+        return response
 
     async def _transact(
         self, conditions: list[api.Condition], then: list[api.Step], otherwise: list[api.Step]

@@ -90,7 +90,7 @@ class EtcdStore(ClusterStore):
 def _document(entry: api.Entry) -> StoredDocument:
     where = f"etcd's key {entry.key.decode(errors='replace')}"
     version = str(entry.modified)
-    value = decode_document(entry.value, where, version).document
-    if value.get("schema") != SCHEMA or not isinstance(value.get("document"), dict):
+    envelope = decode_document(entry.value, where, version).document
+    if envelope.get("schema") != SCHEMA or not isinstance(envelope.get("document"), dict):
         raise StateDamagedError(path=where, why=f"it is not of the form {SCHEMA}", version=version)
-    return StoredDocument(value["document"], version)
+    return StoredDocument(envelope["document"], version)

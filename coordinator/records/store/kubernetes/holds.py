@@ -39,7 +39,7 @@ _FRESH = TERM / 2
 clock therefore costs only time: a living session is watched until its next renewal, or a dead one lasts while
 it seems fresh.
 """
-_LOOK = _RENEWAL / 4
+_WATCH_INTERVAL = _RENEWAL / 4
 _REMEMBERED = 3 * TERM
 _WHO = "cw-snapshot/who"
 _ROLE = "cw-snapshot/role"
@@ -74,10 +74,10 @@ class KubernetesHolds:
     def __init__(self, leases: NamespacedObjects) -> None:
         self._leases = leases
         self._session: _LeaseSession | None = None
-        self._joining = threading.Lock()
-        self._seen: dict[tuple[str, str], float] = {}
+        self._session_lock = threading.Lock()
+        self._first_seen: dict[tuple[str, str], float] = {}
         """When we first saw a session's version, in monotonic seconds, by its name and that version."""
-        self._seeing = threading.Lock()
+        self._first_seen_lock = threading.Lock()
 
     def holder(self, key: str) -> str | None:
         return self._examine(object_name(key))[1]
@@ -86,7 +86,7 @@ class KubernetesHolds:
     def hold(self, key: str, who: str) -> Iterator[Hold]:
         name = object_name(key)
         while True:
-            found, holder = self._examine(name)
+            old_lease, holder = self._examine(name)
             if holder is not None:
                 raise busy_error(key, holder)
             write = secrets.token_hex(8)
@@ -95,7 +95,7 @@ class KubernetesHolds:
             may_exist = True
             try:
                 try:
-                    version = self._take(key, who, found, session, write)
+                    version = self._take(key, who, old_lease, session, write)
                 except StoreConflictError as error:
                     log_dropped(error)
                     may_exist = False
@@ -129,23 +129,23 @@ class KubernetesHolds:
 
     def _join(self, write: str) -> _LeaseSession:
         """Add a hold to our session, which begins with the first."""
-        with self._joining:
+        with self._session_lock:
             session = self._session
             if session and time.monotonic() - session.renewed > _FRESH.total_seconds():
                 self._renew(session)  # we may have been stopped, and the session deleted
             if session is None or session.ended.is_set():
                 key = f"sessions/{secrets.token_hex(8)}"
-                begun = time.monotonic()
+                started_at = time.monotonic()
                 spec = {"holderIdentity": this_process(), "leaseDurationSeconds": TERM.seconds, **_renewal()}
                 lease = self._leases.put(key, spec, None, labels={_ROLE: "session"})
-                session = self._session = _LeaseSession(lease, begun)
+                session = self._session = _LeaseSession(lease, started_at)
                 threading.Thread(target=self._keep_alive, args=(session,), name="holds", daemon=True).start()
             session.writes.add(write)
             return session
 
     def _leave(self, session: _LeaseSession, write: str, unreleased: str | None) -> None:
         """Remove a hold from our session, which ends with the last."""
-        with self._joining:
+        with self._session_lock:
             session.writes.discard(write)
             if unreleased:
                 session.unreleased.add(unreleased)
@@ -162,9 +162,9 @@ class KubernetesHolds:
                 self._release_late(session)
 
     def _renew(self, session: _LeaseSession) -> None:
-        begun = time.monotonic()
+        started_at = time.monotonic()
         if self._leases.patch(session.lease.name, _renewal()):
-            session.renewed = begun
+            session.renewed = started_at
         else:
             session.ended.set()
 
@@ -184,8 +184,8 @@ class KubernetesHolds:
             hold = self._leases.get(name)
             return hold, hold.annotations.get(_WHO, "") if hold and self._is_held(hold) else None
         except ClusterStoreUnreachableError:
-            with self._seeing:
-                self._seen.clear()  # an outage is no part of a term: nobody can renew
+            with self._first_seen_lock:
+                self._first_seen.clear()  # an outage is no part of a term: nobody can renew
             raise
 
     def _is_held(self, hold: KubernetesObject) -> bool:
@@ -197,17 +197,17 @@ class KubernetesHolds:
 
     def _lives(self, name: str) -> bool:
         """Return whether a session lives. An overdue one is watched until it is renewed or deleted."""
-        first = None
+        first_reading = None
         while session := self._leases.get(name):
             if self._end_if_unchanged(session):
                 break
-            if _seems_fresh(session) or (first and session.version != first.version):
+            if _seems_fresh(session) or (first_reading and session.version != first_reading.version):
                 return True
-            if first is None:
-                first = session
+            if first_reading is None:
+                first_reading = session
                 self._sweep()  # so that the terms of all dead sessions pass at once
-            time.sleep(_LOOK.total_seconds())
-        if first:
+            time.sleep(_WATCH_INTERVAL.total_seconds())
+        if first_reading:
             self._sweep()
         return False
 
@@ -218,11 +218,13 @@ class KubernetesHolds:
 
     def _end_if_unchanged(self, session: KubernetesObject) -> bool:
         """Delete a session if we first saw this version of it a term ago. Return whether that happened."""
-        with self._seeing:
+        with self._first_seen_lock:
             now = time.monotonic()
             oldest = now - _REMEMBERED.total_seconds()
-            self._seen = {version: when for version, when in self._seen.items() if when > oldest}
-            since = self._seen.setdefault((session.name, session.version), now)
+            self._first_seen = {
+                version: seen_at for version, seen_at in self._first_seen.items() if seen_at > oldest
+            }
+            since = self._first_seen.setdefault((session.name, session.version), now)
         return now - since >= TERM.total_seconds() and self._leases.remove(session.name, session.version)
 
 

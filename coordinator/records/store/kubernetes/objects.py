@@ -127,9 +127,9 @@ class NamespacedObjects:
         while True:
             _, page = self._send(_ApiCall.begin(), "GET", "", None, **query)
             with self._parsing():
-                found = [KubernetesObject.from_json(one) for one in page["items"] or []]
+                objects = [KubernetesObject.from_json(document) for document in page["items"] or []]
                 query["continue"] = str(page["metadata"].get("continue", ""))
-            yield from found
+            yield from objects
             if not query["continue"]:
                 return
 
@@ -158,9 +158,9 @@ class NamespacedObjects:
             return self._parsed(answer)
         if not call.unanswered:
             raise StoreConflictError(key=key)
-        found = self.get(name, call)
-        if found and found.write == write:
-            return found
+        current = self.get(name, call)
+        if current and current.write == write:
+            return current
         raise self._in_doubt(key)
 
     def delete(self, key: str, version: str) -> None:
@@ -199,16 +199,16 @@ class NamespacedObjects:
         can't happen twice. Return a success, a conflict, or that the object does not exist.
         """
         path = f"{self._path}/{name}".rstrip("/")
-        broken = False
+        connection_has_failed = False
         while True:
             limit = max(call.left if method == "GET" else min(call.left, _WRITE_TRY), _PAUSE)
             try:
                 status, answer = self._api.call(method, path, body, limit, **query)
             except KubernetesApiError as error:
                 # A second connection may reach another server. A third would only keep the caller waiting.
-                if broken or call.left < _PAUSE:
+                if connection_has_failed or call.left < _PAUSE:
                     raise ClusterStoreUnreachableError(store=self.store, why=error.fields["why"]) from error
-                broken = call.unanswered = True
+                connection_has_failed = call.unanswered = True
                 continue
             missing = status == HTTPStatus.NOT_FOUND and name and answer.get("kind") == "Status"
             if missing or status == HTTPStatus.CONFLICT or status < HTTPStatus.MULTIPLE_CHOICES:

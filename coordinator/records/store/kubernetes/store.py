@@ -74,8 +74,8 @@ class KubernetesStore(ClusterStore):
             raise NoKubernetesServerError(store="Kubernetes", why="no server is known") from error
 
     def get(self, key: str) -> StoredDocument | None:
-        found = self._documents.get(object_name(check_key(key, document=True)))
-        return self._decoded(found) if found else None
+        config_map = self._documents.get(object_name(check_key(key, document=True)))
+        return self._decoded(config_map) if config_map else None
 
     def put(self, key: str, document: Document | None, version: str | None) -> str | None:
         check_key(key, document=True)
@@ -90,10 +90,14 @@ class KubernetesStore(ClusterStore):
         return None
 
     def list(self, folder: str) -> dict[str, StoredDocument]:
-        listed = self._documents.select(_FOLDER, digest(folder_prefix(folder)))
+        labelled_maps = self._documents.select(_FOLDER, digest(folder_prefix(folder)))
         # A copy that somebody has made under another name is not the key's document.
-        found = {one.key: one for one in listed if one.name == object_name(one.key)}
-        return readable_documents(sorted(found), lambda key: self._decoded(found[key]))
+        config_maps = {
+            config_map.key: config_map
+            for config_map in labelled_maps
+            if config_map.name == object_name(config_map.key)
+        }
+        return readable_documents(sorted(config_maps), lambda key: self._decoded(config_maps[key]))
 
     def hold(self, key: str, who: str = "") -> AbstractContextManager[Hold]:
         return self._holds.hold(check_key(key, document=False), who or this_process())
