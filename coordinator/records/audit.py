@@ -34,7 +34,8 @@ _AUTHPRIV_INFO = 10 << 3 | 6
 _SYSLOG_SECONDS = 0.2
 _LONGEST_TEXT = 256
 _LONGEST_LIST = 32
-_USERS = ("socket", "standby")
+_USER_CHANNELS = ("socket", "standby")
+"""The values of a line's `who.via` for requests that ordinary users can send."""
 _stuck_sockets: set[str] = set()
 """The paths of the syslog sockets to which the last audit line could not be sent. Later sends to them don't
 block, until one succeeds.
@@ -105,7 +106,8 @@ def _write(settings: Settings, event: str, fields: Mapping[str, Any]) -> None:
     entry = _truncate({**head, "who": origin() | identify_requester(), **fields})
     line = json.dumps(entry).encode()
     file = settings.audit_file or settings.state_dir / "audit.jsonl"
-    append = partial(_append, denial=event == "denied", users=entry["who"].get("via") in _USERS)
+    by_user = entry["who"].get("via") in _USER_CHANNELS
+    append = partial(_append, denial=event == "denied", users=by_user)
     for write_line, destination in ((_send, settings.audit_socket), (append, str(file))):
         try:
             if destination:
@@ -115,6 +117,7 @@ def _write(settings: Settings, event: str, fields: Mapping[str, Any]) -> None:
 
 
 def _send(path: str, line: bytes, socket_type: int = socket.SOCK_DGRAM) -> None:
+    """Send a line to the syslog socket at `path`."""
     with (
         socket.socket(socket.AF_UNIX, socket_type) as syslog,
         dropping(FileNotFoundError),
@@ -128,6 +131,7 @@ def _send(path: str, line: bytes, socket_type: int = socket.SOCK_DGRAM) -> None:
             if error.errno != errno.EPROTOTYPE or socket_type == socket.SOCK_STREAM:
                 _stuck_sockets.add(path)
                 raise
+            # EPROTOTYPE: this syslog listens on a stream socket.
             _send(path, line, socket.SOCK_STREAM)
 
 
@@ -145,19 +149,24 @@ def _append(path: str, line: bytes, *, denial: bool, users: bool) -> None:
         fd = os.open(Path(path).name, flags, 0o600, dir_fd=folder.fd)
     try:
         file_stat = os.fstat(fd)
+        # Another user may have created the file in advance, to read or alter the trail.
         if is_foreign(file_stat) and file_stat.st_uid != folder.stat.st_uid:
             raise OSError(errno.EPERM, f"it belongs to uid {file_stat.st_uid}")
+
         disk = os.fstatvfs(fd)
-        free, reserve = disk.f_bavail * disk.f_frsize, disk_reserve.reserve(disk)
-        if reserve and (
-            (denial and file_stat.st_size > (free - reserve) / 2) or (users and free < reserve / 2)
-        ):
+        free = disk.f_bavail * disk.f_frsize
+        reserve = disk_reserve.reserve(disk)
+        over_denial_limit = denial and file_stat.st_size > (free - reserve) / 2
+        over_user_limit = users and free < reserve / 2
+        is_over_limit = over_denial_limit or over_user_limit
+        if reserve and is_over_limit:
             raise OSError(errno.ENOSPC, "its disk is nearly full; rotate it, or free space")
-        if (
-            file_stat.st_size and os.pread(fd, 1, file_stat.st_size - 1) != b"\n"
-        ):  # a full disk tore the last line
+
+        # A full disk may have cut the previous line short. Begin a new line, so that this one can be parsed.
+        if file_stat.st_size and os.pread(fd, 1, file_stat.st_size - 1) != b"\n":
             line = b"\n" + line
-        if os.write(fd, line + b"\n") <= len(line):
+        line += b"\n"
+        if os.write(fd, line) < len(line):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     finally:
         os.close(fd)

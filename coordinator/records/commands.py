@@ -1,4 +1,8 @@
-"""Tells whether two command lines start the same work, though on other nodes. Pure."""
+"""Digests that tell whether two command lines start the same work, even on different nodes.
+
+Whatever changes with the allocation is removed before hashing: node names, IP addresses, and the values of
+the options that tell the ranks where to meet (the rendezvous).
+"""
 
 from __future__ import annotations
 
@@ -11,20 +15,24 @@ _RENDEZVOUS = re.compile(
     r"(?<![a-z])(rdzv.id|endpoint|port|addr|address|host|ip|dist.url|init.method|coordinator)[= ]+\S+",
     re.IGNORECASE,
 )
+"""A rendezvous option with its value, such as `--master_port 29500`. Group 1 is the end of its name."""
 _WORD = re.compile(r"[\w-]+")
 _ADDRESS = re.compile(r"\b\d{1,3}(\.\d{1,3}){3}\b")
 _TIME = re.compile(r"(?<![\d.])(\d{8,}|20\d\d[-_/]\d\d|\d{4}[-_]\d{4,6}|\d\d:\d\d)([-_/:.T]\d+)*")
+"""A date or time, such as `20250131`, `2025-01-31` or `12:30`."""
 _ALLOCATION_VARIABLE = re.compile(
     r"^(SLURM|SRUN|PMI|OLDPWD|XDG_|KRB5)|ADDR|PORT|HOST|NODE|RDZV|TMP|DEVICE|AFFINITY", re.IGNORECASE
 )
+"""Matches the names of environment variables whose values depend on the allocation."""
 
 
 @dataclass(frozen=True, slots=True)
 class CommandDigests:
-    """Both leave out what says where the ranks meet, such as `--rdzv_id $RANDOM`."""
+    """Two digests of one command line. Both ignore rendezvous options, such as `--rdzv_id $RANDOM`."""
 
     exact: str
     without_times: str
+    """This digest also ignores dates and times."""
 
 
 def digest(text: str) -> str:
@@ -32,9 +40,9 @@ def digest(text: str) -> str:
 
 
 def digests_of(command: Sequence[str], nodes: Collection[str] = ()) -> CommandDigests:
-    """:param nodes: the names of the job's nodes."""
+    """Return the digests of a command line, ignoring the names of the job's `nodes`."""
     node_names = set(nodes)
-    # As one text, since all may be one argument of `bash -c`.
+    # Search the joined arguments, since the whole command may be one argument of `bash -c`.
     text = _RENDEZVOUS.sub(r"\1", " ".join(command))
     text = _WORD.sub(lambda name: "" if name[0] in node_names else name[0], text)
     text = _ADDRESS.sub("", text)

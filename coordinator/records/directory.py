@@ -30,6 +30,7 @@ _TYPES: dict[str, Any] = {
     "dict": dict,
     "float | None": float | int | None,
 }
+"""The type that a record's field must have, by the text of its annotation. Other fields are not checked."""
 
 
 class BusyError(CwError):
@@ -173,15 +174,25 @@ def read_typed(path: Path, form: type[T]) -> T | None:
 def parse_typed(document: Any, form: type[T], path: object) -> T | None:
     """As :func:`read_typed`, for a document that was read from `path`."""
     record = parse_record(document, form, path)
-    for field in fields(form) if record else ():
-        value = getattr(record, field.name)
+    if not record:
+        return record
+    for field in fields(form):
         annotation = str(field.type)
-        fits = isinstance(value, _TYPES.get(annotation.partition("[")[0], object))
-        if fits and annotation in ("list[str]", "dict[str, str]"):
-            fits = all(isinstance(one, str) for one in (value.values() if isinstance(value, dict) else value))
-        if not fits:
+        if not _has_type(getattr(record, field.name), annotation):
             raise StateDamagedError(path=path, why=f"its field {field.name} is not of type {annotation}")
     return record
+
+
+def _has_type(value: Any, annotation: str) -> bool:
+    """Return whether a field's value fits its annotation, such as `list[str]`."""
+    outer_type = _TYPES.get(annotation.partition("[")[0], object)
+    if not isinstance(value, outer_type):
+        return False
+    if annotation == "list[str]":
+        return all(isinstance(member, str) for member in value)
+    if annotation == "dict[str, str]":
+        return all(isinstance(member, str) for member in value.values())
+    return True
 
 
 @contextmanager
@@ -206,6 +217,8 @@ def lock_holder(fd: int) -> list[str]:
     file_id = f"{os.major(file_stat.st_dev):02x}:{os.minor(file_stat.st_dev):02x}:{file_stat.st_ino}"
     with dropping(OSError):
         for line in Path("/proc/locks").read_text().splitlines():
+            # A line is "1: FLOCK ADVISORY WRITE PID MAJOR:MINOR:INODE 0 EOF". A waiter's line also has an
+            # arrow.
             _, kind, _, _, pid, locked_file_id, *_ = line.replace("-> ", "").split()
             if kind == "FLOCK" and locked_file_id == file_id:
                 words = Path(f"/proc/{pid}/cmdline").read_text(errors="replace").split("\0")
@@ -223,6 +236,7 @@ def _lock(fd: int) -> None:
         with dropping(BlockingIOError):
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return
+        # This raises if the other lock is exclusive. If it succeeds, there are only shared locks: try again.
         fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
         fcntl.flock(fd, fcntl.LOCK_UN)
         runtime.sleep(_POLL_SECONDS)
@@ -259,7 +273,9 @@ def job_lock(path: Path, job: str) -> Iterator[None]:
             _lock(fd)
         except BlockingIOError as error:
             raise BusyError(job=job, holder="".join(lock_holder(fd))) from error
-        if not os.fstat(fd).st_nlink:  # `rm-job` had it, and the next command locks a new file
+        # `rm-job` has deleted the file since we opened it. The next command will lock a new file, so our
+        # lock would not exclude that command.
+        if not os.fstat(fd).st_nlink:
             raise BusyError(job=job)
         _wait_for_check(path)
         yield

@@ -83,8 +83,11 @@ class Epochs:
 
 
 def _without_oldest_jobs(epochs: dict[str, int]) -> dict[str, int]:
-    jobs = sorted(epochs.keys() - {_FORGOTTEN}, key=epochs.__getitem__)
+    """Limit the epochs to those of the newest `_MAX_JOBS` jobs."""
+    jobs = sorted(epochs.keys() - {_FORGOTTEN}, key=lambda job: epochs[job])
     if len(jobs) <= _MAX_JOBS:
         return epochs
-    forgotten = max(epochs.get(_FORGOTTEN, 0), epochs[jobs[-_MAX_JOBS - 1]])
-    return {_FORGOTTEN: forgotten, **{job: epochs[job] for job in jobs[-_MAX_JOBS:]}}
+    # Remember the highest epoch that is dropped, so that stale operations on those jobs are still refused.
+    newest_dropped_job = jobs[-_MAX_JOBS - 1]
+    forgotten_epoch = max(epochs.get(_FORGOTTEN, 0), epochs[newest_dropped_job])
+    return {_FORGOTTEN: forgotten_epoch, **{job: epochs[job] for job in jobs[-_MAX_JOBS:]}}

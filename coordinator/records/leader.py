@@ -45,7 +45,7 @@ def check_term(store: ClusterStore, term: str) -> None:
 def require_term(store: ClusterStore) -> None:
     """In a command that a leader has started, raise NotLeaderError if that runner no longer leads.
 
-    Call it with a job just held: from then on the job's epoch fences the command.
+    Call it right after getting a hold on the job. From then on, the job's epoch stops an outdated command.
     """
     term = os.environ.get(TERM)
     if term and store.shared:
@@ -53,7 +53,7 @@ def require_term(store: ClusterStore) -> None:
 
 
 def require_leader(settings: Settings) -> None:
-    """The same for a command that holds no job. It passes while the store is away."""
+    """As :func:`require_term`, for a command that holds no job. The check passes while the store is away."""
     if TERM in os.environ:
         with dropping(ClusterStoreUnreachableError):
             require_term(open_store(settings))

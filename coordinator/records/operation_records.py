@@ -95,15 +95,17 @@ def find_operation(state_dir: Path, wanted: str) -> Path:
     return parent / choose_operation(names, wanted, lambda name: read_record(parent / name))
 
 
-def choose_operation(kept: Sequence[str], wanted: str, record_of: _RecordReader) -> str:
-    """Return the id that `wanted` names among those `kept`, which are oldest first. See
+def choose_operation(names: Sequence[str], wanted: str, record_of: _RecordReader) -> str:
+    """Return the id that `wanted` selects among `names`, which are oldest first. See
     :func:`find_operation`.
     """
-    whole_operations = [name for name in kept if not is_node_part(name)]
-    matches = _matching(whole_operations, wanted, record_of) or _matching(kept, wanted, record_of)
+    whole_operations = [name for name in names if not is_node_part(name)]
+    matches = _matching(whole_operations, wanted, record_of) or _matching(names, wanted, record_of)
     if len(matches) == 1:
         return matches[0]
-    suggestions = matches or (whole_operations or kept)[-_MAX_SUGGESTIONS:]
+
+    newest_names = (whole_operations or names)[-_MAX_SUGGESTIONS:]
+    suggestions = matches or newest_names
     more = f", but {len(matches)} operations begin with that prefix" if matches else ""
     error = OperationNotFoundError(wanted=wanted, more=more, evidence=list(suggestions))
     error.ambiguous = bool(matches)
@@ -129,18 +131,23 @@ def _latest(names: Sequence[str], record_of: _RecordReader, job: str, owner: str
     exception is a newest operation that is still running: it holds the job's lock, and our error messages
     tell users to refer to it as `latest:JOB`.
     """
-    own = [
-        (name, record)
-        for name in names
-        if (record := record_of(name)).get("job") == job and owner in (None, record.get("owner"))
-    ]
-    # A take of a container that has no job record is root's, whoever owns the container.
-    owners = sorted({str(record.get("owner", ROOT)) for _, record in own} - {ROOT})
-    if len(owners) > 1 and status_of(own[-1][1]) != RUNNING:
-        from cw_snapshot.storage.errors import SeveralOwnersError  # `ps` can do without
+    operations = []
+    for name in names:
+        record = record_of(name)
+        if record.get("job") == job and owner in (None, record.get("owner")):
+            operations.append((name, record))
+    if not operations:
+        return []
+    newest_name, newest_record = operations[-1]
+
+    # Root is not counted: a take of a container without a job record is root's, whoever owns the container.
+    owners = sorted({str(record.get("owner", ROOT)) for _, record in operations} - {ROOT})
+    if len(owners) > 1 and status_of(newest_record) != RUNNING:
+        # Imported here, so that `ps` does not have to load it.
+        from cw_snapshot.storage.errors import SeveralOwnersError
 
         raise SeveralOwnersError(job=job, owners=", ".join(owners), example=owners[-1])
-    return [name for name, _ in own[-1:]]
+    return [newest_name]
 
 
 def operations_by_age(state_dir: Path) -> list[Path]:
@@ -193,9 +200,10 @@ def _read(path: Path) -> dict[str, Any]:
 
 def operation_of_snapshot(state_dir: Path, snapshot: str) -> dict[str, Any] | None:
     """Return the record of the take that made a snapshot, if it was made here and is still kept."""
-    return next(
-        (record for folder, record in _takes(state_dir) if snapshot_of(folder, record) == snapshot), None
-    )
+    for folder, record in _takes(state_dir):
+        if snapshot_of(folder, record) == snapshot:
+            return record
+    return None
 
 
 def last_snapshot(state_dir: Path, job: str, since: str) -> str | None:
@@ -204,10 +212,12 @@ def last_snapshot(state_dir: Path, job: str, since: str) -> str | None:
 
     :param since: the job's start time, in UTC and ISO 8601.
     """
-    own = (
-        snapshot_of(folder, r) for folder, r in _takes(state_dir) if r["job"] == job and r["begun"] >= since
-    )
-    return next(filter(None, own), None)
+    for folder, record in _takes(state_dir):
+        if record["job"] == job and record["begun"] >= since:
+            snapshot = snapshot_of(folder, record)
+            if snapshot:
+                return snapshot
+    return None
 
 
 def snapshot_of(folder: Path, record: Mapping[str, Any]) -> str | None:
@@ -224,7 +234,10 @@ def _takes(state_dir: Path) -> Iterator[tuple[Path, dict[str, Any]]]:
     whole take ended.
     """
     for folder in reversed(operations_by_age(state_dir)):
-        if not is_node_part(folder.name) and (record := read_record(folder)).get("kind") == "take":
+        if is_node_part(folder.name):
+            continue
+        record = read_record(folder)
+        if record.get("kind") == "take":
             yield folder, record
 
 
@@ -240,8 +253,9 @@ def stopping_snapshot(state_dir: Path, job: str, since: str) -> str | None:
         while status_of(record) == RUNNING:
             runtime.sleep(_POLL_SECONDS)
             record = read_record(folder)
-        ends_it = record.get("options", {}).get("stop")
-        return record.get("result", {}).get("snapshot") or None if ends_it else None
+        if not record.get("options", {}).get("stop"):
+            return None
+        return record.get("result", {}).get("snapshot") or None
     return None
 
 
@@ -259,16 +273,18 @@ def status_of(record: Mapping[str, Any]) -> str:
     """Return an operation's status: its outcome, `running`, `died` if its command exited without recording
     one, or `elsewhere` if the command runs or ran on another machine or in another container.
     """
-    if "standing" in record:  # from the cluster's store
+    if "standing" in record:  # a summary from the cluster's store already has its status, in this field
         return str(record["standing"])
     if record.get("outcome") != RUNNING:
         return str(record.get("outcome", "unknown"))
     command = record.get("command")
     if command and process_alive(**command):
         return RUNNING
-    if command and command["boot"] == boot_id() and command.get("space"):
-        # This machine, under whatever name: the nodes of a lab have their own.
-        return DIED if is_our_pid_namespace(command["space"]) else ELSEWHERE
+    # The boot id identifies this machine better than a host name: the nodes of a lab have their own names.
+    if command and command["boot"] == boot_id():
+        pid_namespace = command.get("space")
+        if pid_namespace:
+            return DIED if is_our_pid_namespace(pid_namespace) else ELSEWHERE
     command_host = record.get("who", {}).get("host")
     return ELSEWHERE if command_host and command_host != host() else DIED
 
@@ -339,7 +355,8 @@ def outage_seconds(result: Mapping[str, Any], waited: float | None) -> float | N
     :param waited: for how many seconds a policy had seen the job down when the recovery began.
     """
     outage: float | None = result.get("death_to_first_step_seconds") or result.get("death_to_running_seconds")
-    if waited and result.get("death_timed_by") != "lease":  # survivors may have logged all the while
+    # Without a lease, the time of death may be too late: surviving ranks may have kept writing to the log.
+    if waited and result.get("death_timed_by") != "lease":
         phases = result["phase_seconds"]
         outage = max(outage or 0, round(waited + phases["stop"] + phases["restore"], 3))
     return outage

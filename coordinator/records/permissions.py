@@ -21,6 +21,7 @@ _KNOWN_ENTRIES = frozenset(
     | {"operations-index.json", "operations-unpublished"}
     | {"uses-cluster-store", "last-read", "fences.json"}
 )
+"""The names that we create in a state directory. Any other name suggests that the folder has other uses."""
 _PUBLIC_FOLDERS = ("/tmp", "/var/tmp", "/dev/shm", "/run/lock")
 _ACCESS_FOR_OTHERS = stat.S_IRWXG | stat.S_IRWXO
 _WRITABLE_BY_OTHERS = stat.S_IWGRP | stat.S_IWOTH
@@ -38,6 +39,7 @@ def secure_state_dir(path: Path) -> None:
         return
     try:
         dir_stat = os.fstat(fd)
+        # A folder's owner can always give itself access again, so a change of mode would not help.
         if is_foreign(dir_stat) and dir_stat.st_uid != _our_uid_in(fd):
             raise UntrustedPathError(path=path, why=f"this state directory belongs to uid {dir_stat.st_uid}")
         if dir_stat.st_mode & _ACCESS_FOR_OTHERS:
@@ -56,18 +58,26 @@ def _our_uid_in(folder: int) -> int | None:
 
 
 def _restrict_access(path: Path, fd: int, dir_stat: os.stat_result) -> None:
+    """Set mode 0700 on a state directory that others can access, and on our folders in it.
+
+    A directory that has other uses keeps its own mode, and is refused if others can write to it.
+    """
     mode = stat.S_IMODE(dir_stat.st_mode)
     names = set(os.listdir(fd))
-    # Somebody may have named /tmp or a project's folder: restricting that would lock its users out.
+
+    # The setting may name /tmp or a project's folder. Restricting that would lock its users out.
     real_path = path.resolve()
-    is_own_volume = (
-        real_path.is_mount() and str(real_path) not in _PUBLIC_FOLDERS
-    )  # a new tmpfs has mode 1777
+    # The sticky bit marks a public folder, except on a volume of our own: a new tmpfs has mode 1777.
+    is_own_volume = real_path.is_mount() and str(real_path) not in _PUBLIC_FOLDERS
+    is_public = bool(mode & stat.S_ISVTX) and not is_own_volume
+    # The pattern matches the temporary files of `write_json`.
     unknown_entries = [name for name in names - _KNOWN_ENTRIES if not fnmatchcase(name, ".*.json.*.tmp")]
-    has_other_uses = bool(unknown_entries or (mode & stat.S_ISVTX and not is_own_volume))
+    has_other_uses = bool(unknown_entries) or is_public
     if has_other_uses and mode & _WRITABLE_BY_OTHERS:
         why = f"others can write it (mode {mode:04o}), and a state directory needs a folder of its own"
         raise UntrustedPathError(path=path, why=why)
+
+    # This raises if another user has planted a file, before any mode is changed.
     open_folders = list(_accessible_folders(path, names & _KNOWN_ENTRIES, dir_stat.st_uid))
     if not has_other_uses:
         with dropping(OSError):  # a read-only file system, or one without modes
@@ -76,10 +86,10 @@ def _restrict_access(path: Path, fd: int, dir_stat: os.stat_result) -> None:
         raise UntrustedPathError(
             path=path, why=f"others can write it, and its mode {mode:04o} can't be changed"
         )
+
+    # Check everything again: somebody may have added a file between the first check and the chmod.
     try:
-        if (
-            open_folders or mode & _WRITABLE_BY_OTHERS
-        ):  # again: somebody may have added a file before the chmod
+        if open_folders or mode & _WRITABLE_BY_OTHERS:
             for folder in _accessible_folders(path, set(os.listdir(fd)) & _KNOWN_ENTRIES, dir_stat.st_uid):
                 with dropping(OSError):
                     folder.chmod(0o700)
@@ -100,8 +110,10 @@ def _accessible_folders(folder: Path, names: set[str], owner: int) -> Iterator[P
         path = folder / name
         with dropping(FileNotFoundError):  # other commands work here too
             entry_stat = path.lstat()
-            jobs_own = name == "output.log" and stat.S_ISREG(entry_stat.st_mode)
-            if is_foreign(entry_stat) and entry_stat.st_uid != owner and not jobs_own:
+            is_other_users = is_foreign(entry_stat) and entry_stat.st_uid != owner
+            # A job's log rightly belongs to the job's user. A link or FIFO of that name is no log.
+            is_job_log = name == "output.log" and stat.S_ISREG(entry_stat.st_mode)
+            if is_other_users and not is_job_log:
                 raise UntrustedPathError(
                     path=path, why=f"uid {entry_stat.st_uid} put it in the state directory"
                 )

@@ -26,7 +26,7 @@ class SameStepCosts:
     rolled_back: bool
     skipped_steps: int
     redone_steps: int
-    """Those since the snapshot that were computed again. Both counts are 0 for a rollback."""
+    """The steps since the snapshot that were computed again. Both counts of steps are 0 for a rollback."""
     since_snapshot_seconds: float
     restart_seconds: float
     """The time for which the job was down, without the rescue and the replay."""

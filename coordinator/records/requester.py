@@ -16,6 +16,8 @@ VIA = "CW_SNAPSHOT_VIA"
 """The environment variable in which one of our services, such as the policy runner, passes its name to the
 commands that it starts, for the audit trail.
 """
+_NO_LOGIN_UID = 0xFFFFFFFF
+"""The login uid of a process that belongs to no login session."""
 
 
 def act_for(caller: Mapping[str, Any]) -> None:
@@ -56,11 +58,10 @@ def origin() -> dict[str, Any]:
     if caller_context.identity:
         return {}
     ssh_client = os.environ.get("SSH_CONNECTION", "").partition(" ")[0]
-    return {
-        "via": os.environ.get(VIA, "command"),
-        **login_of(os.getpid()),
-        **({"ssh": ssh_client} if ssh_client else {}),
-    }
+    fields: dict[str, Any] = {"via": os.environ.get(VIA, "command"), **login_of(os.getpid())}
+    if ssh_client:
+        fields["ssh"] = ssh_client
+    return fields
 
 
 def login_of(pid: int) -> dict[str, int]:
@@ -68,8 +69,9 @@ def login_of(pid: int) -> dict[str, int]:
     (pam_loginuid(8)), or {}.
     """
     with dropping(OSError, ValueError):
-        uid, session = (int(Path(f"/proc/{pid}/{name}").read_text()) for name in ("loginuid", "sessionid"))
-        if uid != 0xFFFFFFFF:
+        uid = int(Path(f"/proc/{pid}/loginuid").read_text())
+        session = int(Path(f"/proc/{pid}/sessionid").read_text())
+        if uid != _NO_LOGIN_UID:
             return {"login_uid": uid, "session": session}
     return {}
 
@@ -82,11 +84,11 @@ def _name(uid: int) -> str:
         return str(uid)
 
 
-def format_requester(found: Mapping[str, Any]) -> str:
+def format_requester(requester: Mapping[str, Any]) -> str:
     """Format a requester for a table, such as `alice (as root)@host`."""
-    if not found:
+    if not requester:
         return "-"
-    user = str(found.get("user", "?"))
-    if found.get("sudo_user"):
-        user = f"{found['sudo_user']} (as {user})"
-    return f"{user}@{found.get('host', '?')}"
+    user = str(requester.get("user", "?"))
+    if requester.get("sudo_user"):
+        user = f"{requester['sudo_user']} (as {user})"
+    return f"{user}@{requester.get('host', '?')}"

@@ -24,4 +24,6 @@ class UserRepository(Repository):
         return commit
 
     def list_snapshots(self, job: str | None = None) -> list[SnapshotRef]:
-        return [commit.ref for commit in self.read_commits(super().list_snapshots(job))[0]]
+        # `read_commits` goes through our `read_commit`, and so leaves out other owners' snapshots.
+        commits, _ = self.read_commits(super().list_snapshots(job))
+        return [commit.ref for commit in commits]

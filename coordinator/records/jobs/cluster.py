@@ -137,13 +137,16 @@ class ClusterJob:
         return parse_record({**required, "started": "", **recorded}, cls, commit.snapshot)
 
     def to_migration_json(self) -> Document:
-        """Return the record as a migration sends and stores it. There older releases fail at a field that
-        they don't know.
+        """Return the record as a migration sends and stores it. The newer fields are left out, because the
+        migration code of older releases fails at a field that it doesn't know.
         """
         return {name: value for name, value in _document_of(self).items() if name not in _LATER_FIELDS}
 
     def after_migration(self, after: ClusterJob) -> ClusterJob:
-        """Return the record that a migration has computed, with what that has left out or can't know."""
+        """Return `after`, the record that a migration has computed, completed from this current record.
+
+        A migration does not carry the newer fields, and can't know of a stop that was requested meanwhile.
+        """
         preserved_fields = {name: getattr(self, name) for name in (*_LATER_FIELDS, "stop_asked")}
         return replace(after, **preserved_fields)
 
@@ -152,7 +155,8 @@ class ClusterJob:
         """Return whether the job's trees run in containers."""
         if self.kind:
             return self.kind == "containers"
-        # An older release's record. A job of `run --user` has an owner too.
+        # An older release wrote no `kind`. Jobs in containers have an owner and no user, whereas a job of
+        # `run --user` has both.
         return bool(self.owner) and not self.user
 
     @property
@@ -184,6 +188,7 @@ class OpenMigration:
     operation: str
     job: str
     decider: str
+    """The node that decides whether the migration commits."""
     nodes: list[str]
     """All nodes that take part in the migration."""
     after: dict[str, Any]
@@ -212,7 +217,9 @@ def _migration_document(migration: OpenMigration) -> Document:
     if not after.get("witnesses"):
         after.pop("witnesses", None)
     document = _document_of(replace(migration, after=after))
-    return {name: value for name, value in document.items() if name != "alone" or value}
+    if not migration.alone:
+        del document["alone"]
+    return document
 
 
 def _checked_id(job: str) -> str:
@@ -222,20 +229,26 @@ def _checked_id(job: str) -> str:
 def unimported_warning(state_dir: Path) -> str:
     """Return a warning if a machine that uses a shared store has own records of jobs that may run, or ""."""
     local_records = ClusterJobStore(state_dir).active() if (state_dir / "cluster-jobs").is_dir() else []
-    # An agent imports those of its pods by itself.
+    # An agent imports the records of its pods by itself.
     jobs = sorted(job.id for job in local_records if not job.owner.startswith("kubernetes:"))
-    named = ", ".join(jobs[:_MAX_JOBS_IN_WARNING]) + ", …" * (len(jobs) > _MAX_JOBS_IN_WARNING)
-    return named and (
-        f"{state_dir} has records of jobs that may run ({named}), but only the records in the cluster store "
-        "count. `cw-snapshot cluster import` moves them there"
+    if not jobs:
+        return ""
+    job_list = ", ".join(jobs[:_MAX_JOBS_IN_WARNING])
+    if len(jobs) > _MAX_JOBS_IN_WARNING:
+        job_list += ", …"
+    return (
+        f"{state_dir} has records of jobs that may run ({job_list}), but only the records in the cluster "
+        "store count. `cw-snapshot cluster import` moves them there"
     )
 
 
 def _open_and_warn(settings: Settings) -> ClusterStore:
     store = open_store(settings)
     with dropping(CwError, OSError):
-        if store.shared and ordinary_uid() is None and (warning := unimported_warning(settings.state_dir)):
-            warn_once(warning)
+        if store.shared and ordinary_uid() is None:
+            warning = unimported_warning(settings.state_dir)
+            if warning:
+                warn_once(warning)
     return store
 
 
@@ -261,10 +274,13 @@ class ClusterJobStore:
 
     @property
     def _documents(self) -> JobDocuments:
-        if self._opener and not self._open_documents.shared and (store := self._opener()).shared:
-            from cw_snapshot.coordinator.records.jobs.storage.shared import SharedJobDocuments
+        """The storage of the records: the state directory, until the opener returns a shared store."""
+        if self._opener and not self._open_documents.shared:
+            store = self._opener()
+            if store.shared:
+                from cw_snapshot.coordinator.records.jobs.storage.shared import SharedJobDocuments
 
-            self._open_documents = SharedJobDocuments(store, self._state_dir)
+                self._open_documents = SharedJobDocuments(store, self._state_dir)
         return self._open_documents
 
     @property
@@ -275,13 +291,14 @@ class ClusterJobStore:
     # -- records ------------------------------------------------------------------------
 
     def _is_visible(self, record: ClusterJob) -> bool:
-        """Return whether the user of this object may know of a job."""
+        """Return whether the user of this object may know of a job. A subclass restricts this."""
         return True
 
     def _refuse_replacing(self, record: ClusterJob) -> None:
         """Raise if the user of this object may not give a job's id to another job."""
 
     def _find_any(self, job: str) -> ClusterJob | None:
+        """Return a job's record, even if the user of this object may not see it."""
         documents = self._documents
         return parse_typed(
             documents.get(_checked_id(job), "record"), ClusterJob, documents.place(job, "record")
@@ -294,8 +311,10 @@ class ClusterJobStore:
     def _change(
         self, job: str, change: Callable[[ClusterJob | None], ClusterJob | None]
     ) -> ClusterJob | None:
-        """Replace a job's record by what `change` makes of it, and return that. If it returns its argument,
-        nothing is written. It is called again whenever another writer was faster.
+        """Replace a job's record by `change(record)`, and return the new record. None stands for no record.
+
+        If `change` returns its argument, nothing is written. `change` is called again whenever another writer
+        was faster.
         """
         documents = self._documents
         new = None
@@ -327,9 +346,12 @@ class ClusterJobStore:
         def is_same_incarnation(current: ClusterJob) -> bool:
             return (current.incarnation, current.started) == (job.incarnation, job.started)
 
-        new = self._change(
-            job.id, lambda now: replace(now, **changes) if now and is_same_incarnation(now) else now
-        )
+        def apply_changes(current: ClusterJob | None) -> ClusterJob | None:
+            if current and is_same_incarnation(current):
+                return replace(current, **changes)
+            return current
+
+        new = self._change(job.id, apply_changes)
         return new if new and is_same_incarnation(new) else job
 
     def mark_stop_requested(self, job: ClusterJob) -> ClusterJob:
@@ -344,7 +366,7 @@ class ClusterJobStore:
 
     def mark_stopped(self, job: ClusterJob) -> None:
         """Record that this incarnation has ended everywhere, unless another has begun meanwhile."""
-        self._change(job.id, lambda now: replace(job, stopped=True) if now == job else now)
+        self._change(job.id, lambda current: replace(job, stopped=True) if current == job else current)
 
     def mark_ended(self, job: ClusterJob, exit_code: int) -> ClusterJob:
         """Record that every tree of the job was seen to end, unless its record has changed meanwhile. Return
@@ -355,7 +377,10 @@ class ClusterJobStore:
         ended_record = replace(job, should_run=False, exit_code=exit_code)
         if job.should_run and not self.outage(job.id):
             with dropping(OSError, CwError):
-                if self._change(job.id, lambda now: ended_record if now == job else now) == ended_record:
+                saved_record = self._change(
+                    job.id, lambda current: ended_record if current == job else current
+                )
+                if saved_record == ended_record:
                     return ended_record
         return job
 
@@ -373,7 +398,8 @@ class ClusterJobStore:
         A command that died before it could kill the trees leaves them behind. They would make the job's next
         failure look like an unfinished move, or like a stop.
         """
-        if (job.leaving or job.stopping) and not self.is_changing(job.id):
+        has_intents = job.leaving or job.stopping
+        if has_intents and not self.is_changing(job.id):
             with dropping(BusyError, OSError, ClusterStoreUnreachableError), self.lock(job.id):
                 self.update(job, leaving=[], stopping=False)
 
@@ -384,11 +410,15 @@ class ClusterJobStore:
         If the store is away or another command has the job, the record stays, as if this process had died.
         Return whether it was put back.
         """
+
+        def previous_record(current: ClusterJob | None) -> ClusterJob | None:
+            stop_was_requested = current is not None and current.stop_asked
+            if before and stop_was_requested:
+                return replace(before, stop_asked=True)
+            return before
+
         with dropping(ClusterStoreUnreachableError, HoldLostError):
-            self._change(
-                job,
-                lambda now: replace(before, stop_asked=True) if before and now and now.stop_asked else before,
-            )
+            self._change(job, previous_record)
             return True
         return False
 
@@ -426,14 +456,15 @@ class ClusterJobStore:
         documents = self._documents
         names = documents.candidates(self._has_ended)
         running = [job for job in read_records(sorted(names), self._find_any, log) if job and not job.stopped]
-        for job in names - {job.id for job in running}:
-            documents.unlist(job, partial(self._has_ended, job))
+        for job_id in names - {job.id for job in running}:
+            documents.unlist(job_id, partial(self._has_ended, job_id))
         return [job for job in running if self._is_visible(job)]
 
     def _has_ended(self, job: str) -> bool:
         try:
             record = self._find_any(job)
         except CwError as error:
+            # No job can have an invalid id. After any other error, the job may still be running.
             return isinstance(error, InvalidNameError)
         return record is None or record.stopped
 
@@ -486,9 +517,10 @@ class ClusterJobStore:
         return self._documents.is_held(job, "lock")
 
     def is_changing(self, job: str) -> bool:
-        """Return whether some command holds a lock to start, take, restore, migrate or recover the job, or
-        may since the store is away. If so, a tree that is missing may be about to appear, and must not count
-        as lost.
+        """Return whether some command holds a lock to start, take, restore, migrate or recover the job. Also
+        True if that is unknown because the store is away.
+
+        While a job is changing, a missing tree may be about to appear, and must not count as lost.
         """
         return self._documents.is_held(job, "returning") or self.is_locked(job)
 
@@ -542,13 +574,16 @@ class ClusterJobStore:
         documents = self._documents
         document = documents.get(_checked_id(job), "migration")
         migration = parse_record(document, OpenMigration, documents.place(job, "migration"))
-        return (
-            migration if migration and (migration.alone or _is_migrating(self.find(job), migration)) else None
-        )
+        if migration is None:
+            return None
+        if migration.alone or _is_migrating(self.find(job), migration):
+            return migration
+        return None
 
     def follow(self, job: ClusterJob) -> None:
-        """Save a job's record as a migration that another machine may have led has left it, unless this is
-        the record of a later job.
+        """Save the record that results from a migration, which another machine may have coordinated.
+
+        The stored record stays if it belongs to a later start of the job, or says that the job was stopped.
         """
 
         def choose_record(current: ClusterJob | None) -> ClusterJob:
@@ -570,7 +605,8 @@ class ClusterJobStore:
             after = current.after_migration(migration.job_after)
             return replace(after, first_nodes=current.start_nodes, start_findings=current.start_findings)
 
-        if outcome == "went" and not migration.alone and self.open_migration(migration.job):
+        changes_job_record = outcome == "went" and not migration.alone
+        if changes_job_record and self.open_migration(migration.job):
             self._change(migration.job, apply_migration)
         self.save_migration(replace(migration, verdict=outcome))
 
@@ -601,6 +637,7 @@ class JobRecords(JobStore):
         """Return the record of the multi-node job with this id. Return None if there is none, or if the id
         has since been reused for a job on this node alone. Such a job needs no store.
         """
+        # `read_records` yields nothing if the local record is missing or damaged.
         if any(view.runs for view in read_records([job], self.find)):
             return None
         try:

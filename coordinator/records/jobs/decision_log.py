@@ -71,6 +71,7 @@ class DecisionLog:
         record also kills the paused trees that were waiting for it.
         """
         folder = make_private_dir(self._folder(operation))
+        # symlink(2) is atomic, and fails if the link exists. So the first writer wins.
         with dropping(FileExistsError):
             (folder / "verdict").symlink_to(outcome)
         if (folder / "key.json").exists():

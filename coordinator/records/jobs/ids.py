@@ -31,8 +31,9 @@ def id_prefixes(uid: int) -> list[str]:
     and uid.
     """
     with dropping(KeyError):
-        # With a dot in it, one user's name could begin with another's.
-        if re.fullmatch(r"[A-Za-z][\w-]*", name := pwd.getpwuid(uid).pw_name, re.ASCII):
+        name = pwd.getpwuid(uid).pw_name
+        # No dots: the ids of a user `ann.lee` would begin with the prefix of the user `ann`.
+        if re.fullmatch(r"[A-Za-z][\w-]*", name, re.ASCII):
             return [name, str(uid)]
     return [str(uid)]
 
@@ -42,7 +43,8 @@ def owner_by_prefix(job: str) -> str | None:
     prefix, dot, _ = job.partition(".")
     with dropping(KeyError, OverflowError):
         if dot:
-            return of_uid((pwd.getpwuid(int(prefix)) if prefix.isdigit() else pwd.getpwnam(prefix)).pw_uid)
+            account = pwd.getpwuid(int(prefix)) if prefix.isdigit() else pwd.getpwnam(prefix)
+            return of_uid(account.pw_uid)
     return None
 
 
@@ -55,11 +57,11 @@ def is_named_for(job: str, owner: str) -> bool:
     return job.startswith(tuple(f"{prefix}." for prefix in prefixes))
 
 
-def is_shared(job: str, one: str, other: str) -> bool:
+def is_shared(job: str, owner: str, other_owner: str) -> bool:
     """Return whether two owners may both use a job id, because it begins with the name of each. That happens
     if a user and a Kubernetes namespace have the same name.
     """
-    return is_named_for(job, one) and is_named_for(job, other)
+    return is_named_for(job, owner) and is_named_for(job, other_owner)
 
 
 def shorten_id(name: str) -> str:

@@ -44,6 +44,7 @@ from cw_snapshot.snapshot.process.launch import LaunchedTree, host_pid
 _NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}", re.ASCII)
 MAX_LABELS = 256
 LOST_WORK = "lost-work.json"
+"""The name of the file, in an incarnation's folder, that says how much work a restored tree must repeat."""
 ARRIVING = "arriving"
 """The name of the marker file, in an incarnation's folder, of a tree whose migration into a container of this
 node is not committed.
@@ -118,10 +119,12 @@ class JobRecord:
     status: str
     """The file to which cw-init writes the job's exit status."""
     init: int
+    """The pid of the job's cw-init."""
     init_starttime: int
     root: int
     """The pid of the job's root process, inside the job's own pid namespace."""
     boot: str
+    """The kernel's boot id when this incarnation started."""
     started: str
     """When this incarnation started, in UTC and ISO 8601."""
     user: str = ""
@@ -182,12 +185,12 @@ class JobView:
         :raises JobOutOfSightError: the job is in another container or on another machine.
         :raises PartOfJobError: this command runs inside the job.
         """
-        if self.state is JobState.ELSEWHERE:
-            around_us = (self.record.inside, self.record.boot) == (
-                procfs.own_pid_namespace(),
-                procfs.boot_id(),
-            )
-            raise (PartOfJobError if around_us else JobOutOfSightError)(job=self.record.id)
+        if self.state is not JobState.ELSEWHERE:
+            return
+        own_namespace = (procfs.own_pid_namespace(), procfs.boot_id())
+        if (self.record.inside, self.record.boot) == own_namespace:
+            raise PartOfJobError(job=self.record.id)
+        raise JobOutOfSightError(job=self.record.id)
 
     def describe(self) -> str:
         if self.state is JobState.ENDED:
@@ -235,8 +238,10 @@ class JobStore:
         :raises JobOutOfSightError, PartOfJobError: it runs, but its pids are not valid in our pid namespace.
         """
         runs = self.knows(job) and self.find(job).runs
-        if not runs and (operation := running_restore(self._jobs.parent, job)):
-            raise JobBeingRestoredError(job=job, operation=operation)
+        if not runs:
+            operation = running_restore(self._jobs.parent, job)
+            if operation:
+                raise JobBeingRestoredError(job=job, operation=operation)
         view = self.find(job)
         view.require_visible()
         if view.state is not JobState.RUNNING:
@@ -279,7 +284,7 @@ class JobStore:
         if not _NAME_PATTERN.fullmatch(job):
             return True
         try:
-            view = JobStore.find(self, job)
+            view = JobStore.find(self, job)  # a subclass's `find` may hide other owners' jobs
             record = view.record
             lost = view.state is JobState.LOST and absence_is_certain(
                 Path(record.status), record.boot, record.space
@@ -291,13 +296,15 @@ class JobStore:
         except Exception as error:  # a damaged record may have any shape
             log_unexpected(error, file_only=True)
             return False
-        if self._jobs.parent.parent.name != "trees":
+
+        # Only trees of multi-node jobs migrate. Their records are in STATE_DIR/trees/N; see `tree_store`.
+        is_tree_store = self.state_dir.parent.name == "trees"
+        if not is_tree_store:
             return True
-        # The lock first: its holder may yet write these files.
-        busy = lock_is_held(self.lock_path(job))
-        return not (
-            busy or any((self.folder(job) / name).exists() for name in (PREPARED_FILE, FOOTPRINT_FILE))
-        )
+        # Check the lock before the migration's files, which the lock's holder may be about to write.
+        if lock_is_held(self.lock_path(job)):
+            return False
+        return not any((self.folder(job) / name).exists() for name in (PREPARED_FILE, FOOTPRINT_FILE))
 
     def next_incarnation(self, job: str, least: int = 0) -> tuple[int, Path]:
         """Create the folder for a new incarnation of a job that does not run. Return its number and the
@@ -306,11 +313,13 @@ class JobStore:
         :param least: the number is not below this one.
         :raises JobRunsError: it is running.
         """
-        from cw_snapshot.snapshot.files.records import OLD_COPIES  # `ps` can do without
+        # Imported here, so that `ps` does not have to load it.
+        from cw_snapshot.snapshot.files.records import OLD_COPIES
 
         self.refuse_if_running(job)
         self.index.before_start(job)
-        for copies in self.folder(job).glob(f"*/{OLD_COPIES}"):  # snapshots have their own
+        # Delete earlier incarnations' copies of files. Snapshots contain the copies that they need.
+        for copies in self.folder(job).glob(f"*/{OLD_COPIES}"):
             shutil.rmtree(copies, ignore_errors=True)
         incarnation = self.free_incarnation(job, least)
         return incarnation, make_private_dir(self.folder(job) / str(incarnation))
@@ -365,7 +374,8 @@ def tree_stores(state_dir: Path) -> dict[int, JobStore]:
     """Return this node's records of the trees of multi-node jobs: one `JobStore` for each tree number."""
     folder = state_dir / "trees"
     names = [entry.name for entry in folder.iterdir()] if folder.is_dir() else []
-    return {tree: tree_store(state_dir, tree) for tree in sorted(map(int, filter(str.isdecimal, names)))}
+    trees = sorted(int(name) for name in names if name.isdecimal())
+    return {tree: tree_store(state_dir, tree) for tree in trees}
 
 
 def new_record(
@@ -414,7 +424,8 @@ def new_record(
 def view_of(record: JobRecord) -> JobView:
     """Determine the current state of the incarnation that a record describes."""
     status = Path(record.status)
-    # Whether it runs is asked first: a job that ends in between has written its status by then.
+    # Check the process before reading its exit status. In the other order, a job that ends in between would
+    # seem to be lost.
     if process_alive(record.init, record.init_starttime, record.boot, record.space):
         state = JobState.RUNNING
     else:

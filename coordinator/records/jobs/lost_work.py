@@ -18,10 +18,12 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import procfs
 
 CODE = "failed-repeating-work"
-_SLOWER = 1.5
-_MORE_SECONDS = 10
-"""With `_SLOWER`: the work may take longer on cold caches, and a launcher needs time to end."""
-_STOPPED = (128 + signal.SIGTERM, 128 + signal.SIGKILL)
+_SLOWDOWN_FACTOR = 1.5
+_EXTRA_SECONDS = 10
+"""Repeating the work may take `_SLOWDOWN_FACTOR` times as long as before, since caches are cold, plus these
+seconds, which a launcher needs to exit.
+"""
+_STOP_EXIT_CODES = (128 + signal.SIGTERM, 128 + signal.SIGKILL)
 
 
 def ended_at(view: JobView) -> float | None:
@@ -31,7 +33,8 @@ def ended_at(view: JobView) -> float | None:
             return Path(view.record.status).stat().st_mtime
     if view.state is JobState.LOST and view.record.boot != procfs.boot_id():
         booted = runtime.time() - runtime.boottime()
-        # Else another machine shares the state directory.
+        # The reboot has ended the job. But a job that started after this boot, and has another boot id,
+        # belongs to another machine that shares the state directory.
         return booted if booted > datetime.fromisoformat(view.record.started).timestamp() else None
     return None
 
@@ -42,7 +45,10 @@ def has_just_ended(view: JobView) -> bool:
 
 
 def note(record: JobRecord, seconds: float, entries: str) -> None:
-    """Keep how much work a restored tree has to repeat, and what the job had made in that time."""
+    """Record how many `seconds` of work a restored tree has to repeat.
+
+    :param entries: a text that names the files and folders that the job had made after its snapshot.
+    """
     if seconds:
         document = {"version": 1, "from": runtime.time(), "seconds": seconds, "entries": entries}
         with dropping(OSError):  # no reason to fail a restore
@@ -51,17 +57,22 @@ def note(record: JobRecord, seconds: float, entries: str) -> None:
 
 def findings(view: JobView) -> list[Finding]:
     """Return a finding if this tree has failed by itself, before it had regained its lost work."""
-    if not view.exit_code or view.exit_code in _STOPPED:
+    if not view.exit_code or view.exit_code in _STOP_EXIT_CODES:
         return []
     with dropping(StateDamagedError, OSError, KeyError, TypeError, ValueError):
-        lost = read_json(Path(view.record.status).with_name(LOST_WORK))
-        if lost and (ended_at(view) or 0) - lost["from"] <= _SLOWER * lost["seconds"] + _MORE_SECONDS:
+        lost_work = read_json(Path(view.record.status).with_name(LOST_WORK))
+        if not lost_work:
+            return []
+        seconds_since_restore = (ended_at(view) or 0) - lost_work["from"]
+        seconds_to_catch_up = _SLOWDOWN_FACTOR * lost_work["seconds"] + _EXTRA_SECONDS
+        if seconds_since_restore <= seconds_to_catch_up:
             snapshot = view.record.restored_from
             what = (
-                f"it has failed before it had regained the work that it lost, about {lost['seconds']:.0f} s "
+                "it has failed before it had regained the work that it lost, "
+                f"about {lost_work['seconds']:.0f} s "
                 f"since {snapshot}. It may have met a file that it had made or deleted in that time"
             )
-            evidence = lost["entries"] and f"made after the snapshot: {lost['entries']}"
+            evidence = lost_work["entries"] and f"made after the snapshot: {lost_work['entries']}"
             fix = (
                 "see its log. If such an entry is still in its way, move it, or use `--files set-aside`, and "
                 "restore it again; or start it anew, from its own checkpoint"

@@ -25,8 +25,8 @@ from cw_snapshot.errors import CwError, ExitCode
 
 _SWEEP_EVERY = timedelta(hours=1)
 _SLEEP_PER_CPU_SECOND = 20
-"""How many times longer than it has computed the thread that deletes long-ended jobs' records then sleeps, so
-that the rest of its process keeps answering requests.
+"""How many seconds the thread that deletes long-ended jobs sleeps for each second of CPU time that it uses.
+This lets the rest of its process keep answering requests.
 """
 
 
@@ -63,30 +63,36 @@ def remove(state_dir: Path, job: str, uid: int | None, ended_before: float | Non
         locked_stores = stores_with_job(state_dir, job, uid)
         for store in locked_stores:
             locks.enter_context(job_lock(store.lock_path(job), job))
+        # Check the owner again under the locks: the id may have passed to another user meanwhile.
         records = [(store, store.find(job).record) for store in locked_stores]
         records = [
             (store, record) for store, record in records if uid is None or owner_of(record) == of_uid(uid)
         ]
-        if not records or (ended_before and any(_end_of(record) > ended_before for _, record in records)):
+        if not records:
             return False
+        if ended_before and any(_end_of(record) > ended_before for _, record in records):
+            return False
+
         operation = running_restore(state_dir, job)
         if operation:
             raise JobBeingRestoredError(job=job, operation=operation)
-        # The record may be that of an earlier stay here, while the only copy of a tree awaits an outcome.
-        if any(
-            (store.folder(job) / name).exists()
-            for store in locked_stores
-            for name in (PREPARED_FILE, FOOTPRINT_FILE)
-        ):
+        # The record may describe an earlier stay of the tree on this node, while the tree's only copy waits
+        # here for the outcome of a migration.
+        if any(_has_unfinished_migration(store, job) for store in locked_stores):
             fix = f"to finish it, run `cw-snapshot settle {job}` on the machine where the job was started"
             raise BusyError(job=job, evidence=[f"an interrupted migration is unfinished on this node; {fix}"])
         # A restored job writes to the log of its first start, which may be in another store's folder.
         if any(store.find(job).runs for store in stores_with_job(state_dir, job, None)):
             raise JobNotEndedError(job=job)
+
         remove_rescues(state_dir, job)
         for store, record in records:
             _clear(store, record, uid)
     return True
+
+
+def _has_unfinished_migration(store: JobStore, job: str) -> bool:
+    return any((store.folder(job) / name).exists() for name in (PREPARED_FILE, FOOTPRINT_FILE))
 
 
 def _clear(store: JobStore, record: JobRecord, uid: int | None) -> None:
@@ -95,17 +101,23 @@ def _clear(store: JobStore, record: JobRecord, uid: int | None) -> None:
     """
     folder = store.folder(record.id)
     for incarnation_folder in [entry for entry in folder.iterdir() if entry.is_dir()]:
-        if (
-            uid is None
-            or incarnation_folder == Path(record.status).parent
-            or not _belongs_to_other_user(incarnation_folder, uid)
-        ):
+        if _may_delete(incarnation_folder, record, uid):
             shutil.rmtree(incarnation_folder)
     store.forget(record.id)
     for file in [entry for entry in folder.iterdir() if not entry.is_dir()]:
         file.unlink(missing_ok=True)
     with dropping(OSError):
         folder.rmdir()
+
+
+def _may_delete(incarnation: Path, record: JobRecord, uid: int | None) -> bool:
+    """Return whether the job's owner `uid`, or root if that is None, may delete an incarnation's folder."""
+    if uid is None:
+        return True
+    # The record describes the newest incarnation, and `remove` has checked the record's owner.
+    if incarnation == Path(record.status).parent:
+        return True
+    return not _belongs_to_other_user(incarnation, uid)
 
 
 def _belongs_to_other_user(incarnation: Path, uid: int) -> bool:
@@ -155,12 +167,17 @@ def expire(settings: Settings, before: float) -> Iterator[None]:
                     with audit.action(settings, "remove", job=job, owner=owner_of(view.record), who=who):
                         remove(settings.state_dir, job, None, before)
             yield
+
+    # Many machines may share the records of multi-node jobs. Only one of them sweeps in each period.
     jobs = ClusterJobStore.of(settings)
     period = min(settings.keep_ended_jobs_for or timedelta(), _SWEEP_EVERY) / 2
-    for job in jobs.names() if jobs.claim_sweep(period) else ():
+    if not jobs.claim_sweep(period):
+        return
+    for job in jobs.names():
         with dropping(CwError, OSError):
             if jobs.stopped_before(job, before):
                 with audit.action(settings, "remove", job=job, who=who), jobs.lock(job):
+                    # The job may have been started again before we got its lock.
                     if jobs.stopped_before(job, before):
                         jobs.forget(job)
         yield

@@ -1,7 +1,8 @@
 """Where a node keeps what same-step recoveries have rescued of a job: in the state directory, and in memory.
 
-A rescue's folder in the state directory has a symbolic link for each of its files that is in memory. Its
-folder in memory has a link back, so that it can be freed whoever has deleted the first folder.
+A rescue has one folder in the state directory and one in a tmpfs. The first has a symbolic link to each file
+in the second. The second has a link back to the first. If that link dangles, the rescue was deleted, and its
+memory can be freed.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ def make_memory_folder(rescue: Path) -> Path:
 
     :raises UnsafeTmpfsError: other users could replace it.
     """
-    name = hashlib.sha256(bytes(rescue.absolute())).hexdigest()[:32]  # the nodes of a lab share /dev/shm
+    # The name depends on the whole path, because the nodes of a lab share /dev/shm.
+    name = hashlib.sha256(bytes(rescue.absolute())).hexdigest()[:32]
     folder = private_base_folder() / f"{_PREFIX}{name}"
     folder.mkdir(mode=0o700, exist_ok=True)
     with dropping(FileExistsError):
@@ -49,5 +51,7 @@ def free_orphaned_memory() -> None:
     """Delete the folders in memory whose rescues have been deleted."""
     with dropping(CwError, OSError):
         for folder in private_base_folder().glob(f"{_PREFIX}*"):
-            if (folder / _BACK_LINK).is_symlink() and not (folder / _BACK_LINK).exists():
+            back_link = folder / _BACK_LINK
+            is_dangling = back_link.is_symlink() and not back_link.exists()
+            if is_dangling:
                 shutil.rmtree(folder, ignore_errors=True)

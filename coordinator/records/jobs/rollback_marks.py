@@ -1,5 +1,8 @@
-"""The files, beside the exit status of a tree in a container, that say what becomes of that container after
-the tree's end. See "Rollbacks" in docs/internals/standby.md.
+"""Marker files that say what becomes of a container after its tree has ended. They lie beside the file with
+the tree's exit status.
+
+In a rollback, a container stays alive while its tree is ended and restored from a snapshot. See "Rollbacks"
+in docs/internals/standby.md.
 """
 
 from __future__ import annotations
@@ -28,7 +31,9 @@ def order_rollback(record: JobRecord, order: RollbackOrder) -> None:
 
 
 def rollback_order(record: JobRecord) -> RollbackOrder | None:
-    """Return what was declared for a tree's rollback; None if none is due."""
+    """Return the order for a tree's rollback, or None if no rollback is due. The order is empty if none was
+    given, but the tree's standby waits for a restore.
+    """
     order: RollbackOrder | None = read_json(Path(record.status).with_name(_ORDER))
     return {} if order is None and has_stayed(record) else order
 
@@ -63,9 +68,11 @@ def is_job_stopped(record: JobRecord) -> bool:
 def save_replay_outcome(
     state_dir: Path, job: str, report: Mapping[str, Any] | None, traffic: Mapping[str, Any] | None = None
 ) -> None:
-    """Keep the report of a replay that this process has led, for `recover`; None while it leads it.
+    """Save the report of a same-step replay that this process leads, for `cw-snapshot recover` to read.
 
-    :param traffic: the report's fields that a `recover` of 56b7c01c would refuse.
+    :param report: None while the replay is still running.
+    :param traffic: further fields of the report. They are stored apart, because `recover` of release 56b7c01c
+        would refuse a report that has them.
     """
     leader = process_key(os.getpid(), procfs.read_stat(os.getpid()).starttime)
     folder = make_private_dir(tree_store(state_dir, 0).folder(job))
@@ -73,7 +80,9 @@ def save_replay_outcome(
 
 
 def replay_outcome(state_dir: Path, job: str) -> dict[str, Any] | None:
-    """Return what :func:`save_replay_outcome` has kept, or a report that says why there is nothing."""
+    """Return the report that :func:`save_replay_outcome` has saved, or None while the replay is running. If
+    the replay has not begun or its leader has died, return a report with only a `reason`.
+    """
     document = read_json(tree_store(state_dir, 0).folder(job) / _REPLAY)
     if document is None:
         return {"reason": "rank 0's container has not begun a same-step replay"}
@@ -89,7 +98,8 @@ def replay_outcome(state_dir: Path, job: str) -> dict[str, Any] | None:
 
 def replay_traffic(state_dir: Path, job: str) -> dict[str, Any]:
     """Return the `traffic` that :func:`save_replay_outcome` has kept."""
-    return (read_json(tree_store(state_dir, 0).folder(job) / _REPLAY) or {}).get("traffic") or {}
+    document = read_json(tree_store(state_dir, 0).folder(job) / _REPLAY) or {}
+    return document.get("traffic") or {}
 
 
 def has_stayed(record: JobRecord) -> bool:

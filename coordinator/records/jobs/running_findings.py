@@ -72,7 +72,7 @@ def to_wire(view: JobView) -> str:
 
 
 def of_nodes(nodes: Sequence[str], answers: Mapping[int, str]) -> list[Finding]:
-    """Return the findings of all trees of a job, with those merged that several nodes have.
+    """Return the findings of all trees of a job, most severe first. Similar findings are merged.
 
     :param nodes: the node of each tree.
     :param answers: what :func:`to_wire` has returned for each tree whose node answers.
@@ -81,19 +81,19 @@ def of_nodes(nodes: Sequence[str], answers: Mapping[int, str]) -> list[Finding]:
     for tree, text in sorted(answers.items()):
         with dropping(*_DAMAGE_ERRORS):
             findings += from_record(json.loads(text or "[]"), nodes[tree])
-    return sorted(merge_similar(findings), key=lambda one: -one.severity)
+    return sorted(merge_similar(findings), key=lambda finding: -finding.severity)
 
 
-def since_start(found: Iterable[Finding], at_start: Iterable[Mapping[str, Any]]) -> list[Finding]:
+def since_start(findings: Iterable[Finding], at_start: Iterable[Mapping[str, Any]]) -> list[Finding]:
     """Return the findings without those that the job's start has already made, to show each only once."""
-    known = {(one.get("code"), one.get("what")) for one in at_start}
-    return [one for one in found if (one.code, one.what) not in known]
+    already_shown = {(document.get("code"), document.get("what")) for document in at_start}
+    return [finding for finding in findings if (finding.code, finding.what) not in already_shown]
 
 
-def refusal_codes(found: Iterable[Finding], at_start: Iterable[Mapping[str, Any]]) -> tuple[str, ...]:
-    """Return the codes of all that is known to refuse a job's takes. A damaged record raises nothing: the
-    policy runner must still try to take its job.
+def refusal_codes(findings: Iterable[Finding], at_start: Iterable[Mapping[str, Any]]) -> tuple[str, ...]:
+    """Return the codes of all findings that would refuse a take of the job. A damaged record raises nothing:
+    the policy runner must still try to take its job.
     """
-    every = [*to_json(found), *(one for one in at_start if isinstance(one, Mapping))]
-    codes = {str(one.get("code")) for one in every if one.get("severity") == "refusal"}
+    documents = [*to_json(findings), *(document for document in at_start if isinstance(document, Mapping))]
+    codes = {str(document.get("code")) for document in documents if document.get("severity") == "refusal"}
     return tuple(sorted(filter(str.isascii, codes)))

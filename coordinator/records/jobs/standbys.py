@@ -49,6 +49,7 @@ def mark_saved(record: JobRecord) -> None:
     if record.standby:
         with dropping(OSError):  # a full disk only costs the exit status
             Path(record.status).with_name(SAVED).touch()
+        # In an unchanged job, the record's `standby` is the process that wraps the task.
         wrapper = pid_of(record.standby) if UNCHANGED_LABEL in record.labels else None
         if wrapper:
             local_tasks.leave_mark(wrapper, local_tasks.SAVED)
@@ -84,8 +85,12 @@ def mark_arriving(folder: Path, incarnation: int) -> None:
 
 def job_incarnation(record: JobRecord) -> int:
     """Return the incarnation of the job to which a tree in a container belongs."""
-    marks = (read_json(Path(record.status).with_name(name)) for name in (ARRIVING, _ARRIVED))
-    return next((int(number) for number in marks if number is not None), record.incarnation)
+    # After a migration, the record's number may be higher than the job's; see `mark_arriving`.
+    for marker in (ARRIVING, _ARRIVED):
+        incarnation = read_json(Path(record.status).with_name(marker))
+        if incarnation is not None:
+            return int(incarnation)
+    return record.incarnation
 
 
 def mark_arrived(record: JobRecord) -> None:
@@ -176,27 +181,28 @@ class Standby:
         return f"{self.node}/{self.target.key}"
 
     def other_slurm_job(self, own: str) -> str:
-        """Return the standby's Slurm job if it is not `own`; empty if it is, or if either is none."""
+        """Return the id of the standby's Slurm job if it differs from `own`, the caller's. Return "" if they
+        are the same, or if the standby or the caller runs outside Slurm.
+        """
         other = self.target.labels.get(JOB_LABEL, own)
         return other if own and other != own else ""
 
     @classmethod
     def from_json(cls, document: Mapping[str, Any]) -> Standby:
         target = {**document["target"], "placeholder": Placeholder(**document["target"]["placeholder"])}
-        findings = document.get("findings", [])  # older agents look for none
-        early = document.get("connects_early", False)
         return cls(
-            document["job"],
-            document["tree"],
-            document["trees"],
-            document["node"],
-            TargetContainer(**target),
-            findings,
-            early,
-            document.get("deciding", True),
-            document.get("has_seen_job", False),
-            document.get("same_step"),
-            document.get("mirror", 0),
+            job=document["job"],
+            tree=document["tree"],
+            trees=document["trees"],
+            node=document["node"],
+            target=TargetContainer(**target),
+            # Older agents don't send the following fields.
+            findings=document.get("findings", []),
+            connects_early=document.get("connects_early", False),
+            deciding=document.get("deciding", True),
+            has_seen_job=document.get("has_seen_job", False),
+            same_step=document.get("same_step"),
+            mirror=document.get("mirror", 0),
         )
 
 
@@ -220,7 +226,7 @@ class StandbyRegistry:
                 old_file.unlink(missing_ok=True)
         path = self._path(init, "job")
         with dropping(FileExistsError):
-            path.symlink_to(job)  # atomic, with its content
+            path.symlink_to(job)  # creates the name and its content atomically, so the first request wins
         return str(path.readlink())
 
     @contextmanager
@@ -251,7 +257,9 @@ class StandbyRegistry:
 
     @contextmanager
     def rescuing(self, job: str) -> Iterator[None]:
-        """Note, within this context, that this process rescues a job's survivors. `recover` waits so long."""
+        """Note, within this context, that this process is saving the state of a job's surviving ranks.
+        `recover` waits until the context ends.
+        """
         path = self._path(os.getpid(), "rescue")
         write_json(path, job, durable=False)
         try:
@@ -296,7 +304,9 @@ class StandbyRegistry:
 
     def stays_with(self, key: str) -> int:
         """Return the `--nnodes` of a living standby that has `--stay`; 0 for any other."""
-        return (pid_of(key) and read_json(self._folder / f"{key}.stay")) or 0
+        if not pid_of(key):
+            return 0
+        return read_json(self._folder / f"{key}.stay") or 0
 
     def remember_hosts(self, key: str, nodes: Sequence[str]) -> None:
         """Keep the nodes on which a waiting standby has last seen its job. They outlast the agent."""

@@ -45,19 +45,20 @@ def to_record(job: str, findings: Iterable[Finding], *, strict: bool) -> list[di
     return [finding.to_json() for finding in short_findings]
 
 
-def from_record(kept: Iterable[Mapping[str, Any]], place: str = "") -> list[Finding]:
+def from_record(documents: Iterable[Mapping[str, Any]], place: str = "") -> list[Finding]:
     """Parse the preflight findings of a job's start, as stored in its record or received from another node.
 
     :param place: the node or container where they were found, to be added to each finding's text.
     """
-    findings = list(map(Finding.from_json, kept))
+    findings = [Finding.from_json(document) for document in documents]
     return [finding.at(place) for finding in findings] if place else findings
 
 
-def warnings(job: str, kept: Iterable[Mapping[str, Any]]) -> list[str]:
+def warnings(job: str, documents: Iterable[Mapping[str, Any]]) -> list[str]:
     """Return a warning line for the user for each preflight finding that was recorded at a job's start."""
-    loud = " IS NOT PROTECTED"
-    lines = (
-        f"warning: job {job}{loud if refusals([finding]) else ''}: {finding}" for finding in from_record(kept)
-    )
-    return [" ".join(line.split()) for line in lines]
+    lines = []
+    for finding in from_record(documents):
+        emphasis = " IS NOT PROTECTED" if refusals([finding]) else ""
+        text = f"warning: job {job}{emphasis}: {finding}"
+        lines.append(" ".join(text.split()))  # on one line
+    return lines

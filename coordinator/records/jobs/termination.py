@@ -34,10 +34,12 @@ class JobNotStoppedError(CwError):
 def wait(store: JobStore, job: str, limit: timedelta | None = None) -> JobView:
     """Wait up to `limit` for a job to end. Returns its state."""
     deadline = None if limit is None else runtime.monotonic() + limit.total_seconds()
-    while (view := store.find(job)).runs:
+    view = store.find(job)
+    while view.runs:
         if deadline is not None and runtime.monotonic() > deadline:
             break
         runtime.sleep(_POLL_SECONDS)
+        view = store.find(job)
     return view
 
 
@@ -55,9 +57,12 @@ def stop(store: JobStore, job: str, grace: timedelta) -> JobView:
     if view.state is not JobState.RUNNING:
         return view
     record = view.record
-    if grace:  # or a handler could begin a checkpoint, or exit with 0 as if the job had finished
+    # Without a grace period, send no SIGTERM: its handler could begin a checkpoint, or exit with 0 as if the
+    # job had finished.
+    if grace:
         with dropping(ProcessLookupError, procfs.ProcessGoneError):
-            # A standby might take SIGTERM for a notice.
+            # In a container, signal the root process directly: a standby might mistake SIGTERM for a
+            # preemption notice.
             os.kill(record.root_pid if record.standby else record.init, signal.SIGTERM)
         view = wait(store, job, grace)
     if view.state is JobState.RUNNING:
@@ -77,7 +82,10 @@ def wait_for_remaining_processes(store: JobStore, job: str) -> None:
     until the kernel has freed their memory (kernel/exit.c, do_exit), and until then a restore could not bind
     those ports.
     """
-    if not store.knows(job) or (view := store.find(job)).state is not JobState.ENDED or view.record.standby:
+    if not store.knows(job):
+        return
+    view = store.find(job)
+    if view.state is not JobState.ENDED or view.record.standby:
         return
     deadline = runtime.monotonic() + deadlines.DISCARD.total_seconds()
     while _has_remaining_processes(view.record) and runtime.monotonic() < deadline:
@@ -85,9 +93,11 @@ def wait_for_remaining_processes(store: JobStore, job: str) -> None:
 
 
 def _has_remaining_processes(record: JobRecord) -> bool:
+    """Return whether the job's cw-init still has children other than shadows."""
     while process_alive(record.init, record.init_starttime, record.boot, record.space):
-        with dropping(procfs.ProcessGoneError):  # its children are cw-init's now: look again
-            return not all(map(looks_like_shadow, procfs.children(record.init)))
+        # If a child exits while we look at it, cw-init inherits its children. So look again.
+        with dropping(procfs.ProcessGoneError):
+            return not all(looks_like_shadow(child) for child in procfs.children(record.init))
     return False
 
 

@@ -51,10 +51,17 @@ def blocks_id(job: JobView | ClusterJob, claimant: str) -> bool:
         job_id = job.id
         owner = owner_of(job)
         has_ended = job.stopped or job.stop_asked
-    return owner != claimant and not (has_ended and is_shared(job_id, owner, claimant))
+
+    if owner == claimant:
+        return False
+    if not has_ended:
+        return True
+    return not is_shared(job_id, owner, claimant)
 
 
 class _UserClusterJobStore(ClusterJobStore):
+    """The records of one owner's jobs on several nodes."""
+
     def __init__(self, state_dir: Path, owner: str, settings: Settings | None) -> None:
         super().__init__(state_dir, partial(open_store, settings) if settings else None)
         self._owner = owner
@@ -67,7 +74,8 @@ class _UserClusterJobStore(ClusterJobStore):
             raise JobIdTakenError(job=record.id)
 
     def _documents_to_hold(self, job: str) -> JobDocuments:
-        if self.shared:  # a hold there writes to the job's entry
+        # In a shared store, a hold writes to the job's entry. A user must not do that to another's job.
+        if self.shared:
             self.refuse_foreign(job)
         return super()._documents_to_hold(job)
 
@@ -75,9 +83,11 @@ class _UserClusterJobStore(ClusterJobStore):
         return [job.id for job in read_records(super().names(), self.find, lambda _: None) if job]
 
     def active(self, log: Callable[[str], None] = lambda _: None) -> list[ClusterJob]:
-        return super().active()  # a damaged record may be anybody's
+        # `log` is not passed on: the error of a damaged record could reveal another owner's job.
+        return super().active()
 
     def refuse_foreign(self, job: str) -> None:
+        """Raise JobIdTakenError if another owner's job blocks this id."""
         record = self._find_any(job)
         if record:
             self._refuse_replacing(record)
@@ -109,7 +119,8 @@ class UserJobRecords(JobRecords):
         return list(read_records(super().names(), self.find, lambda _: None))
 
     def all_running(self, log: Callable[[str], None] = lambda _: None) -> list[JobView]:
-        return super().all_running()  # a damaged record may be anybody's
+        # `log` is not passed on: the error of a damaged record could reveal another owner's job.
+        return super().all_running()
 
     def names(self) -> list[str]:
         return [view.record.id for view in self.all()]
@@ -129,13 +140,16 @@ class UserJobRecords(JobRecords):
 def running_jobs_of(state_dir: Path, owner: str) -> set[str]:
     """Return the jobs of one owner that run on this node, wholly or in part."""
     stores = (JobStore(state_dir), *tree_stores(state_dir).values())
-    return {v.record.id for store in stores for v in store.all_running() if owner_of(v.record) == owner}
+    job_ids: set[str] = set()
+    for store in stores:
+        job_ids.update(view.record.id for view in store.all_running() if owner_of(view.record) == owner)
+    return job_ids
 
 
 def user_tree_store(state_dir: Path, tree: int, uid: int | None) -> JobStore:
     """Return this node's records of multi-node jobs' trees with the number `tree`: those of one uid, or all
     if `uid` is None.
     """
-    return (
-        tree_store(state_dir, tree) if uid is None else UserJobRecords(state_dir / "trees" / str(tree), uid)
-    )
+    if uid is None:
+        return tree_store(state_dir, tree)
+    return UserJobRecords(state_dir / "trees" / str(tree), uid)

@@ -1,7 +1,8 @@
-"""The documents about unchanged jobs in Kubernetes.
+"""Stores the records (see `run_record`) of Kubernetes jobs that we protect without changes to their specs.
 
-They have a namespace of their own. The driver writes them on every node, and whoever can write the cluster's
-store is root on the nodes with an agent.
+These documents are in a Kubernetes namespace of their own, apart from the cluster's store. Our CSI driver
+writes them from every node. It must not be able to write the cluster's store, because whoever can do that is
+root on the nodes with an agent.
 """
 
 from __future__ import annotations
@@ -24,7 +25,10 @@ def runs_namespace(agents_namespace: str) -> str:
 
 
 class PodRunDocuments:
-    """Every method raises ClusterStoreUnreachableError while the API server is away."""
+    """The records of runs, and the reports about their takes.
+
+    Every method raises ClusterStoreUnreachableError while the API server is away.
+    """
 
     def __init__(self, store: ClusterStore) -> None:
         self._store = store
@@ -62,7 +66,9 @@ class PodRunDocuments:
     def change_generation(
         self, namespace: str, run: str, job: str, edit: Callable[[RunGeneration], RunGeneration]
     ) -> RunGeneration | None:
-        """Edit the generation that has this job id, and return it; None if the run has gone on without it."""
+        """Edit the run's current generation, and return it. Return None, and change nothing, unless `job` is
+        that generation's job id.
+        """
 
         def edit_record(record: PodRunRecord | None) -> PodRunRecord | None:
             if record is None or record.job != job:
@@ -84,5 +90,5 @@ class PodRunDocuments:
 
 
 def _key(namespace: str, run: str) -> str:
-    """A namespace's name has no dot, so no run's name leads to another namespace's record."""
+    # A namespace's name has no dot, so no choice of a run's name can reach another namespace's record.
     return f"runs/{namespace}.{run}.json"

@@ -1,4 +1,8 @@
-"""The record that binds all pods of one run of an unchanged job. Pure. Times are seconds since 1970.
+"""The record that all pods of a Kubernetes job share, if we protect the job without changes to its spec.
+
+A *run* is the set of pods that are saved and resumed together. Admission *wraps* a pod by putting our program
+before its command. An agent *adopts* the started pods by recording them as a job. Times are seconds since
+1970. See docs/internals/unchanged-pods.md.
 
 Invariant: each start from the beginning that follows an adoption is a new generation, with a job id of its
 own. So no pod ever gets a snapshot from before such a start.
@@ -17,7 +21,7 @@ RUN_LABEL = "kubernetes.run"
 UNWRAPPED = "a pod was not wrapped, and has started without us"
 LONGEST_TEXT = 600
 MOST_FAILURES = 2
-"""The first restore may have met the death of an agent, for which the next one waits."""
+"""How many restores may fail. More than one, since the first may have failed only because an agent died."""
 HEARTBEAT_SECONDS = 10
 """How often the agent renews `restoring_at`."""
 
@@ -50,7 +54,7 @@ class PodCensus:
     """The pods that have neither ended nor been deleted."""
     ready: int = 0
     unwrapped: str = ""
-    """One of those that admission has not wrapped."""
+    """A pod, among those counted in `created`, that admission has not wrapped."""
     unwrapped_at: float = 0
     """The latest creation of any pod that was not wrapped."""
     has_finished_rank: bool = False
@@ -72,7 +76,7 @@ class RunGeneration:
     state: Literal["starting", "adopted", "ended"] = "starting"
     """`ended`: a rank has finished or failed by itself."""
     since: float = 0
-    """Its start or last restore."""
+    """When the generation started, or was last restored."""
     has_snapshot: bool = False
     eviction: Literal["", "asked", "saving", "unsaved"] = ""
     """How far the save at a pod's stop signal has come. A restore resets it."""
@@ -84,7 +88,7 @@ class RunGeneration:
     """When the run last waited for Kubernetes. That time does not count towards `resume_wait`."""
     restoring_at: float = 0
     failures: int = 0
-    """The restores that have failed for a cause that does not pass."""
+    """How many restores have failed for a cause that is not temporary."""
     obstacle: str = ""
     """The agent's last error in an adoption or a restore."""
     why_anew: str = ""
@@ -92,10 +96,11 @@ class RunGeneration:
 
     @property
     def may_have_snapshot(self) -> bool:
-        """A take may have committed, and died before it could say so."""
+        """Whether a snapshot may exist. A take may have committed one, and died before recording that."""
         return self.has_snapshot or self.eviction == "saving"
 
     def after_eviction(self, now: float) -> RunGeneration:
+        """Return the generation with its eviction, if there is one, marked as over."""
         if not self.eviction:
             return self
         return replace(self, has_snapshot=self.may_have_snapshot, eviction="", evicted_at=now)
@@ -103,13 +108,17 @@ class RunGeneration:
 
 @dataclass(frozen=True, slots=True)
 class PodRunRecord:
+    """The stored state of one run."""
+
     run: PodRun
     reason: UnprotectedReason | None = None
-    """Decided at the first pod's start, since ranks that differ in NCCL's variables hang."""
+    """Why the run is not protected; None if it is. This is decided once, at the first pod's start, since
+    ranks that differ in NCCL's variables hang.
+    """
     resume_wait: float = 0
     generation: RunGeneration = RunGeneration()
     abandoned: dict[str, float] = field(default_factory=dict)
-    """By the job id of each earlier generation that has snapshots, since when nothing resumes them."""
+    """When each earlier generation that has snapshots was given up, by its job id."""
     version: Literal[1] = 1
 
     @property
@@ -135,7 +144,7 @@ class PodRunRecord:
 
 @dataclass(frozen=True, slots=True)
 class PodJobTakes:
-    """What the runner on rank 0's node knows of a job's takes. Its own state is only on that node."""
+    """What the policy runner on rank 0's node publishes about a job's takes, for other nodes to read."""
 
     job: str
     namespace: str

@@ -12,7 +12,7 @@ from __future__ import annotations
 import os
 import select
 import signal
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
@@ -42,8 +42,8 @@ from cw_snapshot.errors import CwError, ExitCode
 _POLL = timedelta(milliseconds=200)
 _STORE_POLL = timedelta(milliseconds=500)
 _SILENCE = timedelta(seconds=15)
-"""The longest time for which the cluster's store shows a dead command as alive, plus that until a living one
-notices a request or holds its key again.
+"""How long the cluster's store may be wrong about a command. This covers the time until a dead command's hold
+expires, plus the time until a living command notices a request or gets its hold back.
 """
 _EXIT_TIMEOUT = timedelta(seconds=5)
 """How long to wait for a coordinator's process to exit after its operation has ended. There is a limit
@@ -155,7 +155,7 @@ def _open_command(folder: Path) -> Iterator[tuple[int, bool]]:
             fd = -1
     try:
         if fd < 0:
-            _final_record(folder)
+            _final_record(folder)  # raises unless the operation has an outcome
         yield fd, fd >= 0
     finally:
         if fd >= 0:
@@ -218,7 +218,8 @@ def _wait_remote(operation: RemoteOperation) -> dict[str, Any]:
     believe_death_after = 0.0
     while True:
         try:
-            record, answered_at = _read_remote(operation), runtime.monotonic()
+            record = _read_remote(operation)
+            answered_at = runtime.monotonic()
         except ClusterStoreUnreachableError:
             if runtime.monotonic() > answered_at + _SILENCE.total_seconds():
                 raise
@@ -274,13 +275,19 @@ def abort_takes_and_migrations(state_dir: Path, job: str, patience: timedelta) -
             aborted_names.append(folder.name)
             with dropping(OperationDiedError, ProcessLookupError), _open_command(folder) as (pidfd, runs):
                 steps = recovery_signals(record["command"]["pid"], patience.total_seconds())
-                for number, seconds in steps if runs else ():
-                    signal.pidfd_send_signal(pidfd, number)
-                    gone = select.poll()
-                    gone.register(pidfd, select.POLLIN)
-                    if gone.poll(seconds * 1e3):
-                        break
+                if runs:
+                    _signal_until_exit(pidfd, steps)
     return aborted_names
+
+
+def _signal_until_exit(pidfd: int, steps: Iterable[tuple[int, float]]) -> None:
+    """Signal a process until it exits. Each step is a signal, and the seconds to wait after sending it."""
+    for signal_number, seconds in steps:
+        signal.pidfd_send_signal(pidfd, signal_number)
+        exit_poll = select.poll()
+        exit_poll.register(pidfd, select.POLLIN)  # a pidfd becomes readable when its process exits
+        if exit_poll.poll(seconds * 1e3):
+            return
 
 
 def wait(operation: Path | RemoteOperation) -> dict[str, Any]:
@@ -298,9 +305,8 @@ def wait(operation: Path | RemoteOperation) -> dict[str, Any]:
 
 
 def _wait_for_exit(folder: Path, pidfd: int) -> None:
-    """Wait until the process that coordinates an operation exits; `pidfd` is its pidfd. If the process
-    lives on after the operation, as a program that uses our Python API does, return a few seconds after the
-    operation has ended.
+    """Wait until the process that coordinates an operation exits. If the process lives on after the
+    operation, as a program that uses our Python API does, return a few seconds after the operation has ended.
     """
     exit_poll = select.poll()
     exit_poll.register(pidfd, select.POLLIN)

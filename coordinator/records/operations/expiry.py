@@ -49,18 +49,23 @@ def newest_of_jobs(entries: Mapping[str, OperationSummary], most_jobs: int = MAX
     At most `most_jobs` jobs are covered. If there are more, the owner with the most jobs loses out first,
     starting with the oldest job.
     """
-    jobs: dict[tuple[str, str], list[str]] = {}
-    for name in sorted(entries, key=lambda name: (_time(name), entries[name].written), reverse=True):
+    newest_first = sorted(entries, key=lambda name: (_time(name), entries[name].written), reverse=True)
+    names_by_job: dict[tuple[str, str], list[str]] = {}
+    for name in newest_first:
         entry = entries[name]
-        kept = jobs.setdefault((entry.owner, entry.job), [name])
-        if entry.made_snapshot and not entries[kept[-1]].made_snapshot:
-            kept.append(name)
-    counted = Counter[str]()
-    rank = {}
-    for job in jobs:
-        counted[job[0]] += 1
-        rank[job] = counted[job[0]]
-    return {name for job in sorted(jobs, key=rank.__getitem__)[:most_jobs] for name in jobs[job]}
+        kept_names = names_by_job.setdefault((entry.owner, entry.job), [name])
+        keeps_a_snapshot = entries[kept_names[-1]].made_snapshot
+        if entry.made_snapshot and not keeps_a_snapshot:
+            kept_names.append(name)
+
+    # Choose each owner's newest job, then each owner's second newest, and so on.
+    job_counts = Counter[str]()
+    positions = {}
+    for owner, job in names_by_job:
+        job_counts[owner] += 1
+        positions[owner, job] = job_counts[owner]
+    chosen_jobs = sorted(names_by_job, key=lambda job_key: positions[job_key])[:most_jobs]
+    return {name for job_key in chosen_jobs for name in names_by_job[job_key]}
 
 
 def expired_records(
@@ -81,9 +86,8 @@ def expired_records(
     operation_ids = sorted(name for name in names if _NAME.fullmatch(name))
     cutoff_time = f"{now.astimezone(UTC) - longest:%Y%m%dT%H%M%SZ}"
     surplus = set(operation_ids[: max(0, len(operation_ids) - most)]).difference(newest)
-    return [
-        name for name in operation_ids if (name in surplus or _time(name) < cutoff_time) and not keep(name)
-    ]
+    candidates = [name for name in operation_ids if name in surplus or _time(name) < cutoff_time]
+    return [name for name in candidates if not keep(name)]
 
 
 def delete_old_records(state_dir: Path, most: int, longest: timedelta) -> None:
@@ -110,6 +114,7 @@ def delete_old_records(state_dir: Path, most: int, longest: timedelta) -> None:
 
 
 def _time(name: str) -> str:
+    """Return the time with which an operation's id begins. Such texts sort in the order of time."""
     return name.partition("-")[0]
 
 
@@ -126,9 +131,12 @@ def _entries(state_dir: Path, names: Sequence[str]) -> dict[str, OperationSummar
             name: OperationSummary(str(owner), str(job), bool(made_snapshot), int(written))
             for name, (owner, job, made_snapshot, written) in rows
         }
-    entries = {
-        name: entry for name in names if (entry := cached_entries.get(name) or _entry(state_dir, name))
-    }
+
+    entries = {}
+    for name in names:
+        entry = cached_entries.get(name) or _entry(state_dir, name)
+        if entry:
+            entries[name] = entry
     if entries != cached_entries:
         with dropping(OSError):  # a full disk must not keep us from making room
             write_json(state_dir / _INDEX, entries, durable=False)

@@ -34,17 +34,21 @@ def summaries(settings: Settings, job: str | None, warn: Callable[[str], None]) 
     folders = {folder.name: folder for folder in records.operations_by_age(settings.state_dir)}
     remote: dict[str, dict[str, Any]] = {}
     try:
-        if not _runs_here(settings, job) and (shared := SharedOperations.of(settings)):
+        shared = _shared_operations_for(settings, job)
+        if shared:
             publish_outcomes(shared, settings.state_dir)
             remote = shared.all()
     except CwError as error:
         warn(f"only this machine's operations are shown. {error.message}")
-    found = [
-        records.summary(folders[name]) if name in folders else _as_summary(remote[name])
-        for name in _by_age(folders, remote)
-        if not records.is_node_part(name) or not _is_among(name.partition(".")[0], folders, remote)
-    ]
-    return [operation for operation in found if job in (None, operation["job"])]
+
+    operations = []
+    for name in _by_age(folders, remote):
+        whole_operation = name.partition(".")[0]
+        has_coordinator_record = whole_operation in folders or whole_operation in remote
+        if records.is_node_part(name) and has_coordinator_record:
+            continue
+        operations.append(records.summary(folders[name]) if name in folders else _as_summary(remote[name]))
+    return [operation for operation in operations if job in (None, operation["job"])]
 
 
 def locate(settings: Settings, wanted: str) -> Path | RemoteOperation:
@@ -58,10 +62,13 @@ def locate(settings: Settings, wanted: str) -> Path | RemoteOperation:
     with dropping(records.OperationNotFoundError):
         folder = records.find_operation(settings.state_dir, wanted)
         runs = records.status_of(records.read_record(folder)) == records.RUNNING
-        if folder.name == wanted or (runs and not records.is_node_part(folder.name)):
+        is_coordinated_here = runs and not records.is_node_part(folder.name)
+        if folder.name == wanted or is_coordinated_here:
             return folder
+
     job = parse_latest(wanted)[0] if wanted.startswith(LATEST) else None
-    if _runs_here(settings, job) or not (shared := SharedOperations.of(settings)):
+    shared = _shared_operations_for(settings, job)
+    if not shared:
         return records.find_operation(settings.state_dir, wanted)
     folders = {folder.name: folder for folder in records.operations_by_age(settings.state_dir)}
     remote = shared.all()
@@ -73,22 +80,26 @@ def locate(settings: Settings, wanted: str) -> Path | RemoteOperation:
     return folders.get(name) or RemoteOperation(name, shared)
 
 
+def _shared_operations_for(settings: Settings, job: str | None) -> SharedOperations | None:
+    """Return the operations in the cluster's store. Return None if there is no store, or if the job runs on
+    this machine alone, and so needs none.
+    """
+    return None if _runs_here(settings, job) else SharedOperations.of(settings)
+
+
 def _runs_here(settings: Settings, job: str | None) -> bool:
     with dropping(JobNotFoundError, InvalidNameError):
         return bool(job and settings.cluster and JobStore(settings.state_dir).find(job).runs)
     return False
 
 
-def _is_among(name: str, *groups: Mapping[str, object]) -> bool:
-    return any(name in group for group in groups)
-
-
 def _by_age(folders: Mapping[str, Path], remote: Mapping[str, Mapping[str, Any]]) -> list[str]:
+    """Return the ids of the local and remote operations, oldest first. `folders` must be in that order."""
     if not remote:
         return list(folders)
     ages = {name: (name.partition("-")[0], document["written"]) for name, document in remote.items()}
     ages |= {name: records.age_of(folder) for name, folder in folders.items()}
-    return sorted(ages, key=ages.__getitem__)
+    return sorted(ages, key=lambda name: ages[name])
 
 
 def _as_summary(document: Mapping[str, Any]) -> dict[str, Any]:

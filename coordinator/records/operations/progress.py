@@ -40,10 +40,11 @@ class ProgressFile:
     def phase(self, name: str) -> None:
         """Record the start of a phase on all nodes."""
         with self._lock:
-            self.phase_name, self._phase_begun = name, now_text()
+            self.phase_name = name
+            self._phase_begun = now_text()
             self._nodes = {}
         if self._is_first_phase:
-            # No thread yet: on one node, the next step measures how this machine forks.
+            # Start no thread yet: the next step of a single-node take forks, to measure this machine.
             self._is_first_phase = False
             self._write()
             return
@@ -57,14 +58,15 @@ class ProgressFile:
 
     def _schedule_write(self) -> None:
         if self._thread is None and not self._closed.is_set():
-            with dropping(RuntimeError):  # no more threads
+            with dropping(RuntimeError):  # the process can't start another thread
                 self._thread = runtime.start_thread(self._run, name="progress")
         self._changed.set()
 
     def _run(self) -> None:
         while True:
             self._changed.wait()
-            self._changed.clear()  # first, or it could swallow the wake-up of a close that comes just now
+            # Clear before checking `_closed`. The other order could lose the wake-up of a concurrent close.
+            self._changed.clear()
             if self._closed.is_set():
                 return
             self._write()

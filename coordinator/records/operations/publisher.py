@@ -44,7 +44,8 @@ def published(settings: Settings, operation: str, phase: Callable[[], str]) -> I
     """Keep the cluster's store, if there is one, informed of an operation whose record is written within the
     block. A request to abort it becomes SIGTERM.
 
-    :param phase: returns its present phase. No call begins early in a phase that has the job paused.
+    :param phase: returns the operation's current phase. The store is not called during the first seconds of a
+        phase in which the job is paused.
     """
     publisher = None
     with dropping(CwError, OSError, RuntimeError):  # RuntimeError: no more threads
@@ -87,8 +88,9 @@ class _Publisher:
         self._phase = phase
         self._folder = operations_dir(state_dir) / operation
         self._pauses_job = read_record(self._folder).get("kind") in ("take", "migrate")
-        self._seen = "", 0.0
-        """The newest phase, and when the thread first saw it."""
+        self._last_phase = ""
+        self._last_phase_since = 0.0
+        """When the thread first saw `_last_phase`."""
         self._hold_stack = ExitStack()
         self._hold: Hold | None = None
         self._saved_document: Document = {}
@@ -111,17 +113,22 @@ class _Publisher:
         self._thread.join(max(0.0, since + _PATIENCE_SECONDS - runtime.monotonic()))
 
     def _in_short_pause(self) -> bool:
-        """Return whether the job may be paused, in a phase that has just begun. A longer one must hear an
-        abort: the pages of containers and GPUs travel in the pause, which can outlast a pod's grace period.
+        """Return whether the job may be paused, in a phase that has just begun.
+
+        Later in the phase, the store must be polled for an abort again. The pages of containers and GPUs are
+        sent during the pause, which can then outlast a pod's grace period.
         """
         phase = self._phase()
         now = runtime.monotonic()
-        if phase != self._seen[0]:
-            self._seen = phase, now
-        return self._pauses_job and phase in (*PAUSING, "pause") and now - self._seen[1] < self._quiet_seconds
+        if phase != self._last_phase:
+            self._last_phase = phase
+            self._last_phase_since = now
+        may_be_paused = self._pauses_job and phase in (*PAUSING, "pause")
+        return may_be_paused and now - self._last_phase_since < self._quiet_seconds
 
     @contextmanager
     def _calling_store(self) -> Iterator[None]:
+        """Track since when the store has not answered, for `close`. A failed call leaves that time set."""
         self._unanswered_since = self._unanswered_since or runtime.monotonic()
         yield
         self._unanswered_since = None
@@ -135,15 +142,20 @@ class _Publisher:
                         if not (self._ended.is_set() or self._in_short_pause()):
                             step()
                 self._ended.wait(POLL_SECONDS)
-            self._shared.save(last := shorten(summary(self._folder)))
-            if last["standing"] != RUNNING:  # it is, if the disk was too full for the outcome
+
+            final_document = shorten(summary(self._folder))
+            self._shared.save(final_document)
+            # The record still says `running` if the disk was too full for the outcome.
+            if final_document["standing"] != RUNNING:
                 self._marker.unlink(missing_ok=True)
             self._hold_stack.close()
             publish_outcomes(self._shared, self._state_dir)
-            if self._id.endswith("0"):  # one operation in 16, since this lists them all
+            # Deleting lists all operations, so only one in 16 does it: an id ends in a random hex digit.
+            if self._id.endswith("0"):
                 self._shared.delete_old()
 
     def _keep_hold(self) -> None:
+        """Get the hold that shows that this command is alive, or get it again if it has expired."""
         if self._hold:
             with dropping(HoldLostError):
                 self._hold.check()
@@ -159,7 +171,9 @@ class _Publisher:
         now = runtime.monotonic()
         document = shorten(summary(self._folder))
         changed_keys = {key for key, value in document.items() if value != self._saved_document.get(key)}
-        if changed_keys - {"progress"} or (changed_keys and now - self._saved_at > _PROGRESS_SECONDS):
+        has_news = bool(changed_keys - {"progress"})
+        progress_is_due = bool(changed_keys) and now - self._saved_at > _PROGRESS_SECONDS
+        if has_news or progress_is_due:
             with self._calling_store():
                 self._shared.save(document)
             self._saved_document = document
@@ -170,7 +184,7 @@ class _Publisher:
             request = self._shared.abort_request(self._id)
         if request is None:
             return
-        if request.get("kill_after") is not None:  # a recovery's
+        if request.get("kill_after") is not None:  # the request comes from a recovery
             for signal_number, seconds in recovery_signals(os.getpid(), request["kill_after"]):
                 self._signal(signal_number)
                 self._ended.wait(seconds)

@@ -142,11 +142,10 @@ def operation(
         key: details[key] for key in ("owner", "snapshot", "repository", "options") if key in details
     }
     trail = audit.action(settings, kind, id=name, job=job, nodes=nodes or [host()], **audit_fields)
+    is_audited = kind not in ("plan", "recover")  # a recovery writes its own audit lines
     with (
         _logged(name, kind, job),
-        nullcontext(audit_fields)
-        if kind in ("plan", "recover")
-        else trail as audit_line,  # a recovery writes its own
+        trail if is_audited else nullcontext(audit_fields) as audit_line,
         _recorded(settings, kind, job, details, nodes, name) as op,
     ):
         try:
@@ -161,7 +160,8 @@ def operation(
 @contextmanager
 def _logged(name: str, kind: str, job: str) -> Iterator[None]:
     """Give the block's log records the operation's id, and log its begin and outcome."""
-    # A recovery pauses nothing itself, and may wait for minutes.
+    # Log writes are deferred, so that they can't lengthen a pause. The exception is a recovery, which pauses
+    # nothing itself, and may wait for minutes.
     with process_operation(name), nullcontext() if kind == "recover" else writes_deferred():
         _log.info("%s of job %s begins", kind, job)
         try:
@@ -182,6 +182,7 @@ def _recorded(
     nodes: Sequence[str] | None,
     name: str,
 ) -> Iterator[Operation]:
+    """Write an operation's record before the block, and its outcome afterwards."""
     folder = make_private_dir(operations_dir(settings.state_dir) / name)
     op = Operation(name, kind, job, folder)
     record: dict[str, Any] = {
@@ -190,7 +191,7 @@ def _recorded(
         "kind": kind,
         "job": job,
         "nodes": [op.node] if nodes is None else list(nodes),
-        "who": identify_requester() | {"host": host()},  # where the pid below counts
+        "who": identify_requester() | {"host": host()},  # the host on which the pid below is valid
         "begun": now_text(),
         "outcome": RUNNING,
         "command": {
@@ -201,9 +202,9 @@ def _recorded(
         },
         **details,
     }
-    delete_old_records(
-        settings.state_dir, settings.keep_operations, settings.keep_operations_for
-    )  # may make room
+
+    # Delete first: on a full disk, that may make room for the new record.
+    delete_old_records(settings.state_dir, settings.keep_operations, settings.keep_operations_for)
     try:
         write_json(folder / RECORD, record)
     except OSError as error:

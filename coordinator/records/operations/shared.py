@@ -29,8 +29,9 @@ KEPT = 500
 """How many of the newest operations stay in the store, besides the newest of `KEPT_JOBS` jobs."""
 KEPT_JOBS = 250
 _KEPT_FOR = timedelta(days=180)
-_MAX_NODES, _MAX_EVIDENCE_LINES, _MAX_CHARACTERS = 16, 3, 500
-"""How many node names, lines of evidence and characters of a text a document holds."""
+_MAX_NODES = 16
+_MAX_EVIDENCE_LINES = 3
+_MAX_CHARACTERS = 500
 _UNSHORTENED_FIELDS = (
     *("id", "kind", "job", "owner", "who", "begun", "ended", "outcome", "standing", "exit_code", "phase"),
     *("phase_begun", "snapshot", "recoverable", "pause_seconds", "migration", "recovery", "within"),
@@ -65,7 +66,7 @@ class SharedOperations:
 
     @classmethod
     def of(cls, settings: Settings) -> SharedOperations | None:
-        """Return those of the cluster file's store, or None if it names none. Asks nobody."""
+        """Return the operations in the cluster's store, or None if there is no store. Sends no request."""
         if settings.cluster is None:
             return None
         from cw_snapshot.coordinator.records.store.opening import open_store
@@ -94,8 +95,11 @@ class SharedOperations:
         """Mark an operation as `died` if it has no outcome and nobody holds its key."""
         if document["standing"] != RUNNING or self._store.holder(f"operations/{document['id']}.lock"):
             return document
-        again = self._read(document["id"])  # it may have ended since
-        return again | {"standing": DIED} if again and again["standing"] == RUNNING else again
+        # Read again: the command may have written its outcome and released its hold since the first read.
+        latest = self._read(document["id"])
+        if latest and latest["standing"] == RUNNING:
+            return latest | {"standing": DIED}
+        return latest
 
     def hold(self, operation: str) -> AbstractContextManager[Hold]:
         """Show for the block that the operation's command lives."""
@@ -122,33 +126,55 @@ class SharedOperations:
 
     def delete_old(self) -> None:
         """Delete all but the newest operations, and the requests to abort those that have ended."""
-        listed = self._store.list("abort")  # first: a request is younger than its operation
-        documents = self._store.list("operations")
-        known = {d["id"]: d for found in documents.values() if _is_valid(d := found.document)}
-        entries = {
-            name: OperationSummary(str(d.get("owner", ROOT)), d["job"], bool(d.get("snapshot")), d["written"])
-            for name, d in known.items()
+        # List the requests first. A request is younger than its operation, so the second list then has the
+        # operation of each listed request.
+        stored_requests = self._store.list("abort")
+        stored_operations = self._store.list("operations")
+        documents = {
+            stored.document["id"]: stored.document
+            for stored in stored_operations.values()
+            if _is_valid(stored.document)
         }
-        old = expired_records(
-            list(known),
-            runtime.now(),
-            KEPT,
-            _KEPT_FOR,
-            lambda name: (self._check_liveness(known[name]) or {}).get("standing") == RUNNING,
-            newest_of_jobs(entries, KEPT_JOBS),
+
+        def is_running(name: str) -> bool:
+            document = self._check_liveness(documents[name]) or {}
+            return document.get("standing") == RUNNING
+
+        summaries = {name: _summary_for_expiry(document) for name, document in documents.items()}
+        expired_names = expired_records(
+            list(documents), runtime.now(), KEPT, _KEPT_FOR, is_running, newest_of_jobs(summaries, KEPT_JOBS)
         )
-        running = {f"abort/{name}.json" for name, d in known.items() if d["standing"] == RUNNING}
-        doomed = [key for key in listed if key not in running] + [f"operations/{name}.json" for name in old]
-        listed |= documents
-        for key in listed.keys() & doomed:
+        needed_requests = {
+            f"abort/{name}.json" for name, document in documents.items() if document["standing"] == RUNNING
+        }
+        keys_to_delete = [key for key in stored_requests if key not in needed_requests]
+        keys_to_delete += [f"operations/{name}.json" for name in expired_names]
+
+        stored_by_key = stored_requests | stored_operations
+        for key in stored_by_key.keys() & keys_to_delete:
             with dropping(StoreConflictError):  # another machine was faster
-                self._store.put(key, None, listed[key].version)
+                self._store.put(key, None, stored_by_key[key].version)
+
+
+def _summary_for_expiry(document: Document) -> OperationSummary:
+    return OperationSummary(
+        owner=str(document.get("owner", ROOT)),
+        job=document["job"],
+        made_snapshot=bool(document.get("snapshot")),
+        written=document["written"],
+    )
 
 
 def _is_valid(document: Document) -> bool:
-    return document.get("schema") == SCHEMA and all(isinstance(document.get(k), t) for k, t in _TYPES.items())
+    if document.get("schema") != SCHEMA:
+        return False
+    return all(isinstance(document.get(name), field_type) for name, field_type in _TYPES.items())
 
 
 def _is_visible(document: Document) -> bool:
     uid = caller_context.ordinary_uid()
-    return _is_valid(document) and (uid is None or document.get("owner") == of_uid(uid))
+    if not _is_valid(document):
+        return False
+    if uid is None:  # root sees every operation
+        return True
+    return document.get("owner") == of_uid(uid)

@@ -1,5 +1,9 @@
 """Predicts the next take's throughput and corrects its estimated pause, from this node's records of earlier
 takes.
+
+A GPU take's `pause_parts_seconds` says when its pause reached each of these points: CUDA calls are blocked
+(`locked`), GPU memory is on the host (`held`), the shadows exist (`shadowed`), GPU memory is back
+(`released`), and the job runs again (`went`).
 """
 
 from __future__ import annotations
@@ -78,15 +82,15 @@ def _past_take(record: Any) -> PastTake | None:
             return None
         result = record["result"]
         return PastTake(
-            record["job"],
-            record.get("repository", ""),  # a node's record of its part has none
-            result["pages"]["seen_bytes"],
-            result["pages"]["stored_bytes"],
-            result["store_seconds"],
-            _pause_ratio(result),
-            _gpu_seconds_per_byte(result),
-            _nccl_seconds(result),
-            (result["predicted"] or {}).get("arena_gpus", 0),
+            job=record["job"],
+            repository=record.get("repository", ""),  # a participant's record has none
+            seen_bytes=result["pages"]["seen_bytes"],
+            stored_bytes=result["pages"]["stored_bytes"],
+            store_seconds=result["store_seconds"],
+            pause_ratio=_pause_ratio(result),
+            gpu_pace=_gpu_seconds_per_byte(result),
+            nccl_seconds=_nccl_seconds(result),
+            arena_gpus=(result["predicted"] or {}).get("arena_gpus", 0),
         )
     except (KeyError, TypeError) as error:  # written by a version that recorded less
         log_dropped(error)
@@ -96,10 +100,13 @@ def _past_take(record: Any) -> PastTake | None:
 def _pause_ratio(result: Mapping[str, Any]) -> float | None:
     actual = result["pause_seconds"]
     predicted = result["predicted"]
-    # The model does not cover the time to copy GPU memory.
-    if actual is None or predicted is None or "held" in result.get("pause_parts_seconds", {}):
+    if actual is None or predicted is None:
         return None
-    if predicted.get("read_in_pause_bytes"):  # that pause shows the pace of the store
+    # The model does not cover the time to copy GPU memory.
+    if "held" in result.get("pause_parts_seconds", {}):
+        return None
+    # If pages were read during the pause, its length depends on the speed of the store.
+    if predicted.get("read_in_pause_bytes"):
         return None
     modelled = predicted["pause_seconds"] / predicted["rates"]["pause_factor"]
     return float(actual / modelled) if modelled else None
@@ -110,9 +117,10 @@ def _gpu_seconds_per_byte(result: Mapping[str, Any]) -> float | None:
     nbytes = (result["predicted"] or {}).get("gpu_bytes")
     if not nbytes or not {"held", "went"} <= times.keys():
         return None
-    return float(
-        (times["held"] - times["locked"] + times.get("released", times["went"]) - times["shadowed"]) / nbytes
-    )
+    to_host_seconds = times["held"] - times["locked"]
+    back_on_gpu_at = times.get("released", times["went"])
+    both_ways_seconds = to_host_seconds + back_on_gpu_at - times["shadowed"]
+    return float(both_ways_seconds / nbytes)
 
 
 def _nccl_seconds(result: Mapping[str, Any]) -> float | None:
@@ -126,13 +134,13 @@ def predict_rates(takes: Sequence[PastTake], job: str, repository: str | None, c
 
     :param takes: this node's earlier takes, newest first.
     """
-    job_takes = [
-        take for take in takes if take.job == job and take.repository == (repository or take.repository)
-    ][:_MEDIAN_TAKES]
+    all_job_takes = [take for take in takes if take.job == job]
+    job_takes = [take for take in all_job_takes if not repository or take.repository == repository]
+    job_takes = job_takes[:_MEDIAN_TAKES]
     repository_takes = [take for take in takes if take.repository == repository][:_MEDIAN_TAKES]
-    factor = _pause_factor(
-        [take.pause_ratio for take in takes if take.job == job and take.pause_ratio][:_MEDIAN_TAKES]
-    )
+    pause_ratios = [take.pause_ratio for take in all_job_takes if take.pause_ratio]
+    factor = _pause_factor(pause_ratios[:_MEDIAN_TAKES])
+
     assumed_rate = float(ASSUMED_RATE_OF_CORE * cores)
     rates = MeasuredRates(assumed_rate, "assumed, no large take yet", _stored_share(job_takes), factor)
     rates = _with_gpu_rates(rates, takes, job)
@@ -164,11 +172,15 @@ def _pause_factor(ratios: Sequence[float]) -> float:
 
 
 def _with_gpu_rates(rates: MeasuredRates, takes: Sequence[PastTake], job: str) -> MeasuredRates:
-    """The speed of copying is the node's, so all jobs' takes count. NCCL's start-up is the job's own."""
+    """Add the measured times of GPU copies and of NCCL to `rates`.
+
+    The speed of copying depends on the node, so all jobs' takes count. NCCL's time depends on the job.
+    """
     copies = [(take.gpu_pace, take.arena_gpus) for take in takes if take.gpu_pace]
     paces = [pace for pace, arenas in copies if not arenas][:_MEDIAN_TAKES]
     if paces:
         rates = replace(rates, gpu_seconds_per_byte=median(paces))
+    # GPUs are copied to their arenas in parallel. Multiplying by their number gives the pace of one GPU.
     paces = [pace * arenas for pace, arenas in copies if arenas][:_MEDIAN_TAKES]
     if paces:
         rates = replace(rates, arena_seconds_per_byte=median(paces))

@@ -1,4 +1,7 @@
-"""The documents about unchanged Slurm jobs in the cluster's store (docs/internals/slurm.md)."""
+"""The cluster store's documents about Slurm jobs that we protect without changes to their scripts.
+
+See docs/internals/slurm.md.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +26,10 @@ def restore_hold(number: int, step: str) -> str:
 
 
 class SlurmDocuments:
-    """Every method raises ClusterStoreUnreachableError while the store is away."""
+    """The rules for the whole fleet, and the records of running and ended jobs, by Slurm's job number.
+
+    Every method raises ClusterStoreUnreachableError while the store is away.
+    """
 
     def __init__(self, store: ClusterStore) -> None:
         self.store = store
@@ -35,7 +41,7 @@ class SlurmDocuments:
         self.store.update(_FLEET, lambda _: msgspec.to_builtins(fleet))
 
     def find(self, number: int, uid: int) -> SlurmJobRecord | None:
-        """Slurm uses a number again, so another user's record is not this job's."""
+        """Return a job's record, or None. Slurm reuses job numbers, so another user's record is ignored."""
         record = get_as(self.store, f"{_JOBS}/{number}.json", SlurmJobRecord)
         return record if record and record.uid == uid else None
 
@@ -46,7 +52,8 @@ class SlurmDocuments:
         self.store.put(f"{_JOBS}/{record.number}.json", msgspec.to_builtins(record), None)
 
     def change(self, record: SlurmJobRecord, edit: Callable[[SlurmJobRecord], object]) -> SlurmJobRecord:
-        """Edit the stored record, unless it is of another attempt by now, and return it.
+        """Edit the stored record in place, and return it. It is not edited if it belongs to another user or
+        attempt than `record` by now.
 
         :param edit: is called again whenever another writer was faster.
         """
@@ -71,7 +78,7 @@ class SlurmDocuments:
         return record if copy == record else self.change(record, edit)
 
     def end(self, record: SlurmJobRecord, now: float) -> None:
-        """Move a record to those whose snapshots expire."""
+        """Delete an ended job's record. If it has steps, keep a copy until their snapshots have expired."""
         if record.steps:
             document = msgspec.to_builtins(record) | {"ended": now}
             self.store.update(f"{_ENDED}/{record.number}-{record.started:.0f}.json", lambda _: document)

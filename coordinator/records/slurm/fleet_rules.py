@@ -11,12 +11,12 @@ from typing import Literal
 from cw_snapshot.snapshot.gpu.environment import FRAMEWORK_SWITCHES, NEEDED
 
 RULES_FILE = "slurm-rules"
-"""In each node's state directory."""
+"""The name of the file, in each node's state directory, from which our Slurm plugin reads the rules."""
 
 
 @dataclass(frozen=True, slots=True)
 class FleetRule:
-    """A policy that has `unchanged_jobs`. The lists have patterns."""
+    """The section `unchanged_jobs` of one policy. The lists hold shell-style patterns."""
 
     policy: str
     mode: Literal["protect", "observe", "ignore"]
@@ -29,7 +29,7 @@ class FleetRule:
 
 @dataclass(frozen=True, slots=True)
 class FleetDocument:
-    """What the leading runner applies."""
+    """The rules that the leading policy runner applies, as it publishes them in the cluster's store."""
 
     rules: list[FleetRule] = field(default_factory=list)
     repository: str = ""
@@ -40,20 +40,31 @@ class FleetDocument:
     version: Literal[1] = 1
 
 
+def _matches_any(name: str, patterns: Sequence[str]) -> bool:
+    return any(fnmatchcase(name, pattern) for pattern in patterns)
+
+
 def rule_for(rules: Sequence[FleetRule], partition: str, account: str, user: str) -> FleetRule | None:
     """Return the first rule that matches; None if there is none, or it says `ignore`."""
     for rule in rules:
-        facts = ((partition, rule.partitions), (account, rule.accounts), (user, rule.users))
-        if all(any(fnmatchcase(name, pattern) for pattern in patterns) for name, patterns in facts):
+        criteria = ((partition, rule.partitions), (account, rule.accounts), (user, rule.users))
+        if all(_matches_any(name, patterns) for name, patterns in criteria):
             return None if rule.mode == "ignore" else rule
     return None
 
 
 def plugin_text(fleet: FleetDocument) -> str:
-    """Return the file that native/slurm/spank.c reads."""
+    """Return the text of the file that native/slurm/spank.c reads.
+
+    A line is `PARTITION ACCOUNT USER WAIT_SECONDS [NAME=VALUE...]`, or `PARTITION ACCOUNT USER -` for jobs
+    that are not to be protected.
+    """
+    if fleet.obstacle:
+        return ""
     lines = []
-    for rule in () if fleet.obstacle else fleet.rules:
-        variables = [f"{name}={value}" for name, value in (NEEDED | FRAMEWORK_SWITCHES).items() if rule.gpu]
+    for rule in fleet.rules:
+        environment = NEEDED | FRAMEWORK_SWITCHES if rule.gpu else {}
+        variables = [f"{name}={value}" for name, value in environment.items()]
         options = [str(rule.wait_seconds), *variables] if rule.mode == "protect" else ["-"]
         lines += [
             " ".join([*names, *options]) + "\n"

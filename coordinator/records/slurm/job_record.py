@@ -1,6 +1,8 @@
 """The record of one unchanged Slurm job over all its attempts, and the decisions that follow from it. No I/O.
 
-An attempt is the time from one start of the batch script to the next requeue.
+An attempt is the time from one start of the batch script to the next requeue. A step is a Slurm job step: one
+`srun`, or the batch script itself. After a requeue the script runs again from the top, and each step that it
+starts either resumes a saved step from its snapshot, or starts anew.
 
 Invariant: a step is resumed only if it has not finished, the last attempt is known to have ended by a
 preemption, a node's failure or our own requeue, and the new step has the same command, working folder
@@ -23,7 +25,11 @@ CLOCK_SKEW = 60
 
 
 def step_digests(step: str, folder: str, command: Sequence[str], nodes: Collection[str]) -> CommandDigests:
-    """Slurm keeps a batch script as it was submitted, under a path that may differ on each node."""
+    """Return the digests by which a step is recognized after a requeue.
+
+    The batch script's command is ignored: Slurm keeps the script as it was submitted, but under a path that
+    may differ on each node.
+    """
     return digests_of([BATCH] if step == BATCH else [folder, *command], nodes)
 
 
@@ -32,8 +38,9 @@ class RequeueCause(StrEnum):
     PREEMPTION = "preemption"
     NODE_FAILURE = "node-failure"
     SAVED = "saved"
+    """We have requeued the job ourselves, after saving it."""
     OTHER = "other"
-    """Most likely its owner, who may want it to load new code."""
+    """Most likely the job's owner has requeued it, and may want it to load new code."""
 
     @property
     def resumes(self) -> bool:
@@ -56,7 +63,7 @@ class ProtectedStep:
     layout: str = ""
     """With GPUs, a digest of which tasks share a node. NCCL remembers that."""
     variables: str = ""
-    """A digest. It tells apart steps with one command, as in `SEED=$seed srun train`."""
+    """A digest of its environment. It tells apart steps with one command, as in `SEED=$seed srun train`."""
     state: Literal["unfinished", "finished", "abandoned"] = "unfinished"
 
 
@@ -70,6 +77,7 @@ class StepStartDecision:
 
     outcome: Literal["waiting", "restoring", "resumed", "anew", "failed"]
     id: str = ""
+    """The id of the saved step that is to be resumed, if any."""
     why: str = ""
     has_old_time: bool = False
     """Whether the saved step has another date or time in its command than the script has given now."""
@@ -77,6 +85,8 @@ class StepStartDecision:
 
 @dataclass(slots=True)
 class SlurmJobRecord:
+    """The steps of all attempts of one Slurm job, and the decisions about its last attempt."""
+
     number: int
     uid: int
     attempt: int = 0
@@ -88,7 +98,7 @@ class SlurmJobRecord:
     """As `restore --files`."""
     continues: bool = False
     steps: list[ProtectedStep] = field(default_factory=list)
-    # These are about the last attempt. The keys are steps.
+    # The following fields are about the last attempt. The keys of the dictionaries are step numbers.
     cause: RequeueCause = RequeueCause.UNKNOWN
     save: Literal["", "saving", "saved", "failed"] = ""
     reasons: dict[str, UnprotectedReason] = field(default_factory=dict)
@@ -117,9 +127,10 @@ class SlurmJobRecord:
 
     @property
     def waiting_numbers(self) -> list[str]:
-        """The steps that must ask before they start.
+        """The numbers of the steps that must ask, before they start, whether they resume a saved step.
 
-        If the script skips what is done, a saved step gets the number of the first that has finished.
+        They include that of the first finished step: if the script skips finished work, a saved step gets
+        that number.
         """
         saved_numbers = [step.step for step in self.resumable]
         finished_numbers = [
@@ -134,17 +145,24 @@ class SlurmJobRecord:
         return waiting | {step.step for step in self.running}
 
     def note_cause(self, cause: RequeueCause) -> None:
+        """Record why the attempt has ended. A cause that allows resuming is never replaced."""
         if not self.cause.resumes:
             self.cause = cause
 
     def begin_attempt(self, attempt: int, started: float, nodes: str, cause: RequeueCause) -> None:
-        """Decide whether the steps may resume. Of the runner and the script's agent, the first does so."""
+        """Begin a new attempt, and decide whether the unfinished steps may resume in it.
+
+        The policy runner or the batch script's agent calls this, whichever sees the attempt first.
+        """
         self.note_cause(cause)
         self.why_anew = ""
+        # An attempt in which nothing has run, as after a failed prolog, does not cost the saved steps.
         has_run = self.has_begun or self.reasons or self.running
-        for step in self.unfinished if has_run and not self.cause.resumes else ():
-            step.state = "abandoned"
-            self.why_anew = "the job was requeued without a preemption or a node's failure"
+        if has_run and not self.cause.resumes:
+            for step in self.unfinished:
+                step.state = "abandoned"
+                self.why_anew = "the job was requeued without a preemption or a node's failure"
+
         self.attempt = attempt
         self.started = started
         self.nodes = nodes
@@ -161,13 +179,16 @@ class SlurmJobRecord:
             return
         claimed_ids = {start.id for start in self.starts.values()}
         candidates = [step for step in self.resumable if step.id not in claimed_ids and step.size == size]
-        # Steps in the background get their numbers in any order.
+        # The same number is preferred, but not required: background steps get their numbers in any order.
         candidates.sort(key=lambda step: step.step != number)
         matches = [step for step in candidates if step.digests.exact == digests.exact]
-        # Nothing comes before step 0, so there a time in the run's name may differ.
-        if number == "0" and {step.step for step in self.steps if step.step.isdecimal()} == {"0"}:
+        # If the job has only ever had step 0, there is no other to confuse it with. So its command may then
+        # differ in a date or time, as in the name of the run.
+        recorded_numbers = {step.step for step in self.steps if step.step.isdecimal()}
+        if number == "0" and recorded_numbers == {"0"}:
             matches += [step for step in candidates if step.digests.without_times == digests.without_times]
         matches = [step for step in matches if not self._may_be_another(step, number, variables)]
+
         if matches:
             has_old_time = matches[0].digests.exact != digests.exact
             self.starts[number] = StepStartDecision("waiting", matches[0].id, has_old_time=has_old_time)
@@ -183,15 +204,15 @@ class SlurmJobRecord:
             step for step in self.steps if step is not saved and step.digests == saved.digests
         ]
         finished = [step for step in steps_with_same_command if step.state == "finished"]
-        # The script runs its finished steps again.
+        # The script runs its finished steps again, and this may be one of them.
         if number != saved.step and any(step.variables == variables for step in finished):
             return True
-        # Variables differ for many harmless reasons, so they count only where the command says too little.
+        # Variables differ for many harmless reasons, so they count only if several steps share the command.
         is_repeated = bool(finished) or any(step.step != saved.step for step in steps_with_same_command)
         return is_repeated and saved.variables != variables
 
     def start_anew(self, number: str, why: str) -> None:
-        """Decide that, unless a restore is under way or the decision is made."""
+        """Decide that a step starts from the beginning, unless it is being restored or has a decision."""
         start = self.starts.setdefault(number, StepStartDecision("waiting"))
         if start.outcome == "waiting":
             start.outcome = "anew"
@@ -201,9 +222,10 @@ class SlurmJobRecord:
     def note_resumed(self, number: str) -> None:
         start = self.starts[number]
         start.outcome = "resumed"
-        for step in (step for step in self.steps if step.id == start.id):
-            step.attempt = self.attempt
-            step.step = number
+        for step in self.steps:
+            if step.id == start.id:
+                step.attempt = self.attempt
+                step.step = number
 
     def add_step(self, new: ProtectedStep) -> None:
         """Record a step that has started from the top. It replaces a saved one with its number."""
@@ -215,9 +237,11 @@ class SlurmJobRecord:
         self.reasons.pop(new.step, None)
 
     def finish(self, number: str) -> None:
-        """Note that a step of this attempt has succeeded. It may have, before its restorer has said so."""
+        """Note that a step of this attempt has succeeded."""
+        # A restored step may finish before `note_resumed` is called. Then only `starts` has its id.
         resumed_ids = [self.starts[number].id] if number in self.starts else []
-        for job in [*resumed_ids, *(step.id for step in self.running if step.step == number)]:
+        running_ids = [step.id for step in self.running if step.step == number]
+        for job in resumed_ids + running_ids:
             self.end_step(job, "finished")
 
     def end_step(self, job: str, state: Literal["finished", "abandoned"]) -> None:

@@ -1,7 +1,8 @@
-"""Reads what a cw-task says about itself, and leaves it a mark (native/slurm/supervisor.c).
+"""Reads the state of a cw-task, our wrapper around each Slurm task, and marks it as adopted or saved.
 
-Both go through a memfd of that process. So a task starts without any agent, and learns that it was saved
-even if the agent has died since. Its user can write anything there, which concerns only that user's job.
+Both go through a memfd of the wrapper (native/slurm/supervisor.c). So a task starts without any agent, and
+learns that it was saved even if the agent has died since. The task's user can write anything to the memfd,
+but that affects only that user's job.
 """
 
 from __future__ import annotations
@@ -21,12 +22,18 @@ _MEMFD_NAME = "/memfd:cw-task (deleted)"
 _MOST_BYTES = 64 << 10
 _STATES = {"w": "waiting", "s": "started", "r": "restored", "t": "terminating"}
 _HEAD = re.compile(
-    r"([wsrt])(.) 1 (\d{1,9}) (\d{1,9}) (\d{1,9}) (-?\d{1,9}) ([01]) (\d{1,9}) (\w+)", re.ASCII
+    r"(?P<state>[wsrt])(?P<mark>.) 1 (?P<restarts>\d{1,9}) (?P<rank>\d{1,9}) (?P<size>\d{1,9}) "
+    r"(?P<tether>-?\d{1,9}) (?P<gpu>[01]) (?P<wait_seconds>\d{1,9}) (?P<choice>\w+)",
+    re.ASCII,
 )
+"""The memfd's first string, in version 1. The command's arguments follow, and each string ends in a NUL."""
+_MARK_OFFSET = 1
 
 
 @dataclass(frozen=True, slots=True)
 class WrapperFacts:
+    """What a wrapper has written to its memfd."""
+
     state: str
     """`waiting` for the decision after a requeue, `started`, `restored`, or `terminating` after a SIGTERM."""
     is_saved: bool
@@ -35,6 +42,7 @@ class WrapperFacts:
     rank: int
     size: int
     tether: int
+    """The wrapper's descriptor of the socket that connects it to a restored tree's cw-init."""
     gpu: bool
     wait_seconds: int
     choice: str
@@ -47,39 +55,50 @@ def parse(data: bytes) -> WrapperFacts | None:
     head = _HEAD.fullmatch(first)
     if head is None:
         return None
-    restarts, rank, size, tether, gpu, wait = map(int, head.groups()[2:8])
-    is_saved = head[2].encode() == SAVED
     return WrapperFacts(
-        _STATES[head[1]], is_saved, restarts, rank, size, tether, bool(gpu), wait, head[9], command
+        state=_STATES[head["state"]],
+        is_saved=head["mark"].encode() == SAVED,
+        restarts=int(head["restarts"]),
+        rank=int(head["rank"]),
+        size=int(head["size"]),
+        tether=int(head["tether"]),
+        gpu=head["gpu"] == "1",
+        wait_seconds=int(head["wait_seconds"]),
+        choice=head["choice"],
+        command=command,
     )
 
 
 def read(pid: int) -> WrapperFacts | None:
-    """Return the facts of a cw-task's reaper; None for any other process."""
+    """Return a wrapper's facts, given the pid of its process cw-reaper; None for any other process."""
     with dropping(OSError, procfs.ProcessGoneError), _open_memfd(pid) as fd:
         return parse(os.pread(fd, _MOST_BYTES, 0))
     return None
 
 
 def leave_mark(pid: int, mark: bytes) -> None:
-    """Does nothing to any other process, such as a cw-standby."""
+    """Write ADOPTED or SAVED to a wrapper's memfd. Do nothing to any other process, such as a cw-standby."""
     with dropping(OSError, procfs.ProcessGoneError), _open_memfd(pid) as fd:
-        os.pwrite(fd, mark, 1)
+        os.pwrite(fd, mark, _MARK_OFFSET)
 
 
 @contextmanager
 def _open_memfd(pid: int) -> Iterator[int]:
-    number = next((held.fd for held in procfs.descriptors(pid) if held.target == _MEMFD_NAME), -1)
+    """Open a wrapper's memfd, or raise FileNotFoundError if the process has none."""
+    memfds = (descriptor.fd for descriptor in procfs.descriptors(pid) if descriptor.target == _MEMFD_NAME)
+    number = next(memfds, -1)  # no process has a descriptor -1, so opening it fails
     with ExitStack() as stack:
-        # The user may have put another file there by now, which root must not open.
+        # The user may have put another file under that number by now, which root must not open. O_PATH pins
+        # the file without opening it, so that it can be checked first.
         handle = os.open(procfs.PROC / f"{pid}/fd/{number}", os.O_PATH)
         stack.callback(os.close, handle)
-        sample = os.memfd_create("sample")
-        stack.callback(os.close, sample)
-        if (
-            os.fstat(handle).st_dev != os.fstat(sample).st_dev
-            or os.readlink(f"/proc/self/fd/{handle}") != _MEMFD_NAME
-        ):
+
+        # An ordinary file can imitate the name, but not the device on which the kernel keeps memfds.
+        own_memfd = os.memfd_create("sample")
+        stack.callback(os.close, own_memfd)
+        if os.fstat(handle).st_dev != os.fstat(own_memfd).st_dev:
+            raise FileNotFoundError(_MEMFD_NAME)
+        if os.readlink(f"/proc/self/fd/{handle}") != _MEMFD_NAME:
             raise FileNotFoundError(_MEMFD_NAME)
         fd = os.open(f"/proc/self/fd/{handle}", os.O_RDWR | os.O_NONBLOCK)
         stack.callback(os.close, fd)

@@ -49,7 +49,7 @@ class _FileLock:
 
 class DirectoryStore(ClusterStore):
     """A document is a JSON file, and its version the digest of that file. A hold is a flock(2) on a file, the
-    same that `state.job_lock` takes. Writes raise OSError if the disk is full.
+    same that `job_lock` takes. Writes raise OSError if the disk is full.
     """
 
     shared = False
@@ -75,7 +75,8 @@ class DirectoryStore(ClusterStore):
             temporary = None if content is None else stack.enter_context(_synced_copy(path, content))
             with self._writing(path.parent):
                 old_content = _read(path)
-                if version != (None if old_content is None else _version(old_content)):
+                old_version = None if old_content is None else _version(old_content)
+                if version != old_version:
                     raise StoreConflictError(key=key)
                 if temporary:
                     temporary.replace(path)
@@ -103,6 +104,7 @@ class DirectoryStore(ClusterStore):
             except BusyError as error:
                 raise busy_error(key, _noted_holder(path) or error.holder) from error
             with dropping(OSError):  # a full disk must not keep a job from being stopped
+                # Write our description into the lock file, or clear that of an earlier holder.
                 if who or path.stat().st_size:
                     path.write_text(who, errors="replace")
             yield _FileLock()
@@ -164,7 +166,9 @@ def _noted_holder(path: Path) -> str:
 
 @contextmanager
 def _synced_copy(path: Path, data: bytes) -> Iterator[Path]:
-    """Write the next content of a file beside it. That is slow, so the folder is not yet locked."""
+    """Write a file's next content to a temporary file beside it, and yield that. Syncing is slow, so call
+    this before locking the folder.
+    """
     temporary = path.with_name(f".{path.name}.{os.getpid()}-{runtime.token_hex(4)}.tmp")
     try:
         with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:

@@ -199,6 +199,7 @@ class ClusterStore(ABC):
 def check_key(key: str, *, document: bool) -> str:
     """Return the key of a document or hold, if it is valid. Callers have checked the names in it already."""
     parts = key.split("/")
+    # In the state directory a key is a path. It must not be absolute, contain "..", or name a hidden file.
     if any(not part or part.startswith(".") or "\0" in part for part in parts):
         raise InternalError(what=f"{key!r} is not a key of the cluster store")
     if key.endswith(DOCUMENT_SUFFIXES) != document:
@@ -265,5 +266,6 @@ def busy_error(key: str, who: str) -> BusyError:
 
 def this_process() -> str:
     """Return the machine, pid and command of this process. Options are left out, as they may hold secrets."""
-    words = takewhile(re.compile(r"\w[\w.-]*").fullmatch, sys.argv[1:3])
-    return f"{os.uname().nodename}, pid {os.getpid()}: {' '.join(['cw-snapshot', *words])}"
+    is_plain_word = re.compile(r"\w[\w.-]*").fullmatch
+    command = " ".join(["cw-snapshot", *takewhile(is_plain_word, sys.argv[1:3])])
+    return f"{os.uname().nodename}, pid {os.getpid()}: {command}"

@@ -33,8 +33,8 @@ def open_store(settings: Settings) -> ClusterStore:
     """Return the store that the cluster file names, or else the state directory. A process gets the same
     shared store for the same configuration. Nothing is asked of it yet.
 
-    :raises ClusterFileError: the cluster file can't be used, and may name a store. Taking the directory in
-        its place would give the cluster two truths.
+    :raises ClusterFileError: the cluster file can't be used, and may name a store. Falling back to the state
+        directory would then give the cluster two conflicting sets of records.
     """
     if settings.cluster is None:
         return DirectoryStore(settings.state_dir)
@@ -66,7 +66,7 @@ def kubernetes_api(settings: Settings) -> KubernetesApi | None:
 
 
 def _stamp(path: Path) -> tuple[int, ...]:
-    """Return what changes when a file does."""
+    """Return a value that changes whenever the file does, as a key for caching its content."""
     with dropping(OSError):
         file_stat = path.stat()
         return file_stat.st_ino, file_stat.st_size, file_stat.st_mtime_ns, file_stat.st_ctime_ns

@@ -14,7 +14,7 @@ _T = TypeVar("_T")
 
 
 def parse_as(key: str, document: Document, form: type[_T]) -> _T:
-    """:raises StateDamagedError: the document has another form."""
+    """Convert a document to the dataclass `form`, or raise StateDamagedError if it does not fit."""
     try:
         return msgspec.convert(document, form)
     except msgspec.ValidationError as error:
@@ -32,6 +32,6 @@ def list_as(store: ClusterStore, folder: str, form: type[_T]) -> dict[str, _T]:
     for key, stored in store.list(folder).items():
         try:
             records[key] = parse_as(key, stored.document, form)
-        except StateDamagedError as error:  # it must hide no other
+        except StateDamagedError as error:  # one damaged document must not hide the others
             warn_once(error.message)
     return records

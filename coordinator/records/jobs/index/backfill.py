@@ -43,14 +43,15 @@ def backfill_index(
     """
     stamp_before = index.stamp
     with _scan_lock:
-        if index.stamp != stamp_before:
+        if index.stamp != stamp_before:  # another scan has finished while we waited for the lock
             return set(index.entries())
         times = written()
         active_jobs = {job for job in times if not is_over(job)}
         if index.add_missing(active_jobs):
             with dropping(OSError, NoStateDirError):
                 index.mark_complete(stamp)
-                index.note_ended(sorted(times.keys() - active_jobs, key=times.__getitem__)[-RECENT:])
+                ended_jobs = sorted(times.keys() - active_jobs, key=lambda job: times[job])
+                index.note_ended(ended_jobs[-RECENT:])
         return active_jobs
 
 
@@ -89,9 +90,12 @@ def indexed_change(index: JobIndex, folder: Path) -> Iterator[None]:
     stamp = index.stamp
     was_current = stamp is not None and stamp == modification_time(folder)
     yield
-    if was_current and (now := modification_time(folder)) and now != stamp:
-        with dropping(OSError):  # that costs one search
-            index.mark_complete(now)
+    if not was_current:
+        return
+    new_stamp = modification_time(folder)
+    if new_stamp and new_stamp != stamp:
+        with dropping(OSError):  # a failure only costs the next reader a scan
+            index.mark_complete(new_stamp)
 
 
 def jobs_with_processes(jobs: Path) -> set[str]:
@@ -101,9 +105,10 @@ def jobs_with_processes(jobs: Path) -> set[str]:
     Any user can start a process that looks like a cw-init, so this proves nothing: it only says which records
     are worth reading.
     """
-    job_ids = set(
-        _scan_init_processes(int(runtime.monotonic() / _PROCESSES_SECONDS)).get(os.path.realpath(jobs), ())
-    )
+    period = int(runtime.monotonic() / _PROCESSES_SECONDS)
+    job_ids = set(_scan_init_processes(period).get(os.path.realpath(jobs), ()))
+
+    # The folder is STATE_DIR/trees/N/jobs for trees of multi-node jobs, and otherwise STATE_DIR/jobs.
     state_dir = jobs.parents[2] if jobs.parent.parent.name == "trees" else jobs.parent
     for link in (state_dir / "standbys" / procfs.boot_id()).glob("*.job"):  # see `StandbyRegistry.bind`
         with dropping(OSError):
@@ -115,10 +120,12 @@ def jobs_with_processes(jobs: Path) -> set[str]:
 def _scan_init_processes(_period: int) -> dict[str, set[str]]:
     """Scan /proc for cw-init processes, and return their job ids, grouped by the folder that holds the job's
     record.
+
+    :param _period: only the cache's key. A new value causes a new scan.
     """
     jobs_by_folder: dict[str, set[str]] = {}
     for pid in filter(str.isdigit, os.listdir(procfs.PROC)):
-        # The name first: reading a command line waits for the process's memory.
+        # Check the process's name first: reading its command line can block on access to its memory.
         with dropping(OSError), open(f"{procfs.PROC}/{pid}/comm", "rb", buffering=0) as comm_file:  # noqa: PTH123
             if comm_file.read(16) == b"cw-init\n":
                 words = os.fsdecode((procfs.PROC / pid / "cmdline").read_bytes()).split("\0")

@@ -77,6 +77,8 @@ class JobIndex:
 
         :param is_over: reads the record again to confirm that the job has ended. Its answer is returned.
         """
+        # Look at the locks before the record. An entry is unlocked only after its record was written, so
+        # `is_over` can't miss a start that one of these entries stands for.
         unlocked_entries = [name for name in entries if lock_is_held(self._folder / name) is False]
         if not is_over():
             return False
@@ -94,7 +96,8 @@ class JobIndex:
             (ended_folder / job).touch(0o600)
         names = _names(ended_folder)
         if len(names) > 2 * RECENT:
-            for name in sorted(names, key=lambda name: (ended_folder / name).stat().st_mtime_ns)[:-RECENT]:
+            oldest_first = sorted(names, key=lambda name: (ended_folder / name).stat().st_mtime_ns)
+            for name in oldest_first[:-RECENT]:
                 (ended_folder / name).unlink(missing_ok=True)
 
     def recent(self) -> set[str]:

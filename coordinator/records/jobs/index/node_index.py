@@ -37,10 +37,11 @@ class NodeJobIndex(JobIndex):
         if not self._jobs.is_dir():
             return {}
         backfilled_jobs = set[str]()
-        if self.stamp is None:
+        if self.stamp is None:  # the records have never been scanned
             backfilled_jobs = backfill.backfill_index(
                 self, 0, partial(backfill.change_times, self._jobs), self._is_over
             )
+        # An older release may have started jobs since that scan. Find them by their processes.
         entries = self.entries()
         unindexed_jobs = backfill.jobs_with_processes(self._jobs) - entries.keys()
         missing = {job for job in unindexed_jobs if not self._is_over(job)}
@@ -59,10 +60,8 @@ class NodeJobIndex(JobIndex):
         records.
         """
         entries = self.entries()
-        for name in {
-            job,
-            *runtime.random().sample(list(entries), min(_CHECKED_PER_START, len(entries))),
-        } & entries.keys():
+        sample = runtime.random().sample(list(entries), min(_CHECKED_PER_START, len(entries)))
+        for name in {job, *sample} & entries.keys():
             self.drop_if_ended(name, entries[name])
         if self.stamp is None:
             with dropping(OSError), os.scandir(self._jobs) as folders:

@@ -41,14 +41,16 @@ class DirectoryJobDocuments(JobDocuments):
         return str(self._store.path(_key(job, kind)))
 
     def update(self, job: str, kind: DocumentKind, change: DocumentChange) -> None:
-        while True:
-            stored = self._store.get(key := _key(job, kind))
+        key = _key(job, kind)
+        while True:  # until no other writer comes between our read and our write
+            stored = self._store.get(key)
             old = stored.document if stored else None
             new = change(old)
             if new is old:
                 return
             with dropping(StoreConflictError), ExitStack() as stack:
-                if kind == "record" and new and not new.get("stopped"):
+                job_may_run = kind == "record" and new and not new.get("stopped")
+                if job_may_run:
                     stack.enter_context(self._index.adding(job))
                 with self._indexed_change():
                     self._store.put(key, new, stored.version if stored else None)
@@ -67,6 +69,7 @@ class DirectoryJobDocuments(JobDocuments):
     @contextmanager
     def hold(self, job: str, kind: HoldKind) -> Iterator[None]:
         with ExitStack() as stack:
+            # Creating the lock file changes the folder's modification time too.
             with self._indexed_change():
                 stack.enter_context(self._store.hold(f"{FOLDER}/{job}.{kind}"))
             yield
@@ -79,6 +82,8 @@ class DirectoryJobDocuments(JobDocuments):
         stamp = self._index.stamp
         folder_mtime = backfill.modification_time(self._folder)
         if folder_mtime is not None and folder_mtime != stamp:  # an older release may have written records
+            # Scan only the records that have changed since the stamp, unless the folder's time has gone
+            # backwards.
             since = stamp if stamp is not None and stamp < folder_mtime else None
             change_times = partial(backfill.change_times, self._folder, ".json", since)
             backfilled_jobs = backfill.backfill_index(self._index, folder_mtime, change_times, has_ended)

@@ -13,6 +13,7 @@ from cw_snapshot.coordinator.records.store.interface import ClusterStoreUnreacha
 FOLDER = "cluster-jobs"
 DocumentKind = Literal["record", "migration"]
 HoldKind = Literal["lock", "returning"]
+"""A start, take, restore or migration holds `lock`. A recovery or restart holds `returning`."""
 DocumentChange = Callable[[Document | None], Document | None]
 """Returns the document that replaces its argument, which it must not modify; None stands for no document. If
 it returns the argument itself, nothing is written.
@@ -80,7 +81,7 @@ class JobDocuments(ABC):
 
     @abstractmethod
     def is_held(self, job: str, kind: HoldKind) -> bool:
-        """Return whether somebody holds a job, or may."""
+        """Return whether somebody holds a job. Also True if that is unknown because the store is away."""
 
     def epoch(self, job: str) -> int:
         """Return the epoch that our holds on a job have got; 0 if we have none that could expire."""
@@ -96,7 +97,10 @@ class JobDocuments(ABC):
     # -- outages ------------------------------------------------------------------------
 
     def outage(self, job: str) -> ClusterStoreUnreachableError | None:
-        """Return why our last read of a job, or for "" of a list of jobs, was answered from local copies."""
+        """Return the store's error if our last read of a job was answered from this machine's copies.
+
+        :param job: "" asks about our last listing of jobs.
+        """
         return None
 
     def recorded_epoch(self, job: str) -> int:

@@ -1,5 +1,8 @@
 """Reading and replacing jobs' entries in a shared store, with their parts and their local copies.
 
+An entry is the one document that the store has for a job. Its large fields are stored under keys of their
+own, as parts (see `packing`). This machine keeps a copy of both, for outages (see `last_read`).
+
 A writer deletes the parts that the entry does not name, which also removes those of a writer that died. A
 reader that misses a part reads the entry again.
 """
@@ -56,7 +59,10 @@ class JobEntries:
 
     def _recent_failure(self) -> ClusterStoreUnreachableError | None:
         failure = self._failure
-        return failure[1] if failure and runtime.monotonic() < failure[0] + _RETRY_SECONDS else None
+        if failure is None:
+            return None
+        failed_at, error = failure
+        return error if runtime.monotonic() < failed_at + _RETRY_SECONDS else None
 
     def place(self, job: str) -> str:
         return f"{_key(job)} in {self.store.name}"
@@ -64,7 +70,8 @@ class JobEntries:
     def read(self, job: str) -> JobEntry:
         """Return a job's entry from the store; an empty one if it has none."""
         with self.reaching():
-            return self._read(job)[0].entry
+            packed, _ = self._read(job)
+            return packed.entry
 
     def last_read(self, job: str) -> JobEntry | None:
         """Return this machine's copy of a job's entry, or else this process's."""
@@ -78,17 +85,22 @@ class JobEntries:
             self._newest.pop(job, None)
 
     def update(self, job: str, change: Callable[[JobEntry], JobEntry | None]) -> None:
-        """Replace a job's entry by what `change` makes of it: the same object for no write, None to delete.
+        """Replace a job's entry by `change(entry)`. If `change` returns its argument, nothing is written. If
+        it returns None, the entry is deleted.
 
-        New parts are written first. Unnamed parts are listed before the entry is replaced and deleted after
-        it, so that a writer who has just added one can no longer name it: its version is outdated.
+        The order is: list the stored parts, write the new parts, replace the entry, and delete the listed
+        parts that it does not name. One of those may have just been added by another writer. Deleting it is
+        safe: that writer has read the entry before we replaced it, so its own write will fail.
         """
         with self.reaching() as store:
             while True:
                 old, version = self._read(job)
                 entry = change(old.entry)
-                if entry is old.entry or (entry is None and version is None):
+                if entry is old.entry:
                     return
+                if entry is None and version is None:  # there is nothing to delete
+                    return
+
                 new = pack(entry, old) if entry else _NOTHING
                 parts_change = entry is None or new.parts.keys() != old.parts.keys()
                 stored_parts = store.list(_parts_folder(job)) if parts_change else {}
@@ -99,23 +111,28 @@ class JobEntries:
                     store.put(_key(job), new.document or None, version)
                     break
         self._remember(job, new)
+
         with dropping(ClusterStoreUnreachableError), self.reaching() as store:
             for key in stored_parts.keys() - {_part_key(job, name) for name in new.parts}:
                 with dropping(StoreConflictError):
                     store.put(key, None, stored_parts[key].version)
 
     def _read(self, job: str) -> tuple[PackedEntry, str | None]:
+        """Return a job's entry and its version in the store; an empty entry and None if there is none."""
         unreadable_version = None
-        while stored := self.store.get(_key(job)):
+        while True:
+            stored = self.store.get(_key(job))
+            if not stored:
+                break
             before = self._newest.get(job, _NOTHING)
             try:
                 packed = unpack(stored.document, partial(self._read_part, job), before)
             except ValueError as error:
+                # A writer may just have replaced the entry and deleted its parts. So the entry counts as
+                # damaged only if the same version fails twice.
                 if stored.version == unreadable_version:
                     raise StateDamagedError(path=self.place(job), why=str(error)) from error
-                unreadable_version = (
-                    stored.version
-                )  # or a writer has just replaced the entry, and deleted its parts
+                unreadable_version = stored.version
             else:
                 self._remember(job, packed)
                 return packed, stored.version
@@ -134,7 +151,8 @@ class JobEntries:
             self._newest[job] = packed
         else:
             self._newest.pop(job, None)
-        if before is None or before.document != packed.document or not self.copies.has(job):
+        has_changed = before is None or before.document != packed.document
+        if has_changed or not self.copies.has(job):
             self.copies.save(job, packed)
 
 

@@ -18,7 +18,7 @@ from cw_snapshot.errors import CwError
 
 LAST_READ = "last-read"
 _write_lock = runtime.new_lock()
-"""`write_json` has one temporary name for all threads of a process."""
+"""Serializes writes, because `write_json` uses the same temporary file in all threads of a process."""
 
 
 class LastReadCopies:
@@ -38,7 +38,10 @@ class LastReadCopies:
         return {path.stem for path in self.folder.glob("*.json")}
 
     def load(self, job: str, before: PackedEntry) -> PackedEntry | None:
-        """Return the copy of a job's entry; None if there is none, or it is damaged."""
+        """Return the copy of a job's entry; None if there is none, or it is damaged.
+
+        :param before: an earlier form of the entry, whose large fields need not be decompressed again.
+        """
         with dropping(CwError, KeyError, TypeError, ValueError):
             copy = read_json(self.folder / f"{job}.json")
             if copy["store"] == self._store:

@@ -1,8 +1,8 @@
 """The form in which a shared store keeps a job: one small document, and compressed parts for large fields.
 
-A store takes 1 MB for a value, and a large job gains half of that in former addresses with each restore. A
-part never changes. Its name is its digest and a random suffix, so that a name which the document has dropped
-never returns, and the part can be deleted without a lock.
+A value in a store is limited to 1 MB, and a large job's field `former_addresses` can grow by half of that
+with each restore. A part never changes. Its name is its digest and a random suffix, so a name that the
+document has dropped is never used again, and the part can be deleted without a lock.
 """
 
 from __future__ import annotations
@@ -61,17 +61,24 @@ def pack(entry: JobEntry, before: PackedEntry) -> PackedEntry:
     for kind, fields in entry.documents.items():
         document[kind] = {}
         for name, value in fields.items():
-            part_names = before.parts_of(kind, name)
-            if part_names and ((old := before.entry.documents[kind][name]) is value or old == value):
-                field_parts = {part: before.parts[part] for part in part_names}
-            elif len(text := json.dumps(value, separators=(",", ":"))) > _LARGEST_FIELD:
-                field_parts = _split(text)
+            field_parts = _parts_of_field(kind, name, value, before)
+            if field_parts:
+                document["parts"].setdefault(kind, {})[name] = list(field_parts)
+                parts |= field_parts
             else:
                 document[kind][name] = value
-                continue
-            document["parts"].setdefault(kind, {})[name] = list(field_parts)
-            parts |= field_parts
     return PackedEntry(entry, document, parts)
+
+
+def _parts_of_field(kind: DocumentKind, name: str, value: Any, before: PackedEntry) -> dict[str, str]:
+    """Return the parts that store a field's value, by name; none if it is small enough for the document."""
+    old_part_names = before.parts_of(kind, name)
+    if old_part_names:
+        old_value = before.entry.documents[kind][name]
+        if old_value is value or old_value == value:  # `is` saves comparing a large value
+            return {part: before.parts[part] for part in old_part_names}
+    text = json.dumps(value, separators=(",", ":"))
+    return _split(text) if len(text) > _LARGEST_FIELD else {}
 
 
 def unpack(document: Document, read_part: Callable[[str], str], before: PackedEntry) -> PackedEntry:
@@ -103,6 +110,7 @@ def _digest(data: bytes) -> str:
 
 
 def _split(text: str) -> dict[str, str]:
+    """Compress a field's JSON and cut it into parts. Return each part in base64, by its name."""
     import zstandard
 
     compressed = zstandard.compress(text.encode())
@@ -111,6 +119,7 @@ def _split(text: str) -> dict[str, str]:
 
 
 def _join(parts: Mapping[str, str]) -> Any:
+    """Return the value that `_split` has cut into these parts, after checking their digests."""
     import zstandard
 
     pieces = {name: b64decode(text) for name, text in parts.items()}

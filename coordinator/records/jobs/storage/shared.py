@@ -4,11 +4,12 @@ A hold there expires, and its holder may wake up afterwards. So whoever gets a h
 the job's entry and raises its epoch, and each later write checks that the token is still there. The nodes
 check the epoch (coordinator/cluster/fencing.py).
 
-Whoever gets `JOB.lock` also removes the token of a `JOB.returning` that has expired. A restore's last check
-before it changes files is a checked write too.
+A job has two holds: `JOB.lock` for a start, take, restore or migration, and `JOB.returning` for a recovery or
+restart. Whoever gets `JOB.lock` also removes the token of a `JOB.returning` that has expired. A restore makes
+one more such checked write just before it changes files.
 
-A reader deletes a job's key in `active-jobs/` by the version that it saw before it found the job unlocked and
-ended.
+The folder `active-jobs/` is the index of the jobs that may run. A reader that finds a job unlocked and ended
+deletes its key there, but only if the key still has the version that it had before those checks.
 """
 
 from __future__ import annotations
@@ -85,7 +86,10 @@ class SharedJobDocuments(JobDocuments):
 
     def get(self, job: str, kind: DocumentKind) -> Document | None:
         document = self._read(job).documents.get(kind)
-        if kind == "migration" and document and not document.get("verdict"):
+        if not document:
+            return document
+        if kind == "migration" and not document.get("verdict"):
+            # This machine may have a newer form than the store; see `revise_migration`.
             return self._entries.copies.migration(job, document.get("operation")) or document
         return document
 
@@ -99,24 +103,24 @@ class SharedJobDocuments(JobDocuments):
         to_list = set[str]()
 
         def change_entry(entry: JobEntry) -> JobEntry:
-            new = change(old := entry.documents.get(kind))
+            old = entry.documents.get(kind)
+            new = change(old)
             if new is old:
                 return entry
-            if kind == "record" and new and not new.get("stopped"):
+            job_may_run = kind == "record" and new and not new.get("stopped")
+            if job_may_run:
                 self._add_to_index(job)
                 to_list.add(job)
-            documents = {
-                name: document for name, document in {**entry.documents, kind: new}.items() if document
-            }
-            return replace(
-                entry, documents=documents, changed=runtime.time() if kind == "record" else entry.changed
-            )
+            merged = {**entry.documents, kind: new}
+            documents = {name: document for name, document in merged.items() if document}
+            changed_at = runtime.time() if kind == "record" else entry.changed
+            return replace(entry, documents=documents, changed=changed_at)
 
         self._write(job, change_entry)
         self.list_again(to_list)
 
     def revise_migration(self, job: str, migration: Document) -> None:
-        """Keep it on this machine, and send it to the store without waiting."""
+        """Save the migration on this machine, and send it to the store without waiting."""
 
         def revise_if_open(old: Document | None) -> Document | None:
             is_open = old and old.get("operation") == migration["operation"] and not old.get("verdict")
@@ -130,7 +134,8 @@ class SharedJobDocuments(JobDocuments):
         runtime.start_thread(send, name="migration")
 
     def forget(self, job: str) -> None:
-        self._write(job, lambda entry: replace(entry, documents={}))  # the rest goes with the last hold
+        # The entry itself is deleted when the last hold on the job is released.
+        self._write(job, lambda entry: replace(entry, documents={}))
         self.unlist(job, lambda: not self._read(job).documents)
         with dropping(CwError), self._entries.reaching() as store:
             store.update(f"{REBUILT_MARKS}/{job}.json", lambda _: None)
@@ -145,6 +150,7 @@ class SharedJobDocuments(JobDocuments):
         return sorted(job for job, document in documents.items() if "record" in document)
 
     def _listing(self, folder: str) -> dict[str, Document] | None:
+        """Return the documents in a folder of the store, by job id; None while the store is away."""
         try:
             with self._entries.reaching() as store:
                 listing = store.list(folder)
@@ -155,7 +161,7 @@ class SharedJobDocuments(JobDocuments):
         return {PurePosixPath(key).stem: stored.document for key, stored in listing.items()}
 
     def claim_sweep(self, period: timedelta) -> bool:
-        """Every agent and runner asks, and one in each period is enough."""
+        """Return True to only one of the agents and runners that ask in each period."""
         with dropping(ClusterStoreUnreachableError, StoreConflictError), self._entries.reaching() as store:
             last_sweep = store.get(_SWEEP)
             if (
@@ -175,15 +181,18 @@ class SharedJobDocuments(JobDocuments):
         def add_holder(entry: JobEntry) -> JobEntry:
             holders = {**entry.holders, kind: token}
             # A recovery that has lost its hold must not go on after another command has had the job.
-            is_others = "returning" in holders and kind == "lock" and (job, "returning") not in self._tokens
-            if is_others and not self.is_held(job, "returning"):
+            has_foreign_recovery = "returning" in holders and (job, "returning") not in self._tokens
+            overtakes_recovery = kind == "lock" and has_foreign_recovery
+            if overtakes_recovery and not self.is_held(job, "returning"):
                 del holders["returning"]
             return replace(entry, holders=holders)
 
         with ExitStack() as stack:
             with self._entries.reaching() as store:
                 stack.enter_context(store.hold(_hold_key(job, kind), ""))
-                if not self._tokens:  # a command that has its job finishes, since that may be halfway stopped
+                # Only a command's first hold checks that its policy runner still leads. After that the job
+                # may be halfway stopped, so the command must finish.
+                if not self._tokens:
                     require_term(store)
             self._raise_epoch(job, 0, add_holder)
             self._tokens[job, kind] = token
@@ -191,7 +200,7 @@ class SharedJobDocuments(JobDocuments):
             yield
 
     def _release(self, job: str, kind: HoldKind) -> None:
-        """Forget a hold. A job that has no record needs no entry either."""
+        """Forget a hold. If the job has neither documents nor another holder, also delete its entry."""
         token = self._tokens.pop((job, kind))
 
         def remove_holder(entry: JobEntry) -> JobEntry | None:
@@ -237,7 +246,8 @@ class SharedJobDocuments(JobDocuments):
 
         def with_next_epoch(entry: JobEntry) -> JobEntry:
             nonlocal epoch
-            # The time keeps it above the epochs of a removed job, and of the time before the store.
+            # Using the clock keeps the epoch above those that nodes remember from a removed job of this id,
+            # or from before the cluster had a store.
             epoch = max(entry.epoch + 1, above + 1, runtime.time_ns() // 1_000_000)
             return replace(change(entry), epoch=epoch)
 
@@ -279,10 +289,15 @@ class SharedJobDocuments(JobDocuments):
 
     def unlist(self, job: str, is_over: Callable[[], bool]) -> None:
         with dropping(CwError), self._entries.reaching() as store:
-            found = store.get(key := f"{_INDEX}/{job}.json")
+            # Read the key's version first. If the job starts after the checks below, the deletion fails.
+            key = f"{_INDEX}/{job}.json"
+            index_entry = store.get(key)
             is_starting = (job, "lock") not in self._tokens and self.is_held(job, "lock")
-            if found and not is_starting and is_over() and not self.outage(job):
-                store.put(key, None, found.version)
+            if not index_entry or is_starting:
+                return
+            # In an outage, `is_over` has only read this machine's copy, which may be out of date.
+            if is_over() and not self.outage(job):
+                store.put(key, None, index_entry.version)
 
 
 def _hold_key(job: str, kind: str) -> str:

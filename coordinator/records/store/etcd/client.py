@@ -117,14 +117,18 @@ class EtcdClient:
         order = cycle((*endpoints[self._preferred :], *endpoints[: self._preferred]))
         attempts: dict[asyncio.Task[_M | str], str] = {}
         failures: dict[str, str] = {}
-        attempts_sent = attempts_failed = 0
+        attempts_sent = 0  # counts only those that may have reached etcd
+        attempts_failed = 0
         try:
-            while (seconds_left := deadline - loop.time()) > 0:
+            while True:
+                seconds_left = deadline - loop.time()
+                if seconds_left <= 0:
+                    break
                 endpoint = next(order)
-                attempts[
-                    asyncio.create_task(self.attempt(endpoint, method, request, answer, seconds_left))
-                ] = endpoint
+                task = asyncio.create_task(self.attempt(endpoint, method, request, answer, seconds_left))
+                attempts[task] = endpoint
                 attempts_sent += 1
+
                 done, _ = await asyncio.wait(
                     attempts, timeout=min(seconds_left, _HEDGE_SECONDS), return_when=asyncio.FIRST_COMPLETED
                 )
@@ -136,14 +140,15 @@ class EtcdClient:
                         self._last_call_failed = False
                         return EtcdAnswer(answer_or_reason, repeated=attempts_sent > 1)
                     failures[endpoint] = answer_or_reason
-                    attempts_sent -= bool(_NOT_CONNECTED.search(answer_or_reason))
+                    if _NOT_CONNECTED.search(answer_or_reason):
+                        attempts_sent -= 1
                     attempts_failed += 1
-                # No election is worth waiting for if no member runs, or if the last call has waited in vain.
-                if (
-                    len(failures) == len(endpoints)
-                    and not attempts
-                    and (self._last_call_failed or not attempts_sent)
-                ):
+
+                # If all members fail, they may be electing a leader. That is not worth waiting for if no
+                # member could be reached, or if the last call has already waited in vain.
+                all_have_failed = len(failures) == len(endpoints) and not attempts
+                waiting_is_useless = self._last_call_failed or not attempts_sent
+                if all_have_failed and waiting_is_useless:
                     break
                 if done and attempts_failed % len(endpoints) == 0:
                     await asyncio.sleep(_PAUSE_SECONDS)
@@ -152,7 +157,7 @@ class EtcdClient:
         finally:
             for task in attempts:
                 if not task.cancel():
-                    task.exception()  # or asyncio would log it
+                    task.exception()  # asyncio logs an exception that nobody has retrieved
         self._last_call_failed = True
         raise self.outage({endpoint: failures.get(endpoint, _SILENT) for endpoint in endpoints})
 
@@ -173,6 +178,7 @@ class EtcdClient:
             refusal = self._refusal(error.code(), details)
             if refusal is not None:
                 raise refusal from error
+            # An error from etcd itself shows that the connection works. After any other, connect anew.
             if not details.startswith("etcdserver:"):
                 self._disconnect(endpoint)
             if _HUNG_UP.search(details):
@@ -219,7 +225,8 @@ class EtcdClient:
                 finally:
                     writer.transport.abort()
         except OSError as error:
-            return next(iter(re.findall(r"\w+_ALERT_\w+", str(error))), None)
+            alert = re.search(r"\w+_ALERT_\w+", str(error))
+            return alert[0] if alert else None
         return None
 
     def _refusal(self, code: grpc.StatusCode, details: str) -> CwError | None:
@@ -229,9 +236,8 @@ class EtcdClient:
         if "request is too large" in details or "larger than max" in details:
             fix = "start etcd with a --max-request-bytes of at least its default, 1.5 MiB."
             return LimitError("size of a request to etcd", "its --max-request-bytes", "a document", fix)
-        if code in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED) or (
-            "user name is empty" in details
-        ):
+        is_denied = code in (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
+        if is_denied or "user name is empty" in details:
             why = (
                 f"it has no user with the common name of {self.config.certificate} "
                 f"whose role may read and write {self.config.prefix}/."
@@ -247,17 +253,20 @@ class EtcdClient:
             credentials = self._identity.client()
         except CwError as error:
             raise ClusterStoreDeniedError(store=self.name, why=error.message) from error
-        if endpoint in self._channels and self._channels[endpoint][1] is not credentials:  # renewed
-            self._disconnect(endpoint)
-        if endpoint not in self._channels:
-            self._channels[endpoint] = runtime.open_channel(endpoint, credentials, _OPTIONS), credentials
-        return self._channels[endpoint][0]
+        if endpoint in self._channels:
+            channel, channel_credentials = self._channels[endpoint]
+            if channel_credentials is credentials:
+                return channel
+            self._disconnect(endpoint)  # our certificate was renewed
+        channel = runtime.open_channel(endpoint, credentials, _OPTIONS)
+        self._channels[endpoint] = channel, credentials
+        return channel
 
     def _disconnect(self, endpoint: str) -> None:
         """Let the next attempt connect anew. Calls that are under way keep the old channel."""
-        old = self._channels.pop(endpoint, None)
-        if old:
-            asyncio.get_running_loop().call_later(DEADLINE_SECONDS, lambda: self.start(old[0].close()))
+        if endpoint in self._channels:
+            channel, _ = self._channels.pop(endpoint)
+            asyncio.get_running_loop().call_later(DEADLINE_SECONDS, lambda: self.start(channel.close()))
 
 
 def refused_with(error: CwError, words: str) -> bool:

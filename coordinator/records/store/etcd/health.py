@@ -46,6 +46,7 @@ _BY_HAND = {
     _SPACE: "`etcdctl endpoint status`",
     _ALARMS: "`etcdctl alarm list`",
 }
+"""For each check, the command with which an operator can make it if we can't."""
 _ALARM_NAMES = {1: "NOSPACE", 2: "CORRUPT"}
 """etcd's enum AlarmType (api/etcdserverpb/rpc.proto)."""
 _METRIC = re.compile(r"^(etcd_\w+(?:\{.*\})?) ([\d.e+]+)$", re.MULTILINE)
@@ -103,6 +104,7 @@ async def _examine_member(
 ) -> EtcdFacts:
     """Add to `facts` what the first member that answers tells, and which checks could not be made.
 
+    :param headers: the header of each member's answer, by endpoint.
     :param key: a key that our certificate may read.
     """
     endpoint, header = next(iter(headers.items()))
@@ -113,22 +115,27 @@ async def _examine_member(
         facts = replace(facts, confined=await probe.is_confined())
         facts = replace(facts, authenticates=facts.confined or await probe.authenticates())
         unchecked.remove(_RIGHTS)
+
         facts = replace(facts, long_history=await probe.long_history(key, header.revision))
         unchecked.remove(_HISTORY)
+
         members = await probe.optional("Cluster/MemberList", api.Members)
         if members:
             facts = replace(facts, voters=sum(not member.learner for member in members.members))
             unchecked.remove(_MEMBERS)
+
         metrics = await asyncio.to_thread(_metrics, client, endpoint)
         facts = replace(facts, quota=int(metrics.get("etcd_server_quota_backend_bytes", 0)) or DEFAULT_QUOTA)
         status = await probe.optional("Maintenance/Status", api.Status)
         if status:
-            leader = next((one for one in headers if headers[one].member == status.leader), "")
+            endpoints_of_leader = (address for address in headers if headers[address].member == status.leader)
+            leader = next(endpoints_of_leader, "")
             facts = replace(facts, leader=leader, database_bytes=status.database_bytes)
-        elif (size := metrics.get("etcd_mvcc_db_total_size_in_bytes")) is not None:
-            facts = replace(facts, database_bytes=int(size))
+        elif "etcd_mvcc_db_total_size_in_bytes" in metrics:
+            facts = replace(facts, database_bytes=int(metrics["etcd_mvcc_db_total_size_in_bytes"]))
         if metrics and facts.database_bytes is not None:
             unchecked.remove(_SPACE)
+
         alarms = await probe.alarms(status, metrics)
         if alarms is not None:
             facts = replace(facts, alarms=alarms)
@@ -153,7 +160,7 @@ class _Probe:
         return answer_or_reason
 
     async def optional(self, method: str, answer: type[_M]) -> _M | None:
-        """Ask what some versions of etcd tell only their root user."""
+        """Call a method that some versions of etcd allow only their root user; None if it is denied."""
         with dropping(ClusterStoreDeniedError):
             return await self.ask(method, api.Empty(), answer)
         return None
@@ -177,6 +184,7 @@ class _Probe:
         return frozenset(re.findall(r'alarm_type="(\w+)"', alarm_metrics)) or None
 
     async def is_confined(self) -> bool:
+        """Return whether etcd denies our certificate a key outside our prefix."""
         try:
             await self.ask("KV/Range", api.Range(key=b"cw-snapshot-probe-outside-of-its-prefix"), api.Entries)
         except ClusterStoreDeniedError as error:
@@ -185,7 +193,9 @@ class _Probe:
         return False
 
     async def authenticates(self) -> bool:
-        """etcd 3.4 has no call that tells; but it refuses a login in other words if authentication is off."""
+        """Return whether authentication is on. etcd 3.4 has no call that tells, so this tries an empty login
+        and looks at the reason for the refusal.
+        """
         try:
             await self.ask("Auth/Authenticate", api.Empty(), api.Empty)
         except ClusterStoreUnreachableError as error:
@@ -193,6 +203,10 @@ class _Probe:
         return True
 
     async def long_history(self, key: bytes, newest: int) -> int:
+        """Return how many revisions etcd is known to keep, if that is too many; else 0.
+
+        The test is whether `key` can still be read at a revision long before `newest`.
+        """
         if newest <= FIRST_COMPACTION_BY:
             return 0
         oldest = max(1, newest - LONGEST_HISTORY)
@@ -209,13 +223,11 @@ def _metrics(client: EtcdClient, endpoint: str) -> dict[str, float]:
     """Read a member's metrics, which alone have its quota; {} if they can't be had."""
     with dropping(OSError, ValueError, http.client.HTTPException):
         context = client.tls_context()
-        with closing(
-            http.client.HTTPSConnection(endpoint, timeout=DEADLINE_SECONDS, context=context)
-        ) as member:
-            member.request("GET", "/metrics")
-            return {
-                name: float(value) for name, value in _METRIC.findall(member.getresponse().read().decode())
-            }
+        connection = http.client.HTTPSConnection(endpoint, timeout=DEADLINE_SECONDS, context=context)
+        with closing(connection):
+            connection.request("GET", "/metrics")
+            text = connection.getresponse().read().decode()
+            return {name: float(value) for name, value in _METRIC.findall(text)}
     return {}
 
 

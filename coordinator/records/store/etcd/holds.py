@@ -1,4 +1,8 @@
-"""Holds in etcd: keys that end with the one etcd lease of their process."""
+"""Holds (exclusive claims on a key) in etcd.
+
+A hold is a key that is attached to an etcd lease. All holds of a process share one lease, so etcd deletes
+them when the process stops renewing it.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +36,7 @@ class EtcdLease:
         self.holds: set[EtcdHold] = set()
         self.ended = False
         self.asked = time.monotonic()
-        """When the last renewal began that has come to an end, with or without an answer."""
+        """The start time of the last finished attempt to renew, whether or not it got an answer."""
         self.granted = client.start(self._grant())
         self._renewing = client.start(self._keep_alive())
 
@@ -40,7 +44,8 @@ class EtcdLease:
         started_at = time.monotonic()
         with dropping(ClusterStoreUnreachableError):  # etcd extends all leases when it has a leader again
             answer = await self._client.call("Lease/LeaseKeepAlive", api.LeaseId(id=self.id), api.Renewal)
-            self.ended |= answer.message.seconds <= 0
+            if answer.message.seconds <= 0:  # the lease has expired
+                self.ended = True
         self.asked = started_at
 
     async def revoke(self) -> None:
@@ -83,7 +88,8 @@ class EtcdHold:
 
     def check(self) -> None:
         assert self.lease is not None
-        if not self.lease.ended and time.monotonic() - self.lease.asked > TERM_SECONDS:  # we were stopped
+        # No attempt to renew for a whole term means that this process was stopped. Ask etcd now.
+        if not self.lease.ended and time.monotonic() - self.lease.asked > TERM_SECONDS:
             self._client.run(self.lease.renew())
         if self.lease.ended:
             raise HoldLostError(key=self.key)
@@ -105,7 +111,7 @@ class EtcdHolds:
         :raises BusyError: somebody else holds it.
         """
         async with hold.changing:
-            entry = await self._keys.read(hold.key)  # a refusal then costs no write
+            entry = await self._keys.read(hold.key)  # read first, so that a busy key costs no write
             while entry is None or entry.value in self._abandoned:
                 if self._lease is None or self._lease.ended:
                     self._lease = EtcdLease(self._client)
@@ -118,11 +124,12 @@ class EtcdHolds:
                 except ClusterStoreUnreachableError as error:
                     if not refused_with(error, _NO_LEASE):
                         raise
+                    # The lease has expired. Try again with a new one.
                     lease.ended = True
                     continue
                 if write.revision is not None:
                     return
-                entry = write.found
+                entry = write.current_entry
             raise busy_error(hold.key, holder_of(entry))
 
     async def release(self, hold: EtcdHold) -> None:
@@ -133,7 +140,10 @@ class EtcdHolds:
                 return
             lease.holds.discard(hold)
             try:
-                await (self._keys.withdraw(hold.key, hold.value) if lease.holds else lease.revoke())
+                if lease.holds:
+                    await self._keys.withdraw(hold.key, hold.value)
+                else:  # this was the lease's last hold, and revoking the lease deletes its key
+                    await lease.revoke()
             except ClusterStoreUnreachableError as error:
                 log_dropped(error)
                 self._abandoned.add(hold.value)

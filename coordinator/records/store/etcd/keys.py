@@ -1,7 +1,8 @@
 """Reading and conditionally writing etcd's keys below our prefix.
 
-One case of a repeated request remains. If a write's answer is lost and the key is then deleted, a replacement
-is reported as a conflict, and a creation happens again.
+The client may send a request more than once, and these writes are safe against that, with one exception. If a
+write's answer is lost and the key is then deleted, a replacement is reported as a conflict, and a creation
+happens again.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ PAGE = 256
 _MARKERS = 64
 """The number of deletion markers. With one, every deletion would make a concurrent creation start again."""
 _AFTER_SLASH = b"0"
+"""The byte after "/" in ASCII. So `NAME0` is the first key that sorts after all keys below `NAME/`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,8 +27,8 @@ class EtcdWrite:
 
     revision: int | None
     """The revision of the write; None if it was refused."""
-    found: api.Entry | None = None
-    """What the key held instead."""
+    current_entry: api.Entry | None = None
+    """After a refusal, what the key holds."""
 
 
 class EtcdKeys:
@@ -42,7 +44,7 @@ class EtcdKeys:
         self._client = client
         self._prefix = f"{client.config.prefix}/".encode()
         self._revision = 0
-        """That of the last answer."""
+        """etcd's revision in its last answer to us."""
 
     def name(self, key: str) -> bytes:
         """Return a key as etcd has it."""
@@ -61,8 +63,10 @@ class EtcdKeys:
             page = await self._range(api.Range(key=start, end=folder[:-1] + _AFTER_SLASH, limit=PAGE))
             for entry in page.entries:
                 name, nested, _ = entry.key.removeprefix(folder).partition(b"/")
-                start = folder + name + (_AFTER_SLASH if nested else b"\0")  # skips the rest of a subfolder
-                if not nested:
+                if nested:
+                    start = folder + name + _AFTER_SLASH  # the next page skips the rest of this subfolder
+                else:
+                    start = folder + name + b"\0"  # the next possible key
                     entries[prefix + name.decode(errors="surrogateescape")] = entry
             if not page.more:
                 return entries
@@ -82,15 +86,20 @@ class EtcdKeys:
             if result.succeeded:
                 return EtcdWrite(result.header.revision)
             repeated |= was_repeated
-            found = entry = next(iter(result.results[0].read.entries), None)
-            if found is None and not replaces:
+
+            current_entry = next(iter(result.results[0].read.entries), None)
+            if current_entry is None and not replaces:
+                # Only the deletion marker has stopped this creation. Repeat it with the newer revision.
                 continue
-            # An attempt without an answer may have succeeded, and others may have written since.
-            while repeated and entry is not None and entry.modified > replaces:
-                if entry.value == value:
-                    return EtcdWrite(entry.modified)
-                entry = await self.read(key, entry.modified - 1)
-            return EtcdWrite(None, found)
+            if repeated:
+                # An attempt without an answer may have succeeded, and others may have written since. Search
+                # the key's history, backwards, for our value.
+                entry = current_entry
+                while entry is not None and entry.modified > replaces:
+                    if entry.value == value:
+                        return EtcdWrite(entry.modified)
+                    entry = await self.read(key, entry.modified - 1)
+            return EtcdWrite(None, current_entry)
 
     async def delete(self, key: str, revision: int) -> bool:
         """Delete a key if its last write has this revision; return whether it had."""
@@ -98,7 +107,10 @@ class EtcdKeys:
         result, repeated = await self._transact(
             [self._modified_at(key, revision)], steps, [self._read_step(key)]
         )
-        return result.succeeded or (repeated and not result.results[0].read.entries)
+        if result.succeeded:
+            return True
+        # If the key is gone, an earlier attempt of ours, whose answer was lost, may have deleted it.
+        return repeated and not result.results[0].read.entries
 
     async def withdraw(self, key: str, value: bytes) -> None:
         """Delete a key if it has this value. A creation of it that is still under way fails too."""
@@ -116,6 +128,7 @@ class EtcdKeys:
     async def _transact(
         self, conditions: list[api.Condition], then: list[api.Step], otherwise: list[api.Step]
     ) -> tuple[api.TransactionResult, bool]:
+        """Run a transaction. Return its result, and whether etcd may have received it more than once."""
         request = api.Transaction(conditions=conditions, then=then, otherwise=otherwise)
         answer = await self._client.call("KV/Txn", request, api.TransactionResult)
         self._revision = answer.message.header.revision

@@ -1,4 +1,4 @@
-"""The store's verbs on etcd."""
+"""The cluster's store on etcd: get, put, list and hold."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ class EtcdStore(ClusterStore):
 
     def put(self, key: str, document: Document | None, version: str | None) -> str | None:
         check_key(key, document=True)
-        if version is not None and not version.isdecimal():  # another store's
+        if version is not None and not version.isdecimal():  # the version comes from another kind of store
             raise StoreConflictError(key=key)
         replaces = int(version or 0)
         if document is None:
@@ -56,6 +56,7 @@ class EtcdStore(ClusterStore):
                 raise StoreConflictError(key=key)
             return None
         text = encode_document(key, document)
+        # The random `write` makes each value unique, so that a repeated request can recognize its own write.
         value = f'{{"schema":"{SCHEMA}","write":"{secrets.token_hex(8)}","document":{text}}}'
         written = self._client.run(self._keys.write(key, value.encode(), replaces))
         if written.revision is None:

@@ -1,4 +1,4 @@
-"""Holds as Leases.
+"""Holds (exclusive claims on a key), built from Kubernetes' Lease objects.
 
 A hold is a Lease that names its process's *session*, another Lease, and lasts as long as that exists. Only
 the session is renewed, so a thousand holds cost one write in 2 s.
@@ -69,7 +69,7 @@ class _LeaseHold:
 
 
 class KubernetesHolds:
-    """The holds of a namespace. Meeting a dead process's hold takes up to TERM, once."""
+    """The holds of a namespace. The first call that meets a dead process's hold blocks for up to TERM."""
 
     def __init__(self, leases: NamespacedObjects) -> None:
         self._leases = leases
@@ -80,7 +80,8 @@ class KubernetesHolds:
         self._first_seen_lock = threading.Lock()
 
     def holder(self, key: str) -> str | None:
-        return self._examine(object_name(key))[1]
+        _, holder = self._examine(object_name(key))
+        return holder
 
     @contextmanager
     def hold(self, key: str, who: str) -> Iterator[Hold]:
@@ -96,24 +97,35 @@ class KubernetesHolds:
             try:
                 try:
                     version = self._take(key, who, old_lease, session, write)
-                except StoreConflictError as error:
+                except StoreConflictError as error:  # another process was faster: look again
                     log_dropped(error)
                     may_exist = False
                     continue
                 yield _LeaseHold(key, session)
                 return
             finally:
-                answered = not may_exist or (version is not None and self._release(name, version))
-                self._leave(session, write, None if answered else name)
+                # A write without an answer may have created the Lease too, but we lack its version.
+                if version is not None and self._release(name, version):
+                    may_exist = False
+                self._leave(session, write, unreleased=name if may_exist else None)
 
-    def _take(self, key: str, who: str, old: KubernetesObject | None, by: _LeaseSession, write: str) -> str:
+    def _take(
+        self, key: str, who: str, old: KubernetesObject | None, session: _LeaseSession, write: str
+    ) -> str:
+        """Create a hold's Lease, or replace the `old` one that nobody holds. Return the new version."""
         # With an owner, Kubernetes' garbage collector deletes the holds of a session that has ended.
-        owner = {"apiVersion": "coordination.k8s.io/v1", "kind": "Lease"}
-        owners = [owner | {"name": by.lease.name, "uid": by.lease.uid}]
-        # Without the uid, replacing a Lease that is gone would create it.
-        version, same = (old.version, {"uid": old.uid}) if old else (None, {})
-        spec = {"holderIdentity": by.lease.name}
-        metadata = {"annotations": {_WHO: who}, "ownerReferences": owners, **same}
+        owner = {
+            "apiVersion": "coordination.k8s.io/v1",
+            "kind": "Lease",
+            "name": session.lease.name,
+            "uid": session.lease.uid,
+        }
+        metadata: dict[str, object] = {"annotations": {_WHO: who}, "ownerReferences": [owner]}
+        version = None
+        if old:
+            version = old.version
+            metadata["uid"] = old.uid  # without the uid, replacing a Lease that is gone would create it
+        spec = {"holderIdentity": session.lease.name}
         return self._leases.put(key, spec, version, write, **metadata).version
 
     def _release(self, name: str, version: str | None = None) -> bool:
@@ -128,7 +140,7 @@ class KubernetesHolds:
     # -- our own session ----------------------------------------------------------------
 
     def _join(self, write: str) -> _LeaseSession:
-        """Add a hold to our session, which begins with the first."""
+        """Add a hold, by the id of its write, to our session. Begin a session if we have none."""
         with self._session_lock:
             session = self._session
             if session and time.monotonic() - session.renewed > _FRESH.total_seconds():
@@ -144,7 +156,10 @@ class KubernetesHolds:
             return session
 
     def _leave(self, session: _LeaseSession, write: str, unreleased: str | None) -> None:
-        """Remove a hold from our session, which ends with the last."""
+        """Remove a hold from our session, and end the session if that was its last hold.
+
+        :param unreleased: the name of the hold's Lease, if that may still exist.
+        """
         with self._session_lock:
             session.writes.discard(write)
             if unreleased:
@@ -169,12 +184,16 @@ class KubernetesHolds:
             session.ended.set()
 
     def _release_late(self, session: _LeaseSession) -> None:
-        """Delete the holds that have ended while the server was away. Our other holds would keep them."""
+        """Delete the Leases of holds that have ended while the server was away. They would otherwise count
+        for as long as our other holds keep the session alive.
+        """
         for name in session.unreleased.copy():
-            found = self._leases.get(name)
-            stale = found and _session_of(found) == session.lease.name and found.write not in session.writes
-            if not (found and stale) or self._release(name, found.version):
-                session.unreleased.discard(name)
+            lease = self._leases.get(name)
+            if lease and _is_left_over(lease, session):
+                is_released = self._release(name, lease.version)
+                if not is_released:
+                    continue
+            session.unreleased.discard(name)
 
     # -- the sessions of others ---------------------------------------------------------
 
@@ -182,26 +201,34 @@ class KubernetesHolds:
         """Return a hold's Lease if there is one, and who has the hold if anybody does."""
         try:
             hold = self._leases.get(name)
-            return hold, hold.annotations.get(_WHO, "") if hold and self._is_held(hold) else None
+            if hold and self._is_held(hold):
+                return hold, hold.annotations.get(_WHO, "")
+            return hold, None
         except ClusterStoreUnreachableError:
             with self._first_seen_lock:
-                self._first_seen.clear()  # an outage is no part of a term: nobody can renew
+                # Nobody can renew during an outage, so that time must not count against any session.
+                self._first_seen.clear()
             raise
 
     def _is_held(self, hold: KubernetesObject) -> bool:
         name = _session_of(hold)
-        own = self._session
-        if own and name == own.lease.name and (own.ended.is_set() or hold.write not in own.writes):
-            return False
+        own_session = self._session
+        if own_session and name == own_session.lease.name:
+            # We know which of our own holds have ended, even if their Leases could not be deleted.
+            has_ended = own_session.ended.is_set() or hold.write not in own_session.writes
+            if has_ended:
+                return False
         return bool(name) and self._lives(name)
 
     def _lives(self, name: str) -> bool:
         """Return whether a session lives. An overdue one is watched until it is renewed or deleted."""
-        first_reading = None
-        while session := self._leases.get(name):
-            if self._end_if_unchanged(session):
+        first_reading: KubernetesObject | None = None
+        while True:
+            session = self._leases.get(name)
+            if not session or self._end_if_unchanged(session):
                 break
-            if _seems_fresh(session) or (first_reading and session.version != first_reading.version):
+            was_renewed = first_reading is not None and session.version != first_reading.version
+            if _seems_fresh(session) or was_renewed:
                 return True
             if first_reading is None:
                 first_reading = session
@@ -212,6 +239,7 @@ class KubernetesHolds:
         return False
 
     def _sweep(self) -> None:
+        """Start timing every overdue session, and delete those that have been unchanged for a term."""
         for session in self._leases.select(_ROLE, "session"):
             if not _seems_fresh(session):
                 self._end_if_unchanged(session)
@@ -230,6 +258,11 @@ class KubernetesHolds:
 
 def _session_of(hold: KubernetesObject) -> str:
     return str(hold.content.get("holderIdentity", ""))
+
+
+def _is_left_over(hold: KubernetesObject, session: _LeaseSession) -> bool:
+    """Return whether a Lease names our session, but is none of that session's present holds."""
+    return _session_of(hold) == session.lease.name and hold.write not in session.writes
 
 
 def _renewal() -> dict[str, str]:

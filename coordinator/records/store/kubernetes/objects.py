@@ -3,8 +3,8 @@
 Source: "Kubernetes API Concepts" in Kubernetes' documentation. No read names a `resourceVersion`, so each
 sees all earlier writes.
 
-Two costs remain. The API server filters a list from all the namespace's ConfigMaps. And a creation that waits
-in a hung server may arrive after the key's deletion.
+There are two known weaknesses. To answer a list, the API server filters all of the namespace's ConfigMaps.
+And a creation that waits in a hung server may take effect after the key was deleted.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ def digest(text: str) -> str:
 
 
 def object_name(key: str) -> str:
-    """Return the name of a key's object: what of the key is legal in a name, for people, and its digest."""
+    """Return the name of a key's object: the key's letters and digits, for human readers, and its digest."""
     return "-".join([*re.findall("[a-z0-9]+", key.lower()[:80]), digest(key)])
 
 
@@ -74,12 +74,16 @@ class KubernetesObject:
     """A ConfigMap's `data`, or a Lease's `spec`."""
 
     @classmethod
-    def from_json(cls, found: Any) -> KubernetesObject:
-        about = found["metadata"]
-        content = found.get("data") or found.get("spec") or {}
-        name, uid, version = (str(about[field]) for field in ("name", "uid", "resourceVersion"))
-        annotations = {key: str(value) for key, value in about.get("annotations", {}).items()}
-        return cls(name, uid, version, annotations, {**content})
+    def from_json(cls, document: Any) -> KubernetesObject:
+        metadata = document["metadata"]
+        content = document.get("data") or document.get("spec") or {}
+        return cls(
+            name=str(metadata["name"]),
+            uid=str(metadata["uid"]),
+            version=str(metadata["resourceVersion"]),
+            annotations={key: str(value) for key, value in metadata.get("annotations", {}).items()},
+            content={**content},
+        )
 
     @property
     def key(self) -> str:
@@ -154,10 +158,12 @@ class NamespacedObjects:
             status, answer = self._send(call, "PUT", name, body)
         else:
             raise StoreConflictError(key=key)
+
         if status not in _REFUSED:
             return self._parsed(answer)
         if not call.unanswered:
             raise StoreConflictError(key=key)
+        # The conflict may be with our own earlier try, whose answer was lost.
         current = self.get(name, call)
         if current and current.write == write:
             return current
@@ -173,13 +179,16 @@ class NamespacedObjects:
         status, _ = self._send(call, "DELETE", object_name(key), condition)
         if status in _REFUSED and not call.unanswered:
             raise StoreConflictError(key=key)
+        # A try went unanswered. If the object is gone now, that counts as our deletion. If it has another
+        # version, we can't tell whether it was deleted in between.
         if status == HTTPStatus.CONFLICT:
             raise self._in_doubt(key)
 
     def remove(self, name: str, version: str | None = None) -> bool:
         """Delete an object, if it has this version or none is given. Return whether it is gone."""
         condition = {"preconditions": {"resourceVersion": version}}
-        return self._send(_ApiCall.begin(), "DELETE", name, condition)[0] != HTTPStatus.CONFLICT
+        status, _ = self._send(_ApiCall.begin(), "DELETE", name, condition)
+        return status != HTTPStatus.CONFLICT
 
     def patch(self, name: str, content: Mapping[str, Any]) -> bool:
         """Set fields of an object, whatever its version. Return False if it does not exist."""
@@ -195,23 +204,31 @@ class NamespacedObjects:
     def _send(
         self, call: _ApiCall, method: str, name: str, body: object = None, /, **query: str
     ) -> tuple[int, dict[str, Any]]:
-        """Send a request, and again while the server is busy. Each write names its version, so a repetition
-        can't happen twice. Return a success, a conflict, or that the object does not exist.
+        """Send a request, and repeat it while the server is busy. Each write names its version, so it can't
+        take effect twice.
+
+        Return the status and the answer for a success, a conflict or a missing object. Raise otherwise.
         """
         path = f"{self._path}/{name}".rstrip("/")
         connection_has_failed = False
         while True:
-            limit = max(call.left if method == "GET" else min(call.left, _WRITE_TRY), _PAUSE)
+            time_for_try = call.left if method == "GET" else min(call.left, _WRITE_TRY)
+            limit = max(time_for_try, _PAUSE)
             try:
                 status, answer = self._api.call(method, path, body, limit, **query)
             except KubernetesApiError as error:
                 # A second connection may reach another server. A third would only keep the caller waiting.
                 if connection_has_failed or call.left < _PAUSE:
                     raise ClusterStoreUnreachableError(store=self.store, why=error.fields["why"]) from error
-                connection_has_failed = call.unanswered = True
+                connection_has_failed = True
+                call.unanswered = True
                 continue
-            missing = status == HTTPStatus.NOT_FOUND and name and answer.get("kind") == "Status"
-            if missing or status == HTTPStatus.CONFLICT or status < HTTPStatus.MULTIPLE_CHOICES:
+
+            if status < HTTPStatus.MULTIPLE_CHOICES or status == HTTPStatus.CONFLICT:
+                return status, answer
+            # A 404 counts only for a named object, and only from the API server, which sends a Status.
+            is_missing = status == HTTPStatus.NOT_FOUND and name and answer.get("kind") == "Status"
+            if is_missing:
                 return status, answer
             why = f"{status} {answer.get('message', '')}"
             if status >= HTTPStatus.INTERNAL_SERVER_ERROR:

@@ -80,9 +80,11 @@ class KubernetesStore(ClusterStore):
     def put(self, key: str, document: Document | None, version: str | None) -> str | None:
         check_key(key, document=True)
         if document is not None:
-            labels = {_FOLDER: digest(key[: key.rfind("/") + 1])}
+            prefix = key[: key.rfind("/") + 1]
+            labels = {_FOLDER: digest(prefix)}
             data = {_DATA: encode_document(key, document)}
             return self._documents.put(key, data, version, labels=labels).version
+        # No document means a deletion. Without a version, the caller expects that the key does not exist.
         if version is not None:
             self._documents.delete(key, version)
         elif self._documents.get(object_name(key)):
@@ -113,6 +115,6 @@ class KubernetesStore(ClusterStore):
             return StoreHealth(usable=False, summary=str(error.fields["why"]), failures=(str(error),))
         return StoreHealth(usable=True, summary="the API server accepts ConfigMaps and Leases")
 
-    def _decoded(self, found: KubernetesObject) -> StoredDocument:
-        where = f"{found.key} (ConfigMap {found.name})"
-        return decode_document(str(found.content.get(_DATA, "")), where, found.version)
+    def _decoded(self, config_map: KubernetesObject) -> StoredDocument:
+        where = f"{config_map.key} (ConfigMap {config_map.name})"
+        return decode_document(str(config_map.content.get(_DATA, "")), where, config_map.version)
