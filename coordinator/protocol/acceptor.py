@@ -48,11 +48,11 @@ class Acceptor:
         self._listener = listener
         self._serve = serve
         self._limit = limit.total_seconds()
-        self._most = min(MAX_CLIENTS, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 8)
+        self._max_clients = min(MAX_CLIENTS, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 8)
         self._changed = threading.Condition()
         self._hosts: dict[socket.socket, str] = {}
         """The IP address of each connected client that has not authenticated yet."""
-        self._since: dict[socket.socket, float] = {}
+        self._clock_started: dict[socket.socket, float] = {}
         """For each unauthenticated client's socket, the monotonic time at which its time to authenticate
         began, oldest first. Clients that were disconnected, or that wait for this server, are left out.
         """
@@ -76,9 +76,9 @@ class Acceptor:
             self._listener.setblocking(False)
             arrivals.register(self._listener, select.POLLIN)
             while time.monotonic() < end:
-                arrived = arrivals.poll(None if limit is None and not self._hosts else _POLL_SECONDS * 1e3)
+                events = arrivals.poll(None if limit is None and not self._hosts else _POLL_SECONDS * 1e3)
                 self._disconnect_older(self._limit)
-                if arrived and (arrived[0][1] != select.POLLIN or self._make_room()):
+                if events and (events[0][1] != select.POLLIN or self._make_room()):
                     self._accept()
         self._disconnect_older(0.0)
 
@@ -103,21 +103,21 @@ class Acceptor:
             self._stop_clock(link)
         yield
         with self._changed:
-            self._since[link] = time.monotonic()
+            self._clock_started[link] = time.monotonic()
 
     def _stop_clock(self, link: socket.socket) -> None:
-        if self._since.pop(link, None) is None:
+        if self._clock_started.pop(link, None) is None:
             raise TimeoutError
 
     def _disconnect(self, link: socket.socket) -> None:
-        del self._since[link]
+        del self._clock_started[link]
         with suppress(OSError):
             link.shutdown(socket.SHUT_RDWR)  # wakes its thread
 
     def _disconnect_older(self, seconds: float) -> None:
         with self._changed:
-            latest = time.monotonic() - seconds
-            for link in [link for link, since in self._since.items() if since <= latest]:
+            cutoff = time.monotonic() - seconds
+            for link in [link for link, since in self._clock_started.items() if since <= cutoff]:
                 self._disconnect(link)
 
     def _make_room(self) -> bool:
@@ -125,12 +125,12 @@ class Acceptor:
         the oldest client of the address that has the most.
         """
         with self._changed:
-            if len(self._hosts) >= self._most and self._since:
+            if len(self._hosts) >= self._max_clients and self._clock_started:
                 counts = Counter(self._hosts.values())
-                oldest = max(self._since, key=lambda link: counts[self._hosts[link]])
-                if time.monotonic() - self._since[oldest] >= _DISPLACE_AFTER_SECONDS:
+                oldest = max(self._clock_started, key=lambda link: counts[self._hosts[link]])
+                if time.monotonic() - self._clock_started[oldest] >= _DISPLACE_AFTER_SECONDS:
                     self._disconnect(oldest)
-            return self._changed.wait_for(lambda: len(self._hosts) < self._most, _POLL_SECONDS)
+            return self._changed.wait_for(lambda: len(self._hosts) < self._max_clients, _POLL_SECONDS)
 
     def _accept(self) -> None:
         try:
@@ -141,7 +141,7 @@ class Acceptor:
             time.sleep(_POLL_SECONDS)
             return
         with self._changed:
-            self._hosts[link], self._since[link] = peer[0], time.monotonic()
+            self._hosts[link], self._clock_started[link] = peer[0], time.monotonic()
         try:
             threading.Thread(target=self._serve_client, args=[link], daemon=True).start()
         except RuntimeError:  # out of threads
@@ -157,7 +157,7 @@ class Acceptor:
 
     def _release(self, link: socket.socket) -> None:
         with self._changed:
-            self._since.pop(link, None)
+            self._clock_started.pop(link, None)
             if self._hosts.pop(link, None) is not None:
                 link.close()
                 self._changed.notify()

@@ -149,20 +149,20 @@ class Barrier:
         self.why: list[str] = []
         """The reasons for which the operation ended early, each with its node."""
         self.phases = tuple(phases)
-        self._at = 0
-        self._yes: set[str] = set()
+        self._phase_index = 0
+        self._yes_voters: set[str] = set()
 
     @property
     def phase(self) -> Phase:
         """The phase that the nodes are running now; after the operation has ended, the last one that was
         begun.
         """
-        return self.phases[self._at]
+        return self.phases[self._phase_index]
 
     @property
     def waiting_for(self) -> frozenset[str]:
         """The nodes that have not yet reported whether the current phase succeeded."""
-        return frozenset() if self.outcome else self.nodes - self._yes
+        return frozenset() if self.outcome else self.nodes - self._yes_voters
 
     def begin(self) -> Phase:
         return self.phase
@@ -179,15 +179,15 @@ class Barrier:
             return self.fail(f"{vote.node}: {vote.why}")
         if vote.phase is not self.phase:
             return None
-        self._yes.add(vote.node)
-        self._yes.update(agreeing)
-        if self._yes != self.nodes:
+        self._yes_voters.add(vote.node)
+        self._yes_voters.update(agreeing)
+        if self._yes_voters != self.nodes:
             return None
-        if self._at + 1 == len(self.phases):
+        if self._phase_index + 1 == len(self.phases):
             self.outcome = BarrierOutcome.DONE
             return None
-        self._at += 1
-        self._yes.clear()
+        self._phase_index += 1
+        self._yes_voters.clear()
         return self.phase
 
     def fail(self, why: str) -> Phase | None:
@@ -195,10 +195,10 @@ class Barrier:
         if self.outcome:
             return None
         self.why.append(why)
-        if Phase.WENT in self.phases[: self._at + 1]:
+        if Phase.WENT in self.phases[: self._phase_index + 1]:
             self.outcome = BarrierOutcome.IN_DOUBT
             return Phase.SETTLE
-        gone = Phase.GO in self.phases[: self._at + 1]
+        gone = Phase.GO in self.phases[: self._phase_index + 1]
         self.outcome = BarrierOutcome.LOST if gone else BarrierOutcome.ABORTED
         return Phase.ABORT
 
@@ -231,14 +231,14 @@ class BarrierParticipant:
         self._phases = tuple(phases)
         self.why = ""
         """Why the operation ended early here; empty if it did not."""
-        self._next = 0
+        self._next_index = 0
         self._busy = False
         self._ending = RunPhase(Phase.ABORT)
 
     @property
     def done_phases(self) -> tuple[Phase, ...]:
         """The phases of this operation that have succeeded on this node so far, in order."""
-        return self._phases[: self._next]
+        return self._phases[: self._next_index]
 
     def command(self, command: PhaseCommand) -> Reaction | None:
         """Handle the coordinator's command to run a phase; return the phase to run, an answer to send, or
@@ -254,7 +254,7 @@ class BarrierParticipant:
             return Vote(self.epoch, self.node, command.phase, False, self.why)
         if command.phase in self.done_phases:
             return Vote(self.epoch, self.node, command.phase, True)
-        if self.over or self._busy or command.phase is not self._phases[self._next]:
+        if self.over or self._busy or command.phase is not self._phases[self._next_index]:
             return None
         self._busy = True
         return RunPhase(command.phase)
@@ -271,8 +271,8 @@ class BarrierParticipant:
             reaction = self._end(why_not)
             vote = Vote(self.epoch, self.node, phase, False, why_not)
             return (reaction, vote) if reaction else (vote,)
-        self._next += 1
-        self.over = self._next == len(self._phases)
+        self._next_index += 1
+        self.over = self._next_index == len(self._phases)
         return (Vote(self.epoch, self.node, phase, True),)
 
     def lose_coordinator(self, why: str) -> Reaction | None:

@@ -32,18 +32,18 @@ class StatusReporter:
     """
 
     def __init__(self, known: Sequence[RankStatus] | None) -> None:
-        self._known = None if known is None else _not_in_brief(known)
+        self._reported_stable_fields = None if known is None else _stable_fields(known)
 
     def report(self, statuses: list[RankStatus]) -> QuiesceReport:
-        rest = _not_in_brief(statuses)
-        if rest == self._known:
+        stable_fields = _stable_fields(statuses)
+        if stable_fields == self._reported_stable_fields:
             return {"brief": brief_of(statuses), "joins_ids": True}
-        if self._known is not None:
-            self._known = rest
+        if self._reported_stable_fields is not None:
+            self._reported_stable_fields = stable_fields
         return {"statuses": statuses, "joins_ids": True}
 
 
-def _not_in_brief(statuses: Sequence[RankStatus]) -> list[dict[str, object]]:
+def _stable_fields(statuses: Sequence[RankStatus]) -> list[dict[str, object]]:
     return [
         {
             **status,

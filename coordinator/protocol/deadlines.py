@@ -266,9 +266,17 @@ def migration_phases(max_pause: timedelta) -> dict[Phase, timedelta]:
     """Return how long the coordinator waits for all nodes to finish each phase of a migration. During the
     pause, the nodes' own deadlines expire first.
     """
-    paused = (Phase.STOP, Phase.SKELETON, Phase.REBUILD, Phase.YIELD, Phase.WENT, Phase.SWITCH, Phase.GO)
-    running = {Phase.PLAN: PLAN, Phase.AHEAD: PAGES, Phase.OPEN: PLAN, Phase.COMPLETE: DISCARD}
-    return running | dict.fromkeys(paused, max_pause + NETWORK)
+    paused_phases = (
+        Phase.STOP,
+        Phase.SKELETON,
+        Phase.REBUILD,
+        Phase.YIELD,
+        Phase.WENT,
+        Phase.SWITCH,
+        Phase.GO,
+    )
+    limits_while_running = {Phase.PLAN: PLAN, Phase.AHEAD: PAGES, Phase.OPEN: PLAN, Phase.COMPLETE: DISCARD}
+    return limits_while_running | dict.fromkeys(paused_phases, max_pause + NETWORK)
 
 
 def quiesce_limits(nccl_timeout: timedelta) -> tuple[timedelta, timedelta]:

@@ -28,9 +28,9 @@ _HEAD = struct.Struct("<BI")
 """The header of each encrypted frame: one byte for the type of message, and the length of the data before
 encryption.
 """
-_RANDOM = 32
-_TAG = 16
-_NONCE = 12
+_RANDOM_BYTES = 32
+_TAG_BYTES = 16
+_NONCE_BYTES = 12
 _OPTIONS = (
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
     # A silent peer breaks the connection within 15 s, as it does an agent's (tcp(7)).
@@ -81,7 +81,7 @@ class EncryptedConnection:
         revision: int = 0,
     ) -> None:
         self._link = link
-        self._most = most
+        self._max_frame_bytes = most
         self._head = frame_buffer(_HEAD.size)
         self._sealed = self._plain = self._outgoing = frame_buffer(0)
         self._readable = select.poll()
@@ -91,25 +91,27 @@ class EncryptedConnection:
         for option in _OPTIONS:
             link.setsockopt(*option)
         link.settimeout(handshake.total_seconds())
-        ours = _VERSION + secrets.token_bytes(_RANDOM)
+        ours = _VERSION + secrets.token_bytes(_RANDOM_BYTES)
         link.sendall(ours)
         theirs = bytes(self._read(memoryview(bytearray(len(ours)))))
         keys = HKDF(SHA256(), 64, ours + theirs if dialled else theirs + ours, _VERSION).derive(key)
         forth = AESGCM(keys[:32])
         back = AESGCM(keys[32:])
-        self._out, self._in = (forth, back) if dialled else (back, forth)
+        self._send_cipher, self._receive_cipher = (forth, back) if dialled else (back, forth)
         self.send(revision, b"")
         self.peer_revision, _ = self.receive()
         link.settimeout(None)
 
     def send(self, kind: int, data: bytes | memoryview) -> None:
         head = _HEAD.pack(kind, len(data))
-        size = _HEAD.size + len(data) + _TAG
+        size = _HEAD.size + len(data) + _TAG_BYTES
         if len(self._outgoing) < size:
             self._outgoing = frame_buffer(1 << size.bit_length())
         frame = self._outgoing[:size]
         frame[: _HEAD.size] = head
-        self._out.encrypt_into(next(self._sent).to_bytes(_NONCE), data, head, frame[_HEAD.size :])
+        self._send_cipher.encrypt_into(
+            next(self._sent).to_bytes(_NONCE_BYTES), data, head, frame[_HEAD.size :]
+        )
         self._link.sendall(frame)
 
     def receive(self) -> tuple[int, memoryview]:
@@ -128,21 +130,23 @@ class EncryptedConnection:
     def _receive(self, target: memoryview | None) -> tuple[int, memoryview]:
         head = self._read(self._head)
         kind, size = _HEAD.unpack(head)
-        if size > self._most:
+        if size > self._max_frame_bytes:
             raise ConnectionError("a frame is too large")
         if target is not None and size != len(target):
             raise ConnectionError("a frame has not the expected size")
-        if len(self._sealed) < size + _TAG:
-            room = 1 << (size + _TAG).bit_length()
-            self._sealed, self._plain = frame_buffer(room), frame_buffer(room)
-        sealed = self._sealed[: size + _TAG]
+        if len(self._sealed) < size + _TAG_BYTES:
+            capacity = 1 << (size + _TAG_BYTES).bit_length()
+            self._sealed, self._plain = frame_buffer(capacity), frame_buffer(capacity)
+        sealed = self._sealed[: size + _TAG_BYTES]
         plain = self._plain[:size] if target is None else target
         if size > _WAKE_BYTES and self._link.gettimeout() is None:
             self._read_large(sealed)
         else:
             self._read(sealed)
         try:
-            self._in.decrypt_into(next(self._received).to_bytes(_NONCE), sealed, head, plain)
+            self._receive_cipher.decrypt_into(
+                next(self._received).to_bytes(_NONCE_BYTES), sealed, head, plain
+            )
         except InvalidTag as error:
             raise ConnectionError("a frame was damaged, or sealed with another key") from error
         return kind, plain
@@ -157,10 +161,10 @@ class EncryptedConnection:
         self._read(buffer[-_WAKE_BYTES:])
 
     def _read(self, buffer: memoryview) -> memoryview:
-        at = 0
-        while at < len(buffer):
-            got = self._link.recv_into(buffer[at:], 0, socket.MSG_WAITALL)
-            if not got:
+        offset = 0
+        while offset < len(buffer):
+            received_bytes = self._link.recv_into(buffer[offset:], 0, socket.MSG_WAITALL)
+            if not received_bytes:
                 raise ConnectionError("the other end has closed the connection")
-            at += got
+            offset += received_bytes
         return buffer

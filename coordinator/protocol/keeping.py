@@ -25,12 +25,12 @@ def obstacles(participants: Sequence[str], statuses: Sequence[RankStatus]) -> li
     """
     if not any("keep" in status for status in statuses):
         return []
-    first_with: dict[str, str] = {}
+    first_process_by_reason: dict[str, str] = {}
     for participant, status in zip(participants, statuses, strict=True):
         reason = status["keep"]["obstacle"][:200] if "keep" in status else _NOT_ASKED
         if reason:
-            first_with.setdefault(reason, f"{participant} pid {status['pid']}".strip())
-    return [f"{who}: {reason}" for reason, who in first_with.items()]
+            first_process_by_reason.setdefault(reason, f"{participant} pid {status['pid']}".strip())
+    return [f"{process}: {reason}" for reason, process in first_process_by_reason.items()]
 
 
 def need_keeping(statuses: Iterable[RankStatus]) -> bool:

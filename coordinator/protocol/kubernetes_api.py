@@ -95,7 +95,7 @@ class KubernetesApi:
         """
         query |= {"resourceVersion": "0"} if cached else {}
         with self._request("GET", path, query, self.limit) as answer:
-            content = _expected(answer).read(_LARGEST)
+            content = _check_status(answer).read(_LARGEST)
             return None if answer.status == HTTPStatus.NOT_FOUND else parse(json.loads(content))
 
     def call(
@@ -130,7 +130,7 @@ class KubernetesApi:
         seconds = f"{longest.total_seconds():.0f}"
         query |= {"watch": "true", "resourceVersion": version, "timeoutSeconds": seconds}
         with self._request("GET", path, query, longest + self.limit) as answer:
-            _expected(answer).read(1)
+            _check_status(answer).read(1)
 
     @contextmanager
     def _request(
@@ -140,22 +140,26 @@ class KubernetesApi:
         reusable = False
         try:
             token = "".join(self.token_file.read_text("utf-8-sig").split())
-            kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
-            headers = {"Authorization": f"Bearer {token}", "Content-Type": kind, "User-Agent": "cw-snapshot"}
+            content_type = "application/merge-patch+json" if method == "PATCH" else "application/json"
+            headers = {
+                "Authorization": f"Bearer {token}",
+                "Content-Type": content_type,
+                "User-Agent": "cw-snapshot",
+            }
             content = None if body is None else json.dumps(body).encode()
-            server = self._connection(min(limit, self.limit))
+            connection = self._connection(min(limit, self.limit))
             try:
-                with _deadline(server.sock, end):
-                    server.request(method, f"{quote(path)}?{urlencode(query)}", content, headers)
-                    with server.getresponse() as answer:
+                with _deadline(connection.sock, end):
+                    connection.request(method, f"{quote(path)}?{urlencode(query)}", content, headers)
+                    with connection.getresponse() as answer:
                         yield answer
                         complete = answer.isclosed() and not answer.will_close
                 reusable = complete
             finally:
                 if reusable:
-                    self._idle.append((time.monotonic(), server))
+                    self._idle.append((time.monotonic(), connection))
                 else:
-                    server.close()
+                    connection.close()
         except (OSError, HTTPException) as error:
             raise KubernetesApiError(host=self.host, path=path, why=error) from error
         except (ValueError, LookupError, TypeError, AttributeError) as error:
@@ -165,22 +169,22 @@ class KubernetesApi:
     def _connection(self, limit: timedelta) -> HTTPSConnection:
         with suppress(IndexError):
             while True:
-                used, server = self._idle.pop()
-                closed = select.poll()
-                closed.register(server.sock, select.POLLIN)
-                if time.monotonic() - used < _IDLE.total_seconds() and not closed.poll(0):
-                    return server
-                server.close()
+                last_used, connection = self._idle.pop()
+                close_poll = select.poll()
+                close_poll.register(connection.sock, select.POLLIN)
+                if time.monotonic() - last_used < _IDLE.total_seconds() and not close_poll.poll(0):
+                    return connection
+                connection.close()
         # Python 3.13's default context refuses the authorities of older clusters (VERIFY_X509_STRICT).
-        trust = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        trust.load_verify_locations(cadata=self.authority.read_text("utf-8-sig"))
-        server = HTTPSConnection(self.host, self.port, timeout=limit.total_seconds(), context=trust)
+        tls_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        tls_context.load_verify_locations(cadata=self.authority.read_text("utf-8-sig"))
+        connection = HTTPSConnection(self.host, self.port, timeout=limit.total_seconds(), context=tls_context)
         try:
-            server.connect()
+            connection.connect()
         except BaseException:
-            server.close()
+            connection.close()
             raise
-        return server
+        return connection
 
 
 @cache
@@ -189,7 +193,7 @@ def _client_of_process(_pid: int, host: str, port: int) -> KubernetesApi:
     return KubernetesApi(host, port)
 
 
-def _expected(answer: HTTPResponse) -> HTTPResponse:
+def _check_status(answer: HTTPResponse) -> HTTPResponse:
     if answer.status not in (HTTPStatus.OK, HTTPStatus.NOT_FOUND):
         raise HTTPException(f"{answer.status} {answer.reason}")
     return answer
@@ -198,16 +202,16 @@ def _expected(answer: HTTPResponse) -> HTTPResponse:
 @contextmanager
 def _deadline(connection: socket.socket, end: float) -> Iterator[None]:
     """Shut a connection down at a monotonic time. A socket's own timeout would restart with every byte."""
-    late = threading.Event()
+    timed_out = threading.Event()
 
-    def cut() -> None:
-        late.set()
+    def shut_down() -> None:
+        timed_out.set()
         with suppress(OSError):
-            plain.shutdown(socket.SHUT_RDWR)
+            raw_socket.shutdown(socket.SHUT_RDWR)
 
     connection.settimeout(None)
-    timer = threading.Timer(end - time.monotonic(), cut)
-    with socket.socket(fileno=os.dup(connection.fileno())) as plain:
+    timer = threading.Timer(end - time.monotonic(), shut_down)
+    with socket.socket(fileno=os.dup(connection.fileno())) as raw_socket:
         timer.daemon = True
         timer.start()
         try:
@@ -215,5 +219,5 @@ def _deadline(connection: socket.socket, end: float) -> Iterator[None]:
         finally:
             timer.cancel()
             timer.join()
-            if late.is_set():
+            if timed_out.is_set():
                 raise TimeoutError("no complete answer in time")

@@ -133,12 +133,12 @@ class LeaseState:
 
         A lease with other witnesses may have a majority that shares no witness with that one.
         """
-        earlier = {
-            known.serial
-            for known in self.leases
-            if known.serial < lease.serial and known.witnesses.keys() == lease.witnesses.keys()
+        earlier_serials = {
+            other.serial
+            for other in self.leases
+            if other.serial < lease.serial and other.witnesses.keys() == lease.witnesses.keys()
         }
-        return [guard for guard, holder in self.holders.items() if holder.serial in earlier]
+        return [guard for guard, holder in self.holders.items() if holder.serial in earlier_serials]
 
     @property
     def current(self) -> Lease | None:

@@ -73,8 +73,10 @@ class DecidingNode:
 def datagram_socket(address: str) -> tuple[socket.socket, Any]:
     """Resolve HOST:PORT, and return a UDP socket of the right family with the resolved address."""
     host, _, port = address.rpartition(":")
-    found = socket.getaddrinfo(host.strip("[]") or None, port, 0, socket.SOCK_DGRAM, 0, socket.AI_PASSIVE)
-    family, *_, resolved = found[0]
+    candidates = socket.getaddrinfo(
+        host.strip("[]") or None, port, 0, socket.SOCK_DGRAM, 0, socket.AI_PASSIVE
+    )
+    family, *_, resolved = candidates[0]
     return socket.socket(family, socket.SOCK_DGRAM), resolved
 
 

@@ -109,12 +109,12 @@ def _rings(groups: Mapping[str, Sequence[_RankGroup]], unchecked: Mapping[str, S
     :param groups: by participant.
     :param unchecked: the communicators of each participant whose agent is too old to test its NICs.
     """
-    everybody: list[tuple[str, Sequence[str], _RankGroup | None]] = []
+    members: list[tuple[str, Sequence[str], _RankGroup | None]] = []
     for name in sorted({*groups, *unchecked}):
         if name in unchecked:
-            everybody.append((name, unchecked[name], None))
+            members.append((name, unchecked[name], None))
         else:
-            everybody += [(name, group.report["comms"], group) for group in groups[name]]
+            members += [(name, group.report["comms"], group) for group in groups[name]]
     parents: dict[str, str] = {}
 
     def root(comm: str) -> str:
@@ -123,11 +123,11 @@ def _rings(groups: Mapping[str, Sequence[_RankGroup]], unchecked: Mapping[str, S
             comm = parent
         return comm
 
-    for _, comms, _ in everybody:
+    for _, comms, _ in members:
         for comm in comms:
             parents[root(comm)] = root(comms[0])
     rings: dict[str, _Ring] = {}
-    for name, comms, group in everybody:
+    for name, comms, group in members:
         if comms:
             ring = rings.setdefault(root(comms[0]), _Ring([], []))
             if group is None:
@@ -165,10 +165,12 @@ class QuiesceRounds:
         for participant, groups in self._groups.items():
             for group, reached in zip(groups, reports[participant]["reached"], strict=True):
                 group.reached = reached
-        failed = [ring for ring in self._rings if not ring.evaluate()]
-        if failed:
-            why = [fault for ring in failed for fault in ring.faults][:_MAX_REASONS]
-            return self._replies(reports, {m: FailureReply(step="refuse", why=why) for m in self._groups})
+        failed_rings = [ring for ring in self._rings if not ring.evaluate()]
+        if failed_rings:
+            why = [fault for ring in failed_rings for fault in ring.faults][:_MAX_REASONS]
+            return self._replies(
+                reports, {participant: FailureReply(step="refuse", why=why) for participant in self._groups}
+            )
         if any(ring.nics for ring in self._rings):
             return self._probe(reports)
         return self._replies(reports, self._bindings())
@@ -177,7 +179,7 @@ class QuiesceRounds:
         if not self._has_sought:  # only in this round do all ranks still run
             self._has_sought = True
             seeking = {name: report["seeking"] for name, report in reports.items() if "seeking" in report}
-            self._search.learn({name: own["ranks"] for name, own in seeking.items()})
+            self._search.learn({name: step_report["ranks"] for name, step_report in seeking.items()})
         replies = self._step_end(reports, now)
         for reply in replies.values():
             if reply["step"] == "sought":

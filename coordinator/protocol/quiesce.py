@@ -42,12 +42,12 @@ _UNREACHABLE = 1 << 64
 
 
 def raise_targets(targets: Mapping[str, int], statuses: Iterable[RankStatus]) -> CallCounts:
-    raised = dict(targets)
+    new_targets = dict(targets)
     for status in statuses:
         for key, count in status["counts"].items():
-            if count > raised.get(key, -1):
-                raised[key] = count
-    return raised
+            if count > new_targets.get(key, -1):
+                new_targets[key] = count
+    return new_targets
 
 
 def unreached_targets(targets: Mapping[str, int], statuses: Sequence[RankStatus]) -> list[CallCounts]:
@@ -59,16 +59,16 @@ def unreached_targets(targets: Mapping[str, int], statuses: Sequence[RankStatus]
     unreached = []
     for status in statuses:
         counts = status["counts"]
-        lacking = {}
+        process_targets = {}
         for comm in status["comms"]:
             name = comm["id"]
             if counts.get(name, 0) < targets.get(name, 0):
-                lacking[name] = targets[name]
+                process_targets[name] = targets[name]
             if name in pairs:
                 for key in pairs[name].get(comm["rank"], ()):
                     if counts.get(key, 0) < targets[key]:
-                        lacking[key] = targets[key]
-        unreached.append(lacking)
+                        process_targets[key] = targets[key]
+        unreached.append(process_targets)
     return unreached
 
 
@@ -92,9 +92,9 @@ def incomplete_communicators(statuses: Iterable[RankStatus]) -> dict[str, str]:
         for comm in status["comms"]:
             ranks[comm["id"], comm["size"]].add(comm["rank"])
     return {
-        comm: f"only {len(found)} of the {size} ranks of communicator {comm} are in this job"
-        for (comm, size), found in ranks.items()
-        if len(found) != size
+        comm: f"only {len(present_ranks)} of the {size} ranks of communicator {comm} are in this job"
+        for (comm, size), present_ranks in ranks.items()
+        if len(present_ranks) != size
     }
 
 
@@ -110,9 +110,11 @@ class _TreeKeys:
         self._positions: list[dict[str, int]] = []
         """For each process and relevant key, the position of its count; -1 before its first such call."""
         for status, keys in zip(statuses, relevant, strict=True):
-            counted = {key: at for at, key in enumerate(sorted(status["counts"]), len(self._keys))}
-            self._keys += map(sys.intern, counted)
-            self._positions.append({sys.intern(key): counted.get(key, -1) for key in keys})
+            position_of = {
+                key: position for position, key in enumerate(sorted(status["counts"]), len(self._keys))
+            }
+            self._keys += map(sys.intern, position_of)
+            self._positions.append({sys.intern(key): position_of.get(key, -1) for key in keys})
         self._uncounted = [key for own in self._positions for key, at in own.items() if at < 0]
 
     def stands_at(self, targets: CallCounts, counts: list[int]) -> bool:
@@ -132,7 +134,7 @@ class _TreeKeys:
         """Return what `unreached_targets` would for the whole statuses."""
         padded = [*counts, 0]
         return [
-            {key: targets[key] for key, at in positions.items() if padded[at] < targets[key]}
+            {key: targets[key] for key, position in positions.items() if padded[position] < targets[key]}
             for positions in self._positions
         ]
 
@@ -149,7 +151,7 @@ class _JobLayout:
 
     def __init__(self, trees: Mapping[str, list[RankStatus]], earlier_keys: Iterable[str] = ()) -> None:
         self.trees = dict(sorted(trees.items()))
-        names = [name for name, own in self.trees.items() for _ in own]
+        names = [name for name, tree_statuses in self.trees.items() for _ in tree_statuses]
         statuses = list(chain(*self.trees.values()))
         self.incomplete = incomplete_communicators(statuses)
         self.not_kept = keeping.obstacles(names, statuses)[:_MAX_REASONS]
@@ -159,7 +161,10 @@ class _JobLayout:
         self.zero_targets = dict.fromkeys(map(sys.intern, keys), 0)
         # Targets that nobody can have reached show which keys are relevant to each process.
         relevant = iter(unreached_targets(dict.fromkeys(keys, _UNREACHABLE), statuses))
-        self.keys = {name: _TreeKeys(own, islice(relevant, len(own))) for name, own in self.trees.items()}
+        self.keys = {
+            name: _TreeKeys(tree_statuses, islice(relevant, len(tree_statuses)))
+            for name, tree_statuses in self.trees.items()
+        }
 
 
 class QuiesceSearch:
@@ -180,17 +185,17 @@ class QuiesceSearch:
         self._layout = _JobLayout({})
         self._last: dict[str, BriefStatuses] = {}
         """The reports of this try's last round."""
-        self._begun = self._changed = self._nudged = 0.0
+        self._try_began_at = self._last_progress_at = self._last_nudge_at = 0.0
 
     def learn(self, trees: Mapping[str, list[RankStatus]]) -> bool:
         """Keep these participants' whole statuses for their brief ones, and return whether any is new.
 
         This is most of the search's work, so call it before the pause too.
         """
-        known = self._layout.trees
-        if all(statuses == known.get(name) for name, statuses in trees.items()):
+        known_trees = self._layout.trees
+        if all(statuses == known_trees.get(name) for name, statuses in trees.items()):
             return False
-        self._layout = _JobLayout({**known, **trees}, self._targets)
+        self._layout = _JobLayout({**known_trees, **trees}, self._targets)
         self._targets = self._layout.zero_targets | self._targets
         return True
 
@@ -201,33 +206,35 @@ class QuiesceSearch:
         :param reports: by participant.
         :param now: seconds on a monotonic clock.
         """
-        whole = {name: report["statuses"] for name, report in reports.items() if "statuses" in report}
-        is_new = self.learn(whole)
+        whole_statuses = {
+            name: report["statuses"] for name, report in reports.items() if "statuses" in report
+        }
+        is_new = self.learn(whole_statuses)
         layout = self._layout
         if layout.not_kept and layout.needs_keeping:
             return dict.fromkeys(layout.trees, FailureReply(step="refuse", why=layout.not_kept))
-        briefs = {name: reports[name].get("brief") or brief_of(whole[name]) for name in layout.trees}
+        briefs = {name: reports[name].get("brief") or brief_of(whole_statuses[name]) for name in layout.trees}
         self._note_round(briefs, now, has_changed=is_new or briefs != self._last)
         all_stand = self._all_stand()
         if not all_stand:
             for name, brief in briefs.items():
                 layout.keys[name].raise_targets(self._targets, brief["counts"])
             all_stand = self._all_stand()
-        if now - self._changed > self._patience or now - self._begun > self._longest:
+        if now - self._last_progress_at > self._patience or now - self._try_began_at > self._longest:
             return self._try_again()
-        if layout.incomplete and now - max(self._changed, self._nudged) > self._patience / 8:
+        if layout.incomplete and now - max(self._last_progress_at, self._last_nudge_at) > self._patience / 8:
             # Some ranks may have destroyed it and taken their counts along: let the others follow.
             self._targets |= {comm: self._targets[comm] + 1 for comm in layout.incomplete}
-            self._nudged = now
+            self._last_nudge_at = now
         if layout.incomplete or not all_stand:
             return {name: RankReply(step="target", values=self._unreached(name)) for name in briefs}
         return {**self._prepare_or_arm(reports)}
 
     def _note_round(self, briefs: dict[str, BriefStatuses], now: float, *, has_changed: bool) -> None:
         if not self._last:
-            self._begun = self._changed = self._nudged = now
+            self._try_began_at = self._last_progress_at = self._last_nudge_at = now
         elif has_changed and not self._layout.incomplete:  # or our own nudges would count as progress
-            self._changed = now
+            self._last_progress_at = now
         self._last = briefs
 
     def _unreached(self, participant: str) -> list[CallCounts]:
@@ -250,9 +257,9 @@ class QuiesceSearch:
         for name, reply in replies.items():
             if "ids" in reply and not reports[name].get("joins_ids"):
                 replies[name] = RankReply(step="arm", values=arguments_with_ids(reply))
-        with_ranks = next(reply for reply in replies.values() if reply["values"])
-        if with_ranks["step"] == "arm" and layout.not_kept:
-            with_ranks["not_kept"] = layout.not_kept
+        first_reply_with_ranks = next(reply for reply in replies.values() if reply["values"])
+        if first_reply_with_ranks["step"] == "arm" and layout.not_kept:
+            first_reply_with_ranks["not_kept"] = layout.not_kept
         return replies
 
     def _try_again(self) -> dict[str, QuiesceReply]:
@@ -264,7 +271,9 @@ class QuiesceSearch:
         self._patience *= 2
         self._targets = dict(self._layout.zero_targets)
         self._last = {}
-        return {name: RankReply(step="retry", values=[{}] * len(own)) for name, own in trees.items()}
+        return {
+            name: RankReply(step="retry", values=[{}] * len(statuses)) for name, statuses in trees.items()
+        }
 
     def _failure_reasons(self) -> Iterator[str]:
         layout = self._layout

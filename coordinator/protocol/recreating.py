@@ -27,26 +27,28 @@ def levels(statuses: Sequence[RankStatus]) -> dict[str, int]:
         for place, comm in enumerate(status["comms"]):
             processes[comm["id"]].add(process)
             places.setdefault(comm["id"], place)
-    busy: dict[int, set[int]] = defaultdict(set)
+    processes_at_level: dict[int, set[int]] = defaultdict(set)
     level_of = {}
     for name in sorted(processes, key=lambda name: (-len(processes[name]), places[name], name)):
-        level = next(level for level in itertools.count() if busy[level].isdisjoint(processes[name]))
-        busy[level] |= processes[name]
+        level = next(
+            level for level in itertools.count() if processes_at_level[level].isdisjoint(processes[name])
+        )
+        processes_at_level[level] |= processes[name]
         level_of[name] = level
     return level_of
 
 
 def _ranks_per_root(statuses: Sequence[RankStatus]) -> int:
     """Return how many ranks share a root; 0 for all, if some process's NCCL, library or agent is too old."""
-    wishes = [status.get("ranks_per_root", 0) for status in statuses if status["comms"]]
-    return max(wishes) if min(wishes, default=0) > 0 else 0
+    limits = [status.get("ranks_per_root", 0) for status in statuses if status["comms"]]
+    return max(limits) if min(limits, default=0) > 0 else 0
 
 
 def _ids_argument(ids: Sequence[str]) -> str:
     """Join a communicator's unique ids. Every rank gets them all, and most of an id is zeros."""
     if len(ids) == 1:
         return ids[0]
-    return ",".join(bytes.fromhex(unique).rstrip(b"\0").hex() for unique in ids)
+    return ",".join(bytes.fromhex(unique_id).rstrip(b"\0").hex() for unique_id in ids)
 
 
 class RecreationPlan:
@@ -62,19 +64,24 @@ class RecreationPlan:
         self._roots = {name: range(0, size, per_root or size) for name, size in sizes.items()}
         # A rank that connects its peers in UP would wait in vain for one with an older library.
         connects: list[bool] = [status.get("connects", False) for status in statuses]
-        self._how: dict[str, int | str] = {"connect": 1} if all(connects) else {}
+        self._common_arguments: dict[str, int | str] = {"connect": 1} if all(connects) else {}
         level_of = levels(statuses)
 
         def empty_arguments(status: RankStatus) -> dict[str, str]:
             order = sorted((comm["id"] for comm in status["comms"]), key=level_of.__getitem__)
-            return dict.fromkeys([*self._how, *order], "")
+            return dict.fromkeys([*self._common_arguments, *order], "")
 
-        self._orders = {name: list(map(empty_arguments, own)) for name, own in trees.items()}
-        self._needed = {name: sorted(set().union(*orders)) for name, orders in self._orders.items()}
-        wish = {"ranks_per_root": per_root} if per_root else {}
+        self._orders = {
+            name: list(map(empty_arguments, tree_statuses)) for name, tree_statuses in trees.items()
+        }
+        self._argument_names = {name: sorted(set().union(*orders)) for name, orders in self._orders.items()}
+        prepare_arguments = {"ranks_per_root": per_root} if per_root else {}
         self._preparations = {
-            name: RankReply(step="prepare", values=[wish if status["comms"] else {} for status in own])
-            for name, own in trees.items()
+            name: RankReply(
+                step="prepare",
+                values=[prepare_arguments if status["comms"] else {} for status in tree_statuses],
+            )
+            for name, tree_statuses in trees.items()
         }
 
     def prepare_or_arm(self, fresh: Iterable[tuple[str, int, str]]) -> dict[str, RankReply]:
@@ -85,14 +92,18 @@ class RecreationPlan:
         :param fresh: the unique ids that the roots have made, as in `BriefStatuses`.
         """
         by_root = {(name, rank): unique_id for name, rank, unique_id in fresh}
-        ids = dict(self._how)
+        ids = dict(self._common_arguments)
         for name, roots in self._roots.items():
-            of_roots = [by_root.get((name, rank), "") for rank in roots]
-            if not all(of_roots):
+            root_ids = [by_root.get((name, rank), "") for rank in roots]
+            if not all(root_ids):
                 return self._preparations
-            ids[name] = _ids_argument(of_roots)
+            ids[name] = _ids_argument(root_ids)
         return {
-            name: {"step": "arm", "values": orders, "ids": {key: ids[key] for key in self._needed[name]}}
+            name: {
+                "step": "arm",
+                "values": orders,
+                "ids": {key: ids[key] for key in self._argument_names[name]},
+            }
             for name, orders in self._orders.items()
         }
 
@@ -100,4 +111,6 @@ class RecreationPlan:
 def arguments_with_ids(reply: RankReply) -> list[dict[str, int | str]]:
     """Return each process's arguments for `arm`, in their order, whether or not the ids were moved."""
     ids = reply.get("ids", {})
-    return [{name: ids.get(name, value) for name, value in own.items()} for own in reply["values"]]
+    return [
+        {name: ids.get(name, value) for name, value in arguments.items()} for arguments in reply["values"]
+    ]

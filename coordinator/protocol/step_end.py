@@ -40,7 +40,7 @@ class StepEndSearch:
 
     def __init__(self, longest: timedelta) -> None:
         self._longest = longest.total_seconds()
-        self._begun: float | None = None
+        self._began_at: float | None = None
         self._sent_on: set[int] = set()
 
     def __call__(self, reports: Mapping[str, QuiesceReport], now: float) -> dict[str, QuiesceReply]:
@@ -49,10 +49,12 @@ class StepEndSearch:
         :param now: seconds on a monotonic clock.
         """
         seeking = {name: reports[name]["seeking"] for name in sorted(reports) if "seeking" in reports[name]}
-        names = [f"{name} pid {one['pid']}".strip() for name, own in seeking.items() for one in own["ranks"]]
-        ranks = list(chain.from_iterable(own["ranks"] for own in seeking.values()))
-        self._begun = now if self._begun is None else self._begun
-        if not any(own["wanted"] for own in seeking.values()):
+        names = [
+            f"{name} pid {one['pid']}".strip() for name, report in seeking.items() for one in report["ranks"]
+        ]
+        ranks = list(chain.from_iterable(report["ranks"] for report in seeking.values()))
+        self._began_at = now if self._began_at is None else self._began_at
+        if not any(report["wanted"] for report in seeking.values()):
             return _ended(seeking, ["the job has not asked for it"])
         why = [f"the agent of {name} is too old" for name in sorted(reports.keys() - seeking.keys())]
         why = why or self._obstacles(names, ranks)
@@ -61,13 +63,13 @@ class StepEndSearch:
         behind = [bool(calls) for calls in unreached_targets(raise_targets({}, ranks), ranks)]
         if all(map(_stands, ranks)) and not any(behind):
             return _ended(seeking, [])
-        why = self._overdue(names, ranks, now - self._begun, len(reports))
+        why = self._overdue(names, ranks, now - self._began_at, len(reports))
         if why:
             return _ended(seeking, why)
-        each = iter(self._orders(ranks, behind))
+        orders = iter(self._orders(ranks, behind))
         return {
-            name: StepEndOrders(step="seek", values=[next(each) for _ in own["ranks"]])
-            for name, own in seeking.items()
+            name: StepEndOrders(step="seek", values=[next(orders) for _ in report["ranks"]])
+            for name, report in seeking.items()
         }
 
     def _obstacles(self, names: Sequence[str], ranks: Sequence[RankStatus]) -> list[str]:
@@ -81,19 +83,21 @@ class StepEndSearch:
     def _overdue(
         self, names: Sequence[str], ranks: Sequence[RankStatus], waited: float, trees: int
     ) -> list[str]:
-        step = max(rank["steps"]["longest_ms"] for rank in ranks) / 1000
+        step_seconds = max(rank["steps"]["longest_ms"] for rank in ranks) / 1000
         # A late node tells its ranks late to stop. Only a large job is likely to have one.
         late_node = min(deadlines.LATE_NODE, deadlines.pause_for_trees(trees)).total_seconds()
         limit = (
-            min(self._longest, _STEPS_TO_WAIT * step + _SLACK_SECONDS + late_node) if step else self._longest
+            min(self._longest, _STEPS_TO_WAIT * step_seconds + _SLACK_SECONDS + late_node)
+            if step_seconds
+            else self._longest
         )
         if waited <= limit:
             return []
-        late = [name for name, rank in zip(names, ranks, strict=True) if not _stands(rank)]
-        usual = f"; its steps took up to {step:.1f} s" if step else ""
+        late_ranks = [name for name, rank in zip(names, ranks, strict=True) if not _stands(rank)]
+        usual = f"; its steps took up to {step_seconds:.1f} s" if step_seconds else ""
         return [
             f"the job reached no common end of a step in {waited:.1f} s{usual}",
-            *(f"{name} is within a step, or does not train" for name in late),
+            *(f"{name} is within a step, or does not train" for name in late_ranks),
         ]
 
     def _orders(self, ranks: Sequence[RankStatus], behind: Sequence[bool]) -> list[dict[str, int]]:
@@ -104,12 +108,12 @@ class StepEndSearch:
         """
         furthest = max(rank["steps"]["number"] + (not _stands(rank)) for rank in ranks)
         orders = []
-        for place, rank in enumerate(ranks):
+        for index, rank in enumerate(ranks):
             number = rank["steps"]["number"]
-            goes_on = _stands(rank) and (behind[place] or (number < furthest and place not in self._sent_on))
+            goes_on = _stands(rank) and (behind[index] or (number < furthest and index not in self._sent_on))
             orders.append({"pass": number} if goes_on else {})
             if goes_on:
-                self._sent_on.add(place)
+                self._sent_on.add(index)
         return orders
 
 

@@ -138,16 +138,18 @@ class TlsIdentity:
         """Return credentials that give each new connection what :meth:`current` last returned. Somebody must
         call that regularly: a handshake does not wait for the disk.
         """
-        given = self.current()
+        served_files = self.current()
 
-        def changed() -> Any:
+        def new_configuration() -> Any:
             """Return the configuration for new connections, or None to keep the last."""
-            nonlocal given
-            before = given
-            given = _in_use[self]
-            return None if given is before else given.server
+            nonlocal served_files
+            previous_files = served_files
+            served_files = _in_use[self]
+            return None if served_files is previous_files else served_files.server
 
-        return grpc.dynamic_ssl_server_credentials(given.server, changed, require_client_authentication=True)
+        return grpc.dynamic_ssl_server_credentials(
+            served_files.server, new_configuration, require_client_authentication=True
+        )
 
     def client(self) -> grpc.ChannelCredentials:
         """Return the credentials of :meth:`current`. A channel keeps those that it was opened with, so a
@@ -190,7 +192,9 @@ class TlsIdentity:
 
 
 def common_names(certificate: x509.Certificate) -> list[str]:
-    return [str(one.value) for one in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)]
+    return [
+        str(attribute.value) for attribute in certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
+    ]
 
 
 def _names(certificate: x509.Certificate) -> list[str]:
@@ -205,21 +209,21 @@ def _covers(names: list[str], node: str) -> bool:
 
 def _certificates(path: Path, pem: bytes) -> list[x509.Certificate]:
     try:
-        found = x509.load_pem_x509_certificates(pem)
+        certificates = x509.load_pem_x509_certificates(pem)
     except ValueError as error:
         raise CertificateError(path=path, why="it is not a certificate in PEM form") from error
     if pem.count(b"-----BEGIN ") > pem.count(b"-----END "):
         raise CertificateError(path=path, why="it ends in the middle of a certificate")
-    return found
+    return certificates
 
 
 def _read_if_changed(path: Path) -> bytes:
     """As `read_pem`. Each call to a store or a node comes here, and checking the path costs more than it."""
     with suppress(OSError):  # `read_pem` names the cause
-        seen = path.stat()
+        file_stat = path.stat()
         # A second write within one tick of the file system's clock would leave the time as it is.
-        if time.time() - seen.st_ctime > _COARSEST_TICK_SECONDS:
-            return _read_version(path, (seen.st_dev, seen.st_ino, seen.st_ctime_ns))
+        if time.time() - file_stat.st_ctime > _COARSEST_TICK_SECONDS:
+            return _read_version(path, (file_stat.st_dev, file_stat.st_ino, file_stat.st_ctime_ns))
     return read_pem(path)
 
 

@@ -97,12 +97,14 @@ def summary_of_records(records: Sequence[JobRecordJson | None]) -> CommitSummary
     commands = [record["command"] for record in stored if record and "command" in record]
     if len(json.dumps(commands)) <= _MOST_REPEATED:
         return {"records": stored}
-    shared = commands[0]
+    shared_command = commands[0]
     for record in stored:
-        if record and "command" in record and len(record["command"]) == len(shared):
-            own = record.pop("command")
-            record["command_changes"] = {str(at): word for at, word in enumerate(own) if word != shared[at]}
-    return {"records": stored, "shared_command": shared}
+        if record and "command" in record and len(record["command"]) == len(shared_command):
+            command = record.pop("command")
+            record["command_changes"] = {
+                str(index): word for index, word in enumerate(command) if word != shared_command[index]
+            }
+    return {"records": stored, "shared_command": shared_command}
 
 
 def job_of(summary: CommitSummary) -> JobFields:
@@ -112,10 +114,10 @@ def job_of(summary: CommitSummary) -> JobFields:
 
 def records_of(summary: CommitSummary) -> list[JobRecordJson | None]:
     """Return the trees' records, each with its whole command; none for a snapshot of one machine."""
-    shared = summary.get("shared_command", [])
+    shared_command = summary.get("shared_command", [])
     records = [record.copy() if record else None for record in summary.get("records", ())]
     for record in records:
         if record and "command_changes" in record:
             changes = record.pop("command_changes")
-            record["command"] = [changes.get(str(at), word) for at, word in enumerate(shared)]
+            record["command"] = [changes.get(str(index), word) for index, word in enumerate(shared_command)]
     return [*records]

@@ -33,18 +33,18 @@ def forward(settings: Settings, batches: Iterator[ToRelay]) -> Iterator[FromRela
 
     :raises CwError: this node has no coordinator's key.
     """
-    first = next(batches, None)
-    if first is None:
+    first_batch = next(batches, None)
+    if first_batch is None:
         return
     if settings.cluster is None:
         raise UsageError(what="this agent can't relay, since its settings name no cluster file")
-    file = ClusterFile.load(settings.cluster)
-    identity = TlsIdentity(file.authority, file.certificate, file.key)
+    cluster_file = ClusterFile.load(settings.cluster)
+    identity = TlsIdentity(cluster_file.authority, cluster_file.certificate, cluster_file.key)
     answers: runtime.Queue[FromRelay | None] = runtime.new_queue()
-    answers.put(proof.prove(identity.current(), first.challenge))
+    answers.put(proof.prove(identity.current(), first_batch.challenge))
     forwarder = _Forwarder(identity.client(), _AnswerBatcher(answers.put))
 
-    def read() -> None:
+    def read_batches() -> None:
         try:
             with dropping(grpc.RpcError):
                 for batch in batches:
@@ -53,7 +53,7 @@ def forward(settings: Settings, batches: Iterator[ToRelay]) -> Iterator[FromRela
             answers.put(None)
             runtime.wait_for(forwarder.close())
 
-    runtime.start_thread(read, name="relay")
+    runtime.start_thread(read_batches, name="relay")
     for answer in iter(answers.get, None):
         answer.clock = runtime.boottime()
         yield answer
@@ -76,24 +76,24 @@ class _AnswerBatcher:
         self._round_of.update(dict.fromkeys(numbers, numbers))
 
     def add_message(self, number: int, message: wire.FromNode) -> None:
-        data = message.SerializeToString()
-        messages = self._with_room(len(data)).messages
-        if messages and messages[-1].message == data:
+        serialized = message.SerializeToString()
+        messages = self._batch_with_room(len(serialized)).messages
+        if messages and messages[-1].message == serialized:
             messages[-1].numbers.append(number)
         else:
-            messages.add(numbers=[number], message=data)
+            messages.add(numbers=[number], message=serialized)
         if message.vote.yes or message.HasField("question"):
             self._note_answer(number)
         elif not message.HasField("progress"):  # a no ends the pause, and nodes wait for the other kinds
             self._flush()
 
     def add_end(self, end: RelayedEnd) -> None:
-        self._with_room(len(end.reply)).ends.append(end)
+        self._batch_with_room(len(end.reply)).ends.append(end)
         self._note_answer(end.number)
         if end.code:
             self._flush()
 
-    def _with_room(self, size: int) -> FromRelay:
+    def _batch_with_room(self, size: int) -> FromRelay:
         if self._size + size > service.BATCH_BYTES:
             self._flush()
         self._size += size
@@ -102,9 +102,9 @@ class _AnswerBatcher:
         return self._batch
 
     def _note_answer(self, number: int) -> None:
-        owing = self._round_of.pop(number, set())
-        owing.discard(number)
-        if not owing:
+        unanswered_calls = self._round_of.pop(number, set())
+        unanswered_calls.discard(number)
+        if not unanswered_calls:
             self._flush()
 
     def _flush(self) -> None:
@@ -128,7 +128,7 @@ class _Forwarder:
         self._outboxes: dict[int, asyncio.Queue[wire.ToNode | None]] = {}
 
     def handle(self, batch: ToRelay) -> None:
-        asked = set()
+        calls_to_answer = set()
         for call in batch.calls:
             if call.method == "Operate":
                 outbox: asyncio.Queue[wire.ToNode | None] = asyncio.Queue()
@@ -136,7 +136,7 @@ class _Forwarder:
                 self._outboxes[call.number] = outbox
                 self._start(call.number, self._operate(call, outbox))
             else:
-                asked.add(call.number)
+                calls_to_answer.add(call.number)
                 self._start(call.number, self._call(call, batch.begin_by))
         for relayed in batch.messages:
             message = wire.ToNode.FromString(relayed.message)
@@ -144,11 +144,11 @@ class _Forwarder:
             for number in numbers:
                 self._outboxes[number].put_nowait(message)
             if message.WhichOneof("body") in _NEED_AN_ANSWER:
-                asked.update(numbers)
+                calls_to_answer.update(numbers)
         for number in self._outboxes.keys() & batch.closed:
             self._outboxes[number].put_nowait(None)
-            asked.add(number)
-        self._answers.begin_round(asked)
+            calls_to_answer.add(number)
+        self._answers.begin_round(calls_to_answer)
         for number in self._tasks.keys() & batch.cancelled:
             self._tasks[number].cancel()
 
@@ -188,12 +188,12 @@ class _Forwarder:
 
     async def _operate(self, call: RelayedCall, outbox: asyncio.Queue[wire.ToNode | None]) -> RelayedEnd:
         stream = agent_service.operate(self._channel(call), call.service)(metadata=_metadata(call))
-        writing = asyncio.create_task(agent_service.write_stream(stream, outbox))
+        writer_task = asyncio.create_task(agent_service.write_stream(stream, outbox))
         try:
             async for message in stream:
                 self._answers.add_message(call.number, message)
         finally:
-            writing.cancel()
+            writer_task.cancel()
             stream.cancel()
         return RelayedEnd()
 

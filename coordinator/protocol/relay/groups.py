@@ -49,24 +49,24 @@ class RelayRoutes:
     def __init__(self, nodes: Mapping[str, str], identity: TlsIdentity, who: str) -> None:
         self._nodes = nodes
         self._identity = identity
-        self._ours = identity.current()
+        self._tls_files = identity.current()
         self._who = who
 
     def divide(self, calls: Mapping[_K, str]) -> dict[RelayGroup | None, list[_K]]:
         """Divide calls by the group of their node. None stands for those that must be made directly."""
         groups = _groups_by_node(asyncio.get_running_loop(), self._identity)
         # The square root makes the work of the coordinator and of one relay smallest together.
-        size = math.isqrt(len(self._nodes) - 1) + 1
-        new = [node for node in self._nodes if node not in groups]
-        if len(new) >= size:  # a few spares are not worth a relay
-            for first in range(0, len(new), size):
-                groups.update(dict.fromkeys(new[first : first + size], RelayGroup()))
+        group_size = math.isqrt(len(self._nodes) - 1) + 1
+        ungrouped_nodes = [node for node in self._nodes if node not in groups]
+        if len(ungrouped_nodes) >= group_size:  # a few spares are not worth a relay
+            for first in range(0, len(ungrouped_nodes), group_size):
+                groups.update(dict.fromkeys(ungrouped_nodes[first : first + group_size], RelayGroup()))
         now = runtime.monotonic()
-        divided: dict[RelayGroup | None, list[_K]] = defaultdict(list)
+        calls_by_group: dict[RelayGroup | None, list[_K]] = defaultdict(list)
         for key, node in calls.items():
             group = groups.get(node) if node in self._nodes else None
-            divided[group if group and group.serves(node, now) else None].append(key)
-        return divided
+            calls_by_group[group if group and group.serves(node, now) else None].append(key)
+        return calls_by_group
 
     async def links_of(self, calls: Mapping[_K, str]) -> dict[_K, RelayLink]:
         """Return the relay of each call that has one. `calls` has their nodes."""
@@ -90,13 +90,13 @@ class RelayRoutes:
             group.failures += 1
             group.avoided_until = runtime.monotonic() + _AVOID.total_seconds()
         # After a renewal of our certificates, an old connection closes once it is idle.
-        group.links = [link for link in group.links if not link.is_closed and link.ours is self._ours]
+        group.links = [link for link in group.links if not link.is_closed and link.ours is self._tls_files]
         if runtime.monotonic() < group.avoided_until:
             return None
         link = next((link for link in group.links if link.node in members), None)
         if link is None:
             relay = members[group.failures % len(members)]
-            link = RelayLink(relay, self._nodes[relay], self._ours, self._who)
+            link = RelayLink(relay, self._nodes[relay], self._tls_files, self._who)
             group.links.append(link)
         return link if await link.is_open() else None
 

@@ -63,18 +63,18 @@ class RelayLink:
         ends: dict[int, RelayedEnd] = {}
         complete = asyncio.Event()
 
-        def note(end: RelayedEnd) -> None:
+        def record_end(end: RelayedEnd) -> None:
             ends[end.number] = end
             if len(ends) == len(calls):
                 complete.set()
 
-        numbers = [self._begin(call, note) for call in calls]
-        longest = max(call.timeout_seconds for call in calls)
+        numbers = [self._begin(call, record_end) for call in calls]
+        longest_timeout = max(call.timeout_seconds for call in calls)
         with dropping(TimeoutError):
-            limit = longest + (service.PATIENCE + service.HOLD).total_seconds()
+            limit = longest_timeout + (service.PATIENCE + service.HOLD).total_seconds()
             await asyncio.wait_for(complete.wait(), limit)
-        late = RelayedEnd(code="DEADLINE_EXCEEDED", details="Deadline Exceeded")
-        return [ends.get(number, late) for number in numbers]
+        timed_out = RelayedEnd(code="DEADLINE_EXCEEDED", details="Deadline Exceeded")
+        return [ends.get(number, timed_out) for number in numbers]
 
     def operate(
         self,
@@ -98,14 +98,14 @@ class RelayLink:
         if not still_open:
             return
         if message is None:
-            self._with_room(0).closed.extend(still_open)
+            self._batch_with_room(0).closed.extend(still_open)
             return
-        data = message.SerializeToString()
-        self._with_room(len(data)).messages.add(numbers=still_open, message=data)
+        serialized = message.SerializeToString()
+        self._batch_with_room(len(serialized)).messages.add(numbers=still_open, message=serialized)
 
     def cancel(self, number: int) -> None:
         if number in self._on_end:
-            self._with_room(0).cancelled.append(number)
+            self._batch_with_room(0).cancelled.append(number)
 
     def _begin(self, call: RelayedCall, on_end: Callable[[RelayedEnd], None], shared: bytes = b"") -> int:
         call.number = next(self._numbers)
@@ -113,14 +113,14 @@ class RelayLink:
         if shared != self._last_shared:
             self._last_shared = shared
             self._begin_batch()
-        batch = self._with_room(len(call.request))
+        batch = self._batch_with_room(len(call.request))
         if not batch.calls:
             batch.shared = shared
             batch.begin_by = runtime.boottime() + self._clock_offset + service.PATIENCE.total_seconds()
         batch.calls.append(call)
         return call.number
 
-    def _with_room(self, size: int) -> ToRelay:
+    def _batch_with_room(self, size: int) -> ToRelay:
         if not self._unsent or self._last_size + size > service.BATCH_BYTES:
             self._begin_batch()
         self._last_size += size
@@ -155,8 +155,8 @@ class RelayLink:
 
     async def _use(self, stream: Any) -> None:
         challenge = runtime.token_bytes(_CHALLENGE_BYTES)
-        self._with_room(0).challenge = challenge
-        writing = asyncio.create_task(self._write_until_idle(stream))
+        self._batch_with_room(0).challenge = challenge
+        writer_task = asyncio.create_task(self._write_until_idle(stream))
         try:
             batch = await asyncio.wait_for(stream.read(), service.PATIENCE.total_seconds())
             if batch is grpc.aio.EOF or not proof.is_proven(batch, challenge, self.ours):
@@ -167,7 +167,7 @@ class RelayLink:
                 self._receive(batch)
                 batch = await stream.read()
         finally:
-            writing.cancel()
+            writer_task.cancel()
 
     async def _write_until_idle(self, stream: Any) -> None:
         with dropping(grpc.RpcError, asyncio.InvalidStateError):  # the reader learns it too
@@ -175,11 +175,11 @@ class RelayLink:
                 while self._unsent:
                     await stream.write(self._unsent.popleft())
                 self._has_unsent.clear()
-                wake = asyncio.get_running_loop().call_later(
+                idle_timer = asyncio.get_running_loop().call_later(
                     service.IDLE.total_seconds(), self._has_unsent.set
                 )
                 await self._has_unsent.wait()
-                wake.cancel()
+                idle_timer.cancel()
             self.is_closed = True
             await stream.done_writing()
 

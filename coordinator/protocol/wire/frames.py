@@ -25,7 +25,7 @@ _M = TypeVar("_M", bound="ParsableMessage")
 
 
 class ParsableMessage(Protocol):
-    def ParseFromString(self, data: bytes) -> int: ...  # noqa: N802
+    def ParseFromString(self, body: bytes) -> int: ...  # noqa: N802
 
 
 class FramedSocket:
@@ -42,9 +42,9 @@ class FramedSocket:
 
         :raises OSError: the other end is gone.
         """
-        data = message.SerializeToString()
+        body = message.SerializeToString()
         with self._sending:
-            self._socket.sendall(_LENGTH.pack(len(data)) + data)
+            self._socket.sendall(_LENGTH.pack(len(body)) + body)
 
     def receive(self, message: _M) -> _M | None:
         """Parse the next message into `message`. Returns None at EOF, even in mid-message."""
@@ -52,10 +52,10 @@ class FramedSocket:
         if head is None:
             return None
         (length,) = _LENGTH.unpack(head)
-        data = self._read(length) if length <= MAX_MESSAGE_BYTES else None
-        if data is None:
+        body = self._read(length) if length <= MAX_MESSAGE_BYTES else None
+        if body is None:
             return None
-        message.ParseFromString(data)
+        message.ParseFromString(body)
         return message
 
     def _read(self, count: int) -> bytes | None:

@@ -18,9 +18,14 @@ _LEVEL = 9
 
 def encode_job_addresses(request: NodeRestoreRequest) -> bytes:
     """Return the tables as compressed JSON: for each, a list of its keys and one of its values."""
-    new = request.addresses
-    assert new is not None, "trees on agents are placed"
-    tables = (new.peers, new.endpoints, new.former, request.record.get("former_addresses", {}))
+    addresses = request.addresses
+    assert addresses is not None, "trees on agents are placed"
+    tables = (
+        addresses.peers,
+        addresses.endpoints,
+        addresses.former,
+        request.record.get("former_addresses", {}),
+    )
     columns = [[list(table), list(table.values())] for table in tables]
     return zstandard.compress(json.dumps(columns).encode(), _LEVEL)
 

@@ -73,8 +73,8 @@ def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begi
             begin.take.group.CopyFrom(wire.Group(trees=group.trees, host=group.host, key=group.key))
         return begin
     if isinstance(request, NodeMigrationRequest):
-        newer = request.gpu or request.containers
-        begin.protocol = service.GPU_MIGRATION_PROTOCOL if newer else service.MIGRATION_PROTOCOL
+        needs_newer_agent = request.gpu or request.containers
+        begin.protocol = service.GPU_MIGRATION_PROTOCOL if needs_newer_agent else service.MIGRATION_PROTOCOL
         begin.pause_limit_seconds = settings.pause_limit.total_seconds()
         begin.move.CopyFrom(_migration_to_wire(request))
         return begin
@@ -105,7 +105,7 @@ def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begi
 
 
 def _migration_to_wire(request: NodeMigrationRequest) -> wire.BeginMove:
-    new = request.addresses or AddressTables({}, {}, {}, {})
+    addresses = request.addresses or AddressTables({}, {}, {}, {})
     return wire.BeginMove(
         role=request.role,
         nccl_seconds=request.nccl.total_seconds() if request.nccl else 0,
@@ -119,10 +119,10 @@ def _migration_to_wire(request: NodeMigrationRequest) -> wire.BeginMove:
         link_key=request.link_key,
         former_digest=request.former_digest,
         trust=request.trust,
-        own_addresses=new.own,
-        peer_addresses=new.peers,
-        endpoints=new.endpoints,
-        former_addresses=new.former,
+        own_addresses=addresses.own,
+        peer_addresses=addresses.peers,
+        endpoints=addresses.endpoints,
+        former_addresses=addresses.former,
     )
 
 
@@ -171,9 +171,9 @@ def from_wire(begin: wire.Begin) -> NodeRequest:
             containers=begin.protocol >= service.GPU_MIGRATION_PROTOCOL,
             former_digest=move.former_digest,
         )
-    told = begin.restore
-    request = _restore_from_wire(begin, told)
-    return with_job_addresses(request, told.job_addresses) if told.job_addresses else request
+    restore = begin.restore
+    request = _restore_from_wire(begin, restore)
+    return with_job_addresses(request, restore.job_addresses) if restore.job_addresses else request
 
 
 def _restore_from_wire(begin: wire.Begin, told: wire.BeginRestore) -> NodeRestoreRequest:
