@@ -48,7 +48,8 @@ class Acceptor:
         self._listener = listener
         self._serve = serve
         self._limit = limit.total_seconds()
-        self._max_clients = min(MAX_CLIENTS, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 8)
+        descriptor_limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+        self._max_clients = min(MAX_CLIENTS, descriptor_limit // 8)
         self._changed = threading.Condition()
         self._hosts: dict[socket.socket, str] = {}
         """The IP address of each connected client that has not authenticated yet."""
@@ -76,9 +77,15 @@ class Acceptor:
             self._listener.setblocking(False)
             arrivals.register(self._listener, select.POLLIN)
             while time.monotonic() < end:
-                events = arrivals.poll(None if limit is None and not self._hosts else _POLL_SECONDS * 1e3)
+                has_deadlines = limit is not None or bool(self._hosts)
+                events = arrivals.poll(_POLL_SECONDS * 1e3 if has_deadlines else None)
                 self._disconnect_older(self._limit)
-                if events and (events[0][1] != select.POLLIN or self._make_room()):
+                if not events:
+                    continue
+                _, event_mask = events[0]
+                # If the listener was shut down, `_accept` raises, which ends the loop.
+                listener_has_failed = event_mask != select.POLLIN
+                if listener_has_failed or self._make_room():
                     self._accept()
         self._disconnect_older(0.0)
 
@@ -127,6 +134,7 @@ class Acceptor:
         with self._changed:
             if len(self._hosts) >= self._max_clients and self._clock_started:
                 counts = Counter(self._hosts.values())
+                # Among equals, `max` returns the first, and the dictionary has the oldest first.
                 oldest = max(self._clock_started, key=lambda link: counts[self._hosts[link]])
                 if time.monotonic() - self._clock_started[oldest] >= _DISPLACE_AFTER_SECONDS:
                     self._disconnect(oldest)
@@ -136,12 +144,13 @@ class Acceptor:
         try:
             link, peer = self._listener.accept()
         except OSError as error:
-            if error.errno in (errno.EINVAL, errno.EBADF):
+            if error.errno in (errno.EINVAL, errno.EBADF):  # the listener was shut down or closed
                 raise
             time.sleep(_POLL_SECONDS)
             return
         with self._changed:
-            self._hosts[link], self._clock_started[link] = peer[0], time.monotonic()
+            self._hosts[link] = peer[0]
+            self._clock_started[link] = time.monotonic()
         try:
             threading.Thread(target=self._serve_client, args=[link], daemon=True).start()
         except RuntimeError:  # out of threads

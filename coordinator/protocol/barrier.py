@@ -173,12 +173,15 @@ class Barrier:
 
         :param agreeing: other nodes that have sent the same yes.
         """
-        if self.outcome or vote.epoch != self.epoch or vote.node not in self.nodes:
+        if self.outcome:
+            return None
+        if vote.epoch != self.epoch or vote.node not in self.nodes:  # it belongs to another operation
             return None
         if not vote.yes:
             return self.fail(f"{vote.node}: {vote.why}")
         if vote.phase is not self.phase:
             return None
+
         self._yes_voters.add(vote.node)
         self._yes_voters.update(agreeing)
         if self._yes_voters != self.nodes:
@@ -195,11 +198,12 @@ class Barrier:
         if self.outcome:
             return None
         self.why.append(why)
-        if Phase.WENT in self.phases[: self._phase_index + 1]:
+        begun_phases = self.phases[: self._phase_index + 1]
+        # Once WENT may have been sent, the migration may be committed. ABORT could then run a tree twice.
+        if Phase.WENT in begun_phases:
             self.outcome = BarrierOutcome.IN_DOUBT
             return Phase.SETTLE
-        gone = Phase.GO in self.phases[: self._phase_index + 1]
-        self.outcome = BarrierOutcome.LOST if gone else BarrierOutcome.ABORTED
+        self.outcome = BarrierOutcome.LOST if Phase.GO in begun_phases else BarrierOutcome.ABORTED
         return Phase.ABORT
 
 
@@ -250,11 +254,14 @@ class BarrierParticipant:
             return Vote(command.epoch, self.node, command.phase, False, f"the epoch here is {self.epoch}")
         if command.phase in ENDINGS:
             return self._end("the coordinator gave up", aborted=command.phase is Phase.ABORT)
+        # A node that has ended early says no even to a phase that it had finished (invariant 3).
         if self.over and self.why:
             return Vote(self.epoch, self.node, command.phase, False, self.why)
         if command.phase in self.done_phases:
             return Vote(self.epoch, self.node, command.phase, True)
-        if self.over or self._busy or command.phase is not self._phases[self._next_index]:
+        if self.over or self._busy:
+            return None
+        if command.phase is not self._phases[self._next_index]:
             return None
         self._busy = True
         return RunPhase(command.phase)
@@ -282,10 +289,12 @@ class BarrierParticipant:
         return self._end(why)
 
     def _end(self, why: str, *, aborted: bool = False) -> RunPhase | None:
+        """End the operation here, and return the cleanup to run. During a phase, `done` returns it later."""
         if self.over:
             return None
         self.over = True
         self.why = why
+        # After its yes to YIELD, a node may not undo a migration by itself: it must ask for the outcome.
         if Phase.YIELD in self.done_phases and not aborted:
             self._ending = RunPhase(Phase.SETTLE)
         return None if self._busy else self._ending

@@ -1,5 +1,8 @@
-"""Shorten a node's reports in the search for a quiesce point, since the coordinator reads those of all nodes
-in the pause.
+"""Shortens a node's reports during the search for a quiesce point, where all ranks have made the same NCCL
+calls. The coordinator reads the reports of all nodes while the job is paused, so their size matters.
+
+A brief report has only the fields that change often. If any other field has changed, the node sends its
+ranks' whole statuses again.
 
 Invariant: a brief report and the node's last whole statuses together say all that whole statuses would.
 """
@@ -12,16 +15,17 @@ from cw_snapshot.coordinator.protocol.messages.quiesce import BriefStatuses, Qui
 
 
 def brief_of(statuses: Sequence[RankStatus]) -> BriefStatuses:
+    """Return the fields that change often. The counts are in the order of processes, then of their keys."""
+    counts: list[int] = []
+    fresh = []
+    for status in statuses:
+        counts += [count for _, count in sorted(status["counts"].items())]
+        fresh += [(comm["id"], comm["rank"], comm["fresh"]) for comm in status["comms"] if comm.get("fresh")]
     return {
-        "counts": [count for status in statuses for _, count in sorted(status["counts"].items())],
+        "counts": counts,
         "busy": [process for process, status in enumerate(statuses) if status["busy"]],
         "steps": sum(status["steps"]["number"] for status in statuses if "steps" in status),
-        "fresh": [
-            (comm["id"], comm["rank"], comm["fresh"])
-            for status in statuses
-            for comm in status["comms"]
-            if comm.get("fresh")
-        ],
+        "fresh": fresh,
     }
 
 
@@ -44,6 +48,7 @@ class StatusReporter:
 
 
 def _stable_fields(statuses: Sequence[RankStatus]) -> list[dict[str, object]]:
+    """Return the statuses without the values that a brief report carries."""
     return [
         {
             **status,

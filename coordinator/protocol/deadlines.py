@@ -11,12 +11,15 @@ from cw_snapshot.coordinator.protocol.barrier import Phase
 from cw_snapshot.snapshot.kernel.timing import GPU_UNLOCK_LIMIT, RestoreLimits, TakeLimits
 
 _SECOND = timedelta(seconds=1)
+_MIB = 1 << 20
+_GIB = 1 << 30
 
 OPEN = 30 * _SECOND
 """Time for criu to start. It probes the kernel, which takes 50 ms, or seconds on a loaded machine."""
 LATE_NODE = 5 * _SECOND
 """How late a healthy node may be in any phase of a take. Among thousands, some node always is."""
 STOP_TRY = 0.2 * _SECOND
+"""Time for one try to stop all tasks of a tree."""
 STOP_TRIES = 3
 RETRY = 0.2 * _SECOND
 """How long the job runs before a failed take or migration is tried a second time; twice that before the
@@ -27,6 +30,7 @@ GIVE_UP = 30 * _SECOND
 of a dump may harm the job.
 """
 GO = 10 * _SECOND
+"""Time for a tree to resume."""
 LATE_AGENT = 15 * _SECOND
 """How long a recovery asks a silent agent again while the witnesses hear from its tree, at most."""
 NIC_USE = 30 * _SECOND
@@ -91,9 +95,7 @@ OUTCOME_RETRY = 0.2 * _SECOND
 DISCARD = 120 * _SECOND
 """Time for the kernel to free the memory of a migration's source tree."""
 SPARE_POLL = _SECOND
-"""How often a spare, which may wait for months, looks whether it has got a tree. The tree does not wait for
-that.
-"""
+"""How often a spare, which may wait for months, checks whether it has got a tree. This delays no tree."""
 SURVEY_KEPT = 300 * _SECOND
 """How long an agent keeps the summary of a survey after the last turn has ended."""
 STANDBY = 10 * _SECOND
@@ -150,7 +152,7 @@ def take_limits(
     :param gpu_seconds_per_byte: expected time to copy GPU memory to the host and back.
     """
     skeleton = 10 * _SECOND + _SECOND * size.processes / 100 + _CONNECTION * size.connections
-    shadow = 2 * LATE_NODE + _SECOND * size.private_bytes / (1 << 30) + _CONNECTION * size.connections
+    shadow = 2 * LATE_NODE + _SECOND * size.private_bytes / _GIB + _CONNECTION * size.connections
     return TakeLimits(
         open=OPEN,
         stop=STOP_TRY,
@@ -170,14 +172,15 @@ def stop_tries_in_cluster(max_pause: timedelta) -> int:
     The other trees are stopped meanwhile, and a task may hang for good. So the tries end early enough for
     the error to name that task.
     """
-    return max(STOP_TRIES, min(max_pause - 2 * NETWORK, LATE_NODE + NETWORK) // (2 * STOP_TRY))
+    time_for_tries = min(max_pause - 2 * NETWORK, LATE_NODE + NETWORK)
+    return max(STOP_TRIES, time_for_tries // (2 * STOP_TRY))
 
 
 def collapse_limit(candidate_bytes: int) -> timedelta:
     """Return the time limit for merging this many bytes of a job's small pages into huge pages: twice the
     time that it usually takes.
     """
-    return 5 * _SECOND + 5 * _SECOND * candidate_bytes / (1 << 30)
+    return 5 * _SECOND + 5 * _SECOND * candidate_bytes / _GIB
 
 
 def restore_limits(size: DeadlineInputs) -> RestoreLimits:
@@ -185,7 +188,7 @@ def restore_limits(size: DeadlineInputs) -> RestoreLimits:
     page tables of what was loaded into it.
     """
     skeleton = 30 * _SECOND + _SECOND * size.processes / 20 + _CONNECTION * size.connections
-    skeleton += _SECOND * (size.private_bytes / (8 << 30) + size.file_bytes / (256 << 20))
+    skeleton += _SECOND * (size.private_bytes / (8 * _GIB) + size.file_bytes / (256 * _MIB))
     return RestoreLimits(skeleton=skeleton, go=GO)
 
 
@@ -193,17 +196,22 @@ def pause_for_sockets(sockets: int, *, moving: bool) -> timedelta:
     """Return what a tree's sockets add to the default pause limit, in whole seconds. A migration gets more,
     because it also rebuilds and reroutes them.
     """
-    return (_CONNECTION * sockets * (3 if moving else 1)) // _SECOND * _SECOND
+    time_per_socket = 3 * _CONNECTION if moving else _CONNECTION
+    return _whole_seconds(time_per_socket * sockets)
 
 
 def pause_for_trees(trees: int) -> timedelta:
     """Return what so many trees add to the default pause limit, in whole seconds."""
-    return _TREE * trees // _SECOND * _SECOND
+    return _whole_seconds(_TREE * trees)
+
+
+def _whole_seconds(duration: timedelta) -> timedelta:
+    return duration // _SECOND * _SECOND
 
 
 def freeing(nbytes: int) -> timedelta:
     """Return the time limit for the kernel to free this much memory of killed processes."""
-    return _SECOND * nbytes / (2 << 30)
+    return _SECOND * nbytes / (2 * _GIB)
 
 
 def pause(max_pause: timedelta, *, stop: bool) -> timedelta:

@@ -31,6 +31,7 @@ encryption.
 _RANDOM_BYTES = 32
 _TAG_BYTES = 16
 _NONCE_BYTES = 12
+_KEY_BYTES = 32
 _OPTIONS = (
     (socket.IPPROTO_TCP, socket.TCP_NODELAY, 1),
     # A silent peer breaks the connection within 15 s, as it does an agent's (tcp(7)).
@@ -50,9 +51,12 @@ def frame_buffer(size: int) -> memoryview:
     """
     if size < _HUGE_PAGE:
         return memoryview(bytearray(size))
-    memory = mmap.mmap(-1, size + -size % _HUGE_PAGE, mmap.MAP_PRIVATE)  # Linux aligns such a size
+    # Linux aligns a mapping to huge pages if its size is a multiple of theirs.
+    size_rounded_up = size + -size % _HUGE_PAGE
+    size_rounded_down = size - size % _HUGE_PAGE
+    memory = mmap.mmap(-1, size_rounded_up, mmap.MAP_PRIVATE)
     with suppress(OSError):
-        memory.madvise(mmap.MADV_HUGEPAGE, 0, size - size % _HUGE_PAGE)
+        memory.madvise(mmap.MADV_HUGEPAGE, 0, size_rounded_down)
     return memoryview(memory)[:size]
 
 
@@ -90,14 +94,20 @@ class EncryptedConnection:
         self._received = count()
         for option in _OPTIONS:
             link.setsockopt(*option)
+
+        # Both ends contribute random bytes to the keys, so frames of another connection can't be replayed.
         link.settimeout(handshake.total_seconds())
-        ours = _VERSION + secrets.token_bytes(_RANDOM_BYTES)
-        link.sendall(ours)
-        theirs = bytes(self._read(memoryview(bytearray(len(ours)))))
-        keys = HKDF(SHA256(), 64, ours + theirs if dialled else theirs + ours, _VERSION).derive(key)
-        forth = AESGCM(keys[:32])
-        back = AESGCM(keys[32:])
-        self._send_cipher, self._receive_cipher = (forth, back) if dialled else (back, forth)
+        own_hello = _VERSION + secrets.token_bytes(_RANDOM_BYTES)
+        link.sendall(own_hello)
+        peer_hello = bytes(self._read(memoryview(bytearray(len(own_hello)))))
+        salt = own_hello + peer_hello if dialled else peer_hello + own_hello
+        keys = HKDF(SHA256(), 2 * _KEY_BYTES, salt, _VERSION).derive(key)
+        from_dialler = AESGCM(keys[:_KEY_BYTES])
+        to_dialler = AESGCM(keys[_KEY_BYTES:])
+        self._send_cipher = from_dialler if dialled else to_dialler
+        self._receive_cipher = to_dialler if dialled else from_dialler
+
+        # One empty frame in each direction proves that both ends have the key.
         self.send(revision, b"")
         self.peer_revision, _ = self.receive()
         link.settimeout(None)
@@ -106,12 +116,11 @@ class EncryptedConnection:
         head = _HEAD.pack(kind, len(data))
         size = _HEAD.size + len(data) + _TAG_BYTES
         if len(self._outgoing) < size:
-            self._outgoing = frame_buffer(1 << size.bit_length())
+            self._outgoing = frame_buffer(1 << size.bit_length())  # the next power of two
         frame = self._outgoing[:size]
         frame[: _HEAD.size] = head
-        self._send_cipher.encrypt_into(
-            next(self._sent).to_bytes(_NONCE_BYTES), data, head, frame[_HEAD.size :]
-        )
+        nonce = next(self._sent).to_bytes(_NONCE_BYTES)
+        self._send_cipher.encrypt_into(nonce, data, head, frame[_HEAD.size :])
         self._link.sendall(frame)
 
     def receive(self) -> tuple[int, memoryview]:
@@ -125,35 +134,42 @@ class EncryptedConnection:
 
         After an error, `target` may hold bytes that are not authentic.
         """
-        return self._receive(target)[0]
+        kind, _ = self._receive(target)
+        return kind
 
     def _receive(self, target: memoryview | None) -> tuple[int, memoryview]:
         head = self._read(self._head)
         kind, size = _HEAD.unpack(head)
+        # The header is not authenticated yet, so limit the size before allocating anything.
         if size > self._max_frame_bytes:
             raise ConnectionError("a frame is too large")
         if target is not None and size != len(target):
             raise ConnectionError("a frame has not the expected size")
         if len(self._sealed) < size + _TAG_BYTES:
             capacity = 1 << (size + _TAG_BYTES).bit_length()
-            self._sealed, self._plain = frame_buffer(capacity), frame_buffer(capacity)
+            self._sealed = frame_buffer(capacity)
+            self._plain = frame_buffer(capacity)
         sealed = self._sealed[: size + _TAG_BYTES]
         plain = self._plain[:size] if target is None else target
         if size > _WAKE_BYTES and self._link.gettimeout() is None:
             self._read_large(sealed)
         else:
             self._read(sealed)
+
+        nonce = next(self._received).to_bytes(_NONCE_BYTES)
         try:
-            self._receive_cipher.decrypt_into(
-                next(self._received).to_bytes(_NONCE_BYTES), sealed, head, plain
-            )
+            self._receive_cipher.decrypt_into(nonce, sealed, head, plain)
         except InvalidTag as error:
             raise ConnectionError("a frame was damaged, or sealed with another key") from error
         return kind, plain
 
     def _read_large(self, buffer: memoryview) -> None:
-        # The kernel compares the mark with what is unread, not with what a read still lacks (net/ipv4/tcp.c,
-        # tcp_epollin_ready). So no read may wait while less than the mark is left of the frame.
+        """Fill a large buffer with few wake-ups, by raising the socket's low-water mark (SO_RCVLOWAT).
+
+        The kernel compares the mark with the unread bytes, not with those that a read still lacks
+        (net/ipv4/tcp.c, tcp_epollin_ready). A read that waits while fewer bytes than the mark remain of the
+        frame would hang. So the mark is lowered again for the frame's last bytes.
+        """
         self._link.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, _WAKE_BYTES)
         self._read(buffer[:-_WAKE_BYTES])
         self._readable.poll()

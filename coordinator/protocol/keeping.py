@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 from cw_snapshot.coordinator.protocol.messages.quiesce import RankStatus
 
 _NOT_ASKED = "it was started without --keep-communicators, or its agent is too old for that"
+_LONGEST_REASON = 200
 
 
 def all_can_keep(statuses: Iterable[RankStatus]) -> bool:
@@ -27,15 +28,15 @@ def obstacles(participants: Sequence[str], statuses: Sequence[RankStatus]) -> li
         return []
     first_process_by_reason: dict[str, str] = {}
     for participant, status in zip(participants, statuses, strict=True):
-        reason = status["keep"]["obstacle"][:200] if "keep" in status else _NOT_ASKED
+        reason = status["keep"]["obstacle"][:_LONGEST_REASON] if "keep" in status else _NOT_ASKED
         if reason:
             first_process_by_reason.setdefault(reason, f"{participant} pid {status['pid']}".strip())
     return [f"{process}: {reason}" for reason, process in first_process_by_reason.items()]
 
 
 def need_keeping(statuses: Iterable[RankStatus]) -> bool:
-    """Return whether some rank's communicators must not be destroyed. Nodes let no other refusal than CUDA
-    graphs get this far.
+    """Return whether some rank's communicators must not be destroyed, because it uses CUDA graphs. Any
+    refusal in a status means that: for every other kind, the node has already refused the operation.
     """
     return any(status.get("refusals") for status in statuses)
 

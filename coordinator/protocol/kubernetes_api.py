@@ -82,7 +82,8 @@ class KubernetesApi:
         :raises NotInPodError: we run outside Kubernetes.
         """
         try:
-            host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
+            host = os.environ["KUBERNETES_SERVICE_HOST"]
+            port = int(os.environ["KUBERNETES_SERVICE_PORT"])
         except (KeyError, ValueError) as error:
             raise NotInPodError from error
         return _client_of_process(os.getpid(), host, port)
@@ -93,7 +94,8 @@ class KubernetesApi:
         :param cached: whether the server's cache may answer. That spares etcd, but may be out of date.
         :raises KubernetesApiError: there is no answer that `parse` understands.
         """
-        query |= {"resourceVersion": "0"} if cached else {}
+        if cached:
+            query["resourceVersion"] = "0"
         with self._request("GET", path, query, self.limit) as answer:
             content = _check_status(answer).read(_LARGEST)
             return None if answer.status == HTTPStatus.NOT_FOUND else parse(json.loads(content))
@@ -136,6 +138,9 @@ class KubernetesApi:
     def _request(
         self, method: str, path: str, query: Mapping[str, str], limit: timedelta, body: object = None
     ) -> Iterator[HTTPResponse]:
+        """Send a request and yield its response. Errors in reading or parsing that, within the caller's
+        block, also become KubernetesApiError.
+        """
         end = time.monotonic() + limit.total_seconds()
         reusable = False
         try:
@@ -154,6 +159,8 @@ class KubernetesApi:
                     with connection.getresponse() as answer:
                         yield answer
                         complete = answer.isclosed() and not answer.will_close
+                # Set only here, because `_deadline` may still raise on exit, after it has shut the socket
+                # down.
                 reusable = complete
             finally:
                 if reusable:
@@ -167,9 +174,11 @@ class KubernetesApi:
             raise KubernetesApiError(host=self.host, path=path, why=why) from error
 
     def _connection(self, limit: timedelta) -> HTTPSConnection:
-        with suppress(IndexError):
+        """Return an idle connection that is still usable, or else a new one."""
+        with suppress(IndexError):  # no idle connection is left
             while True:
                 last_used, connection = self._idle.pop()
+                # An idle connection becomes readable when the server closes it.
                 close_poll = select.poll()
                 close_poll.register(connection.sock, select.POLLIN)
                 if time.monotonic() - last_used < _IDLE.total_seconds() and not close_poll.poll(0):

@@ -1,4 +1,7 @@
-"""The UDP datagrams between a lease's guards and witnesses (docs/internals/leases.md)."""
+"""The UDP datagrams with which a tree's guard renews its lease with the witnesses; see `lease_rules`.
+
+A datagram is ASK or GRANT, then a `Renewal` as a JSON list, then the HMAC-SHA-256 of both.
+"""
 
 from __future__ import annotations
 

@@ -112,7 +112,7 @@ class LeaseState:
         return {guard: remaining(holder.term, silence[guard]) for guard, holder in self.holders.items()}
 
     def by_tree(self, lease: Lease, silence: Mapping[str, float]) -> dict[int, float]:
-        """Return for each tree of a lease the shortest silence of those of its guards that have one."""
+        """Return, for each tree of a lease, the seconds since any of its guards was last renewed."""
         trees: dict[int, float] = {}
         for guard, holder in self.holders.items():
             if holder.serial == lease.serial and guard in silence:
@@ -152,15 +152,20 @@ class LeaseState:
         :param gone: guards whose trees are known to have ended.
         """
         current = self.current
+        # The same lease is sent again. It may have become complete, but never becomes incomplete again.
         if current and current.key == lease.key:
-            return replace(
-                self, leases=(*self.leases[:-1], current if current.complete else lease), void=False
-            )
-        if lease.serial <= max([self.fenced, *(known.serial for known in self.leases)]):
+            newest = current if current.complete else lease
+            return replace(self, leases=(*self.leases[:-1], newest), void=False)
+
+        highest_serial = max([self.fenced, *(other.serial for other in self.leases)])
+        if lease.serial <= highest_serial:
             return None
-        if any(left and guard not in gone for guard, left in self.seconds_left(silence).items()):
+        # A guard that has time left may still be running its tree.
+        if any(seconds and guard not in gone for guard, seconds in self.seconds_left(silence).items()):
             return None
-        return LeaseState((lease,) if self.void else (*self.leases, lease)[-_MAX_LEASES:], {}, self.fenced)
+
+        earlier_leases = () if self.void else self.leases
+        return LeaseState(leases=(*earlier_leases, lease)[-_MAX_LEASES:], holders={}, fenced=self.fenced)
 
     def grant(self, serial: int, guard: str, tree: int, node: str) -> LeaseState | None:
         """Return the state after renewing a guard's lease, or None if the renewal is refused."""
@@ -172,6 +177,7 @@ class LeaseState:
         return replace(self, holders={**self.holders, guard: LeaseHolder(serial, tree, node, lease.term)})
 
     def fence(self, serial: int) -> LeaseState:
+        """Return the state in which no lease up to this serial number is ever renewed again."""
         return replace(self, fenced=max(self.fenced, serial))
 
     def withdraw(self, serial: int) -> LeaseState:

@@ -61,12 +61,15 @@ class DecidingNode:
         return MigrationOutcome(word) if word in tuple(MigrationOutcome) else None
 
     def _ask(self, operation: str, word: str, limit: timedelta) -> str:
+        """Send one signed word, and return the word of the answer; "" if no valid answer comes in time."""
         with suppress(OSError, ValueError):
             link, address = datagram_socket(self.address)
             with link:
                 link.settimeout(limit.total_seconds())
                 link.sendto(_signed(self.key, operation, word), address)
-                return _verify(link.recv(MAX_BYTES), {operation: self.key}.get)[2]
+                key_of = {operation: self.key}.get
+                _, _, answer = _verify(link.recv(MAX_BYTES), key_of)
+                return answer
         return ""
 
 
@@ -99,11 +102,13 @@ def answer_datagram(
 
 
 def _signed(key: str, operation: str, word: str) -> bytes:
+    """Return the datagram `VERSION OPERATION WORD SIGNATURE`."""
     text = b" ".join([_VERSION, operation.encode(), word.encode()])
     return text + b" " + hmac.digest(bytes.fromhex(key), text, "sha256").hex().encode()
 
 
 def _verify(datagram: bytes, key_of: Callable[[str], str | None]) -> tuple[str, str, str]:
+    """Return the key, operation and word of a datagram. Raise ValueError unless it is properly signed."""
     _, operation, word, _ = datagram.decode("ascii").split(" ")
     key = key_of(operation)
     if key is None or not hmac.compare_digest(datagram, _signed(key, operation, word)):

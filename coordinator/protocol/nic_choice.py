@@ -80,25 +80,36 @@ class _Ring:
                 for group in self.groups:
                     group.nic = nic
                 return True
-        if not self.nics:
+        if not self.nics:  # a NIC was chosen in an earlier round
             return True
-        self.faults += [
-            f"{group.participant or 'this node'} does not reach {following.participant or 'itself'} at "
-            + (f"{following.report['listeners'][nic][0]} ({nic})" if nic else following.report["address"])
-            for nic in self.nics
-            for group, following in self.pairs()
-            if nic not in group.reached
-        ]
-        if DEFAULT_NIC not in self.nics:
+
+        for nic in self.nics:
+            for group, following in self.pairs():
+                if nic not in group.reached:
+                    self.faults.append(_describe_fault(group, following, nic))
+        if DEFAULT_NIC not in self.nics:  # this was the second round, which has tried all other NICs
             return False
+
         reports = [group.report for group in self.groups]
-        self.nics = sorted(set.intersection(*(set(one["listeners"]) for one in reports)) - {DEFAULT_NIC})
-        if self.unchecked or not all(one["binds"] for one in reports):
+        common_nics = set.intersection(*(set(report["listeners"]) for report in reports))
+        self.nics = sorted(common_nics - {DEFAULT_NIC})
+        if self.unchecked or not all(report["binds"] for report in reports):
             self.faults.insert(0, "an agent or the job's libcwnccl.so is too old to use another NIC")
             return False
         if not self.nics:
             self.faults.insert(0, "the nodes have no other NIC of the same name that the job may use")
         return bool(self.nics)
+
+
+def _describe_fault(group: _RankGroup, following: _RankGroup, nic: str) -> str:
+    if nic == DEFAULT_NIC:
+        target = following.report["address"]
+    else:
+        address, _ = following.report["listeners"][nic]
+        target = f"{address} ({nic})"
+    sender = group.participant or "this node"
+    receiver = following.participant or "itself"
+    return f"{sender} does not reach {receiver} at {target}"
 
 
 def _rings(groups: Mapping[str, Sequence[_RankGroup]], unchecked: Mapping[str, Sequence[str]]) -> list[_Ring]:
@@ -115,10 +126,13 @@ def _rings(groups: Mapping[str, Sequence[_RankGroup]], unchecked: Mapping[str, S
             members.append((name, unchecked[name], None))
         else:
             members += [(name, group.report["comms"], group) for group in groups[name]]
+
+    # Union-find: all communicators of one member get the same root, and each root becomes one ring.
     parents: dict[str, str] = {}
 
     def root(comm: str) -> str:
-        while (parent := parents.setdefault(comm, comm)) != comm:
+        while parents.setdefault(comm, comm) != comm:
+            parent = parents[comm]
             parents[comm] = parents[parent]
             comm = parent
         return comm
@@ -126,6 +140,7 @@ def _rings(groups: Mapping[str, Sequence[_RankGroup]], unchecked: Mapping[str, S
     for _, comms, _ in members:
         for comm in comms:
             parents[root(comm)] = root(comms[0])
+
     rings: dict[str, _Ring] = {}
     for name, comms, group in members:
         if comms:
@@ -155,6 +170,7 @@ class QuiesceRounds:
         self._has_sought = False
 
     def __call__(self, reports: Mapping[str, QuiesceReport], now: float) -> Mapping[str, QuiesceReply]:
+        """Answer one round of reports. Their fields show which stage the participants are in."""
         if any("sites" in report for report in reports.values()):
             self._begin(reports)
             return self._probe(reports)
@@ -162,6 +178,8 @@ class QuiesceRounds:
             return self._replies(reports, self._seek(reports, now))
         if not any("reached" in report for report in reports.values()):
             return self._search(reports, now)
+
+        # The reports have the results of a round of test connections.
         for participant, groups in self._groups.items():
             for group, reached in zip(groups, reports[participant]["reached"], strict=True):
                 group.reached = reached
@@ -176,7 +194,8 @@ class QuiesceRounds:
         return self._replies(reports, self._bindings())
 
     def _seek(self, reports: Mapping[str, QuiesceReport], now: float) -> dict[str, QuiesceReply]:
-        if not self._has_sought:  # only in this round do all ranks still run
+        # The ranks all still run in the first round, so the search's preparation adds nothing to the pause.
+        if not self._has_sought:
             self._has_sought = True
             seeking = {name: report["seeking"] for name, report in reports.items() if "seeking" in report}
             self._search.learn({name: step_report["ranks"] for name, step_report in seeking.items()})
@@ -192,7 +211,7 @@ class QuiesceRounds:
             participant: {"step": "bind", "values": [group.nic for group in groups]}
             for participant, groups in self._groups.items()
         }
-        # One node notes it for all.
+        # Only one node gets these lists, so that the user is warned once.
         replies[min(replies)] |= {
             "avoided": [fault for ring in self._rings for fault in ring.faults][:_MAX_REASONS],
             "unchecked": [name for ring in self._rings for name in ring.unchecked][:_MAX_REASONS],
@@ -221,6 +240,7 @@ class QuiesceRounds:
     def _replies(
         reports: Mapping[str, QuiesceReport], replies: Mapping[str, QuiesceReply]
     ) -> dict[str, QuiesceReply]:
+        """Complete `replies`: a participant without one gets empty targets, which make it report again."""
         return {
             participant: replies.get(participant)
             or RankReply(step="target", values=[{} for _ in report["statuses"]])

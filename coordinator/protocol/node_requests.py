@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class GroupRequest:
-    """The trees with which a tree shares its claims in a take; `Group` in wire/agent.proto explains the
-    fields.
+    """The group of trees within which a take deduplicates: each tree claims its chunks, so that only one
+    stores them. `Group` in wire/agent.proto explains the fields.
     """
 
     trees: tuple[int, ...]
@@ -79,13 +79,19 @@ class NodeTakeRequest:
     empty if there is none. None if the coordinator looks them up, because an agent is too old.
     """
     digests_connections: bool = False
-    """Whether the tree keeps the connections within the job to itself; see `TreeConnections`."""
+    """Whether the tree reports only a digest of its connections within the job; see `TreeConnections`."""
 
     @property
     def phases(self) -> tuple[Phase, ...]:
         if self.plan_only:
             return PLAN_ONLY
-        phases = NCCL_TAKE if self.nccl else GPU_TAKE if self.gpu else TAKE
+        phases: tuple[Phase, ...]
+        if self.nccl:
+            phases = NCCL_TAKE
+        elif self.gpu:
+            phases = GPU_TAKE
+        else:
+            phases = TAKE
         return (*phases, Phase.UPLOAD) if self.shelf else phases
 
 
@@ -174,7 +180,9 @@ class NodeMigrationRequest:
 
     @property
     def phases(self) -> tuple[Phase, ...]:
-        return MIGRATION_PLAN if self.plan_only else GPU_MIGRATION if self.gpu else MIGRATION
+        if self.plan_only:
+            return MIGRATION_PLAN
+        return GPU_MIGRATION if self.gpu else MIGRATION
 
 
 NodeRequest = NodeTakeRequest | NodeRestoreRequest | NodeMigrationRequest

@@ -9,8 +9,10 @@ from enum import Enum
 from cw_snapshot.coordinator.host import runtime
 from cw_snapshot.coordinator.protocol import deadlines
 
-PING, PONG = b"cw-ping-1?", b"cw-ping-1!"
-"""The datagram with which `doctor` tests an agent's UDP port, and the reply, which is no longer."""
+PING = b"cw-ping-1?"
+"""The datagram with which `doctor` tests an agent's UDP port."""
+PONG = b"cw-ping-1!"
+"""The reply. It is not longer than the request, so it can't amplify traffic."""
 
 
 class ProbeResult(Enum):

@@ -42,6 +42,7 @@ _UNREACHABLE = 1 << 64
 
 
 def raise_targets(targets: Mapping[str, int], statuses: Iterable[RankStatus]) -> CallCounts:
+    """Return the targets, each raised to the largest count that any process reports for its key."""
     new_targets = dict(targets)
     for status in statuses:
         for key, count in status["counts"].items():
@@ -99,7 +100,7 @@ def incomplete_communicators(statuses: Iterable[RankStatus]) -> dict[str, str]:
 
 
 class _TreeKeys:
-    """Says what the call counts in one tree's brief statuses mean.
+    """Maps the flat list of call counts in one tree's brief statuses back to processes and keys.
 
     :param relevant: for each process, the keys whose targets it must reach.
     """
@@ -115,10 +116,14 @@ class _TreeKeys:
             }
             self._keys += map(sys.intern, position_of)
             self._positions.append({sys.intern(key): position_of.get(key, -1) for key in keys})
-        self._uncounted = [key for own in self._positions for key, at in own.items() if at < 0]
+        self._uncounted: list[str] = []
+        """The relevant keys on which some process has made no call yet."""
+        for positions in self._positions:
+            self._uncounted += [key for key, position in positions.items() if position < 0]
 
     def stands_at(self, targets: CallCounts, counts: list[int]) -> bool:
         """Return whether no process is behind its targets, or ahead of them."""
+        # The fast path: every count equals its target. Then only a key without a count can be behind.
         if counts == list(map(targets.get, self._keys)):
             return not any(map(targets.get, self._uncounted))
         # A process may count calls on a communicator that it no longer has, and need not follow there.
@@ -132,21 +137,22 @@ class _TreeKeys:
 
     def unreached(self, targets: CallCounts, counts: Sequence[int]) -> list[CallCounts]:
         """Return what `unreached_targets` would for the whole statuses."""
-        padded = [*counts, 0]
+        padded = [*counts, 0]  # so that position -1 reads as no calls
         return [
             {key: targets[key] for key, position in positions.items() if padded[position] < targets[key]}
             for positions in self._positions
         ]
 
     def count_of(self, process: int, key: str, counts: Sequence[int]) -> int:
-        return [*counts, 0][self._positions[process][key]]
+        position = self._positions[process][key]
+        return counts[position] if position >= 0 else 0
 
 
 class _JobLayout:
     """All that follows from the ranks' communicators alone, whatever their call counts are.
 
     :param trees: the statuses of each participant's processes.
-    :param earlier_keys: those that have a target already, which stays when a rank no longer reports the key.
+    :param earlier_keys: the keys that have a target already. A target stays when no rank reports its key.
     """
 
     def __init__(self, trees: Mapping[str, list[RankStatus]], earlier_keys: Iterable[str] = ()) -> None:
@@ -157,10 +163,12 @@ class _JobLayout:
         self.not_kept = keeping.obstacles(names, statuses)[:_MAX_REASONS]
         self.needs_keeping = keeping.need_keeping(statuses)
         self.recreation = None if keeping.all_can_keep(statuses) else RecreationPlan(self.trees)
+
         keys = dict.fromkeys(chain(earlier_keys, self.incomplete, *(status["counts"] for status in statuses)))
         self.zero_targets = dict.fromkeys(map(sys.intern, keys), 0)
         # Targets that nobody can have reached show which keys are relevant to each process.
         relevant = iter(unreached_targets(dict.fromkeys(keys, _UNREACHABLE), statuses))
+        # `relevant` has one element for each process. Each tree consumes those of its own processes.
         self.keys = {
             name: _TreeKeys(tree_statuses, islice(relevant, len(tree_statuses)))
             for name, tree_statuses in self.trees.items()
@@ -181,6 +189,7 @@ class QuiesceSearch:
         self._longest = longest.total_seconds()
         self._tries = 1
         self._take = 1 + secrets.randbelow((1 << 32) - 1)
+        """A random 32-bit number other than 0 that identifies this take; see `keeping.arm_arguments`."""
         self._targets: CallCounts = {}
         self._layout = _JobLayout({})
         self._last: dict[str, BriefStatuses] = {}
@@ -213,6 +222,7 @@ class QuiesceSearch:
         layout = self._layout
         if layout.not_kept and layout.needs_keeping:
             return dict.fromkeys(layout.trees, FailureReply(step="refuse", why=layout.not_kept))
+
         briefs = {name: reports[name].get("brief") or brief_of(whole_statuses[name]) for name in layout.trees}
         self._note_round(briefs, now, has_changed=is_new or briefs != self._last)
         all_stand = self._all_stand()
@@ -220,10 +230,15 @@ class QuiesceSearch:
             for name, brief in briefs.items():
                 layout.keys[name].raise_targets(self._targets, brief["counts"])
             all_stand = self._all_stand()
-        if now - self._last_progress_at > self._patience or now - self._try_began_at > self._longest:
+
+        is_stuck = now - self._last_progress_at > self._patience
+        is_overdue = now - self._try_began_at > self._longest
+        if is_stuck or is_overdue:
             return self._try_again()
-        if layout.incomplete and now - max(self._last_progress_at, self._last_nudge_at) > self._patience / 8:
-            # Some ranks may have destroyed it and taken their counts along: let the others follow.
+        quiet_seconds = now - max(self._last_progress_at, self._last_nudge_at)
+        if layout.incomplete and quiet_seconds > self._patience / 8:
+            # A communicator may lack ranks because those have destroyed it, and no longer report their
+            # counts. Nudge the other ranks on by one call, so that they can get to destroy it too.
             self._targets |= {comm: self._targets[comm] + 1 for comm in layout.incomplete}
             self._last_nudge_at = now
         if layout.incomplete or not all_stand:
@@ -241,6 +256,7 @@ class QuiesceSearch:
         return self._layout.keys[participant].unreached(self._targets, self._last[participant]["counts"])
 
     def _all_stand(self) -> bool:
+        """Return whether every process is at its targets, and outside any NCCL call."""
         return all(
             not brief["busy"] and self._layout.keys[name].stands_at(self._targets, brief["counts"])
             for name, brief in self._last.items()
@@ -255,8 +271,10 @@ class QuiesceSearch:
             }
         replies = layout.recreation.prepare_or_arm(chain(*(brief["fresh"] for brief in self._last.values())))
         for name, reply in replies.items():
+            # An older agent needs the ids within each process's arguments.
             if "ids" in reply and not reports[name].get("joins_ids"):
                 replies[name] = RankReply(step="arm", values=arguments_with_ids(reply))
+        # Only one node learns why the communicators are not kept, so that the user is warned once.
         first_reply_with_ranks = next(reply for reply in replies.values() if reply["values"])
         if first_reply_with_ranks["step"] == "arm" and layout.not_kept:
             first_reply_with_ranks["not_kept"] = layout.not_kept

@@ -1,6 +1,8 @@
 """Decide in which order, and with which roots, the ranks recreate their NCCL communicators
 (docs/internals/nccl.md). This module does no I/O.
 
+A communicator's *roots* are the ranks that make the unique ids (ncclUniqueId) with which all its ranks meet.
+
 Invariant: all ranks follow one order, because destroying and creating are collective.
 """
 
@@ -29,6 +31,7 @@ def levels(statuses: Sequence[RankStatus]) -> dict[str, int]:
             places.setdefault(comm["id"], place)
     processes_at_level: dict[int, set[int]] = defaultdict(set)
     level_of = {}
+    # The largest communicators come first.
     for name in sorted(processes, key=lambda name: (-len(processes[name]), places[name], name)):
         level = next(
             level for level in itertools.count() if processes_at_level[level].isdisjoint(processes[name])
@@ -45,7 +48,9 @@ def _ranks_per_root(statuses: Sequence[RankStatus]) -> int:
 
 
 def _ids_argument(ids: Sequence[str]) -> str:
-    """Join a communicator's unique ids. Every rank gets them all, and most of an id is zeros."""
+    """Join a communicator's unique ids. Trailing zeros, which are most of an id, are cut off if there are
+    several ids, since every rank gets them all.
+    """
     if len(ids) == 1:
         return ids[0]
     return ",".join(bytes.fromhex(unique_id).rstrip(b"\0").hex() for unique_id in ids)
@@ -62,13 +67,15 @@ class RecreationPlan:
         per_root = _ranks_per_root(statuses)
         sizes = {comm["id"]: comm["size"] for status in statuses for comm in status["comms"]}
         self._roots = {name: range(0, size, per_root or size) for name, size in sizes.items()}
-        # A rank that connects its peers in UP would wait in vain for one with an older library.
+        # Ranks connect at once, in the phase UP, only if all can. They would wait in vain for a rank with
+        # an older library.
         connects: list[bool] = [status.get("connects", False) for status in statuses]
         self._common_arguments: dict[str, int | str] = {"connect": 1} if all(connects) else {}
         level_of = levels(statuses)
 
         def empty_arguments(status: RankStatus) -> dict[str, str]:
-            order = sorted((comm["id"] for comm in status["comms"]), key=level_of.__getitem__)
+            """Return a process's arguments for `arm` without values. Their order is that of recreation."""
+            order = sorted((comm["id"] for comm in status["comms"]), key=lambda name: level_of[name])
             return dict.fromkeys([*self._common_arguments, *order], "")
 
         self._orders = {
@@ -95,7 +102,7 @@ class RecreationPlan:
         ids = dict(self._common_arguments)
         for name, roots in self._roots.items():
             root_ids = [by_root.get((name, rank), "") for rank in roots]
-            if not all(root_ids):
+            if not all(root_ids):  # some root has not made its id yet
                 return self._preparations
             ids[name] = _ids_argument(root_ids)
         return {
@@ -109,7 +116,7 @@ class RecreationPlan:
 
 
 def arguments_with_ids(reply: RankReply) -> list[dict[str, int | str]]:
-    """Return each process's arguments for `arm`, in their order, whether or not the ids were moved."""
+    """Return each process's arguments for `arm`, in their order, with the values from `ids` filled in."""
     ids = reply.get("ids", {})
     return [
         {name: ids.get(name, value) for name, value in arguments.items()} for arguments in reply["values"]

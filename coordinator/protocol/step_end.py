@@ -11,7 +11,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import timedelta
-from itertools import chain
 
 from cw_snapshot._text import first_lines
 from cw_snapshot.coordinator.protocol import deadlines
@@ -42,6 +41,7 @@ class StepEndSearch:
         self._longest = longest.total_seconds()
         self._began_at: float | None = None
         self._sent_on: set[int] = set()
+        """The indexes of the ranks that have been told to go on to the next end of a step."""
 
     def __call__(self, reports: Mapping[str, QuiesceReport], now: float) -> dict[str, QuiesceReply]:
         """Return a reply for each participant that takes part in the search.
@@ -49,23 +49,30 @@ class StepEndSearch:
         :param now: seconds on a monotonic clock.
         """
         seeking = {name: reports[name]["seeking"] for name in sorted(reports) if "seeking" in reports[name]}
-        names = [
-            f"{name} pid {one['pid']}".strip() for name, report in seeking.items() for one in report["ranks"]
-        ]
-        ranks = list(chain.from_iterable(report["ranks"] for report in seeking.values()))
-        self._began_at = now if self._began_at is None else self._began_at
+        names: list[str] = []
+        ranks: list[RankStatus] = []
+        for participant, report in seeking.items():
+            names += [f"{participant} pid {rank['pid']}".strip() for rank in report["ranks"]]
+            ranks += report["ranks"]
+        if self._began_at is None:
+            self._began_at = now
+
         if not any(report["wanted"] for report in seeking.values()):
             return _ended(seeking, ["the job has not asked for it"])
         why = [f"the agent of {name} is too old" for name in sorted(reports.keys() - seeking.keys())]
         why = why or self._obstacles(names, ranks)
         if why:
             return _ended(seeking, why)
-        behind = [bool(calls) for calls in unreached_targets(raise_targets({}, ranks), ranks)]
+
+        highest_counts = raise_targets({}, ranks)
+        behind = [bool(calls) for calls in unreached_targets(highest_counts, ranks)]
         if all(map(_stands, ranks)) and not any(behind):
             return _ended(seeking, [])
         why = self._overdue(names, ranks, now - self._began_at, len(reports))
         if why:
             return _ended(seeking, why)
+
+        # The orders are in the order of `ranks`. Each participant gets those of its own ranks.
         orders = iter(self._orders(ranks, behind))
         return {
             name: StepEndOrders(step="seek", values=[next(orders) for _ in report["ranks"]])
@@ -73,6 +80,7 @@ class StepEndSearch:
         }
 
     def _obstacles(self, names: Sequence[str], ranks: Sequence[RankStatus]) -> list[str]:
+        """Return the reasons why the search can't succeed, if any."""
         if not self._longest:
             return ["the setting `step_wait` is 0"]
         what = "has made no step of a torch optimizer on a GPU, or has no hook"
@@ -83,14 +91,13 @@ class StepEndSearch:
     def _overdue(
         self, names: Sequence[str], ranks: Sequence[RankStatus], waited: float, trees: int
     ) -> list[str]:
+        """Return the reasons for giving up if the search has lasted too long, and otherwise none."""
         step_seconds = max(rank["steps"]["longest_ms"] for rank in ranks) / 1000
         # A late node tells its ranks late to stop. Only a large job is likely to have one.
         late_node = min(deadlines.LATE_NODE, deadlines.pause_for_trees(trees)).total_seconds()
-        limit = (
-            min(self._longest, _STEPS_TO_WAIT * step_seconds + _SLACK_SECONDS + late_node)
-            if step_seconds
-            else self._longest
-        )
+        limit = self._longest
+        if step_seconds:
+            limit = min(limit, _STEPS_TO_WAIT * step_seconds + _SLACK_SECONDS + late_node)
         if waited <= limit:
             return []
         late_ranks = [name for name, rank in zip(names, ranks, strict=True) if not _stands(rank)]
@@ -106,11 +113,13 @@ class StepEndSearch:
         Ranks may also wait for each other without NCCL. So a rank with fewer steps than another goes on too,
         but only once, in case the numbers differ for good.
         """
-        furthest = max(rank["steps"]["number"] + (not _stands(rank)) for rank in ranks)
+        furthest = max(_step_to_stand_at(rank) for rank in ranks)
         orders = []
         for index, rank in enumerate(ranks):
             number = rank["steps"]["number"]
-            goes_on = _stands(rank) and (behind[index] or (number < furthest and index not in self._sent_on))
+            should_catch_up = number < furthest and index not in self._sent_on
+            is_behind = behind[index] or should_catch_up
+            goes_on = _stands(rank) and is_behind
             orders.append({"pass": number} if goes_on else {})
             if goes_on:
                 self._sent_on.add(index)
@@ -119,6 +128,12 @@ class StepEndSearch:
 
 def _ended(participants: Iterable[str], why: Sequence[str]) -> dict[str, QuiesceReply]:
     return dict.fromkeys(participants, StepEndOutcome(step="sought", why=first_lines(why, _MAX_REASONS)))
+
+
+def _step_to_stand_at(rank: RankStatus) -> int:
+    """Return the step at whose end a rank stands, or will stand next."""
+    ended_steps = rank["steps"]["number"]
+    return ended_steps if _stands(rank) else ended_steps + 1
 
 
 def _stands(rank: RankStatus) -> bool:

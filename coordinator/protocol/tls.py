@@ -40,9 +40,9 @@ class TlsFiles:
     """The content of an identity's three files at one time, after it was checked."""
 
     content: tuple[bytes, ...] = field(repr=False)
-    """Of the authority, the certificate and the key."""
+    """The PEM bytes of the authority's file, the certificate and the key."""
     authorities: list[x509.Certificate]
-    """All that we trust; two while one replaces the other."""
+    """All authorities that we trust; two while one replaces the other."""
     certificate: x509.Certificate
     signer: x509.Certificate | None
     """The authority of ours that signed our certificate. Our peers may trust one that we don't."""
@@ -50,7 +50,7 @@ class TlsFiles:
     @property
     def authority(self) -> x509.Certificate:
         """The authority whose expiry ends this identity's use."""
-        return self.signer or max(self.authorities, key=lambda one: one.not_valid_after_utc)
+        return self.signer or max(self.authorities, key=_expiry)
 
     @cached_property
     def client(self) -> grpc.ChannelCredentials:
@@ -64,6 +64,7 @@ class TlsFiles:
 
 
 _in_use: dict[TlsIdentity, TlsFiles] = {}
+"""The last good content of each identity's files."""
 _COARSEST_TICK_SECONDS = 2
 _reloading = threading.Lock()
 
@@ -90,7 +91,10 @@ class TlsIdentity:
             try:
                 return self._parse(content)
             except CertificateError:
-                if content == (content := self._content()):  # or they were just being replaced
+                # The files may just have been replaced, one by one. Try again if they have changed.
+                previous_content = content
+                content = self._content()
+                if content == previous_content:
                     raise
 
     def current(self) -> TlsFiles:
@@ -108,14 +112,16 @@ class TlsIdentity:
                 if old is None:
                     raise
                 warn_once(f"{error.message}; the certificates that were loaded before stay in use")
-            self._check_dates(found := _in_use[self])
-            return found
+            files = _in_use[self]
+            self._check_dates(files)
+            return files
 
     def check_successor(self) -> TlsFiles:
         """As :meth:`check`, and refuse files of which only some were replaced for a new authority."""
         new = self.check()
         old = _in_use.get(self)
-        if old and old.signer and not new.signer:
+        had_signer = old is not None and old.signer is not None
+        if had_signer and not new.signer:
             raise CertificateError(path=self.certificate, why=f"no authority in {self.authority} signed it")
         return new
 
@@ -126,13 +132,12 @@ class TlsIdentity:
         :raises CertificateError: the certificate is another node's, or a file is invalid.
         """
         names = _names(self.check().certificate)
-        short = {one: one.partition(".")[0] for one in (*names, node)}
-        forms = [
-            one for one in names if (one == short[node] or node == short[one]) and not short[one].isdigit()
-        ]
-        named = replace(self, node=forms[0] if len(forms) == 1 and not _covers(names, node) else node)
-        named.check()
-        return named
+        other_forms = [name for name in names if _is_form_of(name, node)]
+        if len(other_forms) == 1 and not _covers(names, node):
+            node = other_forms[0]
+        identity = replace(self, node=node)
+        identity.check()
+        return identity
 
     def server(self) -> grpc.ServerCredentials:
         """Return credentials that give each new connection what :meth:`current` last returned. Somebody must
@@ -161,34 +166,48 @@ class TlsIdentity:
         return tuple(map(_read_if_changed, (self.authority, self.certificate, self.key)))
 
     def _parse(self, content: tuple[bytes, ...]) -> TlsFiles:
-        authorities = _certificates(self.authority, content[0])
-        chain = _certificates(self.certificate, content[1])
-        signers = [one for one in authorities if any(is_signed_by(link, one) for link in chain)]
-        signer = max(signers, key=lambda one: one.not_valid_after_utc, default=None)
-        self._check_dates(found := TlsFiles(content, authorities, chain[0], signer))
+        authority_pem, certificate_pem, key_pem = content
+        authorities = _certificates(self.authority, authority_pem)
+        chain = _certificates(self.certificate, certificate_pem)
+        certificate = chain[0]
+        signers = [
+            authority for authority in authorities if any(is_signed_by(link, authority) for link in chain)
+        ]
+        files = TlsFiles(content, authorities, certificate, signer=max(signers, key=_expiry, default=None))
+        self._check_dates(files)
+
         try:
-            key = serialization.load_pem_private_key(content[2], None)
+            key = serialization.load_pem_private_key(key_pem, None)
         except (ValueError, TypeError, UnsupportedAlgorithm) as error:  # TypeError: it has a password
             raise CertificateError(
                 path=self.key, why="it is not an unencrypted private key in PEM form"
             ) from error
-        if key.public_key() != chain[0].public_key():
+        if key.public_key() != certificate.public_key():
             raise CertificateError(path=self.key, why=f"it is not the key of {self.certificate}")
-        if self.node and not _covers(names := _names(chain[0]), self.node):
-            why = f"it is for {', '.join(names) or 'no host'}, but this node's name (--node) is {self.node}"
-            raise CertificateError(path=self.certificate, why=why)
+        if self.node:
+            self._check_node_name(certificate)
         with suppress(OSError):  # it is just being replaced
             if self.key.stat().st_mode & stat.S_IROTH:
                 warn_once(f"every user can read the private key {self.key}; `chmod 600` it")
-        return found
+        return files
 
-    def _check_dates(self, found: TlsFiles) -> None:
-        for path, one in ((self.authority, found.authority), (self.certificate, found.certificate)):
-            begin = one.not_valid_before_utc
-            end = one.not_valid_after_utc
+    def _check_node_name(self, certificate: x509.Certificate) -> None:
+        names = _names(certificate)
+        if not _covers(names, self.node):
+            why = f"it is for {', '.join(names) or 'no host'}, but this node's name (--node) is {self.node}"
+            raise CertificateError(path=self.certificate, why=why)
+
+    def _check_dates(self, files: TlsFiles) -> None:
+        for path, certificate in ((self.authority, files.authority), (self.certificate, files.certificate)):
+            begin = certificate.not_valid_before_utc
+            end = certificate.not_valid_after_utc
             if not begin <= datetime.now(UTC) <= end:
                 why = f"it is valid from {begin:%Y-%m-%d %H:%M} to {end:%Y-%m-%d %H:%M} UTC, and not now"
                 raise CertificateError(path=path, why=why)
+
+
+def _expiry(certificate: x509.Certificate) -> datetime:
+    return certificate.not_valid_after_utc
 
 
 def common_names(certificate: x509.Certificate) -> list[str]:
@@ -202,9 +221,20 @@ def _names(certificate: x509.Certificate) -> list[str]:
     return hosts_of(certificate) or common_names(certificate)
 
 
+def _is_form_of(name: str, node: str) -> bool:
+    """Return whether one of two host names is the other's short form, as `n1` is of `n1.example.com`."""
+    short_name = name.partition(".")[0]
+    short_node = node.partition(".")[0]
+    if short_name.isdigit():  # an IP address has no short form
+        return False
+    return name == short_node or node == short_name
+
+
 def _covers(names: list[str], node: str) -> bool:
+    """Return whether a certificate with these names is valid for a node, exactly or by a wildcard."""
     node = node.lower().removesuffix(".")
-    return any(one.lower().removesuffix(".") in (node, f"*.{node.partition('.')[2]}") for one in names)
+    _, _, domain = node.partition(".")
+    return any(name.lower().removesuffix(".") in (node, f"*.{domain}") for name in names)
 
 
 def _certificates(path: Path, pem: bytes) -> list[x509.Certificate]:
@@ -218,7 +248,9 @@ def _certificates(path: Path, pem: bytes) -> list[x509.Certificate]:
 
 
 def _read_if_changed(path: Path) -> bytes:
-    """As `read_pem`. Each call to a store or a node comes here, and checking the path costs more than it."""
+    """As `read_pem`, but cached while the file is unchanged. Each call to a store or a node comes here, and
+    checking who may write the path would cost more than that call.
+    """
     with suppress(OSError):  # `read_pem` names the cause
         file_stat = path.stat()
         # A second write within one tick of the file system's clock would leave the time as it is.

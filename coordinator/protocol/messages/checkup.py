@@ -55,7 +55,7 @@ class RepositoryQuestion(TypedDict):
 
 class RepositoryAnswer(TypedDict):
     fingerprint: str
-    """Of the repository that the node finds at that URL."""
+    """The fingerprint of the repository that the node finds at the question's URL."""
     unwritable: str
     """Why the node can't write to it; empty if it can."""
 
@@ -66,14 +66,14 @@ class MachineChecksQuestion(TypedDict):
 
 class MachineChecksAnswer(TypedDict):
     findings: list[dict[str, Any]]
-    """Of `doctor`'s checks of the machine, as `Finding.to_json` writes them."""
+    """The findings of `doctor`'s checks of the machine, as `Finding.to_json` writes them."""
 
 
 class LogsQuestion(TypedDict):
     naming: list[str]
     """The ids of an operation and its job."""
     bytes: int
-    """The most of each log."""
+    """The most bytes to return of each log."""
 
 
 class LogsAnswer(TypedDict):

@@ -26,7 +26,10 @@ CONTAINER = Topic[ContainerQuestion, ContainerAnswer]("container")
 
 
 class ContainerFlowQuestion(TreeQuestion):
-    """Asks for one end of a TCP connection without a SYN, in the network of the tree's container."""
+    """Asks a node to open one end of a test connection in the network of the tree's container.
+
+    The connection begins without a SYN, as a migrated one does. That shows whether the network lets it pass.
+    """
 
     standby: str
     """Unless empty, use the container of this waiting standby (PID-STARTTIME) instead."""
@@ -57,7 +60,7 @@ class ContainerMigrationInfo(TypedDict, total=False):
     standby: str
     """The standby, as PID-STARTTIME, that gives the tree away or receives it."""
     incarnation: int
-    """For a destination, the job's."""
+    """For a destination, the number of the job's incarnation."""
     to: str
     """For a source, the destination node."""
     job: dict[str, Any]

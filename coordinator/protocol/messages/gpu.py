@@ -29,16 +29,16 @@ class GpuVerdict(TypedDict):
     checked: str
     """When the check began."""
     passed: list[str]
-    """Values of `choice.GpuAbility`."""
+    """The abilities that have passed, as values of `choice.GpuAbility`."""
     not_passed: dict[str, str]
-    """For each of the others, the first step that has failed or was not made."""
+    """For each ability that has not passed, the first step that has failed or was not run."""
     failed: list[str]
-    """Those of the others with a step that has failed or never ended. An earlier pass no longer counts."""
+    """The abilities with a step that has failed or never ended. Their earlier passes no longer count."""
 
 
 class VerdictsQuestion(TypedDict):
     any_release: bool
-    """For a job that has started already. It brings its own copies of our libraries."""
+    """Accept verdicts of any release: a job that has started already has its own copies of our libraries."""
 
 
 class NodeVerdicts(TypedDict):

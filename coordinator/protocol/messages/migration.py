@@ -44,7 +44,7 @@ class SourcePlanResult(TypedDict):
     port: int
     """The TCP port on which the source waits to send its pages."""
     ports: NotRequired[dict[str, int]]
-    """The same for an address of each of its interfaces. Older agents listen on only one."""
+    """Such a port for one address of each of the source's interfaces. Older agents listen on only one."""
     cores: NotRequired[int]
     processes: int
     gpu_processes: NotRequired[int]
@@ -161,7 +161,7 @@ PLAN = PhaseKey[SourcePlanResult](Phase.PLAN)
 PRE_COPY = PhaseKey[TreeFigures](Phase.AHEAD)
 SKELETON = PhaseKey[SourceDumpResult](Phase.SKELETON)
 SOURCE_RESULTS = (PLAN, PRE_COPY, SKELETON)
-"""Only a source returns these."""
+"""The results that only a source returns."""
 
 STAYING_PLAN = PhaseKey[StayingPlanResult](Phase.PLAN)
 CUT = PhaseKey[CutResult](Phase.CUT)

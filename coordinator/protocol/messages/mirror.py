@@ -1,4 +1,8 @@
-"""The questions that set up a job's mirror on its nodes (docs/internals/mirror.md), and the job's label."""
+"""The questions that set up a job's mirror on its nodes, and the job's label.
+
+The mirror keeps a recent *version* of each rank's state in the memory of another node, the *holder*. A *slot*
+is the memory for one version. See docs/internals/mirror.md.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +57,9 @@ def parse_mirror_option(text: str | None) -> int:
 class OpenMirrorQuestion(JobQuestion):
     budget: int
     placement: str
-    """Changes when the node's slots become useless: with the incarnation, its ranks, or those it holds."""
+    """Changes whenever the node's slots become useless: with a new incarnation, or when the node runs or
+    holds other ranks.
+    """
 
 
 class OpenMirrorAnswer(TypedDict):

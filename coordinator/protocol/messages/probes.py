@@ -12,7 +12,7 @@ from cw_snapshot.coordinator.protocol.messages.topics import NicJson, NoAnswer, 
 class NicFactsJson(NicJson):
     mtu: int
     driver: str
-    """Its name and version; like the firmware, empty if the driver does not tell."""
+    """The driver's name and version. This and `firmware` are empty if the driver does not tell."""
     firmware: str
 
 
@@ -29,7 +29,7 @@ class ProbeOpenQuestion(ProbeRunQuestion):
     nics: dict[str, str]
     """The IP address to receive probes on, by NIC."""
     seconds: float
-    """The run ends by itself after so long. One that is always on does only if it is never started."""
+    """The run ends by itself after this time. The run `ALWAYS_ON` does so only if it is never started."""
 
 
 class ProbeOpenAnswer(TypedDict):
@@ -56,7 +56,7 @@ class ProbeNicJson(TypedDict):
     address: str
     """With its prefix length."""
     network: str
-    """The NICs that probe each other have the same."""
+    """NICs that probe each other have the same value here."""
     flows: list[FlowJson]
 
 
@@ -93,7 +93,7 @@ class NicReadingJson(TypedDict):
 
 class ProbeReadAnswer(TypedDict):
     plan: str
-    """Says which start this node belongs to: a hash of its key."""
+    """A hash of the run's key, which shows whether two nodes were started for the same run."""
     seconds: float
     """How far back the counts go."""
     nics: list[NicReadingJson]
@@ -112,8 +112,8 @@ class ProbeReadAnswer(TypedDict):
     routes: list[list[int]]
     """For each flow and TTL, which of `addresses` has answered; -1 for none."""
     lines: list[tuple[int, int, int, int, float]]
-    """The lower envelope of delays from a NIC to one of ours: their numbers, a time by our clock, the delay
-    then, both in nanoseconds, and its slope.
+    """Straight lines along the smallest delays from a peer's NIC to one of ours. Each has the numbers of the
+    two NICs, a time on our clock, the delay at that time (both in nanoseconds), and the slope.
     """
     pod_network: NotRequired[bool]
     """Whether the agent has a pod's NICs, and not its node's. Older agents do not say."""

@@ -10,7 +10,8 @@ from cw_snapshot.coordinator.protocol.messages.topics import Topic
 class FolderPruneQuestion(TypedDict):
     """The repository, and the fields of `PruneOptions` that concern a folder.
 
-    There is no `alone`. An agent's prune can outlive its command, and so must be safe beside anything.
+    The option `alone` is left out. An agent's prune can outlive its command, so it must never assume that
+    nobody else uses the repository.
     """
 
     url: str

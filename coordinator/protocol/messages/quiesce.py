@@ -10,7 +10,7 @@ from typing import Literal, NotRequired, TypedDict
 from cw_snapshot.errors import UsageError
 
 BETWEEN_STEPS_LABEL = "between-steps"
-"""A job whose label of this name is `on` gets the hook with which takes cut between two of its steps."""
+"""A job with this label set to `on` gets the hook that lets a take pause it between two training steps."""
 KEEP_LABEL = "keep-communicators"
 """A job whose label of this name is `on` starts with the variables that keep its NCCL communicators."""
 
@@ -223,7 +223,7 @@ class StepEndOrders(TypedDict):
 class StepEndOutcome(TypedDict):
     step: Literal["sought"]
     why: list[str]
-    """Why the job is cut wherever it is; empty if all ranks stand at the end of a step."""
+    """Why the job is paused in mid-step after all; empty if all ranks stand at the end of a step."""
     takes_brief: NotRequired[bool]
     """The coordinator has kept the statuses of this search's first round, and understands `BriefStatuses`."""
 

@@ -34,7 +34,7 @@ class TimeSinceSnapshot(TypedDict):
 
 
 class PostSnapshotEntries(TypedDict):
-    """The first of the paths that the job's user has made in the job's folders in that time."""
+    """The first few paths that the job's user has created in the job's folders since the snapshot."""
 
     checkpoints: list[str]
     others: list[str]
@@ -58,12 +58,12 @@ class RestoreRecord(JobRecordJson, total=False):
 
 @final
 class PostSnapshotInput(TypedDict):
-    """Sent to each participant with the phase SKELETON, if any has found later entries."""
+    """Sent to each participant with the phase SKELETON, if any has found paths newer than the snapshot."""
 
     later_entries: str
-    """Those of all trees, for a message."""
+    """A text that names those paths, for all trees together."""
     other_jobs: NotRequired[dict[str, JobFolders]]
-    """The order to set checkpoints aside, except where these jobs write."""
+    """If present, newer checkpoints are to be set aside, except in the folders where these jobs write."""
 
 
 @final
@@ -150,9 +150,9 @@ class FileCheckQuestion(FileCheckTerms):
     """Asks whether a tree of a snapshot fits a node's files."""
 
     metadata: dict[str, Any]
-    """The tree's, without its processes and sockets."""
+    """The tree's metadata, without its processes and sockets."""
     uid: int
-    """Of the root process; for a node that does not know `user`."""
+    """The uid of the tree's root process, for a node that does not know the name `user`."""
 
 
 def with_metadata(terms: FileCheckTerms, metadata: Mapping[str, Any]) -> FileCheckQuestion:
@@ -166,7 +166,7 @@ class FileCheckAnswer(TypedDict):
 
 
 class StoredFilesQuestion(FileCheckTerms):
-    """The same question, for which the node reads the tree's metadata itself."""
+    """As `FileCheckQuestion`, but the node reads the tree's metadata from the repository itself."""
 
     url: str
     key: str
@@ -183,7 +183,7 @@ class StoredFilesQuestion(FileCheckTerms):
 
 class StoredFilesAnswer(FileCheckAnswer):
     needs_metadata: NotRequired[bool]
-    """The node could not read it, and has checked nothing."""
+    """The node could not read the metadata, and has checked nothing."""
 
 
 CHECK_STORED_FILES = Topic[StoredFilesQuestion, StoredFilesAnswer]("check-stored-files")

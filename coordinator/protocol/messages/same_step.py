@@ -1,4 +1,9 @@
-"""The questions of a same-step recovery (docs/internals/same-step.md), in the order in which it asks them."""
+"""The questions of a same-step recovery, in the order in which it asks them.
+
+Such a recovery brings a job back to the training step at which it failed. A *hook* in each rank records the
+steps. The *rescue* saves the surviving ranks' tensors. After the restore of a snapshot, the *replay* skips
+ahead and installs those tensors. See docs/internals/same-step.md.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +28,7 @@ def with_same_step(labels: Mapping[str, str], *, on: bool) -> dict[str, str]:
 class FingerprintsWanted(TypedDict):
     step: int
     whole: bool
-    """Whether each tensor's is wanted, and not only each rank's digest."""
+    """Whether the fingerprint of each tensor is wanted, and not only one digest for each rank."""
 
 
 class HookQuestion(TreeQuestion):
@@ -59,7 +64,7 @@ class HookAnswer(TypedDict):
     obstacle: str
     """Why a recovery would be a rollback; empty if the tree is ready."""
     phases: list[str]
-    """Those of its ranks in the replay of this incarnation; empty if it had none."""
+    """The phases that its ranks have reached in this incarnation's replay; empty if there was none."""
     first_skipped: int
     refusal: str
     doubt: NotRequired[str]
@@ -70,9 +75,9 @@ class HookAnswer(TypedDict):
     journal_from: NotRequired[int]
     """The oldest step of which all its ranks have a record."""
     groups: NotRequired[list[RankGroup]]
-    """If fingerprints were wanted."""
+    """Present if the question has asked for fingerprints."""
     fingerprints: NotRequired[dict[str, GroupFingerprints]]
-    """By group, if they were wanted whole."""
+    """The fingerprints by group, if the question has asked for them `whole`."""
 
 
 class RescueQuestion(JobQuestion):
@@ -98,7 +103,7 @@ class RankPlan(TypedDict):
 class StoredReplayPlan(TypedDict):
     number: int
     snapshot: str
-    """The newest snapshot when it was made. After a later one, it is outdated."""
+    """The job's newest snapshot when the plan was made. A later snapshot makes the plan outdated."""
     plan: ReplayPlan
     newest_step: int
     """The last step that any survivor had finished."""
@@ -119,7 +124,9 @@ class RescueAnswer(TypedDict):
     kept: list[StoredRescue]
     """The earlier rescues that this node has files of."""
     excerpts: NotRequired[list[StoredRescue]]
-    """Those of them of whose plan it has only an excerpt. An agent that leaves this out needs whole plans."""
+    """The earlier rescues for which this node has only an excerpt of the plan. An agent that omits this field
+    must be sent whole plans.
+    """
     versions: NotRequired[list[tuple[int, int, int]]]
     """The rank, step and token of each whole slot of the job's mirror on this node."""
 
@@ -159,9 +166,9 @@ class ReplayQuestion(TreeQuestion):
 
 class ReplayOutcomeAnswer(TypedDict):
     report: dict[str, Any] | None
-    """That of the last replay which a standby of this node has led; None while it is under way."""
+    """The report of the last replay that a standby of this node has led; None while that is under way."""
     traffic: NotRequired[dict[str, Any]]
-    """The fields of the report that 56b7c01c would refuse."""
+    """Further fields of the report, sent apart because release 56b7c01c would refuse them."""
 
 
 class RescueCosts(TypedDict, total=False):
@@ -172,7 +179,7 @@ class RescueCosts(TypedDict, total=False):
     disk_bytes: int
     memory_was_short: bool
     sizes: dict[str, int]
-    """Those of its files of tensors."""
+    """The sizes of the node's files of tensors."""
 
 
 STATUS = Topic[HookQuestion, HookAnswer]("same-step")

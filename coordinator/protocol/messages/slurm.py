@@ -16,7 +16,9 @@ SLURM_RULES = Topic[SlurmRulesQuestion, NoAnswer]("slurm-rules")
 
 
 class WrappedTask(TypedDict):
-    """A task behind cw-task. The first two fields are about its reaper; see `WrapperFacts` for others."""
+    """A Slurm task that runs under our wrapper cw-task. `pid` and `starttime` identify the wrapper's process
+    cw-reaper. `WrapperFacts` explains most other fields.
+    """
 
     pid: int
     starttime: int
@@ -31,7 +33,7 @@ class WrappedTask(TypedDict):
     """Only for rank 0."""
     folder: str
     variables: str
-    """A digest, only for rank 0."""
+    """A digest of the task's environment; only for rank 0."""
 
 
 class StepOnNode(TypedDict):
@@ -48,7 +50,7 @@ class SlurmTasksQuestion(TypedDict):
 
 class SlurmTasksAnswer(TypedDict):
     steps: dict[str, StepOnNode]
-    """Those that have tasks on this node."""
+    """The steps that have tasks on this node, by JOB.STEP."""
 
 
 SLURM_TASKS = Topic[SlurmTasksQuestion, SlurmTasksAnswer]("slurm-tasks")

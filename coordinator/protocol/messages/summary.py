@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from cw_snapshot.storage.format.commit import Commit
 
 _MOST_REPEATED = 1 << 20
-"""The bytes of all trees' commands up to which each record keeps its own, as older releases expect."""
+"""If all trees' commands together fit in so many bytes, each record keeps its own, as older releases expect.
+"""
 
 
 class SummaryRecord(JobRecordJson, total=False):
@@ -90,8 +91,10 @@ def summary_of(commit: Commit) -> CommitSummary:
 
 
 def summary_of_records(records: Sequence[JobRecordJson | None]) -> CommitSummary:
-    """Return the fields of a summary that hold the trees' records. If their commands are large, the first is
-    stored once, and of the others with as many arguments only what differs.
+    """Return the fields of a summary that hold the trees' records.
+
+    If the commands are large, the first tree's is stored once, as `shared_command`. A command with the same
+    number of arguments is then stored as its differences from that one.
     """
     stored = [cast(SummaryRecord, dict(record)) if record else None for record in records]
     commands = [record["command"] for record in stored if record and "command" in record]
@@ -99,7 +102,9 @@ def summary_of_records(records: Sequence[JobRecordJson | None]) -> CommitSummary
         return {"records": stored}
     shared_command = commands[0]
     for record in stored:
-        if record and "command" in record and len(record["command"]) == len(shared_command):
+        if not record or "command" not in record:
+            continue
+        if len(record["command"]) == len(shared_command):
             command = record.pop("command")
             record["command_changes"] = {
                 str(index): word for index, word in enumerate(command) if word != shared_command[index]

@@ -1,4 +1,8 @@
-"""How the standbys of a job share one survey of its nodes. See "Surveys" in docs/internals/standby.md."""
+"""The messages with which the standbys of a job share one survey of its nodes.
+
+A survey asks every node about the job. So that not every standby does that, an agent gives one of them the
+*turn*, and passes its summary on to the others. See "Surveys" in docs/internals/standby.md.
+"""
 
 from __future__ import annotations
 
@@ -20,9 +24,9 @@ class TurnQuestion(JobQuestion):
     subject: str
     """Standbys share a survey only if this is equal."""
     standby: str
-    """The one that asks, as NODE/PID-STARTTIME."""
+    """The standby that asks, as NODE/PID-STARTTIME."""
     seconds: float
-    """When its turn ends, unless it asks again."""
+    """How long its turn lasts, unless it asks again."""
     report: NotRequired[SurveyReport]
 
 
@@ -61,7 +65,7 @@ class PresenceSummary(TypedDict):
     running: list[str]
     """The nodes that run a tree."""
     first_nodes: list[str]
-    """Those that run tree 0."""
+    """The nodes that run tree 0."""
     gathers: bool
     """The job is being restored, or the standby of its tree 0 waits."""
     has_waiting_ranks: bool

@@ -138,9 +138,9 @@ class TreeOutline(TypedDict):
     inner_hosts: list[str]
     """The local addresses of those connections."""
     interfaces: NotRequired[dict[str, list[str]]]
-    """Those of its container, if that has a network of its own."""
+    """The addresses of the tree's container by interface, if that has a network of its own."""
     gpus: NotRequired[list[str]]
-    """Their UUIDs; missing unless the tree was taken with GPUs."""
+    """The UUIDs of the tree's GPUs; missing unless it was taken with GPUs."""
     nvlink_domain: NotRequired[str]
 
 
@@ -229,4 +229,4 @@ UP = PhaseKey[PauseEndResult](Phase.UP)
 PAGES = PhaseKey[PagesResult](Phase.PAGES)
 UPLOAD = PhaseKey[PacksChecked](Phase.UPLOAD)
 RESULTS = (PREPARED, OPEN, SKELETON, SHADOW, GO, RELEASE, UP, PAGES, UPLOAD)
-"""Those of a real take."""
+"""The results of a real take, as opposed to a dry run."""

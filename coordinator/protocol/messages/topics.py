@@ -117,7 +117,7 @@ class RollbackOrder(TypedDict, total=False):
     files: str
     """Replaces the `--files` of tree 0's standby, unless empty."""
     sets_aside: bool
-    """Makes that `set-aside`, a value at which older agents would fail."""
+    """Use `--files set-aside`. It has its own field, since older agents would fail at that in `files`."""
     no_replay: str
     """Why a job with the same-step hook is only rolled back."""
 
@@ -127,9 +127,11 @@ class ContainerTreeJson(TypedDict):
 
     tree: int
     incarnation: int
-    """The job's, which all its trees share."""
+    """The job's incarnation, which all its trees share."""
     own_incarnation: int
-    """The record's. It is higher if the tree has migrated to a node that had used the job's number."""
+    """The incarnation in the node's record. It is higher than the job's if the tree has migrated to a node
+    that had already used that number.
+    """
     state: str
     exit_code: int | None
     restored_from: str

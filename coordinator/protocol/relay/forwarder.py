@@ -78,13 +78,15 @@ class _AnswerBatcher:
     def add_message(self, number: int, message: wire.FromNode) -> None:
         serialized = message.SerializeToString()
         messages = self._batch_with_room(len(serialized)).messages
+        # Equal messages in a row, such as the same vote from many nodes, are sent once.
         if messages and messages[-1].message == serialized:
             messages[-1].numbers.append(number)
         else:
             messages.add(numbers=[number], message=serialized)
         if message.vote.yes or message.HasField("question"):
             self._note_answer(number)
-        elif not message.HasField("progress"):  # a no ends the pause, and nodes wait for the other kinds
+        elif not message.HasField("progress"):
+            # Anything else is urgent: a no ends the pause, and a node waits for the reply to the other kinds.
             self._flush()
 
     def add_end(self, end: RelayedEnd) -> None:
@@ -94,6 +96,7 @@ class _AnswerBatcher:
             self._flush()
 
     def _batch_with_room(self, size: int) -> FromRelay:
+        """Return the batch to which `size` more bytes may be added, and make sure that it is sent in time."""
         if self._size + size > service.BATCH_BYTES:
             self._flush()
         self._size += size
@@ -108,7 +111,7 @@ class _AnswerBatcher:
             self._flush()
 
     def _flush(self) -> None:
-        if self._timer is None:
+        if self._timer is None:  # the batch is empty
             return
         self._timer.cancel()
         self._send(self._batch)
@@ -128,10 +131,13 @@ class _Forwarder:
         self._outboxes: dict[int, asyncio.Queue[wire.ToNode | None]] = {}
 
     def handle(self, batch: ToRelay) -> None:
+        """Carry out a batch from the coordinator: new calls, messages, ends of streams and cancellations."""
         calls_to_answer = set()
         for call in batch.calls:
             if call.method == "Operate":
                 outbox: asyncio.Queue[wire.ToNode | None] = asyncio.Queue()
+                # Protobuf merges concatenated messages, so this adds the part that all calls of the batch
+                # share.
                 outbox.put_nowait(wire.ToNode.FromString(call.request + batch.shared))
                 self._outboxes[call.number] = outbox
                 self._start(call.number, self._operate(call, outbox))
@@ -181,9 +187,8 @@ class _Forwarder:
         if not agent_service.is_unary(call.method) or not await _is_connected_by(channel, begin_by):
             return RelayedEnd(code="UNAVAILABLE", details="no connection in time", not_begun=True)
         request = agent_service.parse_request(call.method, call.request)
-        reply = await agent_service.call(channel, call.method, call.service)(
-            request, timeout=call.timeout_seconds, metadata=_metadata(call)
-        )
+        method = agent_service.call(channel, call.method, call.service)
+        reply = await method(request, timeout=call.timeout_seconds, metadata=_metadata(call))
         return RelayedEnd(reply=reply.SerializeToString())
 
     async def _operate(self, call: RelayedCall, outbox: asyncio.Queue[wire.ToNode | None]) -> RelayedEnd:

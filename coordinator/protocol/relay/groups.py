@@ -53,19 +53,24 @@ class RelayRoutes:
         self._who = who
 
     def divide(self, calls: Mapping[_K, str]) -> dict[RelayGroup | None, list[_K]]:
-        """Divide calls by the group of their node. None stands for those that must be made directly."""
+        """Divide calls by the group of their node. None stands for those that must be made directly.
+
+        :param calls: the node of each call, by a key of the caller's choice.
+        """
         groups = _groups_by_node(asyncio.get_running_loop(), self._identity)
-        # The square root makes the work of the coordinator and of one relay smallest together.
+        # Groups of the square root of all nodes, rounded up, minimize the coordinator's plus a relay's work.
         group_size = math.isqrt(len(self._nodes) - 1) + 1
         ungrouped_nodes = [node for node in self._nodes if node not in groups]
         if len(ungrouped_nodes) >= group_size:  # a few spares are not worth a relay
             for first in range(0, len(ungrouped_nodes), group_size):
                 groups.update(dict.fromkeys(ungrouped_nodes[first : first + group_size], RelayGroup()))
+
         now = runtime.monotonic()
         calls_by_group: dict[RelayGroup | None, list[_K]] = defaultdict(list)
         for key, node in calls.items():
             group = groups.get(node) if node in self._nodes else None
-            calls_by_group[group if group and group.serves(node, now) else None].append(key)
+            is_relayed = group is not None and group.serves(node, now)
+            calls_by_group[group if is_relayed else None].append(key)
         return calls_by_group
 
     async def links_of(self, calls: Mapping[_K, str]) -> dict[_K, RelayLink]:
@@ -74,9 +79,12 @@ class RelayRoutes:
         links = await asyncio.gather(
             *(self.link_of(group, [calls[key] for key in keys]) for group, keys in groups.items())
         )
-        pairs = zip(links, groups.values(), strict=True)
-        # A relay may have been lost while we waited for another.
-        return {key: link for link, keys in pairs if link and not link.is_closed for key in keys}
+        link_by_call: dict[_K, RelayLink] = {}
+        for link, keys in zip(links, groups.values(), strict=True):
+            # A relay may have been lost while we waited for another.
+            if link and not link.is_closed:
+                link_by_call.update(dict.fromkeys(keys, link))
+        return link_by_call
 
     async def link_of(self, group: RelayGroup | None, members: Sequence[str]) -> RelayLink | None:
         """Return the connection to a group's relay, or None if its members must be called directly.
@@ -95,6 +103,7 @@ class RelayRoutes:
             return None
         link = next((link for link in group.links if link.node in members), None)
         if link is None:
+            # After each failure, the next member gets its turn.
             relay = members[group.failures % len(members)]
             link = RelayLink(relay, self._nodes[relay], self._tls_files, self._who)
             group.links.append(link)
@@ -103,4 +112,5 @@ class RelayRoutes:
 
 @cache
 def _groups_by_node(_loop: asyncio.AbstractEventLoop, _identity: TlsIdentity) -> dict[str, RelayGroup]:
+    """Return this process's table of groups, which callers fill. The arguments are only the cache key."""
     return {}

@@ -45,7 +45,7 @@ class RelayLink:
         self._on_end: dict[int, Callable[[RelayedEnd], None]] = {}
         self._on_message: dict[int, tuple[OnMessage, str]] = {}
         self._unsent: deque[ToRelay] = deque()
-        # Of the last unsent batch: its bytes, and what its calls share.
+        # The size of the last unsent batch, and the part of their first message that its calls share.
         self._last_size = 0
         self._last_shared = b""
         self._has_unsent = asyncio.Event()
@@ -108,6 +108,7 @@ class RelayLink:
             self._batch_with_room(0).cancelled.append(number)
 
     def _begin(self, call: RelayedCall, on_end: Callable[[RelayedEnd], None], shared: bytes = b"") -> int:
+        """Add a call to the next batch, and return the number that identifies it on this link."""
         call.number = next(self._numbers)
         self._on_end[call.number] = on_end
         if shared != self._last_shared:
@@ -116,6 +117,7 @@ class RelayLink:
         batch = self._batch_with_room(len(call.request))
         if not batch.calls:
             batch.shared = shared
+            # This deadline is on the relay's clock. The relay begins none of these calls after it.
             batch.begin_by = runtime.boottime() + self._clock_offset + service.PATIENCE.total_seconds()
         batch.calls.append(call)
         return call.number
@@ -154,6 +156,7 @@ class RelayLink:
         await channel.close()
 
     async def _use(self, stream: Any) -> None:
+        """Challenge the relay to prove its key, and then handle its batches until the stream ends."""
         challenge = runtime.token_bytes(_CHALLENGE_BYTES)
         self._batch_with_room(0).challenge = challenge
         writer_task = asyncio.create_task(self._write_until_idle(stream))
@@ -170,6 +173,7 @@ class RelayLink:
             writer_task.cancel()
 
     async def _write_until_idle(self, stream: Any) -> None:
+        """Send batches as they come. Close the link once it has been idle and has no open call."""
         with dropping(grpc.RpcError, asyncio.InvalidStateError):  # the reader learns it too
             while self._unsent or self._on_end:
                 while self._unsent:
@@ -198,7 +202,8 @@ class RelayLink:
 
     def _end(self, end: RelayedEnd) -> None:
         self._on_message.pop(end.number, None)
-        self._on_end.pop(end.number)(end)
+        on_end = self._on_end.pop(end.number)
+        on_end(end)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,8 @@
 """A relay's proof that it holds a coordinator's key.
 
-A relay reads other nodes' requests, and could forge their answers. That gives nothing to a node that may
-command them anyway, but TLS shows only the node's own certificate.
+A relay reads other nodes' requests, and could forge their answers. So only a node with a coordinator's key
+may relay, since it could command those nodes anyway. TLS shows only the node's own certificate, so the relay
+also signs a random challenge with the coordinator's key.
 """
 
 from __future__ import annotations
@@ -23,7 +24,8 @@ _PURPOSE = b"cw-snapshot relay\0"
 
 
 def prove(coordinator: TlsFiles, challenge: bytes) -> FromRelay:
-    """Sign a challenge. It must come from a coordinator, or a node could pass on the one that it got.
+    """Sign a challenge. The caller must have checked that it comes from a coordinator. Otherwise a node
+    without the key could have us sign a challenge that was put to that node.
 
     :raises ValueError: the key is neither an ECDSA nor an RSA key.
     """
@@ -58,5 +60,6 @@ def _is_coordinators(certificate: x509.Certificate, ours: TlsFiles) -> bool:
         return False
     # Only our own file says which intermediate authorities count.
     _, our_chain, _ = ours.content
-    signers = [*ours.authorities, *x509.load_pem_x509_certificates(our_chain)[1:]]
+    _, *intermediates = x509.load_pem_x509_certificates(our_chain)
+    signers = [*ours.authorities, *intermediates]
     return any(is_signed_by(certificate, signer) for signer in signers)

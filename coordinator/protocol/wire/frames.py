@@ -9,6 +9,7 @@ import threading
 from typing import Protocol, TypeVar
 
 _LENGTH = struct.Struct("<I")
+_RECEIVE_BYTES = 1 << 20
 MAX_MESSAGE_BYTES = 64 << 20
 """The maximum size in bytes of a message between an agent and its worker. The longest ones ask which chunks
 to store, with 32 bytes for each chunk.
@@ -47,7 +48,9 @@ class FramedSocket:
             self._socket.sendall(_LENGTH.pack(len(body)) + body)
 
     def receive(self, message: _M) -> _M | None:
-        """Parse the next message into `message`. Returns None at EOF, even in mid-message."""
+        """Parse the next message into `message`, and return that. Return None at EOF, even in mid-message,
+        and if the message is too large.
+        """
         head = self._read(_LENGTH.size)
         if head is None:
             return None
@@ -62,7 +65,7 @@ class FramedSocket:
         parts = []
         while count:
             try:
-                part = self._socket.recv(min(count, 1 << 20))
+                part = self._socket.recv(min(count, _RECEIVE_BYTES))
             except OSError:
                 return None
             if not part:

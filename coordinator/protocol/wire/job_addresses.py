@@ -32,17 +32,24 @@ def encode_job_addresses(request: NodeRestoreRequest) -> bytes:
 
 def without_job_addresses(request: NodeRestoreRequest) -> NodeRestoreRequest:
     """Return a tree's request without what `encode_job_addresses` holds."""
-    return _with_tables(request, {}, {}, {}, {})
+    return _with_tables(request, peers={}, endpoints={}, former={}, recorded={})
 
 
 def with_job_addresses(request: NodeRestoreRequest, encoded: bytes) -> NodeRestoreRequest:
     """Return a tree's request with the tables put back."""
     columns = json.loads(zstandard.decompress(encoded))
-    return _with_tables(request, *(dict(zip(keys, values, strict=True)) for keys, values in columns))
-
-
-def _with_tables(request: NodeRestoreRequest, *tables: dict[str, str]) -> NodeRestoreRequest:
-    assert request.addresses is not None, "trees on agents are placed"
+    tables = [dict(zip(keys, values, strict=True)) for keys, values in columns]
     peers, endpoints, former, recorded = tables
+    return _with_tables(request, peers, endpoints, former, recorded)
+
+
+def _with_tables(
+    request: NodeRestoreRequest,
+    peers: dict[str, str],
+    endpoints: dict[str, str],
+    former: dict[str, str],
+    recorded: dict[str, str],
+) -> NodeRestoreRequest:
+    assert request.addresses is not None, "trees on agents are placed"
     addresses = AddressTables(request.addresses.own, peers, endpoints, former)
     return replace(request, addresses=addresses, record={**request.record, "former_addresses": recorded})

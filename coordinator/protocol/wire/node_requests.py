@@ -38,6 +38,7 @@ def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begi
 
     :param gpu: the job uses GPUs.
     """
+    # `protocol` is the lowest version that can serve the request. Each newer feature below raises it.
     begin = wire.Begin(
         job=request.job,
         tree=request.tree,
@@ -72,12 +73,14 @@ def to_wire(request: NodeRequest, settings: Settings, *, gpu: bool) -> wire.Begi
             group = request.group
             begin.take.group.CopyFrom(wire.Group(trees=group.trees, host=group.host, key=group.key))
         return begin
+
     if isinstance(request, NodeMigrationRequest):
         needs_newer_agent = request.gpu or request.containers
         begin.protocol = service.GPU_MIGRATION_PROTOCOL if needs_newer_agent else service.MIGRATION_PROTOCOL
         begin.pause_limit_seconds = settings.pause_limit.total_seconds()
         begin.move.CopyFrom(_migration_to_wire(request))
         return begin
+
     assert request.addresses is not None, "trees on agents are placed"
     begin.pause_limit_seconds = deadlines.restored_hold(gpu=gpu).total_seconds()
     begin.restore.CopyFrom(
@@ -126,9 +129,13 @@ def _migration_to_wire(request: NodeMigrationRequest) -> wire.BeginMove:
     )
 
 
-def _address_tables(told: wire.BeginRestore | wire.BeginMove) -> AddressTables:
-    tables = (told.own_addresses, told.peer_addresses, told.endpoints, told.former_addresses)
-    return AddressTables(*map(dict, tables))
+def _address_tables(message: wire.BeginRestore | wire.BeginMove) -> AddressTables:
+    return AddressTables(
+        own=dict(message.own_addresses),
+        peers=dict(message.peer_addresses),
+        endpoints=dict(message.endpoints),
+        former=dict(message.former_addresses),
+    )
 
 
 def from_wire(begin: wire.Begin) -> NodeRequest:
@@ -176,20 +183,21 @@ def from_wire(begin: wire.Begin) -> NodeRequest:
     return with_job_addresses(request, restore.job_addresses) if restore.job_addresses else request
 
 
-def _restore_from_wire(begin: wire.Begin, told: wire.BeginRestore) -> NodeRestoreRequest:
+def _restore_from_wire(begin: wire.Begin, restore: wire.BeginRestore) -> NodeRestoreRequest:
+    into = restore.into
     return NodeRestoreRequest(
-        begin.job,
-        begin.tree,
-        told.snapshot,
-        ManifestRef(told.manifest, told.manifest_size, peers=tuple(told.locations)),
-        told.incarnation,
-        json.loads(told.record or "{}"),
-        FilePolicy(told.files),
-        Path(told.redirect_to) if told.redirect_to else None,
-        told.trust,
-        told.plan_only,
-        _address_tables(told),
-        Placeholder(told.into.pid, told.into.starttime, told.into.tether) if told.HasField("into") else None,
+        job=begin.job,
+        tree=begin.tree,
+        snapshot=restore.snapshot,
+        manifest=ManifestRef(restore.manifest, restore.manifest_size, peers=tuple(restore.locations)),
+        incarnation=restore.incarnation,
+        record=json.loads(restore.record or "{}"),
+        files=FilePolicy(restore.files),
+        redirect_to=Path(restore.redirect_to) if restore.redirect_to else None,
+        trust=restore.trust,
+        plan_only=restore.plan_only,
+        addresses=_address_tables(restore),
+        into=Placeholder(into.pid, into.starttime, into.tether) if restore.HasField("into") else None,
     )
 
 

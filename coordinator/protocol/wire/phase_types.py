@@ -21,7 +21,7 @@ INPUTS: dict[Phase, Any] = {
     Phase.CUT: migration.CutInput,
     Phase.REBUILD: migration.RebuildInput,
 }
-"""No two kinds of operation send an input with the same phase."""
+"""The type of each phase's input. No two kinds of operation send an input with the same phase."""
 
 
 def check_input(phase: Phase, message: object) -> None:
@@ -30,8 +30,9 @@ def check_input(phase: Phase, message: object) -> None:
     :raises BadMessageError: it has not the declared type.
     """
     declared = INPUTS.get(phase, dict)
-    # A source has nothing to reroute.
-    if phase is Phase.REBUILD and isinstance(message, dict) and "routes" not in message:
+    # In REBUILD, a migration's source gets another input than the others, since it has nothing to reroute.
+    lacks_routes = isinstance(message, dict) and "routes" not in message
+    if phase is Phase.REBUILD and lacks_routes:
         declared = migration.SourceInput
     check(message, declared, f"The coordinator's input for the phase {phase}")
 
@@ -44,12 +45,14 @@ def check_result(begin: wire.Begin, phase: Phase, message: object, participant: 
     """
     kind = begin.WhichOneof("kind")
     for result_type in _result_types(kind, begin.move.role, phase, plan_only=begin.take.plan_only):
-        if result_type is not dict or not isinstance(message, dict):
-            check(message, result_type, f"The result of the phase {phase} from {participant}")
+        if result_type is dict and isinstance(message, dict):  # there are no fields to check
+            continue
+        check(message, result_type, f"The result of the phase {phase} from {participant}")
 
 
 @cache
 def _result_types(kind: str | None, role: str, phase: Phase, *, plan_only: bool) -> list[Any]:
+    """Return the types that a phase's result must all fit; only `dict` if none is declared."""
     keys: tuple[PhaseKey[Any], ...] = migration.RESULTS
     if kind == "take":
         keys = (take.PLAN,) if plan_only else take.RESULTS

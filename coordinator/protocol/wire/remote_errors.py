@@ -1,4 +1,4 @@
-"""Local representation of errors from other nodes."""
+"""Encodes errors for other nodes, and rebuilds the errors that they send."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from cw_snapshot.legacy.error_codes import BLAME_BY_CODE, RETRY_BY_CODE
 class RemoteError(CwError):
     """{told}"""
 
-    # An error class normally fixes these values; here they come over the wire.
+    # An error from another node. As in every error class, the docstring is the template of the message.
+    # Other classes fix their code, fix and exit code; here these come over the wire.
 
     exit_code = ExitCode.INTERNAL
 
@@ -31,6 +32,7 @@ class RemoteError(CwError):
 
 
 def _retry_of(document: dict[str, Any]) -> Retry:
+    # Older agents send no `retry`, so it is looked up by the error's code.
     stated = document.get("retry") or RETRY_BY_CODE.get(document["code"])
     # A newer agent may know more values.
     return Retry(stated) if stated in list(Retry) else Retry.AFTER_FIX
@@ -40,7 +42,7 @@ def _blame_of(document: dict[str, Any]) -> Blame:
     stated = document.get("blames") or BLAME_BY_CODE.get(document["code"])
     if stated:
         return Blame(stated) if stated in list(Blame) else Blame.UNKNOWN
-    # The table has all codes of older agents whose data is not the snapshot's.
+    # BLAME_BY_CODE has every integrity error of older agents that is not about a snapshot.
     if document["exit_code"] == ExitCode.INTEGRITY:
         return Blame.SNAPSHOT
     return BLAME_BY_EXIT_CODE.get(document["exit_code"], Blame.UNKNOWN)

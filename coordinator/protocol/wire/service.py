@@ -72,11 +72,15 @@ _UNARY: dict[str, tuple[Any, Any]] = {
     "Notice": (wire.JobQuery, wire.Nothing),
     "Ask": (wire.Question, wire.Reply),
 }
+"""The types of the request and the reply of each method that is not a stream."""
 
 
+# For each feature, the lowest protocol version with which an agent can serve it.
+_FIRST_PROTOCOL = 1
+_GPU_PROTOCOL = 3
 PLAN_PROTOCOL = 4
-"""The lowest protocol version with which an agent can serve `take --plan`."""
-MIGRATION_PROTOCOL = NCCL_PROTOCOL = 5
+MIGRATION_PROTOCOL = 5
+NCCL_PROTOCOL = 5
 CONTAINER_PROTOCOL = 6
 GROUPS_PROTOCOL = 7
 GPU_MIGRATION_PROTOCOL = 8
@@ -89,7 +93,7 @@ def needed_protocol(*, gpu: bool) -> int:
 
     :param gpu: the job may use GPUs.
     """
-    return 3 if gpu else 1
+    return _GPU_PROTOCOL if gpu else _FIRST_PROTOCOL
 
 
 def is_plan(begin: wire.Begin) -> bool:
@@ -150,11 +154,13 @@ def is_unary(method: str) -> bool:
 
 
 def parse_request(method: str, data: bytes) -> Any:
-    return _UNARY[method][0].FromString(data)
+    request_type, _ = _UNARY[method]
+    return request_type.FromString(data)
 
 
 def parse_reply(method: str, data: bytes) -> Any:
-    return _UNARY[method][1].FromString(data)
+    _, reply_type = _UNARY[method]
+    return reply_type.FromString(data)
 
 
 def client_options(node: str, replaced: Sequence[tuple[str, int]] = ()) -> list[tuple[str, Any]]:
