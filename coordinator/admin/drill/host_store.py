@@ -28,8 +28,8 @@ def enter_empty_network() -> None:
     :raises OSError: it is not allowed.
     """
     if LIBC.unshare(CLONE_NEWNET) != 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number), "a new network namespace")
+        error_number = ctypes.get_errno()
+        raise OSError(error_number, os.strerror(error_number), "a new network namespace")
 
 
 class HostNetworkBackend(Backend):
@@ -44,10 +44,10 @@ class HostNetworkBackend(Backend):
         self._inner = inner
         self._pool = ThreadPoolExecutor(threads, thread_name_prefix="store")
         # A pool starts its threads lazily, from the calling thread.
-        everybody = threading.Barrier(threads + 1)
+        all_started = threading.Barrier(threads + 1)
         for _ in range(threads):
-            self._pool.submit(everybody.wait)
-        everybody.wait()
+            self._pool.submit(all_started.wait)
+        all_started.wait()
 
     def _call_on_host(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         return self._pool.submit(function, *args, **kwargs).result()

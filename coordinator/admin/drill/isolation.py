@@ -92,35 +92,35 @@ def isolate_files(memory: Path, shared: Sequence[Path]) -> dict[str, MountProtec
     :raises NotIsolatedError: a path can't be protected.
     """
     roots = [entry.path for entry in os.scandir("/") if entry.is_dir(follow_symlinks=False)]
-    found = paths_to_protect(visible_to(os.getpid()).values(), roots)
-    covers: dict[str, MountProtection] = {}
+    paths = paths_to_protect(visible_to(os.getpid()).values(), roots)
+    protections: dict[str, MountProtection] = {}
     with ExitStack() as stack:
 
-        def opened(path: str | Path) -> str:
+        def pin_path(path: str | Path) -> str:
             """Return a /proc path that keeps referring to `path`, whatever is mounted over it later."""
             fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
             stack.callback(os.close, fd)
             return f"/proc/self/fd/{fd}"
 
         _mount("tmpfs", str(memory), "tmpfs", 0, "mode=700")
-        upper = opened(memory)
-        lower = {}
-        for place in found:
+        upper = pin_path(memory)
+        lower_layers = {}
+        for place in paths:
             with suppress(OSError):  # what root can't reach, such as another user's FUSE, nobody reaches
-                lower[place] = opened(place)
-        kept = {path: opened(path) for path in shared}
-        for number, (place, source) in enumerate(lower.items()):
+                lower_layers[place] = pin_path(place)
+        shared_sources = {path: pin_path(path) for path in shared}
+        for number, (place, source) in enumerate(lower_layers.items()):
             try:
-                covers[place] = _protect(place, source, f"{upper}/{number}")
+                protections[place] = _protect(place, source, f"{upper}/{number}")
             except (NotIsolatedError, FileNotFoundError):
                 if os.path.lexists(place):  # else it was removed meanwhile, as when a container ends
                     raise
-        for path, source in kept.items():
+        for path, source in shared_sources.items():
             _mount(source, str(path), None, _MS_BIND)
         _mount("tmpfs", str(_SHARED_MEMORY), "tmpfs", 0, "mode=1777")
         # The layers keep it alive; its mount point would block removal of the folder.
         LIBC.umount2(os.fsencode(upper), _MNT_DETACH)
-    return covers
+    return protections
 
 
 def empty_folders(folders: Iterable[Path]) -> None:
@@ -134,9 +134,9 @@ def _protect(place: str, source: str, layer: str) -> MountProtection:
     if Path(source).is_dir():
         for part in ("upper", "work"):
             Path(layer, part).mkdir(parents=True)
-        own = Path(source).stat()
-        os.chown(f"{layer}/upper", own.st_uid, own.st_gid)
-        Path(layer, "upper").chmod(own.st_mode & 0o7777)
+        source_stat = Path(source).stat()
+        os.chown(f"{layer}/upper", source_stat.st_uid, source_stat.st_gid)
+        Path(layer, "upper").chmod(source_stat.st_mode & 0o7777)
         with suppress(NotIsolatedError):
             options = f"lowerdir={source},upperdir={layer}/upper,workdir={layer}/work"
             _mount("overlay", place, "overlay", 0, options)
@@ -147,8 +147,8 @@ def _protect(place: str, source: str, layer: str) -> MountProtection:
 
 
 def _mount(source: str | None, target: str, kind: str | None, flags: int, options: str = "") -> None:
-    words = [None if word is None else os.fsencode(word) for word in (source, target, kind)]
-    if LIBC.mount(*words, ctypes.c_ulong(flags), os.fsencode(options)) != 0:
+    c_strings = [None if word is None else os.fsencode(word) for word in (source, target, kind)]
+    if LIBC.mount(*c_strings, ctypes.c_ulong(flags), os.fsencode(options)) != 0:
         raise NotIsolatedError(why=f"{target}: {os.strerror(ctypes.get_errno())}")
 
 
@@ -161,7 +161,7 @@ def set_up_loopback(addresses: Iterable[str]) -> None:
     lines += [
         f"address add {address}/{128 if ':' in address else 32} dev lo" for address in sorted(set(addresses))
     ]
-    done = subprocess.run(
+    process = subprocess.run(
         [tool("ip"), "-batch", "-"],
         input="\n".join(lines) + "\n",
         capture_output=True,
@@ -169,5 +169,5 @@ def set_up_loopback(addresses: Iterable[str]) -> None:
         errors="replace",
         check=False,
     )
-    if done.returncode:
-        raise NotIsolatedError(why=done.stderr.strip())
+    if process.returncode:
+        raise NotIsolatedError(why=process.stderr.strip())

@@ -53,11 +53,11 @@ def local_copy(repository: Repository, commit: Commit, folder: Path, settings: S
     """
     key = KeyFile(secrets.token_bytes(_KEY_BYTES), "the drill's own")
     target = Repository.init(open_backend(folder, create=True), keys=[key])
-    writing, limits = share_memory(settings)
+    writer_settings, limits = share_memory(settings)
     copier = SnapshotCopier(
         repository,
         target,
-        lambda broker: tree_writer(target, broker, writing, lambda _: None),
+        lambda broker: tree_writer(target, broker, writer_settings, lambda _: None),
         threads=settings.threads,
         limits=limits,
     )
@@ -76,51 +76,53 @@ def restore_on_lab(
         and was used as it is now.
     """
     empty_folders([Path("/run/netns"), Path("/run/cw-snapshot")])
-    words = ["lab", "up", "--lab", _LAB, "--nodes", str(len(commit.nodes)), "--nics", "1", "--json"]
-    done = subprocess.run(
-        [sys.executable, "-I", "-m", "cw_snapshot.cli", *words],
+    arguments = ["lab", "up", "--lab", _LAB, "--nodes", str(len(commit.nodes)), "--nics", "1", "--json"]
+    lab_up = subprocess.run(
+        [sys.executable, "-I", "-m", "cw_snapshot.cli", *arguments],
         capture_output=True,
         text=True,
         errors="replace",
         check=False,
     )
-    if done.returncode:
-        raise NoDrillLabError(evidence=done.stderr.splitlines())
-    nodes = [node["node"] for node in json.loads(done.stdout)["nodes"]]
-    changed = _restore_on(nodes, commit, repository, settings)
-    return [tree_store(_FOLDER / "nodes" / node, number) for number, node in enumerate(nodes)], changed
+    if lab_up.returncode:
+        raise NoDrillLabError(evidence=lab_up.stderr.splitlines())
+    nodes = [node["node"] for node in json.loads(lab_up.stdout)["nodes"]]
+    changed_files = _restore_on(nodes, commit, repository, settings)
+    return [tree_store(_FOLDER / "nodes" / node, number) for number, node in enumerate(nodes)], changed_files
 
 
 def replay_on_lab(commit: Commit, repository: Repository, settings: Settings) -> SameStepReport:
     """Try a same-step recovery of the job that :func:`restore_on_lab` has restored."""
     job = JobRecords(settings.state_dir).cluster.find(commit.ref.job)
     assert job is not None
-    again = partial(_restore_on, job.nodes, commit, repository, settings)
+    restore_again = partial(_restore_on, job.nodes, commit, repository, settings)
     state_dirs = [_FOLDER / "nodes" / node for node in job.nodes]
-    return check_replay(job, Cluster.load(_FOLDER / "cluster.json"), state_dirs, again)
+    return check_replay(job, Cluster.load(_FOLDER / "cluster.json"), state_dirs, restore_again)
 
 
 def _restore_on(nodes: list[str], commit: Commit, repository: Repository, settings: Settings) -> list[str]:
     cluster = Cluster.load(_FOLDER / "cluster.json")
-    site = ClusterExecutor(JobRecords(settings.state_dir), settings, nodes, cluster)
-    return restore_despite_changed_files(commit, site, repository, NoProgress())
+    executor = ClusterExecutor(JobRecords(settings.state_dir), settings, nodes, cluster)
+    return restore_despite_changed_files(commit, executor, repository, NoProgress())
 
 
 def restore_despite_changed_files(
-    commit: Commit, site: Executor, repository: Repository, progress: ProgressSink
+    commit: Commit, executor: Executor, repository: Repository, progress: ProgressSink
 ) -> list[str]:
     """Restore a snapshot for a drill although the job's files have changed since. Files that have grown are
     cut back to their size at the snapshot; if that is not enough, the files are used as they are now.
 
     Return a message for each file that was used as it is.
     """
-    changed: list[str] = []
-    for files in (FilePolicy.REWIND, FilePolicy.KEEP):
+    changed_files: list[str] = []
+    for file_policy in (FilePolicy.REWIND, FilePolicy.KEEP):
         try:
-            restore(RestoreRequest(commit.ref, files, lease=timedelta()), site, repository, progress)
+            restore(
+                RestoreRequest(commit.ref, file_policy, lease=timedelta()), executor, repository, progress
+            )
             break
         except CwError as error:
-            if files is FilePolicy.KEEP or error.code != "files-differ":
+            if file_policy is FilePolicy.KEEP or error.code != "files-differ":
                 raise
-            changed = error.evidence
-    return changed
+            changed_files = error.evidence
+    return changed_files

@@ -61,32 +61,32 @@ def check_progress(report: DrillReport, stores: Sequence[JobStore], run_for: tim
 
     :param stores: the job records of each of its trees.
     """
-    printed = _log_bytes(report.job, stores)
-    living: list[TreeProcess] = []
+    log_bytes_before = _log_bytes(report.job, stores)
+    living_processes: list[TreeProcess] = []
     for store in stores:
         with suppress(tree.TreeGoneError, procfs.ProcessGoneError):  # it has ended already
-            living += tree.find(store.find(report.job).record.root_pid).living
-    ranks = group_by_rank(living, _rank)
-    before = {rank: _cpu_seconds(processes) for rank, processes in ranks.items()}
-    begun = time.monotonic()
-    while not (ended := _ended_trees(report.job, stores)):
-        if time.monotonic() - begun >= run_for.total_seconds():
+            living_processes += tree.find(store.find(report.job).record.root_pid).living
+    ranks = group_by_rank(living_processes, _rank)
+    cpu_seconds_before = {rank: _cpu_seconds(processes) for rank, processes in ranks.items()}
+    started_at = time.monotonic()
+    while not (ended_trees := _ended_trees(report.job, stores)):
+        if time.monotonic() - started_at >= run_for.total_seconds():
             break
         time.sleep(_POLL.total_seconds())
-    report.watched_seconds = round(time.monotonic() - begun, 3)
-    report.output_bytes = _log_bytes(report.job, stores) - printed
-    if ended:
-        report.ended = ended[0].describe()
+    report.watched_seconds = round(time.monotonic() - started_at, 3)
+    report.output_bytes = _log_bytes(report.job, stores) - log_bytes_before
+    if ended_trees:
+        report.ended = ended_trees[0].describe()
         report.problems += [
-            f"the job {view.describe()}" for view in ended if view.exit_code != 0 or view.signal
+            f"the job {view.describe()}" for view in ended_trees if view.exit_code != 0 or view.signal
         ]
         return
     for rank, processes in ranks.items():
-        used = _cpu_seconds(processes) - before[rank]
-        report.ranks.append(RankActivity(rank, len(processes), round(used, 6)))
-        if used <= 0:
+        cpu_seconds = _cpu_seconds(processes) - cpu_seconds_before[rank]
+        report.ranks.append(RankActivity(rank, len(processes), round(cpu_seconds, 6)))
+        if cpu_seconds <= 0:
             name = "the job" if rank is None else f"rank {rank}"
-            pids = ", ".join(str(m.ns_pid) for m in processes)
+            pids = ", ".join(str(process.ns_pid) for process in processes)
             report.problems.append(f"{name} (pid {pids}) used no CPU time")
 
 
@@ -99,19 +99,19 @@ def group_by_rank(
     members: Sequence[TreeProcess], rank_of: Callable[[TreeProcess], int | None]
 ) -> dict[int | None, list[TreeProcess]]:
     """Group processes by the rank in their environment. Without ranks, all form one group."""
-    found: dict[int | None, list[TreeProcess]] = {}
+    by_rank: dict[int | None, list[TreeProcess]] = {}
     for member in members:
-        found.setdefault(rank_of(member), []).append(member)
-    if len(found) > 1:
-        found.pop(None, None)  # launchers, which only wait
-    return dict(sorted(found.items(), key=lambda group: group[0] or 0))
+        by_rank.setdefault(rank_of(member), []).append(member)
+    if len(by_rank) > 1:
+        by_rank.pop(None, None)  # launchers, which only wait
+    return dict(sorted(by_rank.items(), key=lambda group: group[0] or 0))
 
 
 def _rank(member: TreeProcess) -> int | None:
     with suppress(OSError, ValueError):
-        for word in Path(f"/proc/{member.pid}/environ").read_bytes().split(b"\0"):
-            if word.startswith(b"RANK="):
-                return int(word[5:])
+        for variable in Path(f"/proc/{member.pid}/environ").read_bytes().split(b"\0"):
+            if variable.startswith(b"RANK="):
+                return int(variable[5:])
     return None
 
 
@@ -119,13 +119,13 @@ def _cpu_seconds(members: Sequence[TreeProcess]) -> float:
     """Return the total CPU seconds that these processes have used. They are read in nanoseconds, from
     schedstat, because a rank that mostly sleeps uses very little.
     """
-    total = 0
+    nanoseconds = 0
     for member in members:
         with suppress(procfs.ProcessGoneError, OSError):
             for thread in procfs.thread_ids(member.pid):
                 path = f"/proc/{member.pid}/task/{thread}/schedstat"
-                total += int(Path(path).read_text().split()[0])
-    return total / 1e9
+                nanoseconds += int(Path(path).read_text().split()[0])
+    return nanoseconds / 1e9
 
 
 def _log_bytes(job: str, stores: Sequence[JobStore]) -> int:

@@ -55,7 +55,7 @@ def check_replay(
     """
     stores = [tree_store(folder, tree) for tree, folder in enumerate(state_dirs)]
     with ExitStack() as files:
-        mirrored = any(whole_slots(one, job.id) for one in state_dirs)
+        mirrored = any(whole_slots(state_dir, job.id) for state_dir in state_dirs)
         undisturbed = _ask_for_checksums(job.id, stores, files, hold=True, at_version=mirrored)
         if not _await_checksums(job.id, stores, undisturbed):
             return DrilledReplay(reason="the job has made no further step")
@@ -90,15 +90,19 @@ def check_replay(
         return report
 
 
-def first_difference(expected: dict[str, Any], found: dict[str, Any]) -> str:
+def first_difference(expected: dict[str, Any], actual: dict[str, Any]) -> str:
     """Say how a replay's checksums differ from the undisturbed copy's, or return ""."""
-    if not expected or found.get("step") != expected["step"]:
+    if not expected or actual.get("step") != expected["step"]:
         return "the replay could not be compared with an undisturbed copy"
     for part in ("state", "kept"):
-        first = expected[part]
-        second = found[part]
-        if first != second:
-            only_one_has = [entry for entry in (*first, *second) if entry not in first or entry not in second]
+        expected_entries = expected[part]
+        actual_entries = actual[part]
+        if expected_entries != actual_entries:
+            only_one_has = [
+                entry
+                for entry in (*expected_entries, *actual_entries)
+                if entry not in expected_entries or entry not in actual_entries
+            ]
             name = str(only_one_has[0][0])[:200] if only_one_has else "the order of the tensors"
             return (
                 f"{name} differs between the replay and an undisturbed copy of the job after step "
@@ -122,15 +126,17 @@ def _ask_for_checksums(
 ) -> dict[int, IO[bytes]]:
     """Return the file into which each rank will write them. There are none if a hook can't or is off."""
     ranks = _ranks(job, stores)
-    number = secrets.randbits(48) + 1
-    if any(one.mirrors is None or one.obstacle for one in ranks):
+    request_number = secrets.randbits(48) + 1
+    if any(hooked.mirrors is None or hooked.obstacle for hooked in ranks):
         return {}
-    asked: dict[int, IO[bytes]] = {}
+    checksum_files: dict[int, IO[bytes]] = {}
     options: dict[str, Any] = {"at_version": True} if at_version else {}  # older hooks would refuse it
-    for one in ranks:
-        asked[one.rank] = files.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
-        ask_hook(one.pid, "compare", [asked[one.rank]], number=number, hold=hold, **options)
-    return asked
+    for hooked in ranks:
+        checksum_files[hooked.rank] = files.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
+        ask_hook(
+            hooked.pid, "compare", [checksum_files[hooked.rank]], number=request_number, hold=hold, **options
+        )
+    return checksum_files
 
 
 def _await_checksums(job: str, stores: Sequence[JobStore], files: dict[int, IO[bytes]]) -> bool:
@@ -145,11 +151,11 @@ def _await_checksums(job: str, stores: Sequence[JobStore], files: dict[int, IO[b
 
 def _await_copies(job: str, state_dirs: Sequence[Path], files: dict[int, IO[bytes]]) -> bool:
     """Wait until the version after the step at which the ranks stand still is on two nodes for each rank."""
-    wanted = [(rank, _read(file)["step"]) for rank, file in files.items()]
+    versions = [(rank, _read(file)["step"]) for rank, file in files.items()]
     deadline = time.monotonic() + _COPY_LIMIT.total_seconds()
     while time.monotonic() < deadline:
         copies = Counter(slot.stamp[:2] for folder in state_dirs for slot in whole_slots(folder, job))
-        if all(copies[version] > 1 for version in wanted):
+        if all(copies[version] > 1 for version in versions):
             return True
         raise_if_interrupted()
         time.sleep(_POLL_SECONDS)
@@ -161,7 +167,9 @@ def _read(file: IO[bytes] | None) -> dict[str, Any]:
     if file is not None:
         size = min(os.fstat(file.fileno()).st_size, _MOST_REPORT_BYTES)
         with suppress(ValueError, TypeError, KeyError, RecursionError):
-            told = json.loads(os.pread(file.fileno(), size, 0))
-            parts = {part: [(name, checksum) for name, checksum in told[part]] for part in ("state", "kept")}
-            return {"step": int(told["step"]), **parts}
+            document = json.loads(os.pread(file.fileno(), size, 0))
+            parts = {
+                part: [(name, checksum) for name, checksum in document[part]] for part in ("state", "kept")
+            }
+            return {"step": int(document["step"]), **parts}
     return {}

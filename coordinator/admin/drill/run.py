@@ -63,13 +63,13 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 
 _MIB = 1 << 20
-_SHARE = 0.8
+_MEMORY_SHARE = 0.8
 """The share of the available memory that a drill may use. The original job may still run and grow."""
 _STORE_THREADS = 4
 """How many threads a drill keeps in the host's network for calls to the store, beyond one for each thread
 that reads pages.
 """
-_KEPT = timedelta(days=7)
+_LOG_RETENTION = timedelta(days=7)
 """How long the logs of a failed drill are kept."""
 _NON_ROUTABLE = ("127.", "0.0.0.0", "::", "?")  # noqa: S104
 """Prefixes of the socket addresses that a drill need not add to its network namespace: loopback, wildcard and
@@ -116,7 +116,7 @@ def check_free_memory(commit: Commit) -> None:
     """
     needed = summary_of(commit).get("take", {}).get("pages", {}).get("seen_bytes", 0)
     available = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
-    if needed > _SHARE * available:
+    if needed > _MEMORY_SHARE * available:
         raise NoRoomForDrillError(
             snapshot=commit.snapshot, needed=needed // _MIB, available=available // _MIB
         )
@@ -137,7 +137,7 @@ def isolated_command(words: Sequence[str]) -> list[str]:
 
 def drill(
     token: str,
-    opened: Repository,
+    host_repository: Repository,
     settings: Settings,
     run_for: timedelta,
     progress: ProgressSink,
@@ -151,8 +151,8 @@ def drill(
     :raises NoProgressError: a rank does nothing, or has ended.
     :raises NoReplayError: a recovery would be a rollback.
     """
-    backend = HostNetworkBackend(opened.backend, settings.threads + _STORE_THREADS)
-    repository = Repository(backend, opened.config, opened.opened_by)
+    backend = HostNetworkBackend(host_repository.backend, settings.threads + _STORE_THREADS)
+    repository = Repository(backend, host_repository.config, host_repository.opened_by)
     ref = repository.find(token)
     with _audited(settings, repository, ref):
         commit = repository.read_commit(ref)
@@ -166,12 +166,12 @@ def _audited(settings: Settings, repository: Repository, ref: SnapshotRef) -> It
 
     Whatever the other threads write goes to a temporary overlay and is lost.
     """
-    line = audit.on_repository(settings, "drill", repository, ref)
-    with ThreadPoolExecutor(1) as outside, ExitStack() as end:
-        if outside.submit(LIBC.unshare, CLONE_NEWNS).result():
+    audited = audit.on_repository(settings, "drill", repository, ref)
+    with ThreadPoolExecutor(1) as host_thread, ExitStack() as stack:
+        if host_thread.submit(LIBC.unshare, CLONE_NEWNS).result():
             raise NotIsolatedError(why="no mount namespace can be made")
-        outside.submit(line.__enter__).result()
-        end.push(lambda *failure: outside.submit(line.__exit__, *failure).result())
+        host_thread.submit(audited.__enter__).result()
+        stack.push(lambda *failure: host_thread.submit(audited.__exit__, *failure).result())
         yield
 
 
@@ -193,24 +193,30 @@ def _drill(
     _delete_old_drills(settings.state_dir / "drills")
     folder = make_private_dir(settings.state_dir / "drills" / f"{ref.snapshot}.{secrets.token_hex(4)}")
     report = DrillReport(ref.job, ref.snapshot)
-    begun = time.monotonic()
+    started_at = time.monotonic()
     url = settings.repository or ""
     if is_of_cluster(commit) and "://" in url:
         url = str(folder / "repository")
         repository = local_copy(repository, commit, Path(url), settings)
-    covers = isolate_files(make_private_dir(folder / "memory"), [folder.parent])
-    report.read_only = [place for place, cover in covers.items() if cover is MountProtection.READ_ONLY]
+    protections = isolate_files(make_private_dir(folder / "memory"), [folder.parent])
+    report.read_only = [
+        path for path, protection in protections.items() if protection is MountProtection.READ_ONLY
+    ]
     enter_empty_network()
-    inside = replace(settings, state_dir=folder, repository=url, cluster=None)  # and so no cluster store
-    inside = replace(inside, gpu_features=())  # that folder has no verdict, and a trial needs none
+    drill_settings = replace(
+        settings, state_dir=folder, repository=url, cluster=None
+    )  # and so no cluster store
+    drill_settings = replace(
+        drill_settings, gpu_features=()
+    )  # that folder has no verdict, and a trial needs none
     if is_of_cluster(commit):
         set_up_loopback([])
-        stores, report.changed_files = restore_on_lab(commit, repository, inside)
+        stores, report.changed_files = restore_on_lab(commit, repository, drill_settings)
     else:
         stores = [JobStore(folder)]
-        report.changed_files = _restore_here(commit, repository, inside, progress)
+        report.changed_files = _restore_here(commit, repository, drill_settings, progress)
     deliver_deferred()
-    report.restore_seconds = round(time.monotonic() - begun, 3)
+    report.restore_seconds = round(time.monotonic() - started_at, 3)
     for store in stores:  # they have the score that the job had
         with suppress(TreeGoneError, ProcessGoneError):
             prefer_for_oom_kill(
@@ -223,7 +229,7 @@ def _drill(
                 shutil.copyfile(store.find(ref.job).record.log, folder / f"output.{number}.log")
         raise NoProgressError(snapshot=ref.snapshot, folder=folder, evidence=report.problems)
     if same_step:
-        report.same_step = asdict(replay_on_lab(commit, repository, inside))
+        report.same_step = asdict(replay_on_lab(commit, repository, drill_settings))
     for store in stores:
         with suppress(OSError):
             os.kill(store.find(ref.job).record.init, signal.SIGKILL)
@@ -247,7 +253,7 @@ def _delete_old_drills(drills: Path) -> None:
     """Delete the folders that failed drills left more than a week ago."""
     with suppress(OSError):
         for folder in drills.iterdir():
-            if time.time() - folder.stat().st_mtime > _KEPT.total_seconds():
+            if time.time() - folder.stat().st_mtime > _LOG_RETENTION.total_seconds():
                 shutil.rmtree(folder, ignore_errors=True)
 
 

@@ -39,11 +39,11 @@ class _CutTrial:
             self._jobs.take(self._training, within)
         self._jobs.take(self._training, between)
         self._losses.update(self._jobs.goes_on(1))
-        cuts = [one for one in between["findings"] if one["code"].startswith("cut-")]
-        if [one["code"] for one in cuts] != [BETWEEN_STEPS]:
-            raise StepFailedError(f"the take did not cut between steps: {[one['evidence'] for one in cuts]}")
-        for one in (within, between):
-            one["bytes"] = one["pages"]["seen_bytes"] - one["pages"]["zero_bytes"]
+        cuts = [finding for finding in between["findings"] if finding["code"].startswith("cut-")]
+        if [cut["code"] for cut in cuts] != [BETWEEN_STEPS]:
+            raise StepFailedError(f"the take did not cut between steps: {[cut['evidence'] for cut in cuts]}")
+        for take_facts in (within, between):
+            take_facts["bytes"] = take_facts["pages"]["seen_bytes"] - take_facts["pages"]["zero_bytes"]
         facts["pause_ratio"] = round(between["pause_seconds"] / within["pause_seconds"], 3)
         facts["bytes_ratio"] = round(between["bytes"] / within["bytes"], 3)
         facts["result"] = (
@@ -61,6 +61,8 @@ class _CutTrial:
             raise StepFailedError("no job was taken")
         facts["steps"] = max(int(step) for _, step, _ in self._losses)
         self._jobs.use(replace(self._training, command=[*self._program, "0"], run_options=()))
-        wrong = sorted(self._losses - set(self._jobs.goes_on(facts["steps"])))
-        if wrong:
-            raise StepFailedError(f"{len(wrong)} losses differ from those of an undisturbed run: {wrong[:3]}")
+        wrong_losses = sorted(self._losses - set(self._jobs.goes_on(facts["steps"])))
+        if wrong_losses:
+            raise StepFailedError(
+                f"{len(wrong_losses)} losses differ from those of an undisturbed run: {wrong_losses[:3]}"
+            )

@@ -40,9 +40,9 @@ def run_check(options: GpuCheckOptions, render: Callable[[GpuCheckReport], bytes
     require_root()
     if not shutil.which("nvidia-smi"):
         raise NoGpuDriverError()
-    for number in (signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) is signal.SIG_DFL:
-            signal.signal(number, signal.default_int_handler)
+    for signal_number in (signal.SIGTERM, signal.SIGHUP):
+        if signal.getsignal(signal_number) is signal.SIG_DFL:
+            signal.signal(signal_number, signal.default_int_handler)
     with TemporaryDirectory(prefix="cw-gpu-check-", dir=options.work or "/var/tmp") as folder:
         jobs = Trainings(Path(folder), options.cluster)
         report = GpuCheckReport(questions.chosen(options.only))

@@ -16,7 +16,7 @@ from pathlib import Path
 from cw_snapshot._system.libc import LIBC, check
 from cw_snapshot.snapshot.kernel import cgroups
 
-_MAJOR = 195
+_NVIDIA_MAJOR = 195
 """Of /dev/nvidiaN (Linux's Documentation/admin-guide/devices.txt)."""
 _SYS_BPF = 280 if platform.machine() == "aarch64" else 321
 # These are of linux/bpf.h.
@@ -39,13 +39,13 @@ def own_group() -> Path | None:
 def forbid(group: Path, minor: int) -> None:
     """Keep the processes of a cgroup of either version from opening /dev/nvidiaMINOR."""
     if (group / "devices.deny").exists():
-        (group / "devices.deny").write_text(f"c {_MAJOR}:{minor} rwm")
+        (group / "devices.deny").write_text(f"c {_NVIDIA_MAJOR}:{minor} rwm")
         return
     # Operation, registers, offset and constant. r1 points to the kind of access, the major and the minor.
     instructions = [
         (0xB7, 0x00, 0, 1),  # r0 = allowed
         (0x61, 0x12, 4, 0),  # r2 = major
-        (0x55, 0x02, 3, _MAJOR),  # if it is another, exit
+        (0x55, 0x02, 3, _NVIDIA_MAJOR),  # if it is another, exit
         (0x61, 0x12, 8, 0),  # r2 = minor
         (0x55, 0x02, 1, minor),  # if it is another, exit
         (0xB7, 0x00, 0, 0),  # r0 = forbidden
@@ -54,14 +54,14 @@ def forbid(group: Path, minor: int) -> None:
     code = ctypes.create_string_buffer(b"".join(struct.pack("BBhi", *one) for one in instructions))
     licence = ctypes.create_string_buffer(b"Apache-2.0")
     addresses = map(ctypes.addressof, (code, licence))
-    with ExitStack() as opened:
-        program = _bpf(
+    with ExitStack() as stack:
+        program_fd = _bpf(
             _PROG_LOAD, struct.pack("IIQQ", _PROG_TYPE_CGROUP_DEVICE, len(instructions), *addresses)
         )
-        opened.callback(os.close, program)
-        folder = os.open(group, os.O_RDONLY)
-        opened.callback(os.close, folder)
-        _bpf(_PROG_ATTACH, struct.pack("IIII", folder, program, _CGROUP_DEVICE, _ALLOW_MULTI))
+        stack.callback(os.close, program_fd)
+        group_fd = os.open(group, os.O_RDONLY)
+        stack.callback(os.close, group_fd)
+        _bpf(_PROG_ATTACH, struct.pack("IIII", group_fd, program_fd, _CGROUP_DEVICE, _ALLOW_MULTI))
 
 
 def _bpf(command: int, arguments: bytes) -> int:

@@ -43,42 +43,42 @@ class KeepSteps:
     def run(self) -> None:
         runner = self._runner
         why, fix = CudaBackend.missing_support(DriverFeature.KEEPING)
-        driver = why and f"{why}: {fix}"
-        nccl = driver or runner.no_nccl
-        gpus = nccl or ("" if runner.gpu_count > 1 else "needs two GPUs")
-        nodes = nccl or ("" if len(runner.options.nodes) > 1 else "needs two nodes in --nodes")
-        rdma = nodes or ("" if chosen_transport() == "rdma" else "needs RDMA")
+        no_driver = why and f"{why}: {fix}"
+        no_nccl = no_driver or runner.no_nccl
+        no_gpus = no_nccl or ("" if runner.gpu_count > 1 else "needs two GPUs")
+        no_nodes = no_nccl or ("" if len(runner.options.nodes) > 1 else "needs two nodes in --nodes")
+        no_rdma = no_nodes or ("" if chosen_transport() == "rdma" else "needs RDMA")
         why, fix = CudaBackend.missing_support(DriverFeature.CUSTOM_STORAGE)
-        storage = nccl or (why and f"{why}: {fix}")
+        no_storage = no_nccl or (why and f"{why}: {fix}")
         local = self._local()
         in_shm = self._local("NCCL_P2P_DISABLE=1")
         # NCCL sends small sums with its protocol LL, whose buffers may be in host memory.
         over_rdma = self._on_nodes("rdma", "NCCL_PROTO=Simple")
         steps: list[_Step] = [
-            (KeepStepName.EXPORTED, partial(self._import_later, "exported"), driver),
-            (KeepStepName.RELEASED, partial(self._import_later, "released"), driver),
-            (KeepStepName.PAUSES, partial(self._compare_pauses, local), nccl),
-            (KeepStepName.P2P, partial(self._keep_path, local, "via P2P/"), gpus),
-            (KeepStepName.SHM, partial(self._keep_path, in_shm, "via SHM/"), gpus),
-            (KeepStepName.GRAPH, partial(self._take_and_restore, _with_graph(local)), nccl),
-            (KeepStepName.STORAGE, self._with_custom_storage, storage),
-            (KeepStepName.CYCLES, self._cycles, nccl),
-            self._parallel_step(KeepStepName.PARALLEL, None, driver),
-            self._parallel_step(KeepStepName.NODES_PARALLEL, runner.options.nodes, driver),
-            (KeepStepName.NODES_PAUSES, partial(self._compare_pauses, self._on_nodes("tcp")), nodes),
+            (KeepStepName.EXPORTED, partial(self._import_later, "exported"), no_driver),
+            (KeepStepName.RELEASED, partial(self._import_later, "released"), no_driver),
+            (KeepStepName.PAUSES, partial(self._compare_pauses, local), no_nccl),
+            (KeepStepName.P2P, partial(self._keep_path, local, "via P2P/"), no_gpus),
+            (KeepStepName.SHM, partial(self._keep_path, in_shm, "via SHM/"), no_gpus),
+            (KeepStepName.GRAPH, partial(self._take_and_restore, _with_graph(local)), no_nccl),
+            (KeepStepName.STORAGE, self._with_custom_storage, no_storage),
+            (KeepStepName.CYCLES, self._cycles, no_nccl),
+            self._parallel_step(KeepStepName.PARALLEL, None, no_driver),
+            self._parallel_step(KeepStepName.NODES_PARALLEL, runner.options.nodes, no_driver),
+            (KeepStepName.NODES_PAUSES, partial(self._compare_pauses, self._on_nodes("tcp")), no_nodes),
             (
                 KeepStepName.NODES_GRAPH,
                 partial(self._take_and_restore, _with_graph(self._on_nodes("tcp"))),
-                nodes,
+                no_nodes,
             ),
-            (KeepStepName.GPU_DIRECT, partial(self._keep_path, over_rdma, "/GDRDMA"), rdma),
+            (KeepStepName.GPU_DIRECT, partial(self._keep_path, over_rdma, "/GDRDMA"), no_rdma),
             # The driver is reported to fail in the last three, and a hang costs least here.
-            (KeepStepName.MULTICAST, self._multicast, gpus),
-            (KeepStepName.HELD, partial(self._live_import, "held"), driver),
-            (KeepStepName.MAPPED, partial(self._live_import, "mapped"), driver),
+            (KeepStepName.MULTICAST, self._multicast, no_gpus),
+            (KeepStepName.HELD, partial(self._live_import, "held"), no_driver),
+            (KeepStepName.MAPPED, partial(self._live_import, "mapped"), no_driver),
         ]
-        for step, work, lacks in steps:
-            runner.do(step.value, work, lacks)
+        for step, work, skip_reason in steps:
+            runner.do(step.value, work, skip_reason)
 
     def _parallel_step(self, name: KeepStepName, nodes: Sequence[str] | None, old_driver: str) -> _Step:
         work = partial(parallel.take_and_compare, self._runner, nodes, _KEEP, self._take)
@@ -107,8 +107,10 @@ class KeepSteps:
         """A take that has destroyed the communicators after all proves nothing."""
         self._jobs.take(training, facts)
         if facts.get("communicators") != KEPT:
-            why = [one["evidence"] for one in facts["findings"] if one["code"] == "nccl-not-kept"]
-            raise StepFailedError(f"the take has not kept the communicators: {'; '.join(why)}")
+            reasons = [
+                finding["evidence"] for finding in facts["findings"] if finding["code"] == "nccl-not-kept"
+            ]
+            raise StepFailedError(f"the take has not kept the communicators: {'; '.join(reasons)}")
         del facts["result"]
 
     def _take_and_restore(self, training: Training, facts: Facts) -> None:
@@ -117,11 +119,11 @@ class KeepSteps:
         self._jobs.restore(training, facts)
         self._take(training, {})
 
-    def _keep_path(self, training: Training, logged: str, facts: Facts) -> None:
-        """:param logged: what NCCL logs for a connection of the kind in question."""
+    def _keep_path(self, training: Training, log_marker: str, facts: Facts) -> None:
+        """:param log_marker: what NCCL logs for a connection of the kind in question."""
         self._jobs.run(training, facts)
-        if logged not in self._jobs.output():
-            raise NotAskedError(f"NCCL makes no connection with `{logged.strip('/')}` here")
+        if log_marker not in self._jobs.output():
+            raise NotAskedError(f"NCCL makes no connection with `{log_marker.strip('/')}` here")
         self._take_and_restore(training, facts)
 
     def _compare_pauses(self, training: Training, facts: Facts) -> None:
@@ -136,9 +138,9 @@ class KeepSteps:
     def _with_custom_storage(self, facts: Facts) -> None:
         training = replace(_with_graph(self._local()), take_options=("--gpu-custom-storage",))
         self._take_and_restore(training, facts)
-        unused = [one for one in facts["findings"] if one["code"] == "gpu-custom-storage"]
-        if unused:
-            raise StepFailedError(f"the take did not use custom storage: {unused[0]['evidence']}")
+        fallbacks = [finding for finding in facts["findings"] if finding["code"] == "gpu-custom-storage"]
+        if fallbacks:
+            raise StepFailedError(f"the take did not use custom storage: {fallbacks[0]['evidence']}")
 
     def _cycles(self, facts: Facts) -> None:
         training = _with_graph(self._local(mib=min(_CYCLES_MIB, self._runner.mib // 8)))
@@ -147,14 +149,16 @@ class KeepSteps:
             facts["cycles"] = cycle
             with limited(self._runner.options.limit):  # it replaces the step's limit
                 self._jobs.remove_repository()  # or so many snapshots might fill the disk
-                taken: Facts = {}
-                self._take(training, taken)
-                facts["pause_seconds"].append(taken["pause_seconds"])
+                take_facts: Facts = {}
+                self._take(training, take_facts)
+                facts["pause_seconds"].append(take_facts["pause_seconds"])
                 facts["last"] = parts.seen_of(CudaBackend.find(gather(self._jobs.tree())))
                 facts.setdefault("first", facts["last"])
-        grown = facts["last"]["gpu_bytes"] - facts["first"]["gpu_bytes"]
-        if grown > parts.DRIVERS_OWN * training.ranks:
-            raise StepFailedError(f"the job's GPU memory has grown by {grown >> 20} MiB since its first take")
+        grown_bytes = facts["last"]["gpu_bytes"] - facts["first"]["gpu_bytes"]
+        if grown_bytes > parts.DRIVERS_OWN * training.ranks:
+            raise StepFailedError(
+                f"the job's GPU memory has grown by {grown_bytes >> 20} MiB since its first take"
+            )
         facts["result"] = f"{facts['cycles']} takes"
 
     def _multicast(self, facts: Facts) -> None:
@@ -167,14 +171,14 @@ class KeepSteps:
             self._jobs.run(training, facts)
         except StepFailedError as error:
             raise NotAskedError(f"NCCL can't sum with NVLS here: {error}") from error
-        before = len(_USES_NVLS.findall(self._jobs.output()))
-        if not before:
+        nvls_uses_before = len(_USES_NVLS.findall(self._jobs.output()))
+        if not nvls_uses_before:
             raise NotAskedError("NCCL finds no multicast here")
         try:
             self._runner.parts(training, facts, down=True)
         except (StepFailedError, GpuStepFailedError, GpuLostError) as error:
             facts["failure"] = [str(error), *getattr(error, "evidence", ())]
-        works = "failure" not in facts and len(_USES_NVLS.findall(self._jobs.output())) > before
+        works = "failure" not in facts and len(_USES_NVLS.findall(self._jobs.output())) > nvls_uses_before
         facts["result"] = (
             "it works; takes still turn NVLS off" if works else "it fails, so NVLS must stay off"
         )

@@ -43,13 +43,13 @@ def run(runner: StepRunner) -> None:
     why, fix = CudaBackend.missing_support(DriverFeature.OTHER_GPUS)
     pair = equal_pair(runner.gpus, os.environ.get("CUDA_VISIBLE_DEVICES"))
     parent = device_groups.own_group()
-    lacks = ""
+    skip_reason = ""
     if not pair:
-        lacks = "needs two GPUs of one model"
+        skip_reason = "needs two GPUs of one model"
     elif why:
-        lacks = f"{why}: {fix}"
+        skip_reason = f"{why}: {fix}"
     elif not parent:
-        lacks = "needs to make cgroups: run the check outside a container"
+        skip_reason = "needs to make cgroups: run the check outside a container"
 
     def move(options: Sequence[str], facts: Facts) -> None:
         assert pair and parent
@@ -57,10 +57,10 @@ def run(runner: StepRunner) -> None:
         command = ["env", "-u", "CUDA_VISIBLE_DEVICES", *map(str, runner.job(*options))]
         _move(runner, Training("other-gpu", command), pair, parent, facts)
 
-    runner.do("another GPU: take, kill and restore there", partial(move, ()), lacks)
+    runner.do("another GPU: take, kill and restore there", partial(move, ()), skip_reason)
     # NCCL looks its GPU up by the PCI address, and users report that CUDA still gives the old one.
     with_nccl = partial(move, ("--nccl", runner.nccl))
-    runner.do("another GPU: the same with NCCL", with_nccl, lacks or runner.no_nccl)
+    runner.do("another GPU: the same with NCCL", with_nccl, skip_reason or runner.no_nccl)
 
 
 def _minors(gpus: Sequence[GpuDevice]) -> Mapping[str, int]:
@@ -75,13 +75,13 @@ def _move(
     jobs = runner.jobs
     minors = _minors(runner.gpus)
     jobs.stop()
-    with ExitStack() as made:
+    with ExitStack() as stack:
         groups = []
         for gpu in pair:
-            others = [minor for uuid, minor in minors.items() if uuid != gpu.uuid]
-            groups.append(made.enter_context(device_groups.without_gpus(parent, others)))
+            other_minors = [minor for uuid, minor in minors.items() if uuid != gpu.uuid]
+            groups.append(stack.enter_context(device_groups.without_gpus(parent, other_minors)))
             _require_only(gpu, groups[-1])
-        made.callback(jobs.stop)
+        stack.callback(jobs.stop)
         with jobs.behind(device_groups.command_in(groups[0])):
             jobs.take(training, facts)
         with jobs.behind(device_groups.command_in(groups[1])):
@@ -94,6 +94,8 @@ def _move(
 def _require_only(gpu: GpuDevice, group: Path) -> None:
     """Or a restore onto the same GPU would pass for one onto another."""
     query = ("nvidia-smi", "--query-gpu=uuid", "--format=csv,noheader")
-    shown = [line.split(",")[0] for line in printed(*device_groups.command_in(group), *query).splitlines()]
-    if shown != [gpu.uuid]:
-        raise StepFailedError(f"in a cgroup that allows only {gpu.uuid}, nvidia-smi shows {shown}")
+    visible_uuids = [
+        line.split(",")[0] for line in printed(*device_groups.command_in(group), *query).splitlines()
+    ]
+    if visible_uuids != [gpu.uuid]:
+        raise StepFailedError(f"in a cgroup that allows only {gpu.uuid}, nvidia-smi shows {visible_uuids}")

@@ -55,6 +55,8 @@ def take_and_compare(
     with limited(runner.options.limit):
         # With the same options: without `--gpu`, NVLS would sum in another order.
         jobs.use(replace(training, command=[*program, "0"]))
-        wrong = sorted(losses - set(jobs.goes_on(facts["steps"])))
-    if wrong:
-        raise StepFailedError(f"{len(wrong)} losses differ from those of an undisturbed run: {wrong[:3]}")
+        wrong_losses = sorted(losses - set(jobs.goes_on(facts["steps"])))
+    if wrong_losses:
+        raise StepFailedError(
+            f"{len(wrong_losses)} losses differ from those of an undisturbed run: {wrong_losses[:3]}"
+        )

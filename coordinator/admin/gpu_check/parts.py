@@ -28,7 +28,7 @@ from cw_snapshot.snapshot.kernel.timing import gpu_copy_limit
 from cw_snapshot.snapshot.kernel.tree import Tree
 from cw_snapshot.snapshot.preflight.gpu import nccl_findings
 
-_UP = timedelta(seconds=60)
+_NCCL_LIMIT = timedelta(seconds=60)
 _FREEZE = "freeze 600000"
 """A lease, in milliseconds, that needs no renewal."""
 DRIVERS_OWN = 16 << 20
@@ -42,47 +42,47 @@ _SMI_POLL_SECONDS = 0.2
 def communicators_down(tree: Tree, facts: Facts) -> Iterator[None]:
     """After a failure they stay down: the check discards that job."""
     ranks = NcclRanks(member.pid for member in tree.living)
-    begun = time.monotonic()
+    started_at = time.monotonic()
     if not ranks.pids:
         raise StepFailedError("no process made its communicator through libcwnccl.so")
-    _cut(ranks)
+    _reach_quiesce_point(ranks)
     statuses = ranks.send("down")
     while any(status["state"] == "going-down" for status in statuses):
         time.sleep(POLL_SECONDS)
         statuses = ranks.send("status")
     if any(status["state"] != "down" or status["why"] for status in statuses):
         raise StepFailedError("; ".join(describe_statuses(statuses)))
-    facts["down_seconds"] = round(time.monotonic() - begun, 3)
+    facts["down_seconds"] = round(time.monotonic() - started_at, 3)
     time.sleep(deadlines.NCCL_WATCHDOG.total_seconds())
     facts["left_while_down"] = list(map(str, nccl_findings.after_teardown(tree)))
     yield
-    begun = time.monotonic()
-    failed = ranks.resume(deadlines.nccl_resumed(_UP))
-    if failed:
-        raise StepFailedError("; ".join(describe_statuses(failed)))
-    facts["up_seconds"] = round(time.monotonic() - begun, 3)
+    started_at = time.monotonic()
+    failed_statuses = ranks.resume(deadlines.nccl_resumed(_NCCL_LIMIT))
+    if failed_statuses:
+        raise StepFailedError("; ".join(describe_statuses(failed_statuses)))
+    facts["up_seconds"] = round(time.monotonic() - started_at, 3)
 
 
-def _cut(ranks: NcclRanks) -> None:
-    cut = QuiesceSearch(_UP, _UP)
+def _reach_quiesce_point(ranks: NcclRanks) -> None:
+    search = QuiesceSearch(_NCCL_LIMIT, _NCCL_LIMIT)
     ranks.send(_FREEZE)
     while True:
         statuses = cast(list[RankStatus], ranks.send("status"))
-        told = cut({"": {"statuses": statuses}}, time.monotonic())[""]
-        if told["step"] == "arm":
-            ranks.send(f"arm {_UP.seconds * 1000}", told["values"])
+        order = search({"": {"statuses": statuses}}, time.monotonic())[""]
+        if order["step"] == "arm":
+            ranks.send(f"arm {_NCCL_LIMIT.seconds * 1000}", order["values"])
             return
-        if told["step"] == "target" or told["step"] == "prepare":
-            ranks.send(told["step"], told["values"])
+        if order["step"] == "target" or order["step"] == "prepare":
+            ranks.send(order["step"], order["values"])
         else:
             raise StepFailedError("the ranks did not reach a point where all have made the same NCCL calls")
         time.sleep(POLL_SECONDS)
 
 
 def _arenas_for(pids: Sequence[int]) -> list[arenas.Arena]:
-    running = gpu_inventory.contexts()
-    gpus = gpu_inventory.attribute_to_job(gpu_inventory.read(), running, pids)
-    sizes = arenas.expected_sizes(gpus, running, pids)
+    contexts = gpu_inventory.contexts()
+    gpus = gpu_inventory.attribute_to_job(gpu_inventory.read(), contexts, pids)
+    sizes = arenas.expected_sizes(gpus, contexts, pids)
     if not sizes:
         raise StepFailedError("nvidia-smi does not say which process uses which GPU")
     return [arenas.create(pid, uuid, size) for (pid, uuid), size in sizes.items()]
@@ -95,10 +95,10 @@ def fuller_than(idle: Mapping[str, int]) -> list[str]:
 
 def _await_freed(idle: Mapping[str, int]) -> float:
     """Wait until the GPUs look idle again, or a driver has had time to show that. Return the seconds."""
-    begun = time.monotonic()
-    while fuller_than(idle) and time.monotonic() - begun < _FREED_SECONDS:
+    started_at = time.monotonic()
+    while fuller_than(idle) and time.monotonic() - started_at < _FREED_SECONDS:
         time.sleep(_SMI_POLL_SECONDS)
-    return round(time.monotonic() - begun, 2)
+    return round(time.monotonic() - started_at, 2)
 
 
 def hold(
@@ -110,33 +110,41 @@ def hold(
     """
     pids = CudaBackend.find(process_info.gather(tree))
     facts["before"] = seen_of(pids)
-    own = _arenas_for(pids) if custom_storage else []
-    gpu = CudaBackend(pids, log, arenas=own)
+    storage_arenas = _arenas_for(pids) if custom_storage else []
+    backend = CudaBackend(pids, log, arenas=storage_arenas)
     limit = gpu_copy_limit(facts["before"]["gpu_bytes"])
-    steps = {"prepared": gpu.prepare, "pinned": gpu.pin, "locked": gpu.lock, "held": gpu.checkpoint}
+    steps = {
+        "prepared": backend.prepare,
+        "pinned": backend.pin,
+        "locked": backend.lock,
+        "held": backend.checkpoint,
+    }
     try:
         for name, step in steps.items():
             step(limit)
             if name == "held":
                 facts["freed_after_seconds"] = _await_freed(idle)
-            facts[name] = {"state": list(gpu.state().values()), **seen_of(pids)}
-        if own:
-            facts["arenas"] = [{"gpu_bytes": a.size, "file_bytes": os.fstat(a.fd).st_size} for a in own]
+            facts[name] = {"state": list(backend.state().values()), **seen_of(pids)}
+        if storage_arenas:
+            facts["arenas"] = [
+                {"gpu_bytes": arena.size, "file_bytes": os.fstat(arena.fd).st_size}
+                for arena in storage_arenas
+            ]
             facts["huge_shared_bytes"] = procfs.meminfo().get("ShmemHugePages")
-        gpu.unlock(limit)
+        backend.unlock(limit)
     finally:
-        gpu.end(done=False)
-        arenas.close(own)
-    facts["back"] = {"state": list(gpu.state().values()), **seen_of(pids)}
-    facts["seconds"] = {call: round(value, 3) for call, value in gpu.seconds.items()}
-    copied = facts["locked"]["gpu_bytes"] - facts["held"]["gpu_bytes"]
+        backend.end(done=False)
+        arenas.close(storage_arenas)
+    facts["back"] = {"state": list(backend.state().values()), **seen_of(pids)}
+    facts["seconds"] = {call: round(seconds, 3) for call, seconds in backend.seconds.items()}
+    copied_bytes = facts["locked"]["gpu_bytes"] - facts["held"]["gpu_bytes"]
     for name, call in (("to_host_gb_s", "checkpoint"), ("to_gpu_gb_s", "restore")):
-        facts[name] = round(copied / 1e9 / max(gpu.seconds[call], 1e-6), 2)
+        facts[name] = round(copied_bytes / 1e9 / max(backend.seconds[call], 1e-6), 2)
     if facts["held"]["devices"]:
         raise StepFailedError(
             f"checkpointed processes still have device files open: {facts['held']['devices']}"
         )
-    if copied <= 0:
+    if copied_bytes <= 0:
         raise StepFailedError("no GPU memory became free while the processes were checkpointed")
     facts["result"] = f"{facts['to_host_gb_s']:g} GB/s to the host, {facts['to_gpu_gb_s']:g} GB/s back"
 
@@ -150,12 +158,14 @@ def seen_of(pids: Sequence[int]) -> dict[str, Any]:
         status = procfs.status(pid)
         for name in ("RssAnon", "RssFile", "RssShmem"):
             resident[name] = resident.get(name, 0) + procfs.status_bytes(status, name)
-        names = [d.target for d in procfs.descriptors(pid)] + [m.name for m in procfs.mappings(pid)]
+        names = [descriptor.target for descriptor in procfs.descriptors(pid)] + [
+            mapping.name for mapping in procfs.mappings(pid)
+        ]
         for name in names:
             if name.startswith("/dev/nvidia"):
                 devices[name] = devices.get(name, 0) + 1
         for (start, end), flags in procfs.vm_flags(pid).items():
             for flag in {"dc", "wf"} & set(flags.split()):
                 unforked[flag] = unforked.get(flag, 0) + end - start
-    used = sum(gpu.used for gpu in gpu_inventory.read())
-    return {"gpu_bytes": used, "resident": resident, "devices": devices, "not_forked": unforked}
+    gpu_bytes = sum(gpu.used for gpu in gpu_inventory.read())
+    return {"gpu_bytes": gpu_bytes, "resident": resident, "devices": devices, "not_forked": unforked}

@@ -149,7 +149,7 @@ def chosen(only: Collection[str]) -> list[str]:
 
 def answers(groups: Sequence[str], steps: Sequence[CheckStep]) -> dict[str, list[Finding]]:
     """Return a finding for each group, by part."""
-    found: dict[str, list[Finding]] = {part: [] for part in PARTS}
+    by_part: dict[str, list[Finding]] = {part: [] for part in PARTS}
     machine_failed = any(step.group == BEFORE and step.verdict == "FAILED" for step in steps)
     for group in groups:
         finding = _answer(group, [step for step in steps if step.group == group])
@@ -159,8 +159,8 @@ def answers(groups: Sequence[str], steps: Sequence[CheckStep]) -> dict[str, list
                 finding,
                 fix="first fix the failure that is listed under 'The machine', and run the check again",
             )
-        found[QUESTIONS[group].part].append(finding)
-    return {part: findings for part, findings in found.items() if findings}
+        by_part[QUESTIONS[group].part].append(finding)
+    return {part: findings for part, findings in by_part.items() if findings}
 
 
 def _shortened(reason: str) -> str:
@@ -182,27 +182,29 @@ def _answer(group: str, steps: Sequence[CheckStep]) -> Finding:
     """A step that was not made has not passed, so its group gets a warning."""
     question = QUESTIONS[group]
     code = f"gpu-check-{group}"
-    again = "run the check again" + (f" with `--only {group}`" if group in GROUPS else "")
-    failed = [step for step in steps if step.verdict == "FAILED"]
-    if failed:
+    rerun_fix = "run the check again" + (f" with `--only {group}`" if group in GROUPS else "")
+    failed_steps = [step for step in steps if step.verdict == "FAILED"]
+    if failed_steps:
         # Each step adds one thing to the one before, so the first failure is nearest to the cause.
-        evidence = f"{failed[0].name}: {_shortened(failed[0].why)}"
-        what = f"{question.title}: {len(failed)} of {len(steps)} steps failed"
-        return Finding(code, Severity.REFUSAL, what, evidence, _fix(question, failed))
+        evidence = f"{failed_steps[0].name}: {_shortened(failed_steps[0].why)}"
+        what = f"{question.title}: {len(failed_steps)} of {len(steps)} steps failed"
+        return Finding(code, Severity.REFUSAL, what, evidence, _fix(question, failed_steps))
     unfinished = [step.name for step in steps if step.verdict == "not done"]
     if unfinished:
         evidence = f"the check ended during this step: {unfinished[0]}"
-        return Finding(code, Severity.WARNING, f"{question.title}: not finished", evidence, again)
+        return Finding(code, Severity.WARNING, f"{question.title}: not finished", evidence, rerun_fix)
     if not steps:
         return Finding(
-            code, Severity.WARNING, f"{question.title}: not checked", "the check ended before", again
+            code, Severity.WARNING, f"{question.title}: not checked", "the check ended before", rerun_fix
         )
     results = [f"{step.name}: {step.facts['result']}" for step in steps if "result" in step.facts]
-    skipped = [step for step in steps if step.verdict == "skipped"]
-    if skipped:
+    skipped_steps = [step for step in steps if step.verdict == "skipped"]
+    if skipped_steps:
         state = (
-            "not checked" if len(skipped) == len(steps) else f"{len(skipped)} of {len(steps)} steps skipped"
+            "not checked"
+            if len(skipped_steps) == len(steps)
+            else f"{len(skipped_steps)} of {len(steps)} steps skipped"
         )
-        reasons = dict.fromkeys(_shortened(step.why) for step in skipped)
+        reasons = dict.fromkeys(_shortened(step.why) for step in skipped_steps)
         return Finding(code, Severity.WARNING, f"{question.title}: {state}", "; ".join([*reasons, *results]))
     return Finding(code, Severity.OK, question.title, "; ".join(results))

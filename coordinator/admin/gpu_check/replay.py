@@ -42,19 +42,19 @@ def _offer_hook(folder: Path) -> dict[str, str]:
 
 def copy_versions(python: str, mib: int, evidence: Path, facts: Facts) -> None:
     """Check and time the mirror's copies of so much state from a GPU."""
-    with TemporaryDirectory(dir=evidence.parent) as name:
+    with TemporaryDirectory(dir=evidence.parent) as folder:
         command = [python, "-B", str(PROGRAMS / "gpu_mirror.py"), str(min(mib, _MOST_STATE_MIB))]
-        done = subprocess.run(
+        process = subprocess.run(
             command,
-            env=_offer_hook(Path(name)),
+            env=_offer_hook(Path(folder)),
             capture_output=True,
             text=True,
             errors="replace",
             check=False,
         )
-    if done.returncode:
-        raise StepFailedError(done.stderr[-2000:])
-    facts.update(json.loads(done.stdout.splitlines()[-1]))
+    if process.returncode:
+        raise StepFailedError(process.stderr[-2000:])
+    facts.update(json.loads(process.stdout.splitlines()[-1]))
 
 
 def run(python: str, evidence: Path, facts: Facts, *, device: str, mirrored: bool) -> None:
@@ -64,30 +64,30 @@ def run(python: str, evidence: Path, facts: Facts, *, device: str, mirrored: boo
     """
     log = evidence / f"{'mirror' if mirrored else 'same-step'}-{device}.log"
     habits = (["mirror", "fsdp"] if mirrored else []) + (["cuda"] if device == "cuda" else [])
-    idle = _gpu_bytes()
+    idle_bytes = _gpu_bytes()
     facts["gpu_bytes"] = 0
-    with TemporaryDirectory(dir=evidence.parent) as name, log.open("w") as errors:
-        command = [python, "-B", str(_TRIAL), name, "forward", *habits]
-        environment = _offer_hook(Path(name))
-        printed = Path(name, "printed")
+    with TemporaryDirectory(dir=evidence.parent) as folder, log.open("w") as errors:
+        command = [python, "-B", str(_TRIAL), folder, "forward", *habits]
+        environment = _offer_hook(Path(folder))
+        output_path = Path(folder, "printed")
         with (
-            printed.open("w") as out,
+            output_path.open("w") as out,
             subprocess.Popen(command, env=environment, stdout=out, stderr=errors, process_group=0) as trial,
         ):
             try:
                 while trial.poll() is None:
                     if device == "cuda":
-                        facts["gpu_bytes"] = max(facts["gpu_bytes"], _gpu_bytes() - idle)
+                        facts["gpu_bytes"] = max(facts["gpu_bytes"], _gpu_bytes() - idle_bytes)
                     time.sleep(0.2)
             finally:
                 with suppress(ProcessLookupError):
                     os.killpg(trial.pid, signal.SIGKILL)
-        lines = printed.read_text(errors="replace").splitlines()
+        lines = output_path.read_text(errors="replace").splitlines()
     # NCCL prints there too.
     outcome = {} if trial.returncode else json.loads([line for line in lines if line.startswith("{")][-1])
     if outcome.get("statuses") != [0, 0]:
-        logged = log.read_text(errors="replace")[-1000:]
-        raise StepFailedError(outcome.get("rollback") or f"the trial failed: {logged}")
+        log_tail = log.read_text(errors="replace")[-1000:]
+        raise StepFailedError(outcome.get("rollback") or f"the trial failed: {log_tail}")
     if outcome["losses"] != outcome["undisturbed"]:
         raise StepFailedError("the losses or weights differ from those of an uninterrupted run")
     facts["skipped_steps"] = list(map(len, outcome["skipped"]))

@@ -28,10 +28,10 @@ from cw_snapshot.snapshot.kernel.process_info import gather
 _COMPAT_FOLDERS = ("/usr/local/cuda/compat", "/usr/local/cuda/compat/lib.real", "/usr/local/cuda/compat/lib")
 """Where the package cuda-compat and NVIDIA's images have a libcuda for drivers that are older than they."""
 _LIBCUDA = "libcuda.so.1"
-_LOADS = """import ctypes, os, sys
+_IS_MAPPED_SCRIPT = """import ctypes, os, sys
 ctypes.CDLL(sys.argv[1])
 print(any(line.endswith(f" {sys.argv[2]}\\n") for line in open("/proc/self/maps")))"""
-_INITIALIZES = "import ctypes; print(ctypes.CDLL('libcuda.so.1').cuInit(0))"
+_CUINIT_SCRIPT = "import ctypes; print(ctypes.CDLL('libcuda.so.1').cuInit(0))"
 _HAS_WANDB = "import sys, importlib.util as u; print(sys.executable if u.find_spec('wandb') else '')"
 _MONITOR_SECONDS = 60
 """Until a monitor has the GPU open. wandb's polls every 15 s."""
@@ -60,11 +60,11 @@ class StackSteps:
             "shared": self._shared_memory,
         }
 
-    def _hold_and_snapshot(self, title: str, training: Training, lacks: str = "") -> None:
+    def _hold_and_snapshot(self, title: str, training: Training, skip_reason: str = "") -> None:
         """The job by itself comes first: if that fails, the driver's checkpoints are not at fault."""
-        self._do(f"{title}: undisturbed", partial(self._jobs.run, training), lacks)
-        self._do(f"{title}: held and brought back", partial(self._runner.parts, training), lacks)
-        self._runner.snapshot(f"{title}: ", training, lacks)
+        self._do(f"{title}: undisturbed", partial(self._jobs.run, training), skip_reason)
+        self._do(f"{title}: held and brought back", partial(self._runner.parts, training), skip_reason)
+        self._runner.snapshot(f"{title}: ", training, skip_reason)
 
     def _torchrun(self) -> None:
         """What torchrun calls depends on its version, so a launcher of ours comes first."""
@@ -91,9 +91,15 @@ class StackSteps:
         python = printed(self._runner.options.python, "-c", _HAS_WANDB)
         if python:
             folder = self._jobs.scratch("wandb")
-            places = ("TMPDIR", "WANDB_DIR", "WANDB_CACHE_DIR", "WANDB_CONFIG_DIR", "WANDB_DATA_DIR")
+            folder_variables = (
+                "TMPDIR",
+                "WANDB_DIR",
+                "WANDB_CACHE_DIR",
+                "WANDB_CONFIG_DIR",
+                "WANDB_DATA_DIR",
+            )
             # The check uses no network, so wandb must not report its errors to its makers.
-            settings = ["WANDB_ERROR_REPORTING=false", *(f"{name}={folder}" for name in places)]
+            settings = ["WANDB_ERROR_REPORTING=false", *(f"{name}={folder}" for name in folder_variables)]
             program = (python, "-B", str(PROGRAMS / "with_wandb.py"))
             command = ["env", *settings, *program, *map(str, self._runner.job())]
             # wandb writes on after the take, and does not open its file for appending.
@@ -112,7 +118,9 @@ class StackSteps:
         work(training, facts)
         deadline = time.monotonic() + _MONITOR_SECONDS
         while True:
-            facts["gpu_users"] = [one.who for one in gather(self._jobs.tree()) if CudaBackend.find([one])]
+            facts["gpu_users"] = [
+                process.who for process in gather(self._jobs.tree()) if CudaBackend.find([process])
+            ]
             if len(facts["gpu_users"]) > training.ranks:
                 return
             if time.monotonic() > deadline:
@@ -132,27 +140,27 @@ class StackSteps:
 
     def _own_libcuda(self) -> None:
         """cw-gpu loads the host's libcuda, whichever the job has loaded."""
-        given = self._runner.options.libcuda
-        folders = [given] if given else list(map(Path, _COMPAT_FOLDERS))
-        folder = next((one for one in folders if (one / _LIBCUDA).exists()), folders[0])
+        chosen_folder = self._runner.options.libcuda
+        folders = [chosen_folder] if chosen_folder else list(map(Path, _COMPAT_FOLDERS))
+        folder = next((candidate for candidate in folders if (candidate / _LIBCUDA).exists()), folders[0])
         library = (folder / _LIBCUDA).resolve()
-        search = ":".join(filter(None, (str(folder), os.environ.get("LD_LIBRARY_PATH"))))
-        environment = ("env", f"LD_LIBRARY_PATH={search}")
-        ours = os.environ.get("CW_SNAPSHOT_LIBCUDA") or _LIBCUDA
-        lacks = ""
+        search_path = ":".join(filter(None, (str(folder), os.environ.get("LD_LIBRARY_PATH"))))
+        environment = ("env", f"LD_LIBRARY_PATH={search_path}")
+        our_libcuda = os.environ.get("CW_SNAPSHOT_LIBCUDA") or _LIBCUDA
+        skip_reason = ""
         if not library.exists():
-            lacks = f"{folder} has no {_LIBCUDA}: pass a copy of your image's folder with --libcuda"
-        elif printed(*OUR_PYTHON, "-c", _LOADS, ours, library) == "True":
-            lacks = f"the check has loaded {library} itself: run it on the host, and pass --libcuda"
-        elif (result := printed(*environment, *OUR_PYTHON, "-c", _INITIALIZES)).splitlines()[-1:] != ["0"]:
-            lacks = f"no job can use {library} with this driver: cuInit returned {result or 'nothing'}"
+            skip_reason = f"{folder} has no {_LIBCUDA}: pass a copy of your image's folder with --libcuda"
+        elif printed(*OUR_PYTHON, "-c", _IS_MAPPED_SCRIPT, our_libcuda, library) == "True":
+            skip_reason = f"the check has loaded {library} itself: run it on the host, and pass --libcuda"
+        elif (result := printed(*environment, *OUR_PYTHON, "-c", _CUINIT_SCRIPT)).splitlines()[-1:] != ["0"]:
+            skip_reason = f"no job can use {library} with this driver: cuInit returned {result or 'nothing'}"
         training = Training("libcuda", [*environment, *self._runner.job()])
         title = "a job's own libcuda"
-        self._do(f"{title}: undisturbed", partial(self._loads, training, library), lacks)
-        self._do(f"{title}: held and brought back", partial(self._runner.parts, training), lacks)
-        self._runner.snapshot(f"{title}: ", training, lacks)
+        self._do(f"{title}: undisturbed", partial(self._check_loaded, training, library), skip_reason)
+        self._do(f"{title}: held and brought back", partial(self._runner.parts, training), skip_reason)
+        self._runner.snapshot(f"{title}: ", training, skip_reason)
 
-    def _loads(self, training: Training, library: Path, facts: Facts) -> None:
+    def _check_loaded(self, training: Training, library: Path, facts: Facts) -> None:
         self._jobs.run(training, facts)
         mapped = {one.name for member in self._jobs.tree().living for one in procfs.mappings(member.pid)}
         if str(library) not in mapped:
@@ -162,15 +170,20 @@ class StackSteps:
     def _shared_memory(self) -> None:
         folder = self._jobs.scratch("shared")
         training = Training("shared", self._runner.job("--share-until", folder / "release"))
-        self._do("shared memory: a take is refused", partial(self._refused, training))
+        self._do("shared memory: a take is refused", partial(self._check_refusal, training))
         self._do(
-            "shared memory: take after its release", partial(self._released, training, folder / "release")
+            "shared memory: take after its release",
+            partial(self._take_after_release, training, folder / "release"),
         )
         self._do("shared memory: kill and restore", partial(self._jobs.restore, training))
-        live = Training("import", self._runner.job("--share-until", folder / "never"), run_options=())
-        self._do("shared memory: the driver alone with a live import", partial(self._live_import, live))
+        never_released = Training(
+            "import", self._runner.job("--share-until", folder / "never"), run_options=()
+        )
+        self._do(
+            "shared memory: the driver alone with a live import", partial(self._live_import, never_released)
+        )
 
-    def _refused(self, training: Training, facts: Facts) -> None:
+    def _check_refusal(self, training: Training, facts: Facts) -> None:
         self._jobs.make_repository()
         self._jobs.use(training)
         facts["refusals"] = sorted(self._jobs.refusals())
@@ -180,7 +193,7 @@ class StackSteps:
             )
         self._jobs.take_refused()
 
-    def _released(self, training: Training, release: Path, facts: Facts) -> None:
+    def _take_after_release(self, training: Training, release: Path, facts: Facts) -> None:
         self._jobs.use(training)
         release.touch()
         while release.exists():

@@ -84,7 +84,7 @@ def printed(*command: str | Path) -> str:
     with suppress(OSError, subprocess.TimeoutExpired):
         # Python imports from the current folder, and root's may be anybody's.
         environment = {**os.environ, "PYTHONSAFEPATH": "1"}
-        done = subprocess.run(
+        process = subprocess.run(
             command,
             env=environment,
             capture_output=True,
@@ -93,7 +93,7 @@ def printed(*command: str | Path) -> str:
             check=False,
             timeout=_QUERY_SECONDS,
         )
-        return done.stdout.strip()
+        return process.stdout.strip()
     return ""
 
 
@@ -150,19 +150,21 @@ class StepRunner:
         """Return the command of a small job that needs only the driver."""
         return [*JOB, "--mib", str(self.mib // 8), *options]
 
-    def do(self, name: str, work: Callable[[Facts], object], lacks: str = "") -> None:
-        self._verdicts.do(name, work, self.options.limit, lacks)
+    def do(self, name: str, work: Callable[[Facts], object], skip_reason: str = "") -> None:
+        self._verdicts.do(name, work, self.options.limit, skip_reason)
 
-    def with_nccl(self, title: str, training: Training, lacks: str, *, local: bool = True) -> None:
-        self.do(f"{title}: sums", partial(self.jobs.run, training), lacks)
+    def with_nccl(self, title: str, training: Training, skip_reason: str, *, local: bool = True) -> None:
+        self.do(f"{title}: sums", partial(self.jobs.run, training), skip_reason)
         if local:
-            self.do(f"{title}: down and up", partial(self.parts, training, down=True, held=False), lacks)
-            self.do(f"{title}: down, held and up", partial(self.parts, training, down=True), lacks)
-        self.snapshot(f"{title}: ", training, lacks)
+            self.do(
+                f"{title}: down and up", partial(self.parts, training, down=True, held=False), skip_reason
+            )
+            self.do(f"{title}: down, held and up", partial(self.parts, training, down=True), skip_reason)
+        self.snapshot(f"{title}: ", training, skip_reason)
 
-    def snapshot(self, title: str, training: Training, lacks: str) -> None:
-        self.do(f"{title}take", partial(self.jobs.take, training), lacks)
-        self.do(f"{title}kill and restore", partial(self.jobs.restore, training), lacks)
+    def snapshot(self, title: str, training: Training, skip_reason: str) -> None:
+        self.do(f"{title}take", partial(self.jobs.take, training), skip_reason)
+        self.do(f"{title}kill and restore", partial(self.jobs.restore, training), skip_reason)
 
     def parts(
         self, training: Training, facts: Facts, *, down: bool = False, held: bool = True, arenas: bool = False

@@ -53,7 +53,7 @@ _TORCH_STEPS = 5000
 """Of the undisturbed training: more than the other gets to."""
 _SUM_MIB = 256
 """Of the sums that measure the bandwidth."""
-_MACHINE = "driver_version,persistence_mode,pcie.link.gen.max,pcie.link.width.max"
+_SMI_FIELDS = "driver_version,persistence_mode,pcie.link.gen.max,pcie.link.width.max"
 _PCIE_GB_S = {3: 0.985, 4: 1.969, 5: 3.938, 6: 7.563}
 """Of one lane, one way, by generation."""
 _ANY_TORCH = "import sys, torch; print(sys.executable, torch.cuda.device_count())"
@@ -67,7 +67,7 @@ class DriverSteps:
         self._jobs = runner.jobs
         self._do = runner.do
         self._job = runner.job
-        self._library = runner.nccl
+        self._nccl_library = runner.nccl
         self._no_nccl = runner.no_nccl
 
     def groups(self) -> dict[str, Callable[[], None]]:
@@ -89,7 +89,7 @@ class DriverSteps:
         }
 
     def _nccl(self) -> None:
-        command = self._job("--nccl", self._library)
+        command = self._job("--nccl", self._nccl_library)
         alone = partial(self._runner.parts, Training("nccl1", command), down=True)
         self._do("NCCL, one rank: down, held and up", alone, self._no_nccl)
         self._runner.with_nccl("NCCL, two ranks on one GPU", Training("nccl2", command, 2), self._no_nccl)
@@ -106,39 +106,47 @@ class DriverSteps:
     def _storage(self) -> None:
         """The driver's custom storage calls, and a job that is taken with them and without."""
         why, fix = CudaBackend.missing_support(DriverFeature.CUSTOM_STORAGE)
-        lacks = why and f"{why}: {fix}"
+        skip_reason = why and f"{why}: {fix}"
         option = ("--gpu-custom-storage",)
         training = Training("arenas", [*JOB, "--mib", str(self._runner.mib)], take_options=option)
         self._do(
             "custom storage: held and brought back",
             partial(self._runner.parts, training, arenas=True),
-            lacks,
+            skip_reason,
         )
-        self._do("custom storage: both pauses", partial(self._compare, training), lacks)
-        self._do("custom storage: kill and restore", partial(self._jobs.restore, training), lacks)
-        spread = replace(self._spread("all-arenas", []), take_options=option)
-        lacks = lacks or (self._no_nccl if spread.ranks > 1 else "needs two GPUs")
-        self._do("custom storage, all GPUs: both pauses", partial(self._compare, spread), lacks)
-        self._do("custom storage, all GPUs: kill and restore", partial(self._jobs.restore, spread), lacks)
+        self._do("custom storage: both pauses", partial(self._compare_storage_pauses, training), skip_reason)
+        self._do("custom storage: kill and restore", partial(self._jobs.restore, training), skip_reason)
+        spread = replace(self._on_all_gpus("all-arenas", []), take_options=option)
+        skip_reason = skip_reason or (self._no_nccl if spread.ranks > 1 else "needs two GPUs")
+        self._do(
+            "custom storage, all GPUs: both pauses",
+            partial(self._compare_storage_pauses, spread),
+            skip_reason,
+        )
+        self._do(
+            "custom storage, all GPUs: kill and restore", partial(self._jobs.restore, spread), skip_reason
+        )
 
-    def _compare(self, training: Training, facts: Facts) -> None:
+    def _compare_storage_pauses(self, training: Training, facts: Facts) -> None:
         """After each take the job compares all its GPU memory with what it should hold."""
-        for name, one in (("driver", replace(training, take_options=())), ("arenas", training)):
+        for name, variant in (("driver", replace(training, take_options=())), ("arenas", training)):
             facts[name] = {}
-            self._jobs.take(one, facts[name])
-        unused = [one for one in facts["arenas"]["findings"] if one["code"] == "gpu-custom-storage"]
-        if unused:
-            raise StepFailedError(f"the take did not use custom storage: {unused[0]['evidence']}")
+            self._jobs.take(variant, facts[name])
+        fallbacks = [
+            finding for finding in facts["arenas"]["findings"] if finding["code"] == "gpu-custom-storage"
+        ]
+        if fallbacks:
+            raise StepFailedError(f"the take did not use custom storage: {fallbacks[0]['evidence']}")
         facts["pause_ratio"] = round(facts["arenas"]["pause_seconds"] / facts["driver"]["pause_seconds"], 3)
 
     def _workers(self) -> None:
         """With a communicator if possible: the workers inherit its files too."""
-        nccl = ("--nccl", self._library) if self._library else ()
+        nccl = ("--nccl", self._nccl_library) if self._nccl_library else ()
         training = Training("workers", self._job("--workers", "2", *nccl))
-        self._do("forked workers: pinned memory", partial(self._forked, training))
+        self._do("forked workers: pinned memory", partial(self._check_workers, training))
         self._runner.snapshot("forked workers: ", training, "")
 
-    def _forked(self, training: Training, facts: Facts) -> None:
+    def _check_workers(self, training: Training, facts: Facts) -> None:
         self._jobs.run(training, facts)
         facts["start_seconds"] = list(map(float, re.findall(r"worker started in (\S+)", self._jobs.output())))
         users = [one for one in gather(self._jobs.tree()) if CudaBackend.find([one])]
@@ -147,7 +155,7 @@ class DriverSteps:
             raise StepFailedError("workers have kept the GPU's device files")
 
     def _torch(self) -> None:
-        lacks = self._runner.no_torch
+        skip_reason = self._runner.no_torch
         command = (self._runner.torch_python, str(PROGRAMS / "gpu_train.py"), str(self._runner.mib // 8))
         losses: dict[str, str] = {}
 
@@ -155,35 +163,45 @@ class DriverSteps:
             self._jobs.use(Training("undisturbed", [*command, "0"]))
             losses.update((step, loss) for _, step, loss in self._jobs.goes_on(_TORCH_STEPS))
 
-        self._do("torch: undisturbed training", undisturbed, lacks)
-        self._runner.snapshot("torch: ", Training("torch", [*command, "0.05"], losses=losses), lacks)
+        self._do("torch: undisturbed training", undisturbed, skip_reason)
+        self._runner.snapshot("torch: ", Training("torch", [*command, "0.05"], losses=losses), skip_reason)
 
     def _checkpoint(self) -> None:
         python = printed(self._options.python, "-c", f"import cw_snapshot.torch; {SEES_A_GPU}")
-        lacks = f"{self._options.python} lacks cw-snapshot's wheel or a torch that sees a GPU: pass --python"
-        self._do("checkpoint: saved beside the GPU's work", self._save_and_load, "" if python else lacks)
+        skip_reason = (
+            f"{self._options.python} lacks cw-snapshot's wheel or a torch that sees a GPU: pass --python"
+        )
+        self._do(
+            "checkpoint: saved beside the GPU's work", self._save_and_load, "" if python else skip_reason
+        )
 
     def _save_and_load(self, _: Facts) -> None:
         self._jobs.stop()
         with TemporaryDirectory(dir=self._jobs.evidence.parent) as folder:
             command = [self._options.python, "-B", str(PROGRAMS / "gpu_checkpoint.py"), folder]
-            done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
-        if done.returncode:
-            raise StepFailedError(done.stderr[-2000:])
+            process = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
+        if process.returncode:
+            raise StepFailedError(process.stderr[-2000:])
 
-    def _spread(self, name: str, nodes: Sequence[str]) -> Training:
-        return Training(name, self._job("--nccl", self._library, "--spread"), self._runner.gpu_count, nodes)
+    def _on_all_gpus(self, name: str, nodes: Sequence[str]) -> Training:
+        return Training(
+            name, self._job("--nccl", self._nccl_library, "--spread"), self._runner.gpu_count, nodes
+        )
 
     def _all_gpus(self) -> None:
-        training = self._spread("gpus", [])
+        training = self._on_all_gpus("gpus", [])
         self._runner.with_nccl(
             "NCCL, all GPUs", training, self._no_nccl if training.ranks > 1 else "needs two GPUs"
         )
 
     def _same_step(self) -> None:
-        command = self._job("--nccl", self._library, "--lose-peer")
+        command = self._job("--nccl", self._nccl_library, "--lose-peer")
         training = Training("rescue", ["env", f"CWSNAP_SAME_STEP_WAIT_S={_RESCUE_SECONDS}", *command], 2)
-        self._do("same step: NCCL's error is held, then told", partial(self._held, training), self._no_nccl)
+        self._do(
+            "same step: NCCL's error is held, then told",
+            partial(self._check_error_is_held, training),
+            self._no_nccl,
+        )
         self._replays("same step", mirrored=False)
 
     def _mirror(self) -> None:
@@ -195,14 +213,14 @@ class DriverSteps:
         self._replays("mirror", mirrored=True)
 
     def _replays(self, title: str, *, mirrored: bool) -> None:
-        python, _, gpus = printed(self._options.python, "-c", _ANY_TORCH).rpartition(" ")
+        python, _, gpu_count = printed(self._options.python, "-c", _ANY_TORCH).rpartition(" ")
         run = partial(replay.run, python, self._jobs.evidence, mirrored=mirrored)
-        lacks = "" if python else f"{self._options.python} has no torch: pass --python"
-        self._do(f"{title}: replay on CPUs", partial(run, device="cpu"), lacks)
-        lacks = lacks or ("" if int(gpus) > 1 else "needs a torch that sees two GPUs")
-        self._do(f"{title}: replay on GPUs", partial(run, device="cuda"), lacks)
+        skip_reason = "" if python else f"{self._options.python} has no torch: pass --python"
+        self._do(f"{title}: replay on CPUs", partial(run, device="cpu"), skip_reason)
+        skip_reason = skip_reason or ("" if int(gpu_count) > 1 else "needs a torch that sees two GPUs")
+        self._do(f"{title}: replay on GPUs", partial(run, device="cuda"), skip_reason)
 
-    def _held(self, training: Training, facts: Facts) -> None:
+    def _check_error_is_held(self, training: Training, facts: Facts) -> None:
         self._jobs.use(training)
         log = self._jobs.output()
         self._jobs.stop()
@@ -214,7 +232,7 @@ class DriverSteps:
             )
 
     def _nodes(self) -> None:
-        training = self._spread("nodes", self._options.nodes)
+        training = self._on_all_gpus("nodes", self._options.nodes)
         self._runner.with_nccl(
             "NCCL, several nodes", training, self._no_nccl if training.nodes else "needs --nodes", local=False
         )
@@ -222,9 +240,11 @@ class DriverSteps:
     def _migrate(self) -> None:
         """The job runs on all nodes but the last, which is the spare."""
         nodes = self._options.nodes
-        training = self._spread("migrate", nodes[:-1])
-        lacks = self._no_nccl if training.nodes else "needs two nodes in --nodes"
-        self._do("live migration, there and back", partial(self._jobs.migrate, training, nodes[-1:]), lacks)
+        training = self._on_all_gpus("migrate", nodes[:-1])
+        skip_reason = self._no_nccl if training.nodes else "needs two nodes in --nodes"
+        self._do(
+            "live migration, there and back", partial(self._jobs.migrate, training, nodes[-1:]), skip_reason
+        )
 
     def _bandwidth(self) -> None:
         """NCCL's own transport and our net plugin, on the same kind of network. With NCCL_NET, NCCL fails
@@ -232,50 +252,54 @@ class DriverSteps:
         """
         transport = chosen_transport()
         nodes = self._options.nodes
-        lacks = self._no_nccl if len(nodes) > 1 else "needs two nodes in --nodes"
+        skip_reason = self._no_nccl if len(nodes) > 1 else "needs two nodes in --nodes"
         size = str(min(_SUM_MIB, self._runner.mib // 8))
-        job: list[str | Path] = [*JOB, "--mib", size, "--nccl", self._library, "--spread", "--rate"]
-        own: Facts = {}
+        job: list[str | Path] = [*JOB, "--mib", size, "--nccl", self._nccl_library, "--spread", "--rate"]
+        nccl_facts: Facts = {}
 
         def measure(name: str, plugin: str, facts: Facts) -> None:
             settings = [*plugin_settings(name, plugin, transport), "NCCL_DEBUG=INFO"]
-            training = replace(self._spread(name, nodes), command=["env", *settings, *job], run_options=())
+            training = replace(
+                self._on_all_gpus(name, nodes), command=["env", *settings, *job], run_options=()
+            )
             self._jobs.run(training, facts)
             log = self._jobs.output()
             self._jobs.stop()
             facts["gpu_direct"] = "/GDRDMA" in log
-            told = re.findall(r"^rate: (\S+) GB/s, (\S+) us$", log, re.MULTILINE)
-            rate, small = (median(map(float, column)) for column in zip(*told, strict=True))
-            facts |= {"transport": transport, "bus_gb_s": rate, "small_sum_us": small}
+            samples = re.findall(r"^rate: (\S+) GB/s, (\S+) us$", log, re.MULTILINE)
+            rate, small_sum_us = (median(map(float, column)) for column in zip(*samples, strict=True))
+            facts |= {"transport": transport, "bus_gb_s": rate, "small_sum_us": small_sum_us}
             way = f"{transport} with GPUDirect" if facts["gpu_direct"] else transport
-            facts["result"] = f"{way}: {rate:.3g} GB/s, a small sum {small:.0f} us"
+            facts["result"] = f"{way}: {rate:.3g} GB/s, a small sum {small_sum_us:.0f} us"
             if name != "cwsnap":
-                own.update(facts)
-            elif own:
-                facts["ratio"] = round(rate / own["bus_gb_s"], 3)
+                nccl_facts.update(facts)
+            elif nccl_facts:
+                facts["ratio"] = round(rate / nccl_facts["bus_gb_s"], 3)
                 facts["result"] += f"; {facts['ratio']:.0%} of NCCL's own bandwidth"
 
-        theirs = "IB" if transport == "rdma" else "Socket"
-        self._do("bandwidth: NCCL's own transport", partial(measure, theirs, "none"), lacks)
-        self._do("bandwidth: our net plugin", partial(measure, "cwsnap", "cwsnap"), lacks)
+        nccl_network = "IB" if transport == "rdma" else "Socket"
+        self._do("bandwidth: NCCL's own transport", partial(measure, nccl_network, "none"), skip_reason)
+        self._do("bandwidth: our net plugin", partial(measure, "cwsnap", "cwsnap"), skip_reason)
 
     def _machine(self, facts: Facts) -> None:
-        facts |= {"cw-snapshot": version("cw-snapshot"), "nccl": self._library}
+        facts |= {"cw-snapshot": version("cw-snapshot"), "nccl": self._nccl_library}
         gpus = gpu_inventory.read()
         facts["gpus"] = [asdict(gpu) for gpu in gpus]
         self._runner.gpus = gpus
         unhealthy = [gpu.describe_failure() for gpu in gpus if gpu.failure]
         if unhealthy:
             raise StepFailedError("; ".join(unhealthy))  # before the jobs' size is derived from its memory
-        host = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
+        free_host_bytes = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
         self._runner.mib = facts["mib"] = (
-            min(16 << 30, host // 4, *((g.total - g.used) // 2 for g in gpus)) >> 20
+            min(16 << 30, free_host_bytes // 4, *((g.total - g.used) // 2 for g in gpus)) >> 20
         )
-        told = printed("nvidia-smi", f"--query-gpu={_MACHINE}", "--format=csv,noheader,nounits")
-        facts |= dict(zip(_MACHINE.split(","), map(str.strip, told.split("\n")[0].split(",")), strict=False))
+        told = printed("nvidia-smi", f"--query-gpu={_SMI_FIELDS}", "--format=csv,noheader,nounits")
+        facts |= dict(
+            zip(_SMI_FIELDS.split(","), map(str.strip, told.split("\n")[0].split(",")), strict=False)
+        )
         with suppress(ValueError, KeyError):
-            lane = _PCIE_GB_S[int(facts["pcie.link.gen.max"])]
-            facts["pcie_gb_s"] = round(lane * int(facts["pcie.link.width.max"]), 1)
+            lane_gb_s = _PCIE_GB_S[int(facts["pcie.link.gen.max"])]
+            facts["pcie_gb_s"] = round(lane_gb_s * int(facts["pcie.link.width.max"]), 1)
         (self._jobs.evidence / "topology.txt").write_text(printed("nvidia-smi", "topo", "-m"))
         facts["binds"] = this_machine()
         facts["nccl_version"] = self._runner.nccl_version()
@@ -295,9 +319,9 @@ class DriverSteps:
         self._jobs.make_repository()
         findings = self._jobs.command("doctor", may_fail=True)["findings"]
         facts["doctor"] = [finding for finding in findings if finding["severity"] != "ok"]
-        failed = [f["what"] for f in findings if f["severity"] == "refusal"]
-        if failed:
-            raise StepFailedError("; ".join(failed))
+        refusals = [finding["what"] for finding in findings if finding["severity"] == "refusal"]
+        if refusals:
+            raise StepFailedError("; ".join(refusals))
         # `doctor` only warns of this, since a machine can still take jobs without GPUs.
         why, fix = CudaBackend.missing_support(DriverFeature.CHECKPOINTS)
         if why:
@@ -305,18 +329,18 @@ class DriverSteps:
 
     def _copies(self, facts: Facts) -> None:
         self._jobs.stop()
-        done = subprocess.run(
+        process = subprocess.run(
             self._job("--copies"), capture_output=True, text=True, errors="replace", check=False
         )
-        if done.returncode:
-            raise StepFailedError(done.stderr[-2000:])
-        facts |= json.loads(done.stdout)
+        if process.returncode:
+            raise StepFailedError(process.stderr[-2000:])
+        facts |= json.loads(process.stdout)
 
     def _clean(self, facts: Facts) -> None:
         self._jobs.stop()
         while True:
-            fuller = parts.fuller_than(self._runner.idle)
-            facts["left"] = self._jobs.left() + [f"memory on {uuid}" for uuid in fuller]
+            busy_gpus = parts.fuller_than(self._runner.idle)
+            facts["left"] = self._jobs.left() + [f"memory on {uuid}" for uuid in busy_gpus]
             if not facts["left"]:
                 return
             time.sleep(0.5)

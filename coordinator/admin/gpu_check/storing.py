@@ -63,27 +63,27 @@ class VerdictNotStoredError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-def _needed(machine: GpuMachine) -> dict[GpuAbility, list[str]]:
+def _required_steps(machine: GpuMachine) -> dict[GpuAbility, list[str]]:
     """Return the steps and groups that each ability needs: all that ask about hardware that this node has."""
     step = KeepStepName
-    local: list[str] = [step.EXPORTED, step.RELEASED, step.PAUSES, step.GRAPH, step.CYCLES]
+    on_one_node: list[str] = [step.EXPORTED, step.RELEASED, step.PAUSES, step.GRAPH, step.CYCLES]
     if sum(machine["gpus"].values()) > 1:
-        local += [step.P2P, step.SHM, step.PARALLEL]
-    across: list[str] = [step.NODES_PAUSES, step.NODES_GRAPH, step.NODES_PARALLEL]
+        on_one_node += [step.P2P, step.SHM, step.PARALLEL]
+    across_nodes: list[str] = [step.NODES_PAUSES, step.NODES_GRAPH, step.NODES_PARALLEL]
     if machine["nics"]:
-        across.append(step.GPU_DIRECT)
+        across_nodes.append(step.GPU_DIRECT)
     return {
-        GpuAbility.KEEP: local,
-        GpuAbility.KEEP_ACROSS_NODES: [*local, *across],
-        GpuAbility.KEEP_WITH_CUSTOM_STORAGE: [*local, step.STORAGE],
+        GpuAbility.KEEP: on_one_node,
+        GpuAbility.KEEP_ACROSS_NODES: [*on_one_node, *across_nodes],
+        GpuAbility.KEEP_WITH_CUSTOM_STORAGE: [*on_one_node, step.STORAGE],
         GpuAbility.BETWEEN_STEPS: ["between-steps"],
     }
 
 
 def _steps_of(needed: Sequence[str], steps: Sequence[CheckStep]) -> Iterator[CheckStep]:
     for name in (BEFORE, *needed, AFTER):
-        own = [step for step in steps if name in (step.name, step.group)]
-        yield from own or [CheckStep(name, "skipped", why="it was not part of the check")]
+        matching_steps = [step for step in steps if name in (step.name, step.group)]
+        yield from matching_steps or [CheckStep(name, "skipped", why="it was not part of the check")]
 
 
 def verdict_of(steps: Sequence[CheckStep], begun: str) -> GpuVerdict | None:
@@ -94,14 +94,14 @@ def verdict_of(steps: Sequence[CheckStep], begun: str) -> GpuVerdict | None:
     verdict = GpuVerdict(
         machine=facts["binds"], nccl=facts["nccl_version"], checked=begun, passed=[], not_passed={}, failed=[]
     )
-    for ability, needed in _needed(facts["binds"]).items():
-        others = [step for step in _steps_of(needed, steps) if step.verdict != "ok"]
-        failed = [step for step in others if step.verdict != "skipped"]
+    for ability, needed in _required_steps(facts["binds"]).items():
+        not_ok = [step for step in _steps_of(needed, steps) if step.verdict != "ok"]
+        failed = [step for step in not_ok if step.verdict != "skipped"]
         if failed:
             verdict["failed"].append(ability)
             verdict["not_passed"][ability] = f"`{failed[0].name}` has failed"
-        elif others:
-            verdict["not_passed"][ability] = f"`{others[0].name}` was skipped ({others[0].why[:100]})"
+        elif not_ok:
+            verdict["not_passed"][ability] = f"`{not_ok[0].name}` was skipped ({not_ok[0].why[:100]})"
         else:
             verdict["passed"].append(ability)
     return verdict

@@ -29,9 +29,14 @@ from cw_snapshot.snapshot.kernel.work_folder import work_folder_of
 
 MORE = 20
 """Steps that have to follow whatever was done to a job: more than gpu_job.py needs to compare its memory."""
-_LINE = re.compile(r"^(\d+) (\d+) (\S+)\n", re.MULTILINE)
+_STEP_LINE = re.compile(r"^(\d+) (\d+) (\S+)\n", re.MULTILINE)
 """Rank, step and loss. Libraries print other lines."""
-_OWN = ("CW_SNAPSHOT_LIBCUDA", "CW_SNAPSHOT_CRIU", "CW_SNAPSHOT_NATIVE_DIR", "CW_SNAPSHOT_NCCL_TIMEOUT")
+_INHERITED_SETTINGS = (
+    "CW_SNAPSHOT_LIBCUDA",
+    "CW_SNAPSHOT_CRIU",
+    "CW_SNAPSHOT_NATIVE_DIR",
+    "CW_SNAPSHOT_NCCL_TIMEOUT",
+)
 """The only settings of the caller that apply: the check must not touch their jobs, keys or repository."""
 _NEVER_FORCED = {"gpu-host-memory", "gpu-shared-memory", "cuda-ipc"}
 """Refusals that the check obeys: the kernel would kill, or the driver might hang before the later steps."""
@@ -67,13 +72,17 @@ class Trainings:
         self._cluster = cluster
         self._records = JobRecords(folder / "state")
         self._current: Training | None = None
-        self._id = self._snapshot = ""
-        self._sound = False
+        self._job_id = self._snapshot = ""
+        self._is_healthy = False
         self._prefix: Sequence[str] = ()
         (folder / "config.yaml").write_text("{}\n")
         self._environment = {
             "NCCL_DEBUG": "INFO",
-            **{k: v for k, v in os.environ.items() if k.startswith(_OWN) or not k.startswith("CW_SNAPSHOT_")},
+            **{
+                k: v
+                for k, v in os.environ.items()
+                if k.startswith(_INHERITED_SETTINGS) or not k.startswith("CW_SNAPSHOT_")
+            },
             "CW_SNAPSHOT_CONFIG": str(folder / "config.yaml"),
             "CW_SNAPSHOT_GPU_FEATURES": "none",  # a verdict that is stored already must not change the steps
             "CW_SNAPSHOT_STATE_DIR": str(folder / "state"),
@@ -84,17 +93,22 @@ class Trainings:
         """Run cw-snapshot with `--json`, and record what it says."""
         on_nodes = self._current and self._current.nodes
         environment = self._environment | ({"CW_SNAPSHOT_CLUSTER": str(self._cluster)} if on_nodes else {})
-        line = [*self._prefix, *CLI_ARGV, *str(words[0]).split(), "--json", *words[1:]]
-        done = subprocess.run(
-            line, env=environment, cwd="/", capture_output=True, text=True, errors="replace", check=False
+        argv = [*self._prefix, *CLI_ARGV, *str(words[0]).split(), "--json", *words[1:]]
+        process = subprocess.run(
+            argv, env=environment, cwd="/", capture_output=True, text=True, errors="replace", check=False
         )
         if words[0] != "logs":
             with (self.evidence / "commands.log").open("a") as log:
-                print("#", *words, f"\n{done.stdout}{done.stderr}exit status {done.returncode}\n", file=log)
-        if done.returncode and not may_fail:
-            kind = _CommandRefusedError if done.returncode == ExitCode.REFUSED else StepFailedError
-            raise kind(f"{words[0]}: {done.stderr.split('cw-snapshot: ', 1)[-1].strip()}")
-        document: Facts = json.loads(done.stdout or "{}")
+                print(
+                    "#",
+                    *words,
+                    f"\n{process.stdout}{process.stderr}exit status {process.returncode}\n",
+                    file=log,
+                )
+        if process.returncode and not may_fail:
+            error_class = _CommandRefusedError if process.returncode == ExitCode.REFUSED else StepFailedError
+            raise error_class(f"{words[0]}: {process.stderr.split('cw-snapshot: ', 1)[-1].strip()}")
+        document: Facts = json.loads(process.stdout or "{}")
         return document
 
     @contextmanager
@@ -113,28 +127,30 @@ class Trainings:
 
     def use(self, training: Training) -> None:
         """Have it running. A job that was part of a failure is replaced, so that each verdict is its own."""
-        if training is not self._current or not self._sound:
+        if training is not self._current or not self._is_healthy:
             self.stop()
             self._current = training
             self._snapshot = ""
-            self._id = f"gpu-check-{training.name}-{secrets.token_hex(3)}"
-            self._sound = False
+            self._job_id = f"gpu-check-{training.name}-{secrets.token_hex(3)}"
+            self._is_healthy = False
             ranks = [] if training.starts_ranks else ["--nproc-per-node", str(training.ranks)]
-            where = [*ranks, *_on(training.nodes)]
-            self.command("run", "--job-id", self._id, *training.run_options, *where, "--", *training.command)
+            placement = [*ranks, *_nodes_option(training.nodes)]
+            self.command(
+                "run", "--job-id", self._job_id, *training.run_options, *placement, "--", *training.command
+            )
             self.goes_on(1)
-        self._sound = False
+        self._is_healthy = False
 
     def tree(self) -> tree.Tree:
-        return tree.find(self._records.running(self._id).root_pid)
+        return tree.find(self._records.running(self._job_id).root_pid)
 
     def output(self) -> str:
         assert self._current
         if self._current.nodes:
-            text = "\n".join(one["output"] for one in self.command("logs", self._id)["trees"])
+            text = "\n".join(tree_log["output"] for tree_log in self.command("logs", self._job_id)["trees"])
         else:
-            text = Path(self._records.find(self._id).record.log).read_text(errors="replace")
-        (self.evidence / f"{self._id}.log").write_text(text)
+            text = Path(self._records.find(self._job_id).record.log).read_text(errors="replace")
+        (self.evidence / f"{self._job_id}.log").write_text(text)
         return text
 
     def goes_on(self, more: int = MORE) -> list[tuple[str, str, str]]:
@@ -142,27 +158,27 @@ class Trainings:
         training = self._current
         assert training
         ranks = [str(rank) for rank in range(training.ranks * max(1, len(training.nodes)))]
-        wanted = Counter(rank for rank, _, _ in _LINE.findall(self.output())) + Counter(ranks * more)
+        wanted = Counter(rank for rank, _, _ in _STEP_LINE.findall(self.output())) + Counter(ranks * more)
         while True:
-            ended = not training.nodes and self._records.find(self._id).state is not JobState.RUNNING
+            has_ended = not training.nodes and self._records.find(self._job_id).state is not JobState.RUNNING
             text = self.output()
             failure = re.search("^FAILED on (rank .*)", text, re.MULTILINE)
             if failure:
                 raise StepFailedError("; ".join([failure[1], *re.findall("NCCL WARN (.*)", text)[:1]]))
-            if ended or "Traceback" in text:
-                raise StepFailedError(f"the job has ended: {_LINE.sub('', text)[-1000:]}")
-            told = _LINE.findall(text)
-            if Counter(rank for rank, _, _ in told) >= wanted:
+            if has_ended or "Traceback" in text:
+                raise StepFailedError(f"the job has ended: {_STEP_LINE.sub('', text)[-1000:]}")
+            step_lines = _STEP_LINE.findall(text)
+            if Counter(rank for rank, _, _ in step_lines) >= wanted:
                 break
             time.sleep(0.2)
         right = training.losses
-        wrong = [t for t in told if "wrong" in t[2] or (right is not None and t[2] != right.get(t[1]))]
+        wrong = [t for t in step_lines if "wrong" in t[2] or (right is not None and t[2] != right.get(t[1]))]
         if wrong:
             raise StepFailedError(
                 f"{len(wrong)} losses differ from those of an uninterrupted run: {wrong[:3]}"
             )
-        self._sound = True
-        return told
+        self._is_healthy = True
+        return step_lines
 
     def run(self, training: Training, facts: Facts) -> None:
         self.use(training)
@@ -179,7 +195,7 @@ class Trainings:
 
     def refusals(self) -> set[str]:
         """Return the codes of the findings for which a take of the running job would be refused."""
-        plan = self.command("take", self._id, "--gpu", "--plan", may_fail=True)
+        plan = self.command("take", self._job_id, "--gpu", "--plan", may_fail=True)
         nodes = plan["nodes"].values() if "nodes" in plan else [plan]
         return {
             one["code"] for node in nodes for one in node.get("findings", ()) if one["severity"] == "refusal"
@@ -188,28 +204,34 @@ class Trainings:
     def take(self, training: Training, facts: Facts) -> None:
         self.make_repository()
         self.use(training)
-        words = ["take", self._id, "--gpu", "--max-pause", "60s", *training.take_options]
-        refused = ""
+        words = ["take", self._job_id, "--gpu", "--max-pause", "60s", *training.take_options]
+        refusal = ""
         try:
             report = self.command(*words)
         except _CommandRefusedError as error:
             # Preflight knows no real GPU: whether it is right is a part of the question.
-            facts["first_try"] = refused = str(error)
+            facts["first_try"] = refusal = str(error)
             if self.refusals() & _NEVER_FORCED:
                 raise
             report = self.command(*words, "--force")
         self._snapshot = report["snapshot"]
-        kept = ("pause_seconds", "pause_parts_seconds", "node_times", "extra_memory_bytes", "findings")
-        facts |= {name: report[name] for name in (*kept, "pages", "communicators") if name in report}
+        report_fields = (
+            "pause_seconds",
+            "pause_parts_seconds",
+            "node_times",
+            "extra_memory_bytes",
+            "findings",
+        )
+        facts |= {name: report[name] for name in (*report_fields, "pages", "communicators") if name in report}
         facts["result"] = f"paused for {report['pause_seconds']:.1f} s"
         self.goes_on()
-        if refused:
-            raise StepFailedError(f"the take worked, but only with --force: {refused}")
+        if refusal:
+            raise StepFailedError(f"the take worked, but only with --force: {refusal}")
 
     def take_refused(self) -> None:
         """See a take of the running job refused, and the job go on."""
         with suppress(_CommandRefusedError):
-            self.command("take", self._id, "--gpu")
+            self.command("take", self._job_id, "--gpu")
             raise StepFailedError("the take was not refused")
         self.goes_on()
 
@@ -217,27 +239,27 @@ class Trainings:
         """Kill what :meth:`take` took, and restore it: on several nodes, each tree on the next one."""
         if training is not self._current or not self._snapshot:
             raise StepFailedError("the take left no snapshot")
-        self._sound = False
+        self._is_healthy = False
         self._kill()
-        begun = time.monotonic()
-        where = _on([*training.nodes[1:], *training.nodes[:1]])
-        self.command("restore", self._snapshot, *training.restore_options, *where)
-        facts["seconds"] = round(time.monotonic() - begun, 2)
+        started_at = time.monotonic()
+        placement = _nodes_option([*training.nodes[1:], *training.nodes[:1]])
+        self.command("restore", self._snapshot, *training.restore_options, *placement)
+        facts["seconds"] = round(time.monotonic() - started_at, 2)
         self.goes_on()
 
     def migrate(self, training: Training, spare: Sequence[str], facts: Facts) -> None:
         """Migrate the tree of rank 0 to the spare and back, and record each pause beside its prediction."""
         self.use(training)
         first = training.nodes[0]
-        kept = ("pause_seconds", "predicted_parts_seconds", "phase_seconds")
+        report_fields = ("pause_seconds", "predicted_parts_seconds", "phase_seconds")
         for way, source, destination in (("there", first, spare[0]), ("back", spare[0], first)):
-            self._sound = False
-            report = self.command("migrate", self._id, "--gpu", "--from", source, "--to", destination)
-            facts[way] = {name: report[name] for name in (*kept, "trees", "findings")}
+            self._is_healthy = False
+            report = self.command("migrate", self._job_id, "--gpu", "--from", source, "--to", destination)
+            facts[way] = {name: report[name] for name in (*report_fields, "trees", "findings")}
             self.goes_on()
 
     def _kill(self) -> None:
-        self.command("stop", self._id, "--grace", "0s", may_fail=True)
+        self.command("stop", self._job_id, "--grace", "0s", may_fail=True)
 
     def stop(self) -> None:
         """End the job, and keep the logs of its operations."""
@@ -256,5 +278,5 @@ class Trainings:
         return jobs + [str(folder) for folder in folders if folder.exists()]
 
 
-def _on(nodes: Sequence[str]) -> list[str]:
+def _nodes_option(nodes: Sequence[str]) -> list[str]:
     return ["--nodes", ",".join(nodes)] if nodes else []

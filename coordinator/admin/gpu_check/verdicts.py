@@ -94,7 +94,7 @@ class Verdicts:
         self._evidence = evidence
         self._archive = archive
         self._copy = copy
-        self._page = page
+        self._render_page = page
 
     def do(self, name: str, work: Callable[[Facts], object], seconds: float, lacks: str = "") -> None:
         """Run a step for at most so many seconds, or skip it because the machine `lacks` something."""
@@ -102,17 +102,17 @@ class Verdicts:
         self.report.steps.append(step)
         if not lacks:
             self.write()
-            begun = time.monotonic()
+            started_at = time.monotonic()
             try:
-                step.why = self._failure(work, step.facts, seconds)
+                step.why = self._run_for_failure(work, step.facts, seconds)
                 step.verdict = "FAILED" if step.why else "ok"
             except NotAskedError as error:
                 step.why = str(error)
                 step.verdict = "skipped"
-            step.seconds = round(time.monotonic() - begun, 2)
+            step.seconds = round(time.monotonic() - started_at, 2)
         print(f"{step.verdict:8} {step.name}  {step.seconds} s", file=sys.stderr, flush=True)
 
-    def _failure(self, work: Callable[[Facts], object], facts: Facts, seconds: float) -> str:
+    def _run_for_failure(self, work: Callable[[Facts], object], facts: Facts, seconds: float) -> str:
         try:
             with limited(seconds):
                 work(facts)
@@ -131,7 +131,7 @@ class Verdicts:
 
     def write(self) -> None:
         document = self.report.to_json()
-        (self._evidence / "verdict.html").write_bytes(self._page())
+        (self._evidence / "verdict.html").write_bytes(self._render_page())
         for path in filter(None, (self._evidence / "check.json", self._copy)):
             path.write_text(json.dumps(document, indent=1) + "\n")
         packed = io.BytesIO()
@@ -145,13 +145,13 @@ class Verdicts:
 def limited(seconds: float) -> Iterator[None]:
     """:raises LateError: in whatever is done after so long, and again when that takes its time to end."""
 
-    def late(*_: object) -> None:
+    def raise_late(*_: object) -> None:
         raise LateError
 
-    before = signal.signal(signal.SIGALRM, late)
+    previous_handler = signal.signal(signal.SIGALRM, raise_late)
     signal.setitimer(signal.ITIMER_REAL, seconds, 10)
     try:
         yield
     finally:
         signal.setitimer(signal.ITIMER_REAL, 0)
-        signal.signal(signal.SIGALRM, before)
+        signal.signal(signal.SIGALRM, previous_handler)

@@ -17,41 +17,49 @@ class RecordedJob:
     migration: OpenMigration | None = None
 
 
-def is_contradicted(record: RecordedJob, seen: Sequence[TreeRecord]) -> bool:
+def is_contradicted(record: RecordedJob, trees: Sequence[TreeRecord]) -> bool:
     """Return whether the nodes' trees show that the job was migrated, restored or started since the record
     was written. With an open migration, the record may fit either side of it.
     """
     if record.migration:
         after = record.migration.job_after.nodes
         moved = {(tree, node) for tree, node in enumerate(after) if node != record.job.nodes[tree]}
-        seen = [one for one in seen if (one.tree, one.node) not in moved]
+        trees = [one for one in trees if (one.tree, one.node) not in moved]
     job = record.job
-    stale = stale_trees(record.job, seen)
-    others = [one for one in seen if one.runs and one.incarnation != job.incarnation and one not in stale]
-    return bool(others) or is_outdated(job, seen)
+    stale = stale_trees(record.job, trees)
+    others = [one for one in trees if one.runs and one.incarnation != job.incarnation and one not in stale]
+    return bool(others) or is_outdated(job, trees)
 
 
 def best_record(
-    records: Sequence[RecordedJob], seen: Sequence[TreeRecord], awake: Collection[str]
+    records: Sequence[RecordedJob], trees: Sequence[TreeRecord], awake: Collection[str]
 ) -> RecordedJob | None:
     """Return the record that describes the job now, or None if the nodes contradict all. Of equally good
     ones it is the first.
 
     :param awake: the nodes that have answered.
     """
-    running = {(one.tree, one.node) for one in seen if one.runs}
+    running_places = {(tree.tree, tree.node) for tree in trees if tree.runs}
 
-    def rank(record: RecordedJob) -> tuple[str, int, int, bool, bool, int]:
+    def preference(record: RecordedJob) -> tuple[str, int, int, bool, bool, int]:
         job = record.job
         # A record from before a migration lacks a tree, even if the migration's target is silent now.
-        lacks = sum(node in awake and (tree, node) not in running for tree, node in enumerate(job.nodes))
-        fit = -lacks if running else 0
+        lacks = sum(
+            node in awake and (tree, node) not in running_places for tree, node in enumerate(job.nodes)
+        )
+        fit = -lacks if running_places else 0
         return job.started, job.incarnation, fit, job.stopped, job.stop_asked, len(job.redirects)
 
-    return max((one for one in records if not is_contradicted(one, seen)), key=rank, default=None)
+    return max(
+        (record for record in records if not is_contradicted(record, trees)), key=preference, default=None
+    )
 
 
-def relocated(job: ClusterJob, seen: Sequence[TreeRecord]) -> RecordedJob:
+def relocated(job: ClusterJob, trees: Sequence[TreeRecord]) -> RecordedJob:
     """Return a record with the nodes on which the trees of its incarnation run now."""
-    found = {one.tree: one.node for one in seen if one.runs and one.incarnation == job.incarnation}
-    return RecordedJob(replace(job, nodes=[found.get(tree, node) for tree, node in enumerate(job.nodes)]))
+    current_nodes = {
+        tree.tree: tree.node for tree in trees if tree.runs and tree.incarnation == job.incarnation
+    }
+    return RecordedJob(
+        replace(job, nodes=[current_nodes.get(index, node) for index, node in enumerate(job.nodes)])
+    )

@@ -123,48 +123,54 @@ class _Transfer:
 
     def run(self) -> Iterator[TransferResult]:
         self._shared.listed()
-        offered = set(self._source.names())
+        source_jobs = set(self._source.names())
         error = self._shared.outage()
         if error:
             raise error
         running = {job for jobs in self._running.values() for job in jobs} if self._importing else set()
-        for job in sorted(offered | running):
-            yield from _isolated("job", job, partial(self._job, job, offered=job in offered))
-        yield from self._policy_state(REPOSITORY)
+        for job in sorted(source_jobs | running):
+            yield from _isolated("job", job, partial(self._transfer_job, job, offered=job in source_jobs))
+        yield from self._transfer_policy_state(REPOSITORY)
         membership = Membership.of(self._settings)
         marked = {node: membership.marks.state(node) for node in self._cluster.nodes}
         for node, state in (marked if self._importing else membership.states(marked)).items():
             if state.draining:
-                yield from _isolated("drain", node, partial(self._drain, membership, node, state.reason))
-        yield from _isolated("probes", ALWAYS_ON, self._probes)
-        yield from _isolated("recoveries", "history", self._recoveries)
+                yield from _isolated(
+                    "drain", node, partial(self._transfer_drain, membership, node, state.reason)
+                )
+        yield from _isolated("probes", ALWAYS_ON, self._transfer_probes)
+        yield from _isolated("recoveries", "history", self._transfer_recoveries)
 
     @cached_property
     def _running(self) -> dict[str, set[str]]:
         """The jobs that run on each node that answers."""
         answers, _ = describe_nodes_patiently("", self._cluster)
-        return {node: set(a.running_jobs) for node, a in answers.items() if not isinstance(a, CwError)}
+        return {
+            node: set(answer.running_jobs)
+            for node, answer in answers.items()
+            if not isinstance(answer, CwError)
+        }
 
     @cached_property
-    def _listed(self) -> set[str]:
+    def _active_in_source(self) -> set[str]:
         """The source's jobs that are not known to have ended."""
         return {job.id for job in self._source.active()}
 
-    def _job(self, job: str, *, offered: bool) -> Iterator[TransferResult]:
+    def _transfer_job(self, job: str, *, offered: bool) -> Iterator[TransferResult]:
         decision = self._decide(job)
         if decision is None or (decision.action == KEPT and not offered):
             return
-        with ExitStack() as held:
+        with ExitStack() as locks:
             if not self._plan_only:
                 locked = [self._local] if offered else []
                 locked += [self._shared] if self._importing and decision.action != KEPT else []
                 for records in locked:
-                    held.enter_context(records.restart_lock(job))
-                    held.enter_context(records.lock(job))
+                    locks.enter_context(records.restart_lock(job))
+                    locks.enter_context(records.lock(job))
                 if decision.action != KEPT and (decision := self._decide(job)) is None:
                     return
             if offered:  # first: a runner that finds the job must find its budgets
-                yield from self._policy_state(job)
+                yield from self._transfer_policy_state(job)
             if not self._plan_only:
                 self._carry_out(job, decision)
         yield TransferResult("job", job, decision.action, decision.detail)
@@ -176,23 +182,23 @@ class _Transfer:
         error = self._shared.outage(job)
         if error:
             raise error
-        records = [one for one in (stored, local) if one]
+        records = [record for record in (stored, local) if record]
         survey = self._survey(job, records)
         runs_on = [one.node for one in sorted(survey.seen, key=lambda one: one.tree) if one.runs]
         if not (records or runs_on):
             return None
-        right = self._best_record(stored, local, survey)
+        best = self._best_record(stored, local, survey)
         action = COPIED
-        if right is None and self._importing:
-            right = self._rebuild(job, records, survey)
+        if best is None and self._importing:
+            best = self._rebuild(job, records, survey)
             action = REBUILT
-        elif right is None:
-            right = stored  # no worse than it was in the store
-        if right is None:
+        elif best is None:
+            best = stored  # no worse than it was in the store
+        if best is None:
             raise NoFittingRecordError(job=job, nodes=nodes_text(runs_on) or "other nodes")
-        if right == (stored if self._importing else local):
+        if best == (stored if self._importing else local):
             action = KEPT
-        return _Decision(right, action, _detail(right, runs_on, survey.awake), bool(runs_on))
+        return _Decision(best, action, _detail(best, runs_on, survey.awake), bool(runs_on))
 
     def _best_record(
         self, stored: RecordedJob | None, local: RecordedJob | None, survey: NodeSurvey
@@ -207,30 +213,30 @@ class _Transfer:
         """Ask the nodes that the records name, and those that run the job."""
         named = {node for one in records for node in (one.migration.nodes if one.migration else ())}
         named |= {node for one in records for node in one.job.may_run_on}
-        asked = [node for node, jobs in self._running.items() if node in named or job in jobs]
-        return survey_nodes(job, self._cluster, asked)
+        nodes_to_ask = [node for node, jobs in self._running.items() if node in named or job in jobs]
+        return survey_nodes(job, self._cluster, nodes_to_ask)
 
     def _rebuild(self, job: str, records: list[RecordedJob], survey: NodeSurvey) -> RecordedJob | None:
         """Make a record that the nodes confirm, from an outdated one or the job's newest snapshot."""
-        known = [relocated(one.job, survey.seen) for one in records if not one.job.stopped]
-        members = [one.node for one in survey.seen if one.state != "lost"]
-        taken = []
+        candidates = [relocated(record.job, survey.seen) for record in records if not record.job.stopped]
+        members = [tree.node for tree in survey.seen if tree.state != "lost"]
+        commits = []
         with (
-            suppress(*([CwError] if best_record(known, survey.seen, survey.awake) else [])),
+            suppress(*([CwError] if best_record(candidates, survey.seen, survey.awake) else [])),
             recovery_sources(self._settings, self._cluster, job, survey.awake, members=members) as offered,
         ):
-            taken = [one.commit for one in offered.snapshots if summary_of(one.commit).get("cluster_job")]
-        if taken:
-            rebuilt = reconstruct_job(taken[0], survey.seen)
+            commits = [one.commit for one in offered.snapshots if summary_of(one.commit).get("cluster_job")]
+        if commits:
+            rebuilt = reconstruct_job(commits[0], survey.seen)
             lease = leases.lease_status(job, self._cluster)
-            since = summary_of(taken[0])["cluster_job"]["started"]
-            if lease and lease.incarnation == rebuilt.incarnation and lease.started >= since:
+            snapshot_job_started = summary_of(commits[0])["cluster_job"]["started"]
+            if lease and lease.incarnation == rebuilt.incarnation and lease.started >= snapshot_job_started:
                 # The witnesses know the exact start, without which the lease would prove nothing.
                 rebuilt = replace(rebuilt, started=lease.started, lease=lease.term.total_seconds())
-            elif rebuilt.started != since:
+            elif rebuilt.started != snapshot_job_started:
                 rebuilt = replace(rebuilt, lease=0)
-            known.append(RecordedJob(rebuilt))
-        return best_record(known, survey.seen, survey.awake)
+            candidates.append(RecordedJob(rebuilt))
+        return best_record(candidates, survey.seen, survey.awake)
 
     def _is_rebuilt(self, job: ClusterJob) -> bool:
         """Return whether the store's record is still the one that an import has rebuilt. The record of the
@@ -249,12 +255,12 @@ class _Transfer:
                 self._target.save_migration(decision.right.migration)
             else:
                 self._target.close_migration(job)
-            if not decision.runs and job not in self._listed:
+            if not decision.runs and job not in self._active_in_source:
                 self._target.mark_inactive(decision.right.job)
         for suffix in ("json", "move") if self._importing else ():
             _set_aside(self._directory.path(f"cluster-jobs/{job}.{suffix}"))
 
-    def _drain(self, membership: Membership, node: str, reason: str) -> Iterator[TransferResult]:
+    def _transfer_drain(self, membership: Membership, node: str, reason: str) -> Iterator[TransferResult]:
         file = membership.marks.folder / f"{node}.drain"
         action = KEPT if file.exists() and not self._importing else COPIED
         if self._importing and not self._plan_only:
@@ -264,51 +270,53 @@ class _Transfer:
             membership.marks.drain(node, reason)
         yield TransferResult("drain", node, action, reason)
 
-    def _probes(self) -> Iterator[TransferResult]:
+    def _transfer_probes(self) -> Iterator[TransferResult]:
         """Copy the list of nodes that always probe. If both sides have one, the store's is the newer."""
         stores: tuple[ClusterStore, ClusterStore] = self._directory, self._store
         source, target = stores if self._importing else stores[::-1]
-        offered = source.get(ALWAYS_ON_KEY)
-        if offered is None:
+        source_entry = source.get(ALWAYS_ON_KEY)
+        if source_entry is None:
             return
-        present = target.get(ALWAYS_ON_KEY)
-        kept = present is not None and (self._importing or present.document == offered.document)
-        if not (self._plan_only or kept):
-            target.put(ALWAYS_ON_KEY, offered.document, present.version if present else None)
+        target_entry = target.get(ALWAYS_ON_KEY)
+        keeps_target = target_entry is not None and (
+            self._importing or target_entry.document == source_entry.document
+        )
+        if not (self._plan_only or keeps_target):
+            target.put(ALWAYS_ON_KEY, source_entry.document, target_entry.version if target_entry else None)
         if self._importing and not self._plan_only:
             _set_aside(self._directory.path(ALWAYS_ON_KEY))
-        yield TransferResult("probes", ALWAYS_ON, KEPT if kept else COPIED)
+        yield TransferResult("probes", ALWAYS_ON, KEPT if keeps_target else COPIED)
 
-    def _recoveries(self) -> Iterator[TransferResult]:
+    def _transfer_recoveries(self) -> Iterator[TransferResult]:
         """Add the past recoveries that the other side lacks."""
         stores: tuple[ClusterStore, ClusterStore] = self._directory, self._store
         source, target = stores if self._importing else stores[::-1]
-        new = set(read_recoveries(source)) - set(read_recoveries(target))
-        if new:
+        missing = set(read_recoveries(source)) - set(read_recoveries(target))
+        if missing:
             if not self._plan_only:
-                add_recoveries(target, new)
+                add_recoveries(target, missing)
             yield TransferResult("recoveries", "history", COPIED)
 
-    def _policy_state(self, job: str) -> Iterator[TransferResult]:
+    def _transfer_policy_state(self, job: str) -> Iterator[TransferResult]:
         for kind, folder in (("schedule", SCHEDULES), ("healing", HEALING)):
             yield from _isolated(kind, job, partial(self._copy_if_newer, kind, job, f"{folder}/{job}.json"))
 
     def _copy_if_newer(self, kind: str, job: str, key: str) -> Iterator[TransferResult]:
         stores: tuple[ClusterStore, ClusterStore] = self._directory, self._store
         source, target = stores if self._importing else stores[::-1]
-        offered = source.get(key)
-        if offered is None:
+        source_entry = source.get(key)
+        if source_entry is None:
             return
-        present = target.get(key)
-        if present is None or present.document["wall"] < offered.document["wall"]:
+        target_entry = target.get(key)
+        if target_entry is None or target_entry.document["wall"] < source_entry.document["wall"]:
             if not self._plan_only:
-                target.put(key, offered.document, present.version if present else None)
+                target.put(key, source_entry.document, target_entry.version if target_entry else None)
             yield TransferResult(kind, job, COPIED)
 
 
 def _read(records: ClusterJobStore, job: str) -> RecordedJob | None:
-    found = records.find(job)
-    return RecordedJob(found, records.open_migration(job)) if found else None
+    record = records.find(job)
+    return RecordedJob(record, records.open_migration(job)) if record else None
 
 
 def _set_aside(path: Path) -> None:
@@ -341,9 +349,9 @@ def _detail(record: RecordedJob, runs_on: Sequence[str], awake: Sequence[str]) -
         detail = f"runs on {nodes_text(runs_on)}"
     else:
         detail = "stopped" if record.job.stopped else "no tree runs"
-    silent = [node for node in record.job.may_run_on if node not in awake]
-    if silent:
-        detail += f"; not checked on {nodes_text(silent)}: no answer"
+    silent_nodes = [node for node in record.job.may_run_on if node not in awake]
+    if silent_nodes:
+        detail += f"; not checked on {nodes_text(silent_nodes)}: no answer"
     if record.migration:
         detail += f"; with its open migration {record.migration.operation}"
     return detail

@@ -73,7 +73,7 @@ class SetupFolder:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._private = path / "authority"
+        self._authority_folder = path / "authority"
 
     @property
     def cluster_file(self) -> Path:
@@ -85,17 +85,17 @@ class SetupFolder:
         :raises AuthorityExistsError: it has one, or the TLS files of another.
         """
         refuse_foreign_links(self.path)
-        for taken in (self._file(CURRENT), self.path / "ca.pem", self.path / "coordinator.key"):
-            if os.path.lexists(taken):
-                raise AuthorityExistsError(path=taken)
+        for path in (self._authority_file(CURRENT), self.path / "ca.pem", self.path / "coordinator.key"):
+            if os.path.lexists(path):
+                raise AuthorityExistsError(path=path)
         self.path.mkdir(mode=0o755, parents=True, exist_ok=True)
-        self._private.mkdir(mode=0o700, exist_ok=True)
+        self._authority_folder.mkdir(mode=0o700, exist_ok=True)
         with self._lock():
             if self.has_authority:
-                raise AuthorityExistsError(path=self._private)
-            made = self.create_authority(CURRENT, valid)
+                raise AuthorityExistsError(path=self._authority_folder)
+            authority = self.create_authority(CURRENT, valid)
             self.publish_authorities()
-        return made
+        return authority
 
     @contextmanager
     def locked(self) -> Iterator[None]:
@@ -110,8 +110,10 @@ class SetupFolder:
 
     @contextmanager
     def _lock(self) -> Iterator[None]:
-        check_parents(self._private)
-        fd = os.open(self._private / ".lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+        check_parents(self._authority_folder)
+        fd = os.open(
+            self._authority_folder / ".lock", os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600
+        )
         try:
             fcntl.flock(fd, fcntl.LOCK_EX)
             yield
@@ -125,31 +127,31 @@ class SetupFolder:
         return self.has(CURRENT)
 
     def has(self, role: str) -> bool:
-        return self._file(role).exists()
+        return self._authority_file(role).exists()
 
     def authority(self, role: str) -> CertificateAuthority:
-        pem = read_pem(self._file(role))
+        pem = read_pem(self._authority_file(role))
         try:
             return CertificateAuthority.load(pem, pem)
         except ValueError as error:
-            raise CertificateError(path=self._file(role), why=error) from error
+            raise CertificateError(path=self._authority_file(role), why=error) from error
 
     def create_authority(self, role: str, valid: timedelta) -> CertificateAuthority:
-        made = CertificateAuthority.create("cluster", valid)
-        write_private(self._file(role), made.key_pem + made.certificate_pem, durable=True)
-        sync_folder(self._private)
-        return made
+        authority = CertificateAuthority.create("cluster", valid)
+        write_private(self._authority_file(role), authority.key_pem + authority.certificate_pem, durable=True)
+        sync_folder(self._authority_folder)
+        return authority
 
     def promote_next(self) -> None:
         """Let the next authority sign from now on. The present one becomes the previous."""
-        write_private(self._file(PREVIOUS), read_pem(self._file(CURRENT)), durable=True)
-        sync_folder(self._private)
-        self._file(NEXT).replace(self._file(CURRENT))
-        sync_folder(self._private)
+        write_private(self._authority_file(PREVIOUS), read_pem(self._authority_file(CURRENT)), durable=True)
+        sync_folder(self._authority_folder)
+        self._authority_file(NEXT).replace(self._authority_file(CURRENT))
+        sync_folder(self._authority_folder)
 
     def retire_previous(self) -> None:
-        self._keep_copy(self._file(PREVIOUS))
-        self._file(PREVIOUS).unlink()
+        self._keep_copy(self._authority_file(PREVIOUS))
+        self._authority_file(PREVIOUS).unlink()
 
     def publish_authorities(self) -> None:
         """Write the certificates of our authorities into every ca.pem."""
@@ -159,17 +161,17 @@ class SetupFolder:
         for folder in (self.path, *self._folders("nodes"), *self._folders("etcd")):
             write_private(folder / "ca.pem", trusted)
 
-    def _file(self, role: str) -> Path:
-        return self._private / f"{role}.key"
+    def _authority_file(self, role: str) -> Path:
+        return self._authority_folder / f"{role}.key"
 
     # -- what was issued ----------------------------------------------------------------
 
     def nodes(self) -> dict[str, str]:
         """Return the nodes that have files, each with ADDRESS:PORT from its agent.env, or ""."""
-        found = {
+        listens_by_node = {
             folder.name: _LISTEN.findall(_text(folder / "agent.env")) for folder in self._folders("nodes")
         }
-        return {name: listens[-1] if listens else "" for name, listens in found.items()}
+        return {name: listens[-1] if listens else "" for name, listens in listens_by_node.items()}
 
     def etcd_members(self) -> dict[str, str]:
         """Return the etcd members that have a certificate, each with its IP address."""
@@ -200,9 +202,11 @@ class SetupFolder:
         :param etcd: the members' IP addresses by name.
         """
         signer = self.authority(CURRENT)
-        end = signer.certificate.not_valid_after_utc
-        if end < datetime.now(UTC):
-            error = CertificateError(path=self._file(CURRENT), why=f"it has expired on {end:%Y-%m-%d}")
+        expires_at = signer.certificate.not_valid_after_utc
+        if expires_at < datetime.now(UTC):
+            error = CertificateError(
+                path=self._authority_file(CURRENT), why=f"it has expired on {expires_at:%Y-%m-%d}"
+            )
             error.fix = "replace the authority with `cw-snapshot cluster rotate`."
             raise error
         if not (self.path / "ca.pem").exists():
@@ -234,8 +238,8 @@ class SetupFolder:
         key_file = stem.with_suffix(".key")
         key = None
         if os.path.lexists(key_file):
-            old = _certificate(certificate)
-            if old and is_signed_by(old, signer.certificate):
+            old_certificate = _certificate(certificate)
+            if old_certificate and is_signed_by(old_certificate, signer.certificate):
                 try:
                     key = load_key(read_pem(key_file))
                 except ValueError as error:
@@ -252,11 +256,11 @@ class SetupFolder:
         return pair.certificate.not_valid_after_utc
 
     @cached_property
-    def _replaced(self) -> Path:
-        return self._private / "replaced" / f"{datetime.now(UTC):%Y%m%dT%H%M%S.%f}"
+    def _replaced_keys_folder(self) -> Path:
+        return self._authority_folder / "replaced" / f"{datetime.now(UTC):%Y%m%dT%H%M%S.%f}"
 
     def _keep_copy(self, key: Path) -> None:
-        copy = self._replaced / key.relative_to(self.path)
+        copy = self._replaced_keys_folder / key.relative_to(self.path)
         copy.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_private(copy, read_pem(key))
 
@@ -312,6 +316,6 @@ def _text(path: Path) -> str:
 
 def _set_variables(path: Path, values: Mapping[str, str]) -> None:
     """Set variables in a systemd environment file, and keep its other lines."""
-    kept = [line for line in _text(path).splitlines() if line.partition("=")[0].strip() not in values]
-    lines = [*(f"{name}={value}" for name, value in values.items()), *kept, ""]
+    other_lines = [line for line in _text(path).splitlines() if line.partition("=")[0].strip() not in values]
+    lines = [*(f"{name}={value}" for name, value in values.items()), *other_lines, ""]
     write_private(path, "\n".join(lines).encode(errors="surrogateescape"))

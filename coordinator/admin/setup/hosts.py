@@ -62,23 +62,25 @@ def parse_hosts(lists: Iterable[str]) -> Hosts:
 
 
 def _pairs(element: str) -> Iterable[tuple[str, str]]:
-    left, equals, right = element.partition("=")
-    names = [_checked(name) for name in node_lists.expand(left)]
+    names_text, equals, addresses_text = element.partition("=")
+    names = [_checked(name) for name in node_lists.expand(names_text)]
     if not equals:
         return [(name, "") for name in names]
-    bare = right.removeprefix("[").removesuffix("]")
-    if _is_ip(bare):
-        right = bare
-    addresses = [one if _is_ip(one) else _checked(one) for one in node_lists.expand(right)]
+    unbracketed = addresses_text.removeprefix("[").removesuffix("]")
+    if _is_ip(unbracketed):
+        addresses_text = unbracketed
+    addresses = [
+        address if _is_ip(address) else _checked(address) for address in node_lists.expand(addresses_text)
+    ]
     if len(addresses) != len(names):
-        raise ValueError(f"{left} has {len(names)} name(s), but {right} has {len(addresses)}")
+        raise ValueError(f"{names_text} has {len(names)} name(s), but {addresses_text} has {len(addresses)}")
     return zip(names, addresses, strict=True)
 
 
 def _checked(name: str) -> str:
     if not _NAME.fullmatch(name := name.removesuffix(".")):
-        port = "; give the port with its own option" if re.search(r":[0-9]+$", name) else ""
-        raise ValueError(f"{name[:80]!r} is not a host name{port}")
+        port_hint = "; give the port with its own option" if re.search(r":[0-9]+$", name) else ""
+        raise ValueError(f"{name[:80]!r} is not a host name{port_hint}")
     if re.fullmatch("[0-9.]+", name) and "." in name and not _is_ip(name):
         raise ValueError(f"{name} is not an IP address")
     return name
@@ -99,19 +101,21 @@ def slurm_hosts(partition: str | None) -> Hosts:
     :raises SlurmRefusedError: sinfo failed, or lists no node.
     """
     what = f"list the nodes of partition {partition}" if partition else "list its nodes"
-    chosen = f"--partition={partition}" if partition else "--all"
-    words = ("sinfo", "--Node", "--noheader", chosen, "--Format=NodeList:|,NodeAddr:|")
+    selection = f"--partition={partition}" if partition else "--all"
+    words = ("sinfo", "--Node", "--noheader", selection, "--Format=NodeList:|,NodeAddr:|")
     try:
-        printed = slurm_client.run(what, *words).stdout
+        output = slurm_client.run(what, *words).stdout
     except slurm_client.SlurmRefusedError as error:
         error.fix = "run this where `sinfo` works, or name the hosts instead."
         raise
-    found = re.findall(r"(?m)^([^|\s]+)\|([^|\s]*)\|", printed)
-    if not found:
+    rows = re.findall(r"(?m)^([^|\s]+)\|([^|\s]*)\|", output)
+    if not rows:
         fix = "`sinfo --summarize` lists the partitions."
         raise slurm_client.SlurmRefusedError(what=what, fix=fix, evidence=["sinfo printed no node"])
     # Without a NodeAddr, sinfo repeats the name.
-    return parse_hosts(name if at in (name, "", "(null)") else f"{name}={at}" for name, at in found)
+    return parse_hosts(
+        name if address in (name, "", "(null)") else f"{name}={address}" for name, address in rows
+    )
 
 
 def resolve(hosts: Hosts, known: Mapping[str, str]) -> dict[str, str]:
@@ -121,27 +125,27 @@ def resolve(hosts: Hosts, known: Mapping[str, str]) -> dict[str, str]:
     :param known: the addresses chosen earlier, which hosts keep unless they are given another.
     :raises HostAddressError: lists all hosts without a usable address.
     """
-    asked = {name: given or known.get(name, name) for name, given in hosts.items()}
+    queries = {name: address or known.get(name, name) for name, address in hosts.items()}
     with ThreadPoolExecutor(_RESOLVED_AT_ONCE) as pool:
-        found = dict(zip(asked, pool.map(_look_up, asked.values()), strict=True))
-    failed = {name: why for name, (_, why) in found.items() if why}
-    if failed:
-        evidence = first_errors(f"{asked[name]}: {why}" for name, why in failed.items())
-        raise HostAddressError(hosts=host_lists.compress(failed), evidence=evidence)
-    return {name: address for name, (address, _) in found.items()}
+        lookups = dict(zip(queries, pool.map(_look_up, queries.values()), strict=True))
+    failures = {name: why for name, (_, why) in lookups.items() if why}
+    if failures:
+        evidence = first_errors(f"{queries[name]}: {why}" for name, why in failures.items())
+        raise HostAddressError(hosts=host_lists.compress(failures), evidence=evidence)
+    return {name: address for name, (address, _) in lookups.items()}
 
 
 def _look_up(host: str) -> tuple[str, str]:
     """Return a host's address, IPv4 if it has one, or else why it has none."""
     if _is_ip(host):
-        given = ipaddress.ip_address(host)
-        return str(given), "it stands for any address" if given.is_unspecified else ""
+        literal = ipaddress.ip_address(host)
+        return str(literal), "it stands for any address" if literal.is_unspecified else ""
     try:
         answers = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         return "", getattr(error, "strerror", None) or str(error)
     addresses = [ipaddress.ip_address(answer[4][0]) for answer in answers]
-    usable = [one for one in addresses if not (one.is_loopback or one.is_link_local)]
+    usable = [address for address in addresses if not (address.is_loopback or address.is_link_local)]
     if usable:
         return str(min(usable, key=lambda one: one.version)), ""
     return "", f"on this machine the name resolves to {addresses[0]}, which is of no use to other nodes"

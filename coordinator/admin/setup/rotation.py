@@ -64,8 +64,10 @@ def switch(folder: SetupFolder, valid: timedelta, cluster_file: Path | None) -> 
     if folder.has(NEXT):
         if cluster_file:
             trusted = read_pem(folder.path / "ca.pem")
-            ours = folder.authority(NEXT).coordinator()
-            _require_handshakes(folder, cluster_file, trusted, ours, "don't trust the new authority yet")
+            client_pair = folder.authority(NEXT).coordinator()
+            _require_handshakes(
+                folder, cluster_file, trusted, client_pair, "don't trust the new authority yet"
+            )
         folder.promote_next()
     elif not folder.has(PREVIOUS):
         raise RotationOrderError(why="no rotation has begun", step="begin")
@@ -80,15 +82,19 @@ def finish(folder: SetupFolder, cluster_file: Path | None) -> None:
     if folder.has(NEXT) or folder.outdated():
         raise RotationOrderError(why="not all certificates are signed by the new authority", step="switch")
     if cluster_file:
-        new = folder.authority(CURRENT)
+        new_authority = folder.authority(CURRENT)
         lack = "have no certificate of the new authority yet"
-        _require_handshakes(folder, cluster_file, new.certificate_pem, new.coordinator(), lack)
+        _require_handshakes(
+            folder, cluster_file, new_authority.certificate_pem, new_authority.coordinator(), lack
+        )
     if folder.has(PREVIOUS):
         folder.retire_previous()
     folder.publish_authorities()
 
 
-def _require_handshakes(folder: SetupFolder, path: Path, trusted: bytes, ours: KeyPair, lack: str) -> None:
+def _require_handshakes(
+    folder: SetupFolder, path: Path, trusted: bytes, client_pair: KeyPair, lack: str
+) -> None:
     file = ClusterFile.load(path)
     with suppress(CertificateError):  # ours has expired
         node_checkups.certificates_of(Cluster.load(path))  # an agent that is asked reloads at once
@@ -98,16 +104,16 @@ def _require_handshakes(folder: SetupFolder, path: Path, trusted: bytes, ours: K
         and file.store.authority.resolve() == (folder.path / "ca.pem").resolve()
     ):
         hosts |= {f"etcd at {one}": (split_port(one)[0], one) for one in file.store.endpoints}
-    credentials = grpc.ssl_channel_credentials(trusted, ours.key_pem, ours.certificate_pem)
-    failed: dict[str, list[str]] = {}
+    credentials = grpc.ssl_channel_credentials(trusted, client_pair.key_pem, client_pair.certificate_pem)
+    nodes_by_reason: dict[str, list[str]] = {}
     evidence = []
     for host, answer in node_checkups.describe_with(credentials, hosts).items():
         if not isinstance(answer, NodeUnreachableError):
             continue  # etcd's answer is that it has no such method
         if host in file.nodes:
-            failed.setdefault(answer.fields["why"], []).append(host)
+            nodes_by_reason.setdefault(answer.fields["why"], []).append(host)
         else:
             evidence.append(f"{host}: {answer.fields['why']}")
-    evidence += [f"{compress(nodes)}: {why}" for why, nodes in failed.items()]
+    evidence += [f"{compress(nodes)}: {why}" for why, nodes in nodes_by_reason.items()]
     if evidence:
         raise RotationEarlyError(lack=lack, evidence=first_errors(evidence))

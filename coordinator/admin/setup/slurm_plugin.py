@@ -45,12 +45,12 @@ def build(target: Path, state_dir: Path) -> str:
     ):
         raise UsageError(what=f"users can't enter {folder}, which has cw-task; install cw-snapshot elsewhere")
     # Running steps have the old file mapped, so it is replaced and not overwritten.
-    with tempfile.TemporaryDirectory(dir=target.parent, prefix=".cw-") as work:
-        built = Path(work, target.name)
+    with tempfile.TemporaryDirectory(dir=target.parent, prefix=".cw-") as build_folder:
+        built = Path(build_folder, target.name)
         compiler = [*(os.environ.get("CC") or "cc").split(), *os.environ.get("CFLAGS", "").split()]
         sources = map(str, sorted((native / "slurm-plugin").glob("*.c")))
         try:
-            done = subprocess.run(
+            compilation = subprocess.run(
                 [*compiler, "-O2", "-shared", "-fPIC", "-o", str(built), *sources],
                 capture_output=True,
                 text=True,
@@ -59,8 +59,8 @@ def build(target: Path, state_dir: Path) -> str:
             )
         except OSError as error:
             raise PluginNotBuiltError(evidence=[f"{compiler[0]}: {error.strerror}"]) from error
-        if done.returncode:
-            raise PluginNotBuiltError(evidence=done.stderr.splitlines()[:_SHOWN_LINES])
+        if compilation.returncode:
+            raise PluginNotBuiltError(evidence=compilation.stderr.splitlines()[:_SHOWN_LINES])
         built.chmod(0o755)
         built.replace(target)
     check_parents(target)  # root loads it on every node

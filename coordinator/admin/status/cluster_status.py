@@ -93,12 +93,12 @@ def find_outages(
         nodes = ask_nodes(listing, cluster)
     trees = {record.id: answers for record, answers in jobs}
 
-    def outage_of(record: ClusterJob) -> OutageReport | None:
+    def assess_job(record: ClusterJob) -> OutageReport | None:
         job = JobOverview(record.id, nodes=list(dict.fromkeys(record.nodes)), should_run=should_run(record))
         _job_answers(record, trees[record.id], cluster).apply_to(job)
         return assess_outage(job, nodes, runner=False, store_usable=store_usable)
 
-    outages = for_each_job([record for record, _ in jobs], outage_of)
+    outages = for_each_job([record for record, _ in jobs], assess_job)
     return {job: outage for job, outage in outages.items() if outage}
 
 
@@ -109,7 +109,7 @@ def ask_nodes(listing: NodeListing, cluster: Cluster) -> dict[str, NodeOverview]
         [name for name, answer in answers.items() if isinstance(answer, CwError)], listing, cluster
     )
     # These agents may only be slow, so they get the full time.
-    listening = [name for name, result in probed.items() if result is ProbeResult.LISTENS]
+    listening = [name for name, probe_result in probed.items() if probe_result is ProbeResult.LISTENS]
     if listening:
         answers |= describe_nodes("", cluster.only(listening), listening)
     jobs = {name: answer.running_jobs for name, answer in answers.items() if not isinstance(answer, CwError)}
@@ -120,8 +120,8 @@ def _probe_all(
     names: Collection[str], listing: NodeListing, cluster: Cluster
 ) -> dict[str, ProbeResult | CwError]:
     """Probe the ports of agents that have not answered. A node that is marked as off is not waited for."""
-    off = {listed.node for listed in listing.nodes if listed.off}
-    probed = ask_all({name: partial(probe, cluster.address(name)) for name in names if name not in off})
+    off_nodes = {listed.node for listed in listing.nodes if listed.off}
+    probed = ask_all({name: partial(probe, cluster.address(name)) for name in names if name not in off_nodes})
     return {name: probed.get(name, ProbeResult.NONE) for name in names}
 
 
@@ -152,23 +152,25 @@ def _overviews(
 
 def _job_or_error(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOverview]) -> JobAnswers:
     try:
-        return _job(job, cluster, nodes)
+        return _ask_about_job(job, cluster, nodes)
     except Exception as error:  # a damaged record may have any shape
         log_unexpected(error, file_only=True)
         return JobAnswers(job.id, "unknown", errors=[f"job {job.id}: {describe_error(error)}"])
 
 
-def _job(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOverview]) -> JobAnswers:
-    asked = {tree: node for tree, node in enumerate(job.nodes) if node not in nodes or nodes[node].answers}
-    with cluster.connect(list(asked.values())) as clients:
-        answers = ask_all({tree: clients[node].job_call(job.id, tree) for tree, node in asked.items()})
-    found = _job_answers(job, answers, cluster)
-    if found.state == "running" and wants_same_step(job.labels):
-        state = readiness(job, cluster)
-        found.same_step = state.verdict
-        if state.mirror and state.verdict == READY:
-            found.mirror = state.mirror.summary()
-    return found
+def _ask_about_job(job: ClusterJob, cluster: Cluster, nodes: Mapping[str, NodeOverview]) -> JobAnswers:
+    nodes_to_ask = {
+        tree: node for tree, node in enumerate(job.nodes) if node not in nodes or nodes[node].answers
+    }
+    with cluster.connect(list(nodes_to_ask.values())) as clients:
+        answers = ask_all({tree: clients[node].job_call(job.id, tree) for tree, node in nodes_to_ask.items()})
+    job_answers = _job_answers(job, answers, cluster)
+    if job_answers.state == "running" and wants_same_step(job.labels):
+        same_step = readiness(job, cluster)
+        job_answers.same_step = same_step.verdict
+        if same_step.mirror and same_step.verdict == READY:
+            job_answers.mirror = same_step.mirror.summary()
+    return job_answers
 
 
 def _answered(answers: TreeAnswers) -> dict[int, wire.JobFacts]:
@@ -180,19 +182,19 @@ def _job_answers(job: ClusterJob, answers: TreeAnswers, cluster: Cluster) -> Job
     trees = _answered(answers)
     job_survey = survey_of_answers(job, trees)
     loss = assess(job_survey)
-    result = JobAnswers(job.id, listed_state(job_survey))
-    if result.state == "ended" and any(tree.exit_code and not tree.signal for tree in trees.values()):
-        result.state = "failed"
-    result.errors = [answer.message for answer in answers.values() if isinstance(answer, CwError)]
-    result.running_findings = findings_of(job, trees)
-    result.finished = loss.is_over and not loss.exit_codes
+    job_answers = JobAnswers(job.id, listed_state(job_survey))
+    if job_answers.state == "ended" and any(tree.exit_code and not tree.signal for tree in trees.values()):
+        job_answers.state = "failed"
+    job_answers.errors = [answer.message for answer in answers.values() if isinstance(answer, CwError)]
+    job_answers.running_findings = findings_of(job, trees)
+    job_answers.finished = loss.is_over and not loss.exit_codes
     lost_trees = [job.nodes[tree] for tree in loss.lost if tree in trees]
-    result.loss = JobLoss(lost_trees, loss.suspects, has_stalled=bool(lost_trees or loss.exit_codes))
+    job_answers.loss = JobLoss(lost_trees, loss.suspects, has_stalled=bool(lost_trees or loss.exit_codes))
     if loss.lost and job.lease:
         lease = leases.lease_status(job.id, with_witnesses_of(job, cluster), job.incarnation)
         if lease and lease.started == job.started:
-            result.loss = _with_lease(result.loss, lease, loss.lost)
-    return result
+            job_answers.loss = _with_lease(job_answers.loss, lease, loss.lost)
+    return job_answers
 
 
 def _with_lease(loss: JobLoss, lease: leases.LeaseStatus, lost: Sequence[int]) -> JobLoss:

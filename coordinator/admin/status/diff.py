@@ -125,14 +125,14 @@ def _streams(trees: Iterable[TreeView]) -> list[PageSpans]:
 
 
 def _compare_trees(before: TreeView | None, after: TreeView | None, redactor: Redactor | None) -> TreeDiff:
-    together = pair_up(
+    pairs = pair_up(
         before.processes if before else (),
         after.processes if after else (),
         [lambda process: (process.pid, process.command), lambda process: process.command],
     )
     return TreeDiff(
         node=(before.node if before else None, after.node if after else None),
-        processes=tuple(_compare_processes(one, other, redactor) for one, other in together),
+        processes=tuple(_compare_processes(old, new, redactor) for old, new in pairs),
         files=diff_lists(before.files if before else (), after.files if after else ()),
     )
 
@@ -143,20 +143,20 @@ _NOTHING = ProcessView(0, (), (), (), merge_spans([]))
 def _compare_processes(
     before: ProcessView | None, after: ProcessView | None, redactor: Redactor | None
 ) -> ProcessDiff:
-    one = before or _NOTHING
-    other = after or _NOTHING
-    command = one.command or other.command
+    old = before or _NOTHING
+    new = after or _NOTHING
+    command = old.command or new.command
     # Compare before redacting, so that a changed secret is reported as changed.
-    variables = diff_lists(one.environment, other.environment)
+    variables = diff_lists(old.environment, new.environment)
     if redactor is not None:
-        redactor.environment({*one.environment, *other.environment})  # to know their secrets elsewhere
-        hidden = [redactor.arguments(command), *map(redactor.environment, (variables.went, variables.came))]
-        command, went, came = map(tuple, redactor.hide_known_secrets(hidden))
+        redactor.environment({*old.environment, *new.environment})  # to know their secrets elsewhere
+        redacted = [redactor.arguments(command), *map(redactor.environment, (variables.went, variables.came))]
+        command, went, came = map(tuple, redactor.hide_known_secrets(redacted))
         variables = ListDiff(went, came)
     return ProcessDiff(
         pid=(before.pid if before else None, after.pid if after else None),
         command=command,
-        pages=compare_pages(one.pages, other.pages),
-        mappings=diff_lists(one.mappings, other.mappings),
+        pages=compare_pages(old.pages, new.pages),
+        mappings=diff_lists(old.mappings, new.mappings),
         environment=variables,
     )

@@ -92,31 +92,31 @@ def export_snapshot(
     unknown = sorted(set(nodes) - set(names))
     if unknown:
         raise NodeNotInSnapshotError(snapshot=commit.snapshot, node=unknown[0], evidence=names)
-    wanted = {
+    chosen_nodes = {
         name: node for name, node in zip(names, commit.nodes, strict=True) if not nodes or name in nodes
     }
-    folders = {name: folder / name for name in wanted}
+    folders = {name: folder / name for name in chosen_nodes}
     for path in folders.values():
         if path.exists():
             raise ExportExistsError(path=path)
     summary = summary_of(commit)
     job: JobFields = summary.get("cluster_job") or summary.get("job") or {}
-    readers = {name: open_tree(repository, node.ref) for name, node in wanted.items()}
+    readers = {name: open_tree(repository, node.ref) for name, node in chosen_nodes.items()}
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     _refuse_if_too_large(folder, readers.values())
     for name, reader in readers.items():
         phase(name)
-        partial = folder / f".{name}.partial"
-        shutil.rmtree(partial, ignore_errors=True)  # left by a killed export
-        partial.mkdir(mode=0o700)
+        partial_folder = folder / f".{name}.partial"
+        shutil.rmtree(partial_folder, ignore_errors=True)  # left by a killed export
+        partial_folder.mkdir(mode=0o700)
         try:
-            with _open_new_folder(partial) as own:
-                plain = CriuExport(own, reader.metadata)
-                _export_tree(reader, plain, threads, progress)
-                plain.finish(f"{commit.job}/{commit.snapshot}, node {name}", job.get("user"))
-            partial.rename(folders[name])
+            with _open_new_folder(partial_folder) as safe_path:
+                export = CriuExport(safe_path, reader.metadata)
+                _export_tree(reader, export, threads, progress)
+                export.finish(f"{commit.job}/{commit.snapshot}, node {name}", job.get("user"))
+            partial_folder.rename(folders[name])
         except BaseException:
-            shutil.rmtree(partial, ignore_errors=True)
+            shutil.rmtree(partial_folder, ignore_errors=True)
             raise
     return folders
 
@@ -140,27 +140,29 @@ def _refuse_if_too_large(folder: Path, readers: Iterable[TreeReader]) -> None:
         for stream in reader.streams.values()
     )
     space = os.statvfs(folder)
-    free = space.f_bavail * space.f_frsize
-    if pages * PAGE_SIZE > free:
-        raise ExportTooLargeError(path=folder, needed=pages * PAGE_SIZE >> 20, free=free >> 20)
+    free_bytes = space.f_bavail * space.f_frsize
+    if pages * PAGE_SIZE > free_bytes:
+        raise ExportTooLargeError(path=folder, needed=pages * PAGE_SIZE >> 20, free=free_bytes >> 20)
 
 
 def _export_tree(
-    reader: TreeReader, plain: CriuExport, threads: int, progress: Callable[[int, int], None]
+    reader: TreeReader, export: CriuExport, threads: int, progress: Callable[[int, int], None]
 ) -> None:
     """Write one tree of a snapshot as images that plain criu can restore. The skeleton's images are written
     first, because they say where in the exported files each page of memory belongs.
     """
     sizes = {name: stream.size for name, stream in reader.streams.items() if stream.size is not None}
     with ExitStack() as stack:
-        files = {name: stack.enter_context(closing(s)) for name, s in plain.file_sinks(sizes).items()}
-        reader.restore_pages(files, threads=threads)
+        file_sinks = {
+            name: stack.enter_context(closing(sink)) for name, sink in export.file_sinks(sizes).items()
+        }
+        reader.restore_pages(file_sinks, threads=threads)
     with ExitStack() as stack:
         sinks = {}
         for name, stream in reader.streams.items():
             if name.startswith(_PAGES):
                 data, zeros = (_runs(stream.extents, zero=zero) for zero in (False, True))
-                sink = plain.memory_sink(int(name.removeprefix(_PAGES)), data, zeros)
+                sink = export.memory_sink(int(name.removeprefix(_PAGES)), data, zeros)
                 sinks[name] = stack.enter_context(closing(sink))
         reader.restore_pages(sinks, threads=threads, progress=progress)
 
@@ -169,6 +171,6 @@ def _runs(extents: Extents, *, zero: bool) -> list[Run]:
     """Return the stored ranges of a process's memory or a file that hold data, or with `zero` those that are
     all zeros, as (start, bytes).
     """
-    chosen = extents[(extents["chunk"] == ZERO) == zero]
-    sizes = chosen["pages"].astype(np.int64) * PAGE_SIZE
-    return list(zip(chosen["start"].tolist(), sizes.tolist(), strict=True))
+    chosen_extents = extents[(extents["chunk"] == ZERO) == zero]
+    sizes = chosen_extents["pages"].astype(np.int64) * PAGE_SIZE
+    return list(zip(chosen_extents["start"].tolist(), sizes.tolist(), strict=True))

@@ -23,7 +23,7 @@ from cw_snapshot.coordinator.schedulers.slurm_queue import SqueueJob
 
 INTERVAL = timedelta(seconds=30)
 """The time between two rounds of questions to all nodes."""
-_OLDEST = 4 * INTERVAL
+_MAX_AGE = 4 * INTERVAL
 """Older answers are not exported. A round that hangs must not keep a dead node's metric at 1."""
 
 
@@ -50,7 +50,7 @@ class NodeMetrics:
         log: Callable[[str], None],
     ) -> None:
         self._read = read
-        self._wanted = wanted
+        self._is_leader = wanted
         self._log = log
         self._problem = ""
         self._families: list[Metric] = []
@@ -58,10 +58,10 @@ class NodeMetrics:
 
     def families(self) -> list[Metric]:
         """Return the newest metrics. Never waits for a node."""
-        if not (self._wanted() and self._families):
+        if not (self._is_leader() and self._families):
             return []
-        is_old = runtime.monotonic() - self._renewed_at > _OLDEST.total_seconds()
-        return [_checked(False)] if is_old else self._families
+        is_old = runtime.monotonic() - self._renewed_at > _MAX_AGE.total_seconds()
+        return [_checked_metric(False)] if is_old else self._families
 
     def start(self) -> None:
         """From now on, renew the metrics in a thread."""
@@ -69,7 +69,7 @@ class NodeMetrics:
 
     def _follow(self) -> None:
         while True:
-            if self._wanted():
+            if self._is_leader():
                 self.renew()
                 runtime.sleep(INTERVAL.total_seconds())
             else:
@@ -87,14 +87,16 @@ class NodeMetrics:
             if problem != self._problem:
                 self._log(problem)
             self._problem = problem
-            self._families = [_checked(False)]
+            self._families = [_checked_metric(False)]
         else:
             self._problem = ""
-            self._families = [_checked(True), *_node_families(nodes)]
+            self._families = [_checked_metric(True), *_node_families(nodes)]
 
 
-def _checked(value: bool) -> Metric:
-    return GaugeMetricFamily("cw_snapshot_nodes_checked", "0 if the runner could not ask the nodes.", value)
+def _checked_metric(could_ask: bool) -> Metric:
+    return GaugeMetricFamily(
+        "cw_snapshot_nodes_checked", "0 if the runner could not ask the nodes.", could_ask
+    )
 
 
 def _node_families(nodes: Sequence[NodeOverview]) -> Iterator[Metric]:
@@ -102,5 +104,7 @@ def _node_families(nodes: Sequence[NodeOverview]) -> Iterator[Metric]:
     for node in nodes:
         up.add_metric([node.name], node.answers)
     yield up
-    free = sum(node.is_free_spare for node in nodes)
-    yield GaugeMetricFamily("cw_snapshot_free_spares", "Spares that answer, are idle and in service.", free)
+    free_spares = sum(node.is_free_spare for node in nodes)
+    yield GaugeMetricFamily(
+        "cw_snapshot_free_spares", "Spares that answer, are idle and in service.", free_spares
+    )

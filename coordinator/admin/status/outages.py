@@ -138,37 +138,39 @@ def assess_outage(
 
     :param runner: whether a policy runner is active. If not, what one has saved may be out of date.
     """
-    known = job.outage if job.state != "running" else None
-    of_policy = known if runner else None
-    lost = _lost_nodes(job.loss, nodes, of_policy.nodes if of_policy else ())
+    recorded_outage = job.outage if job.state != "running" else None
+    policy_outage = recorded_outage if runner else None
+    lost = _lost_nodes(job.loss, nodes, policy_outage.nodes if policy_outage else ())
     if not (lost and job.should_run):
         return None
-    since = known.since if known else job.loss.last_renewal
-    saved = saved_at(job)
-    redo = None if since is None or saved is None else max(0.0, since - saved)
-    found = OutageReport(job.id, lost, _cause(lost, nodes), since, redo)
+    since = recorded_outage.since if recorded_outage else job.loss.last_renewal
+    snapshot_time = saved_at(job)
+    redo = None if since is None or snapshot_time is None else max(0.0, since - snapshot_time)
+    report = OutageReport(job.id, lost, _cause(lost, nodes), since, redo)
     if not store_usable:
-        return _without_store(found, job, nodes)
+        return _without_store(report, job, nodes)
     unproven = _unproven(lost, nodes)
-    if of_policy and of_policy.code != RECOVERING:
-        return _blocked_policy(found, of_policy, unproven)
+    if policy_outage and policy_outage.code != RECOVERING:
+        return _blocked_policy(report, policy_outage, unproven)
     # With a lease, a recovery gets its proof by waiting.
-    return _recovery(found, job, of_policy, [] if job.lease else unproven, runner=runner)
+    return _recovery(report, job, policy_outage, [] if job.lease else unproven, runner=runner)
 
 
-def _lost_nodes(loss: JobLoss, nodes: Mapping[str, NodeOverview], of_policy: Sequence[str]) -> list[str]:
+def _lost_nodes(loss: JobLoss, nodes: Mapping[str, NodeOverview], lost_by_policy: Sequence[str]) -> list[str]:
     """Return the nodes that a job has lost; none if all that is missing is agents.
 
-    :param of_policy: the nodes that a runner has found lost. It also knows of failed GPUs.
+    :param lost_by_policy: the nodes that a runner has found lost. It also knows of failed GPUs.
     """
     silent = [nodes[name] for name in loss.suspects if name in nodes and not nodes[name].answers]
     # An agent that has lost its records answers, and knows nothing of the tree.
-    has_forgotten = any(name in nodes and nodes[name].answers for name in set(of_policy) & set(loss.suspects))
+    has_forgotten = any(
+        name in nodes and nodes[name].answers for name in set(lost_by_policy) & set(loss.suspects)
+    )
     # A runner also waits for a migration's destination, which the job's record does not name.
-    has_node_gone = any(nodes[name].is_gone for name in (*loss.suspects, *of_policy) if name in nodes)
+    has_node_gone = any(nodes[name].is_gone for name in (*loss.suspects, *lost_by_policy) if name in nodes)
     if not (loss.has_stalled or has_forgotten or has_node_gone):
         return []
-    return list(dict.fromkeys([*(node.name for node in silent), *loss.lost_trees, *of_policy]))
+    return list(dict.fromkeys([*(node.name for node in silent), *loss.lost_trees, *lost_by_policy]))
 
 
 def doubt_of(job: JobOverview, nodes: Mapping[str, NodeOverview], now: float) -> str:
@@ -196,52 +198,57 @@ def _unproven(lost: Sequence[str], nodes: Mapping[str, NodeOverview]) -> list[st
 
 
 def _without_store(
-    found: OutageReport, job: JobOverview, nodes: Mapping[str, NodeOverview]
+    report: OutageReport, job: JobOverview, nodes: Mapping[str, NodeOverview]
 ) -> OutageReport | None:
     if any(job.id in node.jobs and node.name not in job.nodes for node in nodes.values()):
         return None  # our copy of its record is from before a recovery or migration
     why = "No job can be recovered while the cluster store is unreachable."
-    return replace(found, waits_for="the cluster store", why=why, command="cw-snapshot doctor")
+    return replace(report, waits_for="the cluster store", why=why, command="cw-snapshot doctor")
 
 
-def _blocked_policy(found: OutageReport, outage: Outage, unproven: Sequence[str]) -> OutageReport:
+def _blocked_policy(report: OutageReport, outage: Outage, unproven: Sequence[str]) -> OutageReport:
     condition = ""
     if outage.code in NO_PROOF:
-        condition = _if_off(unproven or found.nodes)
+        condition = _if_off(unproven or report.nodes)
     elif outage.code in NO_SPARE:
         condition = "The policy goes on when a spare is free. Or type this, with an idle node's name for NODE"
-    found = replace(found, waits_for=outage.waits_for, why=outage.message, by_policy=True)
-    return replace(found, command=outage.command, condition=condition)
+    report = replace(report, waits_for=outage.waits_for, why=outage.message, by_policy=True)
+    return replace(report, command=outage.command, condition=condition)
 
 
 def _recovery(
-    found: OutageReport, job: JobOverview, of_policy: Outage | None, unproven: Sequence[str], *, runner: bool
+    report: OutageReport,
+    job: JobOverview,
+    policy_outage: Outage | None,
+    unproven: Sequence[str],
+    *,
+    runner: bool,
 ) -> OutageReport:
     """Say who recovers the job, or else give the command for it."""
     options = [word for name in unproven for word in ("--assume-dead", name)]
     command = shlex.join(["cw-snapshot", "recover", job.id, *options])
-    found = replace(found, command=command, condition=_if_off(unproven))
-    if of_policy and unproven:  # its recovery waits for a while before it is refused
-        return replace(found, waits_for=f"proof that {_subject(unproven)} dead", by_policy=True)
-    if of_policy:
-        return replace(found, waits_for=of_policy.waits_for, command="", by_policy=True)
+    report = replace(report, command=command, condition=_if_off(unproven))
+    if policy_outage and unproven:  # its recovery waits for a while before it is refused
+        return replace(report, waits_for=f"proof that {_subject(unproven)} dead", by_policy=True)
+    if policy_outage:
+        return replace(report, waits_for=policy_outage.waits_for, command="", by_policy=True)
     busy = next((op for op in job.operations if op.runs and op.kind in ("recover", "restore")), None)
     if busy:
         return replace(
-            found, waits_for="the running recovery", command=f"cw-snapshot wait {busy.id}", condition=""
+            report, waits_for="the running recovery", command=f"cw-snapshot wait {busy.id}", condition=""
         )
     return replace(
-        found, why="No policy is recovering the job." if runner else "No policy runner is running."
+        report, why="No policy is recovering the job." if runner else "No policy runner is running."
     )
 
 
 def _cause(lost: Sequence[str], nodes: Mapping[str, NodeOverview], rest: str = "are lost") -> str:
-    def what(name: str) -> str:
+    def describe(name: str) -> str:
         node = nodes.get(name)
         return "has lost its part of the job" if node is None or node.answers else node.condition.value
 
     more = f"; {len(lost) - 3} more nodes {rest}" if len(lost) > 3 else ""
-    return "; ".join(f"{name} {what(name)}" for name in lost[:3]) + more
+    return "; ".join(f"{name} {describe(name)}" for name in lost[:3]) + more
 
 
 def _subject(nodes: Sequence[str]) -> str:

@@ -15,11 +15,14 @@ def fold_restores(operations: Sequence[Mapping[str, Any]]) -> list[Mapping[str, 
     """
     folded = {operation["id"]: operation for operation in operations}
     for operation in operations:
-        whole = folded.get(str(operation.get("within")))
-        if whole:
+        recovery = folded.get(str(operation.get("within")))
+        if recovery:
             del folded[operation["id"]]
-            if operation["standing"] == whole["standing"] == "running":
-                folded[whole["id"]] = {**whole, **{key: operation[key] for key in ("phase", "progress")}}
+            if operation["standing"] == recovery["standing"] == "running":
+                folded[recovery["id"]] = {
+                    **recovery,
+                    **{key: operation[key] for key in ("phase", "progress")},
+                }
     return list(folded.values())
 
 
@@ -29,18 +32,18 @@ def recovery_text(operation: Mapping[str, Any]) -> str:
     if not recovery:
         return "nothing was lost"
     parts = [moves_text(operation["moves"])]
-    outage = recovery["outage_seconds"]
-    if outage is not None:
+    outage_seconds = recovery["outage_seconds"]
+    if outage_seconds is not None:
         # Only witnesses see a death itself. The survivors may write to their logs long after it.
-        least = "" if recovery["death_timed_by"] == "lease" else "at least "
-        parts.append(f"down for {least}{_span(outage)}")
-    redone = recovery["redone_seconds"]
-    if redone is not None:
-        work = redone_text(redone, recovery["redone_steps"])
+        qualifier = "" if recovery["death_timed_by"] == "lease" else "at least "
+        parts.append(f"down for {qualifier}{_span(outage_seconds)}")
+    redone_seconds = recovery["redone_seconds"]
+    if redone_seconds is not None:
+        work = redone_text(redone_seconds, recovery["redone_steps"])
         # A summary that an older release has put into the store lacks the field.
-        skipped = recovery.get("skipped_steps")
-        if skipped:
-            parts.append(f"caught up by skipping {skipped} finished steps and computing {work} again")
+        skipped_steps = recovery.get("skipped_steps")
+        if skipped_steps:
+            parts.append(f"caught up by skipping {skipped_steps} finished steps and computing {work} again")
         else:
             parts.append(f"{work} of work lost")
     return "; ".join(filter(None, [*parts, f"from {operation['snapshot']}"]))

@@ -43,39 +43,39 @@ def collect_with_timeout(limit: timedelta, items: Callable[[], Iterator[T]]) -> 
     must have no threads.
     """
     context = multiprocessing.get_context("fork")
-    ours, theirs = context.Pipe(duplex=False)
+    receiver, sender = context.Pipe(duplex=False)
 
     def send() -> None:
         signal.signal(signal.SIGINT, signal.SIG_DFL)
-        ours.close()
+        receiver.close()
         try:
-            for item in items():
-                theirs.send([item])
-            theirs.send("")
+            for answer in items():
+                sender.send([answer])
+            sender.send("")
         except Exception as error:
             log_unexpected(error, file_only=True)
-            theirs.send(describe_error(error))
+            sender.send(describe_error(error))
 
     child = context.Process(target=send)
-    found = list[T]()
+    answers = list[T]()
     deadline = runtime.monotonic() + limit.total_seconds()
     child.start()
-    theirs.close()
+    sender.close()
     try:
         while (left := deadline - runtime.monotonic()) > 0:
-            if ours.poll(min(left, 3600)):  # poll(2) counts milliseconds in an int
-                got = ours.recv()
+            if receiver.poll(min(left, 3600)):  # poll(2) counts milliseconds in an int
+                got = receiver.recv()
                 if isinstance(got, str):
-                    return found, got
-                found += got
-        return found, f"no complete answer within {limit.total_seconds():g} s"
+                    return answers, got
+                answers += got
+        return answers, f"no complete answer within {limit.total_seconds():g} s"
     except EOFError as error:
         log_dropped(error)
-        return found, "the reading process died"
+        return answers, "the reading process died"
     finally:
         child.kill()
         child.join()
-        ours.close()
+        receiver.close()
 
 
 def describe_error(error: Exception) -> str:
@@ -96,15 +96,15 @@ def recent_snapshots(
     refs = defaultdict[str, list[SnapshotRef]](list, {job: [] for job in running})
     for ref in repository.list_snapshots():
         refs[ref.job].append(ref)
-    bad = bad_snapshots(repository)
+    marked_bad = bad_snapshots(repository)
     depth = min(RECENT, max(_FEWEST, _REQUESTS // max(1, len(refs))))
 
     def read(job: str, depth: int = depth) -> tuple[str, list[TimelineEvent], list[str]]:
-        wanted = {*refs[job][-depth:], *[ref for ref in refs[job] if ref not in bad][-1:]}
-        wanted.update(ref for ref in refs[job] if ref.snapshot == running.get(job))
+        refs_to_read = {*refs[job][-depth:], *[ref for ref in refs[job] if ref not in marked_bad][-1:]}
+        refs_to_read.update(ref for ref in refs[job] if ref.snapshot == running.get(job))
         commits = []
         damaged = {}
-        for ref in sorted(wanted):
+        for ref in sorted(refs_to_read):
             try:
                 commits.append(repository.read_commit(ref))
             except SnapshotNotFoundError as error:  # retention was faster
@@ -112,12 +112,16 @@ def recent_snapshots(
                 continue
             except IntegrityError as error:
                 damaged[ref] = error.message
-        own = [c for c in commits if job not in owners or owner_of_commit(c) == owners[job]]
-        if len(own) < len(commits) and depth < len(refs[job]):  # its own may be older
+        owners_commits = [
+            commit for commit in commits if job not in owners or owner_of_commit(commit) == owners[job]
+        ]
+        if len(owners_commits) < len(commits) and depth < len(refs[job]):  # its own may be older
             return read(job, len(refs[job]))
         events = [
-            _event(c, "damaged" if c.ref in damaged else "marked bad" if c.ref in bad else "ok")
-            for c in in_order([*own, *(placeholder_commit(ref, commits) for ref in damaged)], runtime.now())
+            _event(c, "damaged" if c.ref in damaged else "marked bad" if c.ref in marked_bad else "ok")
+            for c in in_order(
+                [*owners_commits, *(placeholder_commit(ref, commits) for ref in damaged)], runtime.now()
+            )
         ]
         return job, events, list(damaged.values())
 
@@ -133,9 +137,9 @@ def _event(commit: Commit, outcome: str) -> TimelineEvent:
         event.text = str(summary.get("label") or "")
         event.seen, event.stored = int(summary.get("tensor_bytes", 0)), int(summary.get("stored_bytes", 0))
         return event
-    taken = summary_of(commit).get("take") or {}
-    pages = taken.get("pages") or {}
-    pause = taken.get("pause_seconds")
+    take = summary_of(commit).get("take") or {}
+    pages = take.get("pages") or {}
+    pause = take.get("pause_seconds")
     event = TimelineEvent(
         commit.snapshot, "snapshot", commit.created.timestamp(), outcome, text=commit.name or ""
     )

@@ -85,10 +85,10 @@ class ReportBundle:
         out = io.BytesIO()
         with tarfile.open(fileobj=out, mode="w:gz") as tar:
             for name, text in self.members.items():
-                data = text.encode(errors="backslashreplace")  # names that are not UTF-8
+                content = text.encode(errors="backslashreplace")  # names that are not UTF-8
                 info = tarfile.TarInfo(f"{self.name}/{name}")
-                info.size, info.mode, info.mtime = len(data), 0o600, int(runtime.time())
-                tar.addfile(info, io.BytesIO(data))
+                info.size, info.mode, info.mtime = len(content), 0o600, int(runtime.time())
+                tar.addfile(info, io.BytesIO(content))
         return out.getvalue()
 
 
@@ -154,13 +154,13 @@ class _ReportBuilder:
             self._add("work/guard", lambda: self._log(work_folder_of(bundle.operation) / "guard"))
         self._add("this-machine", self._own_logs)
         self._add("nodes", self._logs_of_nodes)
-        found = {name: redactor.hide_known_secrets(value) for name, value in self._members.items()}
+        members = {name: redactor.hide_known_secrets(content) for name, content in self._members.items()}
         bundle.missing = redactor.hide_known_secrets(bundle.missing)
         bundle.job = redactor.hide_known_secrets(bundle.job)
         bundle.redacted = {kind: count for kind, count in redactor.counts.items() if count}
-        bundle.members = {"README.txt": readme(bundle, self._record, found)}
+        bundle.members = {"README.txt": readme(bundle, self._record, members)}
         bundle.members |= {
-            name: value if isinstance(value, str) else _json(value) for name, value in found.items()
+            name: content if isinstance(content, str) else _json(content) for name, content in members.items()
         }
         return bundle
 
@@ -169,7 +169,7 @@ class _ReportBuilder:
         either way.
         """
         try:
-            value = make()
+            content = make()
         except FileNotFoundError:
             self._bundle.missing[name] = "does not exist"
         except Exception as error:
@@ -177,15 +177,15 @@ class _ReportBuilder:
             message = error.message if isinstance(error, CwError) else f"{type(error).__name__}: {error}"
             self._bundle.missing[name] = self._redactor.text(message)
         else:
-            if value is not None:
-                self._members[name] = self._redactor.document(value)
+            if content is not None:
+                self._members[name] = self._redactor.document(content)
 
-    def _logs(self, folder: Path, below: str) -> None:
-        """Add the logs in a folder to the report, under the prefix `below`."""
+    def _logs(self, folder: Path, prefix: str) -> None:
+        """Add the logs in a folder to the report, under the prefix `prefix`."""
         if folder.is_dir():
             for path in sorted(folder.iterdir()):
-                if path.name not in (RECORD, PROGRESS) and (below == "logs" or path.suffix == ".log"):
-                    self._add(f"{below}/{path.name}", lambda path=path: self._log(path))  # type: ignore[misc]
+                if path.name not in (RECORD, PROGRESS) and (prefix == "logs" or path.suffix == ".log"):
+                    self._add(f"{prefix}/{path.name}", lambda path=path: self._log(path))  # type: ignore[misc]
 
     def _logs_question(self, machines: int) -> LogsQuestion:
         names = [self._bundle.operation, self._bundle.job]
@@ -212,10 +212,10 @@ class _ReportBuilder:
             else:
                 self._add_excerpts(f"nodes/{node}", answer)
 
-    def _add_excerpts(self, below: str, answer: LogsAnswer) -> None:
+    def _add_excerpts(self, prefix: str, answer: LogsAnswer) -> None:
         for name, text in ((files.ERRORS.name, answer["errors"]), (files.EVERYTHING.name, answer["related"])):
             if text:
-                self._members[f"{below}/{name}"] = self._redactor.text(text)
+                self._members[f"{prefix}/{name}"] = self._redactor.text(text)
 
     def _log(self, path: Path) -> str:
         return head_and_tail(path, self._log_most)
@@ -236,8 +236,8 @@ class _ReportBuilder:
         if self._snapshot() and self._settings.repository:
             repository = open_repository(self._settings)
             commit = repository.read_commit(repository.find(self._snapshot()))
-            nodes = tree_documents(repository, commit, None)
-            return {"of": f"the snapshot {self._snapshot()}", "trees": nodes}
+            documents = tree_documents(repository, commit, None)
+            return {"of": f"the snapshot {self._snapshot()}", "trees": documents}
         root = (
             self._record.get("root")
             or JobStore(self._settings.state_dir).running(self._record["job"]).root_pid
@@ -270,12 +270,14 @@ def _variables() -> dict[str, str]:
 def _doctor() -> Any:
     return {
         "findings": [finding.to_json() for finding in all_checks()],
-        "leftovers": [{"what": left.what, "evidence": left.evidence} for left in find_leftovers()],
+        "leftovers": [
+            {"what": leftover.what, "evidence": leftover.evidence} for leftover in find_leftovers()
+        ],
     }
 
 
-def _json(value: Any) -> str:
-    return json.dumps(value, indent=1, ensure_ascii=False) + "\n"
+def _json(document: Any) -> str:
+    return json.dumps(document, indent=1, ensure_ascii=False) + "\n"
 
 
 _CONTENTS = {

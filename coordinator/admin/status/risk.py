@@ -122,7 +122,7 @@ class JobOverview:
         """Return the job's newest snapshot that is neither damaged nor marked as bad; None if there
         is none.
         """
-        return next((s for s in reversed(self.snapshots or []) if not s.failed), None)
+        return next((snapshot for snapshot in reversed(self.snapshots or []) if not snapshot.failed), None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -178,16 +178,16 @@ def _unsaved_work(job: JobOverview, now: float, *, runner: bool) -> tuple[float 
         return None, RiskLevel.RISK, "its snapshots could not be read"
     if job.started is None:
         return None, RiskLevel.SAFE, ""
-    saved = saved_at(job)
-    loss = max(0.0, now - (saved or job.started))
-    due = _next_snapshot_deadline(job.stats, job.started, saved)
-    if saved is None:
+    saved_until = saved_at(job)
+    loss = max(0.0, now - (saved_until or job.started))
+    due = _next_snapshot_deadline(job.stats, job.started, saved_until)
+    if saved_until is None:
         if job.restored_from:
             return None, RiskLevel.RISK, "the snapshot that the job was restored from is gone or damaged"
         if runner and due is not None and now <= due:
             return loss, RiskLevel.WATCH, "waiting for its first snapshot"
         return loss, RiskLevel.RISK, "no good snapshot of this run"
-    if saved > now + _SLACK:
+    if saved_until > now + _SLACK:
         return None, RiskLevel.RISK, "its snapshot is dated in the future: a clock is wrong"
     if due is not None and now > due:
         return loss, RiskLevel.RISK, "its next snapshot is overdue"
@@ -195,40 +195,44 @@ def _unsaved_work(job: JobOverview, now: float, *, runner: bool) -> tuple[float 
 
 
 def _failures(job: JobOverview) -> list[str]:
-    found = []
+    failures = []
     if job.snapshots and job.snapshots[-1].failed:
-        found.append(f"its newest snapshot is {job.snapshots[-1].outcome}")
+        failures.append(f"its newest snapshot is {job.snapshots[-1].outcome}")
     failing = set(job.stats.failing)
     takes = [op for op in job.operations if op.kind == "take" and not op.runs and op.outcome != "busy"]
     # A take by hand is not in the policy's statistics. It counts unless a snapshot has been made since.
     if takes and takes[-1].failed and takes[-1].at >= int(saved_at(job) or job.started or 0):
         failing.add("take")
-    return found + [f"the last {task} failed" for task in sorted(failing)]
+    return failures + [f"the last {task} failed" for task in sorted(failing)]
 
 
 def saved_at(job: JobOverview) -> float | None:
     """Return the time up to which a snapshot holds the current incarnation's work, or None if none does.
     Snapshots of earlier jobs with the same id don't count.
     """
-    good = [s for s in job.snapshots or [] if not s.failed]
-    own = [s for s in good if s.incarnation == job.incarnation and s.at >= (job.started or 0)]
-    if own:
-        return own[-1].at
-    return job.started if any(s.id == job.restored_from for s in good) else None
+    good_snapshots = [snapshot for snapshot in job.snapshots or [] if not snapshot.failed]
+    of_this_run = [
+        snapshot
+        for snapshot in good_snapshots
+        if snapshot.incarnation == job.incarnation and snapshot.at >= (job.started or 0)
+    ]
+    if of_this_run:
+        return of_this_run[-1].at
+    return job.started if any(snapshot.id == job.restored_from for snapshot in good_snapshots) else None
 
 
-def _next_snapshot_deadline(stats: JobStats, started: float, saved: float | None) -> float | None:
+def _next_snapshot_deadline(stats: JobStats, started: float, saved_until: float | None) -> float | None:
     """Return the time by which the next scheduled snapshot should be durable, or None without a schedule."""
     schedule = stats.schedule
     if not schedule:
         return None
-    since = saved or started
+    since = saved_until or started
     if schedule["cron"]:
-        begins = Cron(schedule["cron"], schedule["timezone"]).next_after(since)
+        take_begins = Cron(schedule["cron"], schedule["timezone"]).next_after(since)
     else:
-        begins = since + schedule["every"]
-    begins = max(begins, started + schedule["start_after"])
-    return begins + float(schedule["jitter"]) + 2 * max(stats.durables, default=0.0) + _SLACK
+        take_begins = since + schedule["every"]
+    take_begins = max(take_begins, started + schedule["start_after"])
+    return take_begins + float(schedule["jitter"]) + 2 * max(stats.durables, default=0.0) + _SLACK
 
 
 def _risk_of_ended_job(job: JobOverview, now: float) -> Risk:

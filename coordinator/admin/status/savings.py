@@ -47,16 +47,18 @@ class Savings:
 
 def add_up(recoveries: Iterable[PastRecovery], baseline: RestartBaseline) -> Savings:
     """Return the sums. Each job counts with all its nodes and GPUs, since all wait for the recovery."""
-    counted = sorted(recoveries)
-    lost = [(recovery, recovery.lost_seconds / _HOUR) for recovery in counted]
-    saved = [(recovery, baseline.lost_seconds(recovery) / _HOUR - hours) for recovery, hours in lost]
+    oldest_first = sorted(recoveries)
+    hours_lost = [(recovery, recovery.lost_seconds / _HOUR) for recovery in oldest_first]
+    hours_saved = [
+        (recovery, baseline.lost_seconds(recovery) / _HOUR - hours) for recovery, hours in hours_lost
+    ]
     return Savings(
         baseline,
-        failures_survived=len(counted),
-        first_at=counted[0].at if counted else None,
-        node_hours_lost=sum(recovery.nodes * hours for recovery, hours in lost),
-        node_hours_saved=sum(recovery.nodes * hours for recovery, hours in saved),
-        gpu_hours_lost=sum(recovery.gpus * hours for recovery, hours in lost),
-        gpu_hours_saved=sum(recovery.gpus * hours for recovery, hours in saved),
-        has_gpus=any(recovery.gpus for recovery in counted),
+        failures_survived=len(oldest_first),
+        first_at=oldest_first[0].at if oldest_first else None,
+        node_hours_lost=sum(recovery.nodes * hours for recovery, hours in hours_lost),
+        node_hours_saved=sum(recovery.nodes * hours for recovery, hours in hours_saved),
+        gpu_hours_lost=sum(recovery.gpus * hours for recovery, hours in hours_lost),
+        gpu_hours_saved=sum(recovery.gpus * hours for recovery, hours in hours_saved),
+        has_gpus=any(recovery.gpus for recovery in oldest_first),
     )

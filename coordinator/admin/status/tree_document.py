@@ -35,8 +35,8 @@ def memory_of(stream: ManifestStream | None) -> dict[str, int]:
     if stream is None:
         return {"data_bytes": 0, "zero_bytes": 0}
     pages = stream.extents["pages"].astype(np.int64)
-    zero = int(pages[stream.extents["chunk"] == ZERO].sum())
-    return {"data_bytes": (int(pages.sum()) - zero) * _PAGE, "zero_bytes": zero * _PAGE}
+    zero_pages = int(pages[stream.extents["chunk"] == ZERO].sum())
+    return {"data_bytes": (int(pages.sum()) - zero_pages) * _PAGE, "zero_bytes": zero_pages * _PAGE}
 
 
 def tree_document(reader: TreeReader, redactor: Redactor | None) -> dict[str, Any]:
@@ -47,15 +47,17 @@ def tree_document(reader: TreeReader, redactor: Redactor | None) -> dict[str, An
     metadata = reader.metadata
     processes = []
     for process in metadata["processes"]:
-        shown = dict(process)
+        description = dict(process)
         if redactor is not None:
-            shown["environment"] = redactor.environment(process.get("environment", []))
-            shown["cmdline"] = redactor.arguments(process.get("cmdline", []))
-        processes.append({**shown, "memory": memory_of(reader.streams.get(f"pages/{process['pid']}"))})
+            description["environment"] = redactor.environment(process.get("environment", []))
+            description["cmdline"] = redactor.arguments(process.get("cmdline", []))
+        processes.append({**description, "memory": memory_of(reader.streams.get(f"pages/{process['pid']}"))})
     if redactor is not None:  # a secret may also stand where nothing names it
-        texts = redactor.hide_known_secrets([[shown["environment"], shown["cmdline"]] for shown in processes])
-        for shown, hidden in zip(processes, texts, strict=True):
-            shown["environment"], shown["cmdline"] = hidden
+        texts = redactor.hide_known_secrets(
+            [[description["environment"], description["cmdline"]] for description in processes]
+        )
+        for description, redacted in zip(processes, texts, strict=True):
+            description["environment"], description["cmdline"] = redacted
     return {
         "platform": metadata["platform"],
         "processes": processes,

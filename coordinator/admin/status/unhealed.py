@@ -32,26 +32,28 @@ def unhealed_jobs(
     :param only: the id of the one job to look at.
     :param on_nodes: whether to include the jobs on a cluster's nodes.
     """
-    own = [view.record.id for view in records.all_running()]
-    local = LocalPolicyState(settings.state_dir)
-    for job in own:
+    local_jobs = [view.record.id for view in records.all_running()]
+    local_documents = LocalPolicyState(settings.state_dir)
+    for job in local_jobs:
         if only in (None, job):
-            yield from _saved(local, SCHEDULES, "story", job)
-    if only in own or not on_nodes:  # a job of this machine needs no store
+            yield from _saved_obstacles(local_documents, SCHEDULES, "story", job)
+    if only in local_jobs or not on_nodes:  # a job of this machine needs no store
         return
     try:
         documents = cluster_documents(settings)
         for record in records.cluster.active():
             if only in (None, record.id) and not record.stop_asked:
-                if record.id not in own:  # pods are taken by the runner on their first node
-                    yield from _saved(local, SCHEDULES, "story", record.id)
-                for job, obstacle in _saved(documents, HEALING, "chart", record.id):
+                if record.id not in local_jobs:  # pods are taken by the runner on their first node
+                    yield from _saved_obstacles(local_documents, SCHEDULES, "story", record.id)
+                for job, obstacle in _saved_obstacles(documents, HEALING, "chart", record.id):
                     yield job, obstacle if ordinary_uid() is None else replace(obstacle, message=_FOR_ROOT)
     except CwError as error:
         warn(f"could not check whether the jobs on nodes can be healed. {error.message}")
 
 
-def _saved(documents: PolicyStateStorage, folder: str, part: str, job: str) -> list[tuple[str, Obstacle]]:
+def _saved_obstacles(
+    documents: PolicyStateStorage, folder: str, part: str, job: str
+) -> list[tuple[str, Obstacle]]:
     with dropping(StateDamagedError, LookupError, TypeError):  # no runner of this release has written it
-        return [(job, Obstacle(**one)) for one in documents.read(folder, job)[part]["obstacles"]]
+        return [(job, Obstacle(**fields)) for fields in documents.read(folder, job)[part]["obstacles"]]
     return []

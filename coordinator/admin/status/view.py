@@ -81,8 +81,8 @@ def _view(reader: TreeReader, node: str, numbers: page_diff.Numbers, threads: in
     streams = {name: page_diff.spans(stream.extents, numbers) for name, stream in reader.streams.items()}
     files = reader.metadata["files"]
     paths = {file["id"]: file["path"] for file in files}
-    with tempfile.TemporaryDirectory(prefix="cw-diff-") as made:
-        folder = Path(made)
+    with tempfile.TemporaryDirectory(prefix="cw-diff-") as folder_name:
+        folder = Path(folder_name)
         _unpack(reader, folder, threads)
         processes = tuple(
             ProcessView(
@@ -95,18 +95,18 @@ def _view(reader: TreeReader, node: str, numbers: page_diff.Numbers, threads: in
             for process in reader.metadata["processes"]
             if f"image/mm-{process['pid']}.img" in streams  # a zombie has none
         )
-    different = dict.fromkeys(FileView(file["path"], file["size"]) for file in files)
-    return TreeView(node, processes, tuple(different), tuple(streams.values()))
+    distinct_files = dict.fromkeys(FileView(file["path"], file["size"]) for file in files)
+    return TreeView(node, processes, tuple(distinct_files), tuple(streams.values()))
 
 
 def _unpack(reader: TreeReader, folder: Path, threads: int) -> None:
     """Write those of a tree's stored images that describe its memory layout into `folder`."""
     names = [name for name in reader.streams if imaged_memory.is_needed(name)]
     (folder / family_images.FOLDER).mkdir()
-    for name, data in reader.read_files(names, threads=threads).items():
+    for name, content in reader.read_files(names, threads=threads).items():
         kind, _, file = name.partition("/")
-        place = folder / kind if kind == family_images.FOLDER else folder
-        (place / Path(file).name).write_bytes(data)
+        destination = folder / kind if kind == family_images.FOLDER else folder
+        (destination / Path(file).name).write_bytes(content)
 
 
 def _pages(folder: Path, pid: int, streams: Mapping[str, PageSpans]) -> PageSpans:

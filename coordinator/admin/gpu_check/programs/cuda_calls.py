@@ -13,14 +13,14 @@ RANK = int(os.environ.get("RANK", "0"))
 WORLD = int(os.environ.get("WORLD_SIZE", "1"))
 
 
-def expect(right: bool, what: str) -> None:
-    if not right:
-        sys.exit(f"FAILED on rank {RANK}: {what}")
+def expect(condition: bool, failure: str) -> None:
+    if not condition:
+        sys.exit(f"FAILED on rank {RANK}: {failure}")
 
 
 def call(library: ctypes.CDLL, name: str, *arguments: object) -> None:
-    result = getattr(library, name)(*arguments)
-    expect(not result, f"{name} returned {result}")
+    error_code = getattr(library, name)(*arguments)
+    expect(not error_code, f"{name} returned {error_code}")
 
 
 class Gpu:
@@ -43,10 +43,10 @@ class Gpu:
         call(self.driver, "cuMemcpyHtoD_v2", address, data, c_size_t(len(data)))
 
     def read(self, address: c_void_p, size: int) -> bytes:
-        found = ctypes.create_string_buffer(size)
+        host_buffer = ctypes.create_string_buffer(size)
         call(self.driver, "cuCtxSynchronize")
-        call(self.driver, "cuMemcpyDtoH_v2", found, address, c_size_t(size))
-        return found.raw
+        call(self.driver, "cuMemcpyDtoH_v2", host_buffer, address, c_size_t(size))
+        return host_buffer.raw
 
     def holds(self, address: c_void_p, data: bytes) -> bool:
         return self.read(address, len(data)) == data

@@ -51,5 +51,5 @@ class CountingGraph:
 
     def step(self, step: int) -> None:
         call(self._gpu.driver, "cuGraphLaunch", self._executable, self._stream)
-        right = self._gpu.holds(self._copy, step.to_bytes(8, "little"))
-        expect(right, f"the graph gave a wrong result at step {step}")
+        count_is_right = self._gpu.holds(self._copy, step.to_bytes(8, "little"))
+        expect(count_is_right, f"the graph gave a wrong result at step {step}")

@@ -55,24 +55,24 @@ def check(writer: Writer, reader: Reader) -> None:
 
     optimizer.step()
     dcp.async_save(state, storage_writer=writer, checkpoint_id="first").result()
-    memory = saves().staging._memory
-    assert torch.from_numpy(memory).is_pinned()
+    staging_memory = saves().staging._memory
+    assert torch.from_numpy(staging_memory).is_pinned()
 
     gate = StreamGate()
     optimizer.step()
-    saved = dcp.async_save(state, storage_writer=writer, checkpoint_id="held up")
+    pending_save = dcp.async_save(state, storage_writer=writer, checkpoint_id="held up")
     statistics.copy_(numbers[3])
     optimizer.step()
     assert not gate.opened, "saving the checkpoint made the host wait for the GPU"
-    assert not saved.done()
+    assert not pending_save.done()
     gate.open()
-    saved.result()
+    pending_save.result()
     dcp.save(state, storage_writer=writer, checkpoint_id="last")
-    assert saves().staging._memory is memory
+    assert saves().staging._memory is staging_memory
 
     for label, weight, statistic in (("first", 1, 0), ("held up", 2, 0), ("last", 3, 3)):
         dcp.load(state, storage_reader=reader, checkpoint_id=label)
-        assert all(torch.equal(one.cpu(), filled(weight, "cpu")) for one in weights), f"{label} is torn"
+        assert all(torch.equal(tensor.cpu(), filled(weight, "cpu")) for tensor in weights), f"{label} is torn"
         assert torch.equal(statistics.cpu(), filled(statistic, "cpu")), f"{label} is torn"
     writer.close()
 

@@ -56,18 +56,25 @@ def copies(gpu: Gpu, size: int) -> dict[str, float]:
     """Pinned memory shows what the bus can do, pageable memory what a plain program gets."""
 
     def rate(function: str, target: object, source: object) -> float:
-        begun = time.perf_counter()
+        started_at = time.perf_counter()
         call(gpu.driver, function, target, source, c_size_t(size))
         call(gpu.driver, "cuCtxSynchronize")
-        return round(size / (time.perf_counter() - begun) / 1e9, 2)
+        return round(size / (time.perf_counter() - started_at) / 1e9, 2)
 
-    there = gpu.allocate(size)
-    found = {}
-    hosts = {"pinned": gpu.allocate(size, "cuMemAllocHost_v2"), "pageable": ctypes.create_string_buffer(size)}
-    for kind, here in hosts.items():
-        found[f"{kind}_to_host_gb_s"] = max(rate("cuMemcpyDtoH_v2", here, there) for _ in range(3))
-        found[f"{kind}_to_gpu_gb_s"] = max(rate("cuMemcpyHtoD_v2", there, here) for _ in range(3))
-    return found
+    gpu_buffer = gpu.allocate(size)
+    copy_rates = {}
+    host_buffers = {
+        "pinned": gpu.allocate(size, "cuMemAllocHost_v2"),
+        "pageable": ctypes.create_string_buffer(size),
+    }
+    for kind, host_buffer in host_buffers.items():
+        copy_rates[f"{kind}_to_host_gb_s"] = max(
+            rate("cuMemcpyDtoH_v2", host_buffer, gpu_buffer) for _ in range(3)
+        )
+        copy_rates[f"{kind}_to_gpu_gb_s"] = max(
+            rate("cuMemcpyHtoD_v2", gpu_buffer, host_buffer) for _ in range(3)
+        )
+    return copy_rates
 
 
 class SumCommunicator:
@@ -82,18 +89,18 @@ class SumCommunicator:
 
     def _shared_id(self) -> UniqueId:
         master = (os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
-        unique = UniqueId()
+        unique_id = UniqueId()
         while RANK:
             with suppress(ConnectionRefusedError), socket.create_connection(master) as peer:
-                return UniqueId.from_buffer_copy(peer.recv(ctypes.sizeof(unique), socket.MSG_WAITALL))
+                return UniqueId.from_buffer_copy(peer.recv(ctypes.sizeof(unique_id), socket.MSG_WAITALL))
             time.sleep(0.1)
-        call(self._nccl, "ncclGetUniqueId", byref(unique))
+        call(self._nccl, "ncclGetUniqueId", byref(unique_id))
         family = socket.AF_INET6 if ":" in master[0] else socket.AF_INET
         with socket.create_server(master, family=family) as server:
             for _ in range(WORLD - 1):
                 with server.accept()[0] as peer:
-                    peer.sendall(bytes(unique))
-        return unique
+                    peer.sendall(bytes(unique_id))
+        return unique_id
 
     def add_up(self, step: int, launch: Callable[[], None] | None = None) -> None:
         """The sum is wrong if a rank is at another step.
@@ -105,8 +112,8 @@ class SumCommunicator:
             launch()
         else:
             self._sum(self._count)
-        total = bytes(array("q", [step * WORLD * (WORLD + 1) // 2])) * self._count
-        expect(self._gpu.holds(self._numbers, total), f"wrong sum at step {step}")
+        expected = bytes(array("q", [step * WORLD * (WORLD + 1) // 2])) * self._count
+        expect(self._gpu.holds(self._numbers, expected), f"wrong sum at step {step}")
 
     def exchange(self, step: int) -> None:
         """Send a number to each rank. Unlike a sum, that may go through a neighbour's NIC (PXN)."""
@@ -114,12 +121,12 @@ class SumCommunicator:
         self._gpu.write(self._numbers, bytes(array("q", [step * (RANK + 1)])))
         call(self._nccl, "ncclGroupStart")
         for peer in range(WORLD):
-            for function, place in (("ncclSend", 0), ("ncclRecv", 1 + peer)):
-                number = c_void_p(start + 8 * place)
-                call(self._nccl, function, number, c_size_t(1), NCCL_INT64, peer, self._handle, None)
+            for function, index in (("ncclSend", 0), ("ncclRecv", 1 + peer)):
+                address = c_void_p(start + 8 * index)
+                call(self._nccl, function, address, c_size_t(1), NCCL_INT64, peer, self._handle, None)
         call(self._nccl, "ncclGroupEnd")
-        right = bytes(array("q", [step * (peer + 1) for peer in range(WORLD)]))
-        expect(self._gpu.holds(c_void_p(start + 8), right), f"wrong all-to-all at step {step}")
+        expected = bytes(array("q", [step * (peer + 1) for peer in range(WORLD)]))
+        expect(self._gpu.holds(c_void_p(start + 8), expected), f"wrong all-to-all at step {step}")
 
     def capture(self) -> Callable[[], None]:
         """Capture a sum in a CUDA graph, and return the function that launches that."""
@@ -141,8 +148,18 @@ class SumCommunicator:
         return launch
 
     def _sum(self, count: int, stream: c_void_p | None = None) -> None:
-        at = self._numbers
-        call(self._nccl, "ncclAllReduce", at, at, c_size_t(count), NCCL_INT64, NCCL_SUM, self._handle, stream)
+        buffer = self._numbers
+        call(
+            self._nccl,
+            "ncclAllReduce",
+            buffer,
+            buffer,
+            c_size_t(count),
+            NCCL_INT64,
+            NCCL_SUM,
+            self._handle,
+            stream,
+        )
 
     def lose_peer(self) -> None:
         """Rank 1 closes its connections by an abort: if it died, the launcher would end rank 0 too."""
@@ -150,39 +167,41 @@ class SumCommunicator:
         if RANK:
             time.sleep(0.5)  # rank 0 may still be receiving the first sum
         else:
-            begun = time.monotonic()
-            at = self._numbers
-            one = c_size_t(1)
-            error = c_int(self._nccl.ncclAllReduce(at, at, one, NCCL_INT64, NCCL_SUM, self._handle, None))
+            started_at = time.monotonic()
+            buffer = self._numbers
+            count = c_size_t(1)
+            error = c_int(
+                self._nccl.ncclAllReduce(buffer, buffer, count, NCCL_INT64, NCCL_SUM, self._handle, None)
+            )
             while not error.value:
                 time.sleep(NAP_SECONDS)
                 call(self._nccl, "ncclCommGetAsyncError", self._handle, byref(error))
-            seconds = time.monotonic() - begun
-            told = f"error {error.value} came after {seconds:.1f} s"
-            expect(error.value in (NCCL_SYSTEM_ERROR, NCCL_REMOTE_ERROR), told)
-            expect(seconds >= int(os.environ["CWSNAP_SAME_STEP_WAIT_S"]), f"{told}, which is too early")
-            print(told, flush=True)
+            seconds = time.monotonic() - started_at
+            message = f"error {error.value} came after {seconds:.1f} s"
+            expect(error.value in (NCCL_SYSTEM_ERROR, NCCL_REMOTE_ERROR), message)
+            expect(seconds >= int(os.environ["CWSNAP_SAME_STEP_WAIT_S"]), f"{message}, which is too early")
+            print(message, flush=True)
         call(self._nccl, "ncclCommAbort", self._handle)
 
     def seconds(self, count: int) -> float:
         """Of one sum of so many numbers. A short one before lets the ranks begin together."""
         self._sum(1)
         call(self._gpu.driver, "cuCtxSynchronize")
-        begun = time.perf_counter()
+        started_at = time.perf_counter()
         for _ in range(TIMED_SUMS):
             self._sum(count)
         call(self._gpu.driver, "cuCtxSynchronize")
-        return (time.perf_counter() - begun) / TIMED_SUMS
+        return (time.perf_counter() - started_at) / TIMED_SUMS
 
 
 def rates(gpu: Gpu, size: int, library: str) -> None:
     """The bus bandwidth, as nccl-tests defines it for an all-reduce, and the time of the smallest sum."""
-    peers = SumCommunicator(gpu, library, size // 8)
+    communicator = SumCommunicator(gpu, library, size // 8)
     for step in itertools.count(1):
-        peers.add_up(step)
-        bus = 2 * (WORLD - 1) / WORLD * size / peers.seconds(size // 8)
-        small = peers.seconds(1)
-        rate = "" if RANK else f"rate: {bus / 1e9:.4g} GB/s, {small * 1e6:.1f} us\n"
+        communicator.add_up(step)
+        bus_bandwidth = 2 * (WORLD - 1) / WORLD * size / communicator.seconds(size // 8)
+        small_sum_seconds = communicator.seconds(1)
+        rate = "" if RANK else f"rate: {bus_bandwidth / 1e9:.4g} GB/s, {small_sum_seconds * 1e6:.1f} us\n"
         os.write(1, f"{rate}{RANK} {step} right\n".encode())
 
 
@@ -194,34 +213,34 @@ class Workers:
         self._children = [self._fork() for _ in range(count)]
 
     def _fork(self) -> socket.socket:
-        ours, theirs = socket.socketpair()
-        begun = time.perf_counter()
+        parent_end, child_end = socket.socketpair()
+        started_at = time.perf_counter()
         if not os.fork():
-            ours.close()
-            print(f"a worker started in {time.perf_counter() - begun:.3f} s", flush=True)
-            while theirs.recv(1):
-                theirs.sendall(zlib.crc32(ctypes.string_at(self._pinned, PART)).to_bytes(4))
+            parent_end.close()
+            print(f"a worker started in {time.perf_counter() - started_at:.3f} s", flush=True)
+            while child_end.recv(1):
+                child_end.sendall(zlib.crc32(ctypes.string_at(self._pinned, PART)).to_bytes(4))
             os._exit(0)
-        theirs.close()
-        return ours
+        child_end.close()
+        return parent_end
 
     def read(self, step: int) -> None:
         """They see what was written after the fork only if the memory is still shared."""
-        data = step.to_bytes(8) * (PART // 8)
-        ctypes.memmove(self._pinned, data, PART)
+        content = step.to_bytes(8) * (PART // 8)
+        ctypes.memmove(self._pinned, content, PART)
         for child in self._children:
             child.sendall(b"?")
-            right = child.recv(4, socket.MSG_WAITALL) == zlib.crc32(data).to_bytes(4)
-            expect(right, f"a worker has died, or read wrong pinned memory, at step {step}")
+            checksum_matches = child.recv(4, socket.MSG_WAITALL) == zlib.crc32(content).to_bytes(4)
+            expect(checksum_matches, f"a worker has died, or read wrong pinned memory, at step {step}")
 
 
 def allocation_sizes(total: int) -> list[int]:
     """Divide so many bytes, rounded down to whole parts, into allocations like a training's."""
-    left = total // PART * PART
+    remaining = total // PART * PART
     sizes: list[int] = []
-    while left:
-        sizes.append(min(left, ALLOCATIONS_MIB[len(sizes) % len(ALLOCATIONS_MIB)] << 20))
-        left -= sizes[-1]
+    while remaining:
+        sizes.append(min(remaining, ALLOCATIONS_MIB[len(sizes) % len(ALLOCATIONS_MIB)] << 20))
+        remaining -= sizes[-1]
     return sizes
 
 
@@ -238,10 +257,10 @@ class CheckedMemory:
             for offset in range(0, size, PART):
                 # Another mapping of the noise's bytes is several times as fast as new noise.
                 random.shuffle(table)
-                data = noise.translate(table)
+                content = noise.translate(table)
                 address = c_void_p((start.value or 0) + offset)
-                gpu.write(address, data)
-                self._checksums.append((address, zlib.crc32(data)))
+                gpu.write(address, content)
+                self._checksums.append((address, zlib.crc32(content)))
 
     def compare(self, step: int) -> None:
         for address, checksum in self._checksums[step % SWEEP :: SWEEP]:
@@ -265,12 +284,12 @@ def train(gpu: Gpu, size: int, works: Sequence[Callable[[int], None]]) -> None:
 def chosen_works(gpu: Gpu, options: argparse.Namespace) -> list[Callable[[int], None]]:
     works: list[Callable[[int], None]] = []
     if options.nccl:
-        peers = SumCommunicator(gpu, options.nccl)
-        works.append(peers.add_up)
+        communicator = SumCommunicator(gpu, options.nccl)
+        works.append(communicator.add_up)
         if options.spread:
-            works.append(peers.exchange)
+            works.append(communicator.exchange)
         if options.nccl_graph:
-            works.append(partial(peers.add_up, launch=peers.capture()))
+            works.append(partial(communicator.add_up, launch=communicator.capture()))
     if options.workers:  # after NCCL, so that they inherit its files too
         works.append(Workers(gpu, options.workers).read)
     if options.graph:

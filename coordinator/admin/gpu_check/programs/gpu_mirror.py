@@ -36,7 +36,9 @@ class MirroredRank:
     def __init__(self, mib: int) -> None:
         self.step = UNWATCHED_STEPS
         # In pinned memory, so that queueing an update never waits for the GPU.
-        self._values = [torch.full(((mib << 17) // PARAMETERS,), float(n)).pin_memory() for n in range(3)]
+        self._values = [
+            torch.full(((mib << 17) // PARAMETERS,), float(number)).pin_memory() for number in range(3)
+        ]
         weights = [self._values[0].cuda() for _ in range(PARAMETERS)]
         optimizer = torch.optim.Optimizer(weights, {})
         for weight in weights:
@@ -86,8 +88,8 @@ class MirroredRank:
             tensor.copy_(self._values[(step + 1) % 3])
         with os.fdopen(os.dup(slot), "rb") as file:
             self.state.load([(file, offset) for offset in read_offsets(file)], [], checksums=False)
-        whole = all(torch.equal(tensor.cpu(), self._values[step % 3]) for tensor in self.tensors)
-        assert whole, f"the version of step {step} is torn"
+        is_whole = all(torch.equal(tensor.cpu(), self._values[step % 3]) for tensor in self.tensors)
+        assert is_whole, f"the version of step {step} is torn"
 
 
 def hold_copies() -> Any:
@@ -133,13 +135,13 @@ def time_version(rank: MirroredRank) -> tuple[float, float, float]:
     """Return the seconds of the host's stall, of reading one value during the copy, and of the whole copy."""
     rank.update()
     torch.cuda.synchronize()
-    begun = time.perf_counter()
+    started_at = time.perf_counter()
     rank.end_step()
-    queued = time.perf_counter()
+    queued_at = time.perf_counter()
     rank.tensors[0][0].item()  # as a script reads its loss, by the same copy engine
-    read = time.perf_counter()
+    read_at = time.perf_counter()
     rank.acknowledge()
-    return queued - begun, read - queued, time.perf_counter() - begun
+    return queued_at - started_at, read_at - queued_at, time.perf_counter() - started_at
 
 
 def main() -> None:
@@ -152,7 +154,7 @@ def main() -> None:
     rank.mirror.detach()
     size = sum(tensor.nbytes for tensor in rank.tensors)
     figures = {"stall_seconds": stall, "read_seconds": read, "copy_gb_s": size / copy / 1e9}
-    print(json.dumps({"version_bytes": size, **{name: round(one, 4) for name, one in figures.items()}}))
+    print(json.dumps({"version_bytes": size, **{name: round(figure, 4) for name, figure in figures.items()}}))
 
 
 if __name__ == "__main__":

@@ -32,35 +32,35 @@ def part(seed: int) -> torch.Tensor:
 
 
 def batches() -> Iterator[list[torch.Tensor]]:
-    data = TensorDataset(*(torch.randn(BATCH * EPOCH_STEPS, width).pin_memory() for width in (512, 10)))
+    dataset = TensorDataset(*(torch.randn(BATCH * EPOCH_STEPS, width).pin_memory() for width in (512, 10)))
     # From Python 3.14 on, the default is a fork server, whose children inherit nothing of the GPU.
     loader = DataLoader(
-        data, BATCH, shuffle=True, num_workers=2, pin_memory=True, multiprocessing_context="fork"
+        dataset, BATCH, shuffle=True, num_workers=2, pin_memory=True, multiprocessing_context="fork"
     )
     while True:
         for batch in loader:
-            yield [one.cuda() for one in batch]
+            yield [tensor.cuda() for tensor in batch]
 
 
 def main() -> None:
     mib = int(sys.argv[1])
-    nap = float(sys.argv[2])
+    nap_seconds = float(sys.argv[2])
     rank = os.environ.get("RANK", "0")
     torch.use_deterministic_algorithms(True)
     torch.manual_seed(0)
     parts = [part(seed) for seed in range(max(1, mib // PART_MIB))]
-    sums = [int(one.sum()) for one in parts]
+    sums = [int(tensor.sum()) for tensor in parts]
     model = nn.Sequential(nn.Linear(512, 512), nn.ReLU(), nn.Dropout(0.1), nn.Linear(512, 10)).cuda()
     optimizer = torch.optim.AdamW(model.parameters())
-    for step, (inputs, wanted) in enumerate(batches(), 1):
+    for step, (inputs, targets) in enumerate(batches(), 1):
         optimizer.zero_grad()
-        loss = nn.functional.mse_loss(model(inputs), wanted)
+        loss = nn.functional.mse_loss(model(inputs), targets)
         loss.backward()
         optimizer.step()
-        at = step % len(parts)
-        right = int(parts[at].sum()) == sums[at]
-        print(rank, step, loss.item().hex() if right else f"wrong-memory-{at}", flush=True)
-        time.sleep(nap)
+        part_index = step % len(parts)
+        memory_is_right = int(parts[part_index].sum()) == sums[part_index]
+        print(rank, step, loss.item().hex() if memory_is_right else f"wrong-memory-{part_index}", flush=True)
+        time.sleep(nap_seconds)
 
 
 if __name__ == "__main__":

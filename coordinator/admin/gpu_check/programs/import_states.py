@@ -53,26 +53,26 @@ class ExportingProcess:
         self._trigger = trigger
         self._handle = create(gpu)
         self._part = MappedPart(gpu, reserve(gpu, PART), self._handle)
-        self._child, theirs = socket.socketpair(type=socket.SOCK_SEQPACKET)
-        with theirs:
-            command = [sys.executable, "-I", "-B", __file__, str(theirs.fileno())]
-            self._process = subprocess.Popen(command, pass_fds=[theirs.fileno()])
-        first, self._left = ORDERS[state]
-        for order in first:
-            self._tell(order)
+        self._child, child_end = socket.socketpair(type=socket.SOCK_SEQPACKET)
+        with child_end:
+            command = [sys.executable, "-I", "-B", __file__, str(child_end.fileno())]
+            self._process = subprocess.Popen(command, pass_fds=[child_end.fileno()])
+        initial_orders, self._pending_orders = ORDERS[state]
+        for order in initial_orders:
+            self._send_order(order)
 
     def step(self, step: int) -> None:
         self._gpu.write(self._part.address, content(step))
         call(self._gpu.driver, "cuCtxSynchronize")
         if self._trigger.exists():
-            for order in self._left:
-                self._tell(order)
-            self._left = ()
+            for order in self._pending_orders:
+                self._send_order(order)
+            self._pending_orders = ()
             self._trigger.unlink()
-        if not self._left:
-            self._tell(COMPARE, step)
+        if not self._pending_orders:
+            self._send_order(COMPARE, step)
 
-    def _tell(self, order: bytes, step: int = 0) -> None:
+    def _send_order(self, order: bytes, step: int = 0) -> None:
         exported = [export(self._gpu, self._handle)] if order in (IMPORT, DROP) else []
         socket.send_fds(self._child, [order + step.to_bytes(8)], exported)
         for descriptor in exported:

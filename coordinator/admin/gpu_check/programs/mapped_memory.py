@@ -57,15 +57,26 @@ def create(gpu: Gpu) -> c_uint64:
 
 def export(gpu: Gpu, handle: c_uint64) -> int:
     """Return a new descriptor of a part."""
-    exported = c_int()
-    call(gpu.driver, "cuMemExportToShareableHandle", byref(exported), handle, POSIX_FILE_DESCRIPTOR, NO_FLAGS)
-    return exported.value
+    exported_fd = c_int()
+    call(
+        gpu.driver,
+        "cuMemExportToShareableHandle",
+        byref(exported_fd),
+        handle,
+        POSIX_FILE_DESCRIPTOR,
+        NO_FLAGS,
+    )
+    return exported_fd.value
 
 
-def import_handle(gpu: Gpu, exported: int) -> c_uint64:
+def import_handle(gpu: Gpu, exported_fd: int) -> c_uint64:
     handle = c_uint64()
     call(
-        gpu.driver, "cuMemImportFromShareableHandle", byref(handle), c_void_p(exported), POSIX_FILE_DESCRIPTOR
+        gpu.driver,
+        "cuMemImportFromShareableHandle",
+        byref(handle),
+        c_void_p(exported_fd),
+        POSIX_FILE_DESCRIPTOR,
     )
     return handle
 
@@ -102,8 +113,8 @@ class ExpandableSegment:
         self._parts.append(part)
         if len(self._parts) > MAPPED_PARTS:
             oldest = self._parts.popleft()
-            right = self._gpu.holds(oldest.address, content(step - MAPPED_PARTS))
-            expect(right, f"wrong mapped memory at step {step}")
+            is_intact = self._gpu.holds(oldest.address, content(step - MAPPED_PARTS))
+            expect(is_intact, f"wrong mapped memory at step {step}")
             oldest.release()
 
 
@@ -115,32 +126,32 @@ class SharedSegment:
 
     def __init__(self, gpu: Gpu, release: Path) -> None:
         self._gpu = gpu
-        self._release = release
+        self._release_trigger = release
         self._released = False
         handle = create(gpu)
         self._part = MappedPart(gpu, reserve(gpu, PART), handle)
-        self._child, theirs = socket.socketpair()
-        with theirs:
-            command = [sys.executable, "-I", "-B", __file__, str(theirs.fileno())]
-            self._process = subprocess.Popen(command, pass_fds=[theirs.fileno()])
-        exported = export(gpu, handle)
-        socket.send_fds(self._child, [b"."], [exported])
-        os.close(exported)
+        self._child, child_end = socket.socketpair()
+        with child_end:
+            command = [sys.executable, "-I", "-B", __file__, str(child_end.fileno())]
+            self._process = subprocess.Popen(command, pass_fds=[child_end.fileno()])
+        exported_fd = export(gpu, handle)
+        socket.send_fds(self._child, [b"."], [exported_fd])
+        os.close(exported_fd)
 
     def step(self, step: int) -> None:
         if self._released:
             return
-        if self._release.exists():
-            self._tell(RELEASE)
+        if self._release_trigger.exists():
+            self._send_step(RELEASE)
             self._part.release()
             self._released = True
-            self._release.unlink()
+            self._release_trigger.unlink()
             return
         self._gpu.write(self._part.address, content(step))
         call(self._gpu.driver, "cuCtxSynchronize")
-        self._tell(step)
+        self._send_step(step)
 
-    def _tell(self, step: int) -> None:
+    def _send_step(self, step: int) -> None:
         self._child.sendall(step.to_bytes(8))
         expect(self._child.recv(1) == b".", "the process that has imported the memory has ended")
 
@@ -148,9 +159,9 @@ class SharedSegment:
 def import_from(parent: socket.socket) -> None:
     """The child stays a CUDA process after the release, so that a take has to accept a former importer."""
     gpu = Gpu(0)
-    (exported,) = socket.recv_fds(parent, 1, 1)[1]
-    handle = import_handle(gpu, exported)
-    os.close(exported)
+    (exported_fd,) = socket.recv_fds(parent, 1, 1)[1]
+    handle = import_handle(gpu, exported_fd)
+    os.close(exported_fd)
     part = MappedPart(gpu, reserve(gpu, PART), handle)
     while message := parent.recv(8, socket.MSG_WAITALL):
         step = int.from_bytes(message)

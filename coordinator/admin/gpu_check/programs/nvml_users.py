@@ -42,8 +42,8 @@ def polls() -> Iterator[int]:
 
 
 def monitor() -> None:
-    for _, result in zip(sys.stdin, polls(), strict=False):
-        print(result, flush=True)
+    for _, return_code in zip(sys.stdin, polls(), strict=False):
+        print(return_code, flush=True)
 
 
 class OwnMonitors:
@@ -57,8 +57,8 @@ class OwnMonitors:
         self._thread.start()
 
     def _poll(self) -> None:
-        for result in polls():
-            self._error = self._error or result
+        for return_code in polls():
+            self._error = self._error or return_code
             time.sleep(POLL_SECONDS)
 
     def step(self, step: int) -> None:

@@ -69,7 +69,7 @@ def exchanged(tokens: torch.Tensor) -> torch.Tensor:
 
 
 def main() -> None:
-    folder, nap = sys.argv[1:3]
+    folder, nap_seconds = sys.argv[1:3]
     steps_per_save = int(sys.argv[3]) if sys.argv[3:] else sys.maxsize  # the first step always saves
     warnings.filterwarnings("ignore", "Detected an existing checkpoint")
     device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
@@ -91,7 +91,7 @@ def main() -> None:
         torch.empty(4 << 20, dtype=torch.uint8, device=device)
         torch.cuda.empty_cache()
         os.write(1, f"{RANK} {step} {loss.item().hex()}\n".encode())
-        time.sleep(float(nap))
+        time.sleep(float(nap_seconds))
 
 
 if __name__ == "__main__":

@@ -29,9 +29,9 @@ TENSOR_MIB = (1, 3, 12, 25, 5)
 """Of both of the allocator's pools, and across its parts of 20 MiB."""
 
 
-def expect(right: bool, what: str) -> None:
-    if not right:
-        sys.exit(f"FAILED on rank {RANK}: {what}")
+def expect(condition: bool, failure: str) -> None:
+    if not condition:
+        sys.exit(f"FAILED on rank {RANK}: {failure}")
 
 
 class ScaledSum(nn.Module):  # type: ignore[misc]
@@ -80,8 +80,8 @@ def expandable() -> Callable[[int], None]:
             expands = any(segment.get("is_expandable") for segment in torch.cuda.memory_snapshot())
             expect(expands, "this torch has made no expandable segment")
         if len(tensors) > LIVE_TENSORS:
-            number, oldest = tensors.popleft()
-            expect(bool((oldest.cpu() == number).all()), f"wrong GPU memory at step {step}")
+            oldest_step, oldest = tensors.popleft()
+            expect(bool((oldest.cpu() == oldest_step).all()), f"wrong GPU memory at step {step}")
         torch.cuda.empty_cache()  # or nothing would be unmapped and mapped after a take
 
     return one_step
