@@ -43,7 +43,8 @@ class HostNetworkBackend(Backend):
     def __init__(self, inner: Backend, threads: int) -> None:
         self._inner = inner
         self._pool = ThreadPoolExecutor(threads, thread_name_prefix="store")
-        # A pool starts its threads lazily, from the calling thread.
+        # A pool starts its threads lazily, in the network namespace of whoever submits a call. Keeping each
+        # thread busy at a barrier makes the pool start all of them now.
         all_started = threading.Barrier(threads + 1)
         for _ in range(threads):
             self._pool.submit(all_started.wait)
@@ -66,6 +67,7 @@ class HostNetworkBackend(Backend):
         return self._call_on_host(self._inner.get_range, name, offset, length)
 
     def list(self, prefix: str) -> Iterator[StoredObject]:
+        # The listing is lazy, so it must be read to its end in the host's thread.
         return iter(self._call_on_host(lambda: [*self._inner.list(prefix)]))
 
     def head(self, name: str) -> int | None:

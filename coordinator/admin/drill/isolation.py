@@ -76,10 +76,16 @@ def paths_to_protect(mounts: Iterable[Mount], roots: Iterable[str]) -> list[str]
 
     :param roots: the folders in `/`. Each needs its own overlay, since one over `/` itself would not be seen.
     """
-    points = {mount.point for mount in mounts}
-    kept = {m.point for m in mounts if m.kind not in _VIRTUAL_FILE_SYSTEMS and m.point != "/"}
-    kept |= {root for root in roots if root not in points}
-    return sorted(p for p in kept if not any(p == left or p.startswith(f"{left}/") for left in _LEFT_ALONE))
+    mount_points = {mount.point for mount in mounts}
+    paths = {
+        mount.point for mount in mounts if mount.kind not in _VIRTUAL_FILE_SYSTEMS and mount.point != "/"
+    }
+    paths |= {root for root in roots if root not in mount_points}
+    return sorted(path for path in paths if not _is_left_alone(path))
+
+
+def _is_left_alone(path: str) -> bool:
+    return any(path == folder or path.startswith(f"{folder}/") for folder in _LEFT_ALONE)
 
 
 def isolate_files(memory: Path, shared: Sequence[Path]) -> dict[str, MountProtection]:
@@ -103,22 +109,25 @@ def isolate_files(memory: Path, shared: Sequence[Path]) -> dict[str, MountProtec
             return f"/proc/self/fd/{fd}"
 
         _mount("tmpfs", str(memory), "tmpfs", 0, "mode=700")
+        # Open every path first: an overlay on a folder hides the mounts below that folder.
         upper = pin_path(memory)
         lower_layers = {}
         for place in paths:
             with suppress(OSError):  # what root can't reach, such as another user's FUSE, nobody reaches
                 lower_layers[place] = pin_path(place)
         shared_sources = {path: pin_path(path) for path in shared}
+
         for number, (place, source) in enumerate(lower_layers.items()):
             try:
                 protections[place] = _protect(place, source, f"{upper}/{number}")
             except (NotIsolatedError, FileNotFoundError):
                 if os.path.lexists(place):  # else it was removed meanwhile, as when a container ends
                     raise
+
         for path, source in shared_sources.items():
             _mount(source, str(path), None, _MS_BIND)
         _mount("tmpfs", str(_SHARED_MEMORY), "tmpfs", 0, "mode=1777")
-        # The layers keep it alive; its mount point would block removal of the folder.
+        # The overlays keep the tmpfs alive. Its mount point would block the removal of the folder `memory`.
         LIBC.umount2(os.fsencode(upper), _MNT_DETACH)
     return protections
 
@@ -131,9 +140,15 @@ def empty_folders(folders: Iterable[Path]) -> None:
 
 
 def _protect(place: str, source: str, layer: str) -> MountProtection:
+    """Mount an overlay on `place`, or make it read-only if that fails.
+
+    :param source: a path to what `place` showed before any overlay was mounted.
+    :param layer: a new folder in memory, for the overlay's writes.
+    """
     if Path(source).is_dir():
         for part in ("upper", "work"):
             Path(layer, part).mkdir(parents=True)
+        # The root of an overlay has the owner and mode of its upper folder.
         source_stat = Path(source).stat()
         os.chown(f"{layer}/upper", source_stat.st_uid, source_stat.st_gid)
         Path(layer, "upper").chmod(source_stat.st_mode & 0o7777)
@@ -141,6 +156,8 @@ def _protect(place: str, source: str, layer: str) -> MountProtection:
             options = f"lowerdir={source},upperdir={layer}/upper,workdir={layer}/work"
             _mount("overlay", place, "overlay", 0, options)
             return MountProtection.OVERLAY
+
+    # The kernel ignores MS_RDONLY when it makes a bind mount, so a remount must follow.
     _mount(source, place, None, _MS_BIND)
     _mount(None, place, None, _MS_BIND | _MS_REMOUNT | _MS_RDONLY)
     return MountProtection.READ_ONLY
@@ -158,9 +175,9 @@ def set_up_loopback(addresses: Iterable[str]) -> None:
     :raises NotIsolatedError: `ip` failed.
     """
     lines = ["link set lo up"]
-    lines += [
-        f"address add {address}/{128 if ':' in address else 32} dev lo" for address in sorted(set(addresses))
-    ]
+    for address in sorted(set(addresses)):
+        prefix_length = 128 if ":" in address else 32
+        lines.append(f"address add {address}/{prefix_length} dev lo")
     process = subprocess.run(
         [tool("ip"), "-batch", "-"],
         input="\n".join(lines) + "\n",

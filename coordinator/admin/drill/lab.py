@@ -75,6 +75,7 @@ def restore_on_lab(
     :returns: the job records of each tree, and a message for each file that has changed since the snapshot
         and was used as it is now.
     """
+    # Hide the host's own labs and network namespaces from the new lab.
     empty_folders([Path("/run/netns"), Path("/run/cw-snapshot")])
     arguments = ["lab", "up", "--lab", _LAB, "--nodes", str(len(commit.nodes)), "--nics", "1", "--json"]
     lab_up = subprocess.run(

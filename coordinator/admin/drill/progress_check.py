@@ -68,19 +68,22 @@ def check_progress(report: DrillReport, stores: Sequence[JobStore], run_for: tim
             living_processes += tree.find(store.find(report.job).record.root_pid).living
     ranks = group_by_rank(living_processes, _rank)
     cpu_seconds_before = {rank: _cpu_seconds(processes) for rank, processes in ranks.items()}
+
     started_at = time.monotonic()
-    while not (ended_trees := _ended_trees(report.job, stores)):
-        if time.monotonic() - started_at >= run_for.total_seconds():
-            break
+    ended_trees = _ended_trees(report.job, stores)
+    while not ended_trees and time.monotonic() - started_at < run_for.total_seconds():
         time.sleep(_POLL.total_seconds())
+        ended_trees = _ended_trees(report.job, stores)
     report.watched_seconds = round(time.monotonic() - started_at, 3)
     report.output_bytes = _log_bytes(report.job, stores) - log_bytes_before
+
     if ended_trees:
         report.ended = ended_trees[0].describe()
         report.problems += [
             f"the job {view.describe()}" for view in ended_trees if view.exit_code != 0 or view.signal
         ]
         return
+
     for rank, processes in ranks.items():
         cpu_seconds = _cpu_seconds(processes) - cpu_seconds_before[rank]
         report.ranks.append(RankActivity(rank, len(processes), round(cpu_seconds, 6)))
@@ -92,7 +95,8 @@ def check_progress(report: DrillReport, stores: Sequence[JobStore], run_for: tim
 
 def _ended_trees(job: str, stores: Sequence[JobStore]) -> list[JobView]:
     """Return the trees that have ended."""
-    return [view for store in stores if not (view := store.find(job)).runs]
+    views = (store.find(job) for store in stores)
+    return [view for view in views if not view.runs]
 
 
 def group_by_rank(
@@ -111,7 +115,7 @@ def _rank(member: TreeProcess) -> int | None:
     with suppress(OSError, ValueError):
         for variable in Path(f"/proc/{member.pid}/environ").read_bytes().split(b"\0"):
             if variable.startswith(b"RANK="):
-                return int(variable[5:])
+                return int(variable.removeprefix(b"RANK="))
     return None
 
 

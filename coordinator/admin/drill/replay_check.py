@@ -1,7 +1,8 @@
 """`drill --same-step`: the drill's job loses its last tree, and must come back at the same step.
 
-Until that step the drill's job is an undisturbed copy. So all its ranks report the checksums of what they
-keep after one step and stand still, and the replay must end with the same checksums.
+Until it loses the tree, the drill's job is an undisturbed copy of the real one. All its ranks report the
+checksums of their tensors after one step, and then stand still. The recovery restores the snapshot and
+replays up to that step, and must end with the same checksums.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from cw_snapshot.snapshot.kernel import tree as trees
 
 _STEP_LIMIT = timedelta(minutes=10)
 _COPY_LIMIT = timedelta(minutes=5)
-"""Less than the ranks stand still."""
+"""How long to wait for the mirror's copies. It is shorter than the time for which the ranks stand still."""
 _POLL_SECONDS = 0.1
 _MOST_REPORT_BYTES = 64 << 20
 
@@ -50,7 +51,7 @@ def check_replay(
     """Do what `recover` would do. The report has no skipped steps if that would be a rollback, or if the
     replay differs from the undisturbed copy.
 
-    :param state_dirs: that of each tree's node.
+    :param state_dirs: the state directory of each tree's node.
     :param restore: restores the drill's snapshot again, on the same nodes.
     """
     stores = [tree_store(folder, tree) for tree, folder in enumerate(state_dirs)]
@@ -61,6 +62,8 @@ def check_replay(
             return DrilledReplay(reason="the job has made no further step")
         if mirrored and not _await_copies(job.id, state_dirs, undisturbed):
             return DrilledReplay(reason="the mirror has not copied the last step's state to other nodes")
+
+        # Lose the last tree, and rescue the training state from the others.
         stop(stores[-1], job.id, timedelta())
         drop_live(state_dirs[-1], job.id)  # a node's memory dies with it
         replay = SameStepRecovery(job.id, cluster, job.nodes)
@@ -69,6 +72,7 @@ def check_replay(
         replay.begin_copy(job.nodes)
         if report.reason:
             return report
+
         for store in stores[:-1]:
             stop(store, job.id, timedelta())
         restore()
@@ -78,14 +82,15 @@ def check_replay(
             replay.await_proof(job, lambda: False)
         except ReplayBrokenError as error:
             return DrilledReplay(reason=str(error))
-        for rank, file in undisturbed.items() if report.skipped_steps else ():
-            expected = _read(file)
-            found = _read(replayed.get(rank))
-            why = first_difference(expected, found)
-            if why:
-                return DrilledReplay(
-                    reason="; ".join(filter(None, [f"on rank {rank}, {why}", report.reason]))
-                )
+        if not report.skipped_steps:  # a rollback, so there is no replay to compare
+            return report
+
+        for rank, file in undisturbed.items():
+            expected = _read_checksums(file)
+            difference = first_difference(expected, _read_checksums(replayed.get(rank)))
+            if difference:
+                reasons = [f"on rank {rank}, {difference}", report.reason]
+                return DrilledReplay(reason="; ".join(filter(None, reasons)))
             report.compared_tensors += len(expected["state"]) + len(expected["kept"])
         return report
 
@@ -98,12 +103,8 @@ def first_difference(expected: dict[str, Any], actual: dict[str, Any]) -> str:
         expected_entries = expected[part]
         actual_entries = actual[part]
         if expected_entries != actual_entries:
-            only_one_has = [
-                entry
-                for entry in (*expected_entries, *actual_entries)
-                if entry not in expected_entries or entry not in actual_entries
-            ]
-            name = str(only_one_has[0][0])[:200] if only_one_has else "the order of the tensors"
+            differing_names = [name for name, _checksum in _unmatched(expected_entries, actual_entries)]
+            name = str(differing_names[0])[:200] if differing_names else "the order of the tensors"
             return (
                 f"{name} differs between the replay and an undisturbed copy of the job after step "
                 f"{expected['step']}"
@@ -111,20 +112,28 @@ def first_difference(expected: dict[str, Any], actual: dict[str, Any]) -> str:
     return ""
 
 
+def _unmatched(first: Sequence[Any], second: Sequence[Any]) -> list[Any]:
+    """Return the entries that only one of two lists has."""
+    return [entry for entry in (*first, *second) if entry not in first or entry not in second]
+
+
 def _ranks(job: str, stores: Sequence[JobStore]) -> list[HookedRank]:
     ranks = []
     for store in stores:
         with suppress(trees.TreeGoneError):
-            ranks += find_ranks(member.pid for member in trees.find(store.find(job).record.root_pid).living)[
-                0
-            ]
+            tree = trees.find(store.find(job).record.root_pid)
+            hooked_ranks, _ = find_ranks(member.pid for member in tree.living)
+            ranks += hooked_ranks
     return ranks
 
 
 def _ask_for_checksums(
     job: str, stores: Sequence[JobStore], files: ExitStack, *, hold: bool, at_version: bool = False
 ) -> dict[int, IO[bytes]]:
-    """Return the file into which each rank will write them. There are none if a hook can't or is off."""
+    """Ask each rank's hook for its checksums, and return the file into which each rank will write them.
+
+    The result is empty if any hook is too old for the request, or is turned off.
+    """
     ranks = _ranks(job, stores)
     request_number = secrets.randbits(48) + 1
     if any(hooked.mirrors is None or hooked.obstacle for hooked in ranks):
@@ -140,8 +149,9 @@ def _ask_for_checksums(
 
 
 def _await_checksums(job: str, stores: Sequence[JobStore], files: dict[int, IO[bytes]]) -> bool:
+    """Wait until every rank has written its checksums. Return False on a timeout, or if a tree has ended."""
     deadline = time.monotonic() + _STEP_LIMIT.total_seconds()
-    while not all(map(_read, files.values())):
+    while not all(map(_read_checksums, files.values())):
         raise_if_interrupted()
         if time.monotonic() > deadline or not all(store.find(job).runs for store in stores):
             return False
@@ -150,10 +160,11 @@ def _await_checksums(job: str, stores: Sequence[JobStore], files: dict[int, IO[b
 
 
 def _await_copies(job: str, state_dirs: Sequence[Path], files: dict[int, IO[bytes]]) -> bool:
-    """Wait until the version after the step at which the ranks stand still is on two nodes for each rank."""
-    versions = [(rank, _read(file)["step"]) for rank, file in files.items()]
+    """Wait until two nodes have the state at which each rank stands still. Return False on a timeout."""
+    versions = [(rank, _read_checksums(file)["step"]) for rank, file in files.items()]
     deadline = time.monotonic() + _COPY_LIMIT.total_seconds()
     while time.monotonic() < deadline:
+        # A slot's stamp begins with the rank and the step.
         copies = Counter(slot.stamp[:2] for folder in state_dirs for slot in whole_slots(folder, job))
         if all(copies[version] > 1 for version in versions):
             return True
@@ -162,8 +173,8 @@ def _await_copies(job: str, state_dirs: Sequence[Path], files: dict[int, IO[byte
     return False
 
 
-def _read(file: IO[bytes] | None) -> dict[str, Any]:
-    """Return what a rank has written; nothing unless that is whole."""
+def _read_checksums(file: IO[bytes] | None) -> dict[str, Any]:
+    """Return the checksums that a rank has written, or an empty dict if they are not complete."""
     if file is not None:
         size = min(os.fstat(file.fileno()).st_size, _MOST_REPORT_BYTES)
         with suppress(ValueError, TypeError, KeyError, RecursionError):

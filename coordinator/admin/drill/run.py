@@ -7,7 +7,7 @@ The command re-executes itself in new pid and mount namespaces, so its exit kill
     network   a new namespace with nothing but the addresses that the job had
     nodes     several are simulated by a lab in there (:mod:`lab`)
     restore   the usual one, with a state directory of its own
-    watch     does every rank use CPU time? (:mod:`check_progress`)
+    watch     does every rank use CPU time? (:mod:`progress_check`)
 """
 
 from __future__ import annotations
@@ -168,8 +168,10 @@ def _audited(settings: Settings, repository: Repository, ref: SnapshotRef) -> It
     """
     audited = audit.on_repository(settings, "drill", repository, ref)
     with ThreadPoolExecutor(1) as host_thread, ExitStack() as stack:
+        # With its own copy of the mount namespace, this thread does not see the overlays that come later.
         if host_thread.submit(LIBC.unshare, CLONE_NEWNS).result():
             raise NotIsolatedError(why="no mount namespace can be made")
+        # This is `with audited:`, but entered and left in that thread.
         host_thread.submit(audited.__enter__).result()
         stack.push(lambda *failure: host_thread.submit(audited.__exit__, *failure).result())
         yield
@@ -190,25 +192,25 @@ def _drill(
     check_targets(commit)
     check_free_memory(commit)
     prefer_for_oom_kill([os.getpid()])
+
     _delete_old_drills(settings.state_dir / "drills")
     folder = make_private_dir(settings.state_dir / "drills" / f"{ref.snapshot}.{secrets.token_hex(4)}")
     report = DrillReport(ref.job, ref.snapshot)
     started_at = time.monotonic()
     url = settings.repository or ""
+    # The lab's nodes can't reach a remote repository.
     if is_of_cluster(commit) and "://" in url:
         url = str(folder / "repository")
         repository = local_copy(repository, commit, Path(url), settings)
+
     protections = isolate_files(make_private_dir(folder / "memory"), [folder.parent])
     report.read_only = [
         path for path, protection in protections.items() if protection is MountProtection.READ_ONLY
     ]
     enter_empty_network()
-    drill_settings = replace(
-        settings, state_dir=folder, repository=url, cluster=None
-    )  # and so no cluster store
-    drill_settings = replace(
-        drill_settings, gpu_features=()
-    )  # that folder has no verdict, and a trial needs none
+    # Without a cluster, the restore uses no cluster store. The new state directory has no verdict of
+    # `gpu-check`, and a trial needs no GPU feature that requires one.
+    drill_settings = replace(settings, state_dir=folder, repository=url, cluster=None, gpu_features=())
     if is_of_cluster(commit):
         set_up_loopback([])
         stores, report.changed_files = restore_on_lab(commit, repository, drill_settings)
@@ -217,19 +219,22 @@ def _drill(
         report.changed_files = _restore_here(commit, repository, drill_settings, progress)
     deliver_deferred()
     report.restore_seconds = round(time.monotonic() - started_at, 3)
-    for store in stores:  # they have the score that the job had
+
+    # The restored processes have the original job's OOM score, and not the one that we set above.
+    for store in stores:
         with suppress(TreeGoneError, ProcessGoneError):
-            prefer_for_oom_kill(
-                member.pid for member in find_tree(store.find(ref.job).record.root_pid).living
-            )
+            tree = find_tree(store.find(ref.job).record.root_pid)
+            prefer_for_oom_kill(member.pid for member in tree.living)
     check_progress(report, stores, run_for)
     if report.problems:
+        # Save the logs: whatever was written outside `folder` vanishes with the overlays.
         for number, store in enumerate(stores):
-            with suppress(OSError):  # what was written elsewhere is gone with us
+            with suppress(OSError):
                 shutil.copyfile(store.find(ref.job).record.log, folder / f"output.{number}.log")
         raise NoProgressError(snapshot=ref.snapshot, folder=folder, evidence=report.problems)
     if same_step:
         report.same_step = asdict(replay_on_lab(commit, repository, drill_settings))
+
     for store in stores:
         with suppress(OSError):
             os.kill(store.find(ref.job).record.init, signal.SIGKILL)
@@ -261,5 +266,6 @@ def _addresses(sockets: Sequence[Mapping[str, Any]]) -> set[str]:
     """Return the local IP addresses of a job's TCP and UDP sockets, except loopback and wildcard ones. A
     drill adds them to its network namespace.
     """
-    found = {s["local"].rpartition(":")[0] for s in sockets if s["kind"] in ("tcp", "udp")}
-    return {address for address in found if address and not address.startswith(_NON_ROUTABLE)}
+    endpoints = [socket["local"] for socket in sockets if socket["kind"] in ("tcp", "udp")]
+    addresses = {endpoint.rpartition(":")[0] for endpoint in endpoints}
+    return {address for address in addresses if address and not address.startswith(_NON_ROUTABLE)}

@@ -1,4 +1,7 @@
-"""The steps that try `--between-steps`: what it saves, and that it changes no loss."""
+"""The steps of the check that try `--between-steps`, with which a take waits for the end of a training step.
+
+They measure how much pause and data that saves, and check that it changes no loss.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +19,7 @@ _NAP_SECONDS = "0.05"
 
 
 def run(runner: StepRunner) -> None:
+    # The largest model that fits.
     sizes = next(sizes for mib, sizes in _MODELS.items() if runner.mib >= mib)
     program = [runner.torch_python, "-B", str(PROGRAMS / "gpu_transformer.py"), *map(str, sizes)]
     for title, settings in (("between steps", ()), ("between steps, expandable segments", EXPANDABLE)):
@@ -26,6 +30,8 @@ def run(runner: StepRunner) -> None:
 
 
 class _CutTrial:
+    """Takes one training within a step and between two steps, restores it, and compares its losses."""
+
     def __init__(self, jobs: Trainings, program: list[str]) -> None:
         self._jobs = jobs
         self._program = program
@@ -35,10 +41,12 @@ class _CutTrial:
     def take_both_ways(self, facts: Facts) -> None:
         within: Facts = facts.setdefault("within", {})
         between: Facts = facts.setdefault("between", {})
+        # A take that may not wait for the step's end stops the job within the step.
         with self._jobs.behind(("env", "CW_SNAPSHOT_STEP_WAIT=0")):
             self._jobs.take(self._training, within)
         self._jobs.take(self._training, between)
         self._losses.update(self._jobs.goes_on(1))
+
         cuts = [finding for finding in between["findings"] if finding["code"].startswith("cut-")]
         if [cut["code"] for cut in cuts] != [BETWEEN_STEPS]:
             raise StepFailedError(f"the take did not cut between steps: {[cut['evidence'] for cut in cuts]}")

@@ -40,9 +40,11 @@ def run_check(options: GpuCheckOptions, render: Callable[[GpuCheckReport], bytes
     require_root()
     if not shutil.which("nvidia-smi"):
         raise NoGpuDriverError()
+    # Let these signals raise KeyboardInterrupt too, unless they are ignored, as under nohup.
     for signal_number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(signal_number) is signal.SIG_DFL:
             signal.signal(signal_number, signal.default_int_handler)
+
     with TemporaryDirectory(prefix="cw-gpu-check-", dir=options.work or "/var/tmp") as folder:
         jobs = Trainings(Path(folder), options.cluster)
         report = GpuCheckReport(questions.chosen(options.only))
@@ -52,7 +54,7 @@ def run_check(options: GpuCheckOptions, render: Callable[[GpuCheckReport], bytes
                 _run_groups(options, jobs, verdicts)
                 report.complete = True
         finally:
-            # A job that the driver has hung may never end, and must not cost the verdict.
+            # A job that hangs in the driver may never end. The verdicts must be written anyway.
             with suppress(LateError), limited(options.limit):
                 jobs.stop()
             verdicts.write()

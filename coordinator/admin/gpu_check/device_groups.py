@@ -17,7 +17,7 @@ from cw_snapshot._system.libc import LIBC, check
 from cw_snapshot.snapshot.kernel import cgroups
 
 _NVIDIA_MAJOR = 195
-"""Of /dev/nvidiaN (Linux's Documentation/admin-guide/devices.txt)."""
+"""The major number of /dev/nvidiaN (Linux's Documentation/admin-guide/devices.txt)."""
 _SYS_BPF = 280 if platform.machine() == "aarch64" else 321
 # These are of linux/bpf.h.
 _PROG_LOAD = 5
@@ -25,6 +25,12 @@ _PROG_ATTACH = 8
 _PROG_TYPE_CGROUP_DEVICE = 15
 _CGROUP_DEVICE = 6
 _ALLOW_MULTI = 2
+_INSTRUCTION = struct.Struct("BBhi")
+"""struct bpf_insn: operation, registers, offset, constant."""
+_LOAD_ARGUMENTS = struct.Struct("IIQQ")
+"""Program type, number of instructions, address of the instructions, address of the licence."""
+_ATTACH_ARGUMENTS = struct.Struct("IIII")
+"""The cgroup's descriptor, the program's descriptor, attach type, flags."""
 _EMPTY_SECONDS = 10
 """How long the helpers of a job that has ended may stay in its cgroup."""
 _POLL_SECONDS = 0.1
@@ -41,7 +47,8 @@ def forbid(group: Path, minor: int) -> None:
     if (group / "devices.deny").exists():
         (group / "devices.deny").write_text(f"c {_NVIDIA_MAJOR}:{minor} rwm")
         return
-    # Operation, registers, offset and constant. r1 points to the kind of access, the major and the minor.
+
+    # In cgroup v2 a BPF program decides. Its r1 points to the kind of access, the major and the minor.
     instructions = [
         (0xB7, 0x00, 0, 1),  # r0 = allowed
         (0x61, 0x12, 4, 0),  # r2 = major
@@ -51,17 +58,17 @@ def forbid(group: Path, minor: int) -> None:
         (0xB7, 0x00, 0, 0),  # r0 = forbidden
         (0x95, 0x00, 0, 0),  # exit
     ]
-    code = ctypes.create_string_buffer(b"".join(struct.pack("BBhi", *one) for one in instructions))
+    code = ctypes.create_string_buffer(b"".join(_INSTRUCTION.pack(*fields) for fields in instructions))
     licence = ctypes.create_string_buffer(b"Apache-2.0")
     addresses = map(ctypes.addressof, (code, licence))
     with ExitStack() as stack:
         program_fd = _bpf(
-            _PROG_LOAD, struct.pack("IIQQ", _PROG_TYPE_CGROUP_DEVICE, len(instructions), *addresses)
+            _PROG_LOAD, _LOAD_ARGUMENTS.pack(_PROG_TYPE_CGROUP_DEVICE, len(instructions), *addresses)
         )
         stack.callback(os.close, program_fd)
         group_fd = os.open(group, os.O_RDONLY)
         stack.callback(os.close, group_fd)
-        _bpf(_PROG_ATTACH, struct.pack("IIII", group_fd, program_fd, _CGROUP_DEVICE, _ALLOW_MULTI))
+        _bpf(_PROG_ATTACH, _ATTACH_ARGUMENTS.pack(group_fd, program_fd, _CGROUP_DEVICE, _ALLOW_MULTI))
 
 
 def _bpf(command: int, arguments: bytes) -> int:
@@ -82,6 +89,7 @@ def without_gpus(parent: Path, minors: Iterable[int]) -> Iterator[Path]:
 
 
 def _remove(group: Path) -> None:
+    """Remove a cgroup. The kernel answers EBUSY until its last process has ended."""
     deadline = time.monotonic() + _EMPTY_SECONDS
     while True:
         try:

@@ -30,7 +30,7 @@ _Step = tuple[KeepStepName, Callable[[Facts], object], str]
 _KEEP = ("--gpu", "--keep-communicators")
 _GRAPH = "--nccl-graph"
 _CYCLES_MIB = 16
-"""GPU memory of a rank that is taken many times. The cycles are the question, and not the copies."""
+"""GPU memory of a rank that is taken many times. It is small: that step tests repetition, not copying."""
 _USES_NVLS = re.compile(r"\b[1-9]\d* nvls channels")
 """In NCCL's log of a new communicator (its init.cc)."""
 
@@ -42,14 +42,15 @@ class KeepSteps:
 
     def run(self) -> None:
         runner = self._runner
-        why, fix = CudaBackend.missing_support(DriverFeature.KEEPING)
-        no_driver = why and f"{why}: {fix}"
+        # Each `no_...` is the reason to skip the steps that need this, or "" if the machine has it.
+        no_driver = _missing_support(DriverFeature.KEEPING)
         no_nccl = no_driver or runner.no_nccl
         no_gpus = no_nccl or ("" if runner.gpu_count > 1 else "needs two GPUs")
         no_nodes = no_nccl or ("" if len(runner.options.nodes) > 1 else "needs two nodes in --nodes")
         no_rdma = no_nodes or ("" if chosen_transport() == "rdma" else "needs RDMA")
-        why, fix = CudaBackend.missing_support(DriverFeature.CUSTOM_STORAGE)
-        no_storage = no_nccl or (why and f"{why}: {fix}")
+        no_storage_driver = _missing_support(DriverFeature.CUSTOM_STORAGE)
+        no_storage = no_nccl or no_storage_driver
+
         local = self._local()
         in_shm = self._local("NCCL_P2P_DISABLE=1")
         # NCCL sends small sums with its protocol LL, whose buffers may be in host memory.
@@ -85,14 +86,16 @@ class KeepSteps:
         return name, work, old_driver or parallel.lacking(self._runner, nodes)
 
     def _command(self, settings: Sequence[str], mib: int = 0) -> list[str]:
-        """The steps read in NCCL's log which way its data goes."""
+        """Return the job's command. NCCL's log is on, since the steps read there which transport it uses."""
         job = [*map(str, JOB), "--mib", str(mib or self._runner.mib // 8), "--nccl", self._runner.nccl]
         return ["env", "NCCL_DEBUG=INFO", *settings, *job]
 
     def _local(self, *settings: str, mib: int = 0) -> Training:
         """Return a job on all GPUs of this machine, or with two ranks on its only one."""
         count = self._runner.gpu_count
-        command = self._command(settings, mib) + ["--spread"] * (count > 1)
+        command = self._command(settings, mib)
+        if count > 1:
+            command.append("--spread")
         return Training("keep", command, max(count, 2), run_options=_KEEP)
 
     def _on_nodes(self, transport: str, *settings: str) -> Training:
@@ -104,7 +107,7 @@ class KeepSteps:
         return Training("keep", [*command, "--spread"], self._runner.gpu_count, nodes, run_options=_KEEP)
 
     def _take(self, training: Training, facts: Facts) -> None:
-        """A take that has destroyed the communicators after all proves nothing."""
+        """Take the job. Fail if the take fell back to destroying the communicators, which proves nothing."""
         self._jobs.take(training, facts)
         if facts.get("communicators") != KEPT:
             reasons = [
@@ -114,13 +117,16 @@ class KeepSteps:
         del facts["result"]
 
     def _take_and_restore(self, training: Training, facts: Facts) -> None:
-        """The last take shows that what was made anew after the restore can be released too."""
+        """Take, restore, and take again, to show that what the restore has recreated can be released too."""
         self._take(training, facts)
         self._jobs.restore(training, facts)
         self._take(training, {})
 
     def _keep_path(self, training: Training, log_marker: str, facts: Facts) -> None:
-        """:param log_marker: what NCCL logs for a connection of the kind in question."""
+        """Take and restore a job whose ranks use one transport. Skip the step if NCCL does not choose it.
+
+        :param log_marker: what NCCL logs for a connection over that transport.
+        """
         self._jobs.run(training, facts)
         if log_marker not in self._jobs.output():
             raise NotAskedError(f"NCCL makes no connection with `{log_marker.strip('/')}` here")
@@ -143,6 +149,7 @@ class KeepSteps:
             raise StepFailedError(f"the take did not use custom storage: {fallbacks[0]['evidence']}")
 
     def _cycles(self, facts: Facts) -> None:
+        """Take one job many times, and check that its GPU memory does not grow."""
         training = _with_graph(self._local(mib=min(_CYCLES_MIB, self._runner.mib // 8)))
         facts["pause_seconds"] = []
         for cycle in range(1, self._runner.options.cycles + 1):
@@ -154,6 +161,7 @@ class KeepSteps:
                 facts["pause_seconds"].append(take_facts["pause_seconds"])
                 facts["last"] = parts.seen_of(CudaBackend.find(gather(self._jobs.tree())))
                 facts.setdefault("first", facts["last"])
+
         grown_bytes = facts["last"]["gpu_bytes"] - facts["first"]["gpu_bytes"]
         if grown_bytes > parts.DRIVERS_OWN * training.ranks:
             raise StepFailedError(
@@ -162,8 +170,10 @@ class KeepSteps:
         facts["result"] = f"{facts['cycles']} takes"
 
     def _multicast(self, facts: Facts) -> None:
-        """This asks for takes that destroy: NCCL gives its multicast objects up, and makes new ones after the
-        driver's restore. No take needs that today, so a failure is an answer.
+        """Find out whether NCCL can use multicast (NVLS) again after the driver has restored the process.
+
+        The communicators are destroyed and recreated here, not kept. Takes turn NVLS off, so a failure is
+        recorded as the answer, and does not fail the step.
         """
         # With 2, NCCL asks the driver whether there is multicast.
         training = replace(self._local("NCCL_NVLS_ENABLE=2", "NCCL_ALGO=NVLS"), run_options=("--gpu",))
@@ -174,6 +184,7 @@ class KeepSteps:
         nvls_uses_before = len(_USES_NVLS.findall(self._jobs.output()))
         if not nvls_uses_before:
             raise NotAskedError("NCCL finds no multicast here")
+
         try:
             self._runner.parts(training, facts, down=True)
         except (StepFailedError, GpuStepFailedError, GpuLostError) as error:
@@ -184,8 +195,11 @@ class KeepSteps:
         )
 
     def _with_import(self, state: str) -> tuple[Training, Callable[[], None]]:
-        """Return a job without our library whose shared memory is in this state, and a function that has its
-        second process map that memory, and compare it.
+        """Return a job whose two processes share GPU memory, and a function that checks the sharing.
+
+        The job runs without our library. The function makes the second process map the memory and compare it.
+
+        :param state: how far the second process has imported the memory until then (`--import-state`).
         """
         trigger = self._jobs.scratch(f"import-{state}") / "map"
 
@@ -205,7 +219,10 @@ class KeepSteps:
         map_and_compare()
 
     def _live_import(self, state: str, facts: Facts) -> None:
-        """A take releases each import, so an error of the driver is an answer. Only wrong memory fails."""
+        """Find out whether the driver can checkpoint memory that another process has imported.
+
+        A take releases each import first, so a driver's error is only recorded. Wrong memory fails the step.
+        """
         try:
             self._import_later(state, facts)
         except (GpuStepFailedError, GpuLostError) as error:
@@ -213,6 +230,12 @@ class KeepSteps:
             facts["result"] = "the driver fails, as reported"
         else:
             facts["result"] = "the driver brings it back, although users report that it can't"
+
+
+def _missing_support(feature: DriverFeature) -> str:
+    """Return why the driver lacks a feature, with the fix; "" if it has the feature."""
+    why, fix = CudaBackend.missing_support(feature)
+    return f"{why}: {fix}" if why else ""
 
 
 def _with_graph(training: Training) -> Training:

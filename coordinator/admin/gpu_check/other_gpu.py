@@ -32,11 +32,15 @@ def equal_pair(gpus: Sequence[GpuDevice], visible: str | None) -> tuple[GpuDevic
     :param visible: CUDA_VISIBLE_DEVICES, with which the user keeps the check off the other GPUs.
     """
     if visible is not None:
+        # The variable names each GPU by its index, or by a prefix of its UUID.
         names = [name.strip() for name in visible.split(",")]
         uuids = tuple(name for name in names if name.startswith("GPU-"))
         gpus = [gpu for index, gpu in enumerate(gpus) if str(index) in names or gpu.uuid.startswith(uuids)]
-    pairs = itertools.combinations([gpu for gpu in gpus if not gpu.failure], 2)
-    return next(((a, b) for a, b in pairs if (a.name, a.total) == (b.name, b.total)), None)
+    healthy_gpus = [gpu for gpu in gpus if not gpu.failure]
+    for first, second in itertools.combinations(healthy_gpus, 2):
+        if first.name == second.name and first.total == second.total:
+            return first, second
+    return None
 
 
 def run(runner: StepRunner) -> None:
@@ -81,18 +85,20 @@ def _move(
             other_minors = [minor for uuid, minor in minors.items() if uuid != gpu.uuid]
             groups.append(stack.enter_context(device_groups.without_gpus(parent, other_minors)))
             _require_only(gpu, groups[-1])
-        stack.callback(jobs.stop)
-        with jobs.behind(device_groups.command_in(groups[0])):
+        source_group, target_group = groups
+        stack.callback(jobs.stop)  # a cgroup can only be removed once it is empty
+
+        with jobs.behind(device_groups.command_in(source_group)):
             jobs.take(training, facts)
-        with jobs.behind(device_groups.command_in(groups[1])):
+        with jobs.behind(device_groups.command_in(target_group)):
             jobs.restore(training, facts)
-        if groups[1] not in cgroups.folders([member.pid for member in jobs.tree().living], "devices"):
+        if target_group not in cgroups.folders([member.pid for member in jobs.tree().living], "devices"):
             raise StepFailedError("the restored job has left its cgroup, so it may be on the old GPU")
     facts["result"] = f"from {pair[0].uuid} to {pair[1].uuid}"
 
 
 def _require_only(gpu: GpuDevice, group: Path) -> None:
-    """Or a restore onto the same GPU would pass for one onto another."""
+    """Check that a cgroup shows only this GPU. Otherwise a restore onto the old GPU would pass the step."""
     query = ("nvidia-smi", "--query-gpu=uuid", "--format=csv,noheader")
     visible_uuids = [
         line.split(",")[0] for line in printed(*device_groups.command_in(group), *query).splitlines()

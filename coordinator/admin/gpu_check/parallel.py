@@ -38,7 +38,10 @@ def take_and_compare(
     take: Callable[[Training, Facts], None],
     facts: Facts,
 ) -> None:
-    """Take, kill and restore the training. Then repeat its steps without takes. Each has the step's limit."""
+    """Take, kill and restore the training. Then repeat its steps without takes, and compare the losses.
+
+    The take, the restore and the repetition each get the whole time limit of a step.
+    """
     jobs = runner.jobs
     folder = jobs.scratch(f"parallel-{secrets.token_hex(3)}")
     # Without -u, NCCL's log comes in blocks, which would cut a line with a loss.

@@ -30,9 +30,9 @@ from cw_snapshot.snapshot.preflight.gpu import nccl_findings
 
 _NCCL_LIMIT = timedelta(seconds=60)
 _FREEZE = "freeze 600000"
-"""A lease, in milliseconds, that needs no renewal."""
+"""The command that freezes NCCL calls. Its lease, in milliseconds, is so long that it needs no renewal."""
 DRIVERS_OWN = 16 << 20
-"""Bytes that may be in use more or less on an idle GPU, when the driver has started anew."""
+"""By how many bytes the driver's own use of an idle GPU may differ after the driver has started anew."""
 _FREED_SECONDS = 10
 """How long nvidia-smi may show memory that is free already. A user of driver 595 has measured one second."""
 _SMI_POLL_SECONDS = 0.2
@@ -40,7 +40,10 @@ _SMI_POLL_SECONDS = 0.2
 
 @contextmanager
 def communicators_down(tree: Tree, facts: Facts) -> Iterator[None]:
-    """After a failure they stay down: the check discards that job."""
+    """Destroy the job's NCCL communicators for the duration of the block, and recreate them afterwards.
+
+    After a failure they are not recreated, since the check discards that job.
+    """
     ranks = NcclRanks(member.pid for member in tree.living)
     started_at = time.monotonic()
     if not ranks.pids:
@@ -55,7 +58,9 @@ def communicators_down(tree: Tree, facts: Facts) -> Iterator[None]:
     facts["down_seconds"] = round(time.monotonic() - started_at, 3)
     time.sleep(deadlines.NCCL_WATCHDOG.total_seconds())
     facts["left_while_down"] = list(map(str, nccl_findings.after_teardown(tree)))
+
     yield
+
     started_at = time.monotonic()
     failed_statuses = ranks.resume(deadlines.nccl_resumed(_NCCL_LIMIT))
     if failed_statuses:
@@ -64,10 +69,12 @@ def communicators_down(tree: Tree, facts: Facts) -> Iterator[None]:
 
 
 def _reach_quiesce_point(ranks: NcclRanks) -> None:
+    """Bring all ranks to a point where they have made the same NCCL calls, as a take's coordinator does."""
     search = QuiesceSearch(_NCCL_LIMIT, _NCCL_LIMIT)
     ranks.send(_FREEZE)
     while True:
         statuses = cast(list[RankStatus], ranks.send("status"))
+        # The search takes reports and gives orders by participant. Here there is only one, named "".
         order = search({"": {"statuses": statuses}}, time.monotonic())[""]
         if order["step"] == "arm":
             ranks.send(f"arm {_NCCL_LIMIT.seconds * 1000}", order["values"])
@@ -104,7 +111,7 @@ def _await_freed(idle: Mapping[str, int]) -> float:
 def hold(
     tree: Tree, log: Path, idle: Mapping[str, int], facts: Facts, *, custom_storage: bool = False
 ) -> None:
-    """Lock, checkpoint, restore and unlock.
+    """Have the driver lock, checkpoint, restore and unlock the job. Record each state in `facts`.
 
     :param idle: the bytes in use on each GPU without the job.
     """
@@ -135,6 +142,7 @@ def hold(
     finally:
         backend.end(done=False)
         arenas.close(storage_arenas)
+
     facts["back"] = {"state": list(backend.state().values()), **seen_of(pids)}
     facts["seconds"] = {call: round(seconds, 3) for call, seconds in backend.seconds.items()}
     copied_bytes = facts["locked"]["gpu_bytes"] - facts["held"]["gpu_bytes"]

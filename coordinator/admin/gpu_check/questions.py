@@ -78,7 +78,9 @@ _KEEP_FIXES: Mapping[str, str] = {
 }
 
 BEFORE = "machine"
+"""The group that runs first."""
 AFTER = "clean-up"
+"""The group that runs last."""
 QUESTIONS = {
     BEFORE: GpuQuestion("machine", "the driver, criu and the kernel", "see `cw-snapshot doctor`"),
     "nccl": GpuQuestion("takes", "NCCL on one GPU", f"unless NCCL on all GPUs passes, {_NO_TAKES}"),
@@ -108,7 +110,8 @@ QUESTIONS = {
     "nodes": GpuQuestion("nodes", "NCCL on several nodes", f"on several nodes, {_NO_TAKES}"),
     "migrate": GpuQuestion("nodes", "live migration", "move jobs with `take --stop` and `restore`"),
     "bandwidth": GpuQuestion("nodes", "our net plugin beside NCCL's transport", "see docs/guides/rdma.md"),
-    # Nobody reports how the driver bears the last four, or it is reported to fail. A hang costs least here.
+    # For the next four groups, the driver's behaviour is unknown or reported to fail. They run last, where a
+    # hang of the driver costs the fewest results.
     "other-gpu": GpuQuestion(
         "takes", "a restore onto another GPU", "restore jobs only on the GPUs that they ran on"
     ),
@@ -125,7 +128,7 @@ QUESTIONS = {
 }
 """By group, in the order in which they run."""
 GROUPS = tuple(group for group in QUESTIONS if group not in (BEFORE, AFTER))
-"""Those that a user can choose. The other two always run."""
+"""The groups that a user can choose. BEFORE and AFTER always run."""
 
 
 @dataclass
@@ -153,8 +156,9 @@ def answers(groups: Sequence[str], steps: Sequence[CheckStep]) -> dict[str, list
     machine_failed = any(step.group == BEFORE and step.verdict == "FAILED" for step in steps)
     for group in groups:
         finding = _answer(group, [step for step in steps if step.group == group])
-        # On such a machine a failure says nothing about the feature, so the feature's own fix would mislead.
-        if machine_failed and group != BEFORE and finding.severity is Severity.REFUSAL:
+        feature_failed = group != BEFORE and finding.severity is Severity.REFUSAL
+        # On a faulty machine a failure says nothing about the feature, so the feature's fix would mislead.
+        if machine_failed and feature_failed:
             finding = replace(
                 finding,
                 fix="first fix the failure that is listed under 'The machine', and run the check again",
@@ -179,7 +183,7 @@ def _fix(question: GpuQuestion, failed: Sequence[CheckStep]) -> str:
 
 
 def _answer(group: str, steps: Sequence[CheckStep]) -> Finding:
-    """A step that was not made has not passed, so its group gets a warning."""
+    """Return a group's finding: a refusal if a step failed, a warning if one was skipped or never ended."""
     question = QUESTIONS[group]
     code = f"gpu-check-{group}"
     rerun_fix = "run the check again" + (f" with `--only {group}`" if group in GROUPS else "")
@@ -189,6 +193,7 @@ def _answer(group: str, steps: Sequence[CheckStep]) -> Finding:
         evidence = f"{failed_steps[0].name}: {_shortened(failed_steps[0].why)}"
         what = f"{question.title}: {len(failed_steps)} of {len(steps)} steps failed"
         return Finding(code, Severity.REFUSAL, what, evidence, _fix(question, failed_steps))
+
     unfinished = [step.name for step in steps if step.verdict == "not done"]
     if unfinished:
         evidence = f"the check ended during this step: {unfinished[0]}"

@@ -23,7 +23,7 @@ from cw_snapshot.snapshot.gpu import inventory as gpu_inventory
 _TRIAL = installed_native_folder() / "same-step-trial/trial.py"
 """The build installs it there, from tests/same_step."""
 _MOST_STATE_MIB = 1536
-"""About a rank's share of 70B on 512 GPUs."""
+"""About one rank's share of the training state of a model with 70B parameters on 512 GPUs."""
 
 
 def _gpu_bytes() -> int:
@@ -41,7 +41,7 @@ def _offer_hook(folder: Path) -> dict[str, str]:
 
 
 def copy_versions(python: str, mib: int, evidence: Path, facts: Facts) -> None:
-    """Check and time the mirror's copies of so much state from a GPU."""
+    """Check and time the mirror's copies of `mib` MiB of state from a GPU."""
     with TemporaryDirectory(dir=evidence.parent) as folder:
         command = [python, "-B", str(PROGRAMS / "gpu_mirror.py"), str(min(mib, _MOST_STATE_MIB))]
         process = subprocess.run(
@@ -58,16 +58,20 @@ def copy_versions(python: str, mib: int, evidence: Path, facts: Facts) -> None:
 
 
 def run(python: str, evidence: Path, facts: Facts, *, device: str, mirrored: bool) -> None:
-    """
+    """Run the trial with two ranks, and check that its replay skips steps and changes no loss.
+
     :param device: `cpu` or `cuda`.
     :param mirrored: train with FSDP2 instead of DDP, so that only a version of the mirror has the lost state.
     """
     log = evidence / f"{'mirror' if mirrored else 'same-step'}-{device}.log"
-    habits = (["mirror", "fsdp"] if mirrored else []) + (["cuda"] if device == "cuda" else [])
+    trial_options = ["mirror", "fsdp"] if mirrored else []
+    if device == "cuda":
+        trial_options.append("cuda")
+
     idle_bytes = _gpu_bytes()
     facts["gpu_bytes"] = 0
     with TemporaryDirectory(dir=evidence.parent) as folder, log.open("w") as errors:
-        command = [python, "-B", str(_TRIAL), folder, "forward", *habits]
+        command = [python, "-B", str(_TRIAL), folder, "forward", *trial_options]
         environment = _offer_hook(Path(folder))
         output_path = Path(folder, "printed")
         with (
@@ -83,8 +87,10 @@ def run(python: str, evidence: Path, facts: Facts, *, device: str, mirrored: boo
                 with suppress(ProcessLookupError):
                     os.killpg(trial.pid, signal.SIGKILL)
         lines = output_path.read_text(errors="replace").splitlines()
-    # NCCL prints there too.
-    outcome = {} if trial.returncode else json.loads([line for line in lines if line.startswith("{")][-1])
+
+    # The outcome is the last line of JSON. NCCL prints to stdout too.
+    json_lines = [line for line in lines if line.startswith("{")]
+    outcome = {} if trial.returncode else json.loads(json_lines[-1])
     if outcome.get("statuses") != [0, 0]:
         log_tail = log.read_text(errors="replace")[-1000:]
         raise StepFailedError(outcome.get("rollback") or f"the trial failed: {log_tail}")

@@ -26,7 +26,7 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.process_info import gather
 
 _COMPAT_FOLDERS = ("/usr/local/cuda/compat", "/usr/local/cuda/compat/lib.real", "/usr/local/cuda/compat/lib")
-"""Where the package cuda-compat and NVIDIA's images have a libcuda for drivers that are older than they."""
+"""Where the package cuda-compat and NVIDIA's images keep a newer libcuda for use with older drivers."""
 _LIBCUDA = "libcuda.so.1"
 _IS_MAPPED_SCRIPT = """import ctypes, os, sys
 ctypes.CDLL(sys.argv[1])
@@ -34,7 +34,7 @@ print(any(line.endswith(f" {sys.argv[2]}\\n") for line in open("/proc/self/maps"
 _CUINIT_SCRIPT = "import ctypes; print(ctypes.CDLL('libcuda.so.1').cuInit(0))"
 _HAS_WANDB = "import sys, importlib.util as u; print(sys.executable if u.find_spec('wandb') else '')"
 _MONITOR_SECONDS = 60
-"""Until a monitor has the GPU open. wandb's polls every 15 s."""
+"""How long a monitor may take to open the GPU. wandb's polls every 15 s."""
 _POLL_SECONDS = 0.2
 _SHARED_CODE = "gpu-shared-memory"
 
@@ -61,13 +61,16 @@ class StackSteps:
         }
 
     def _hold_and_snapshot(self, title: str, training: Training, skip_reason: str = "") -> None:
-        """The job by itself comes first: if that fails, the driver's checkpoints are not at fault."""
+        """Run a job, have the driver checkpoint it, and then take and restore it.
+
+        The undisturbed run comes first: if that fails, the driver's checkpoints are not at fault.
+        """
         self._do(f"{title}: undisturbed", partial(self._jobs.run, training), skip_reason)
         self._do(f"{title}: held and brought back", partial(self._runner.parts, training), skip_reason)
         self._runner.snapshot(f"{title}: ", training, skip_reason)
 
     def _torchrun(self) -> None:
-        """What torchrun calls depends on its version, so a launcher of ours comes first."""
+        """Try jobs under a launcher. Ours comes first, since torchrun's GPU calls depend on its version."""
         job = self._runner.job()
         launcher = (*OUR_PYTHON, PROGRAMS / "nvml_users.py", "launch")
         self._hold_and_snapshot("launcher without a context", Training("launcher", [*launcher, *job]))
@@ -114,7 +117,10 @@ class StackSteps:
     def _with_monitor(
         self, work: Callable[[Training, Facts], None], training: Training, facts: Facts
     ) -> None:
-        """A take proves nothing unless the monitor has the GPU open before it, and again after it."""
+        """Do the work, and then wait until a process besides the ranks has the GPU open.
+
+        A take proves nothing unless the monitor has the GPU open before it, and again after it.
+        """
         work(training, facts)
         deadline = time.monotonic() + _MONITOR_SECONDS
         while True:
@@ -139,7 +145,7 @@ class StackSteps:
         self._hold_and_snapshot("CUDA graph", Training("graph", self._runner.job("--graph")))
 
     def _own_libcuda(self) -> None:
-        """cw-gpu loads the host's libcuda, whichever the job has loaded."""
+        """Try a job with another libcuda than the host's, which our helper cw-gpu always loads."""
         chosen_folder = self._runner.options.libcuda
         folders = [chosen_folder] if chosen_folder else list(map(Path, _COMPAT_FOLDERS))
         folder = next((candidate for candidate in folders if (candidate / _LIBCUDA).exists()), folders[0])
@@ -147,13 +153,19 @@ class StackSteps:
         search_path = ":".join(filter(None, (str(folder), os.environ.get("LD_LIBRARY_PATH"))))
         environment = ("env", f"LD_LIBRARY_PATH={search_path}")
         our_libcuda = os.environ.get("CW_SNAPSHOT_LIBCUDA") or _LIBCUDA
+
         skip_reason = ""
         if not library.exists():
             skip_reason = f"{folder} has no {_LIBCUDA}: pass a copy of your image's folder with --libcuda"
         elif printed(*OUR_PYTHON, "-c", _IS_MAPPED_SCRIPT, our_libcuda, library) == "True":
             skip_reason = f"the check has loaded {library} itself: run it on the host, and pass --libcuda"
-        elif (result := printed(*environment, *OUR_PYTHON, "-c", _CUINIT_SCRIPT)).splitlines()[-1:] != ["0"]:
-            skip_reason = f"no job can use {library} with this driver: cuInit returned {result or 'nothing'}"
+        else:
+            cuinit_output = printed(*environment, *OUR_PYTHON, "-c", _CUINIT_SCRIPT)
+            if cuinit_output.splitlines()[-1:] != ["0"]:
+                skip_reason = (
+                    f"no job can use {library} with this driver: cuInit returned {cuinit_output or 'nothing'}"
+                )
+
         training = Training("libcuda", [*environment, *self._runner.job()])
         title = "a job's own libcuda"
         self._do(f"{title}: undisturbed", partial(self._check_loaded, training, library), skip_reason)
@@ -162,8 +174,10 @@ class StackSteps:
 
     def _check_loaded(self, training: Training, library: Path, facts: Facts) -> None:
         self._jobs.run(training, facts)
-        mapped = {one.name for member in self._jobs.tree().living for one in procfs.mappings(member.pid)}
-        if str(library) not in mapped:
+        mapped_files: set[str] = set()
+        for member in self._jobs.tree().living:
+            mapped_files.update(mapping.name for mapping in procfs.mappings(member.pid))
+        if str(library) not in mapped_files:
             raise StepFailedError(f"the job has not loaded {library}")
         facts["result"] = str(library)
 
@@ -196,13 +210,17 @@ class StackSteps:
     def _take_after_release(self, training: Training, release: Path, facts: Facts) -> None:
         self._jobs.use(training)
         release.touch()
+        # The job removes the file once it has released the memory.
         while release.exists():
             self._jobs.goes_on(1)
         self._jobs.goes_on(1)
         self._jobs.take(training, facts)
 
     def _live_import(self, training: Training, facts: Facts) -> None:
-        """Takes refuse such a job, so an error of the driver is an answer. Only wrong memory is a failure."""
+        """Find out what the driver does with a job whose memory is still shared.
+
+        Takes refuse such a job, so an error of the driver is only recorded. Wrong memory fails the step.
+        """
         self._jobs.use(training)
         try:
             self._runner.hold(facts)

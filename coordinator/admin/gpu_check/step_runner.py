@@ -22,6 +22,7 @@ from cw_snapshot.snapshot.native import native_dir
 PROGRAMS = Path(__file__).resolve().parent / "programs"
 OUR_PYTHON = (sys.executable, "-I", "-B")
 JOB = (*OUR_PYTHON, PROGRAMS / "gpu_job.py")
+# Scripts for `python -c`. Each prints its answer, or nothing.
 SEES_A_GPU = "import sys, torch; print(sys.executable if torch.cuda.is_available() else '')"
 _WHEELS_NCCL = """import os, sys
 files = (os.path.join(folder, "nvidia/nccl/lib/libnccl.so.2") for folder in sys.path if folder)
@@ -69,7 +70,7 @@ def chosen_transport() -> str:
 
 def plugin_settings(network: str, plugin: str, transport: str) -> list[str]:
     """Return arguments of `env` with which NCCL fails rather than use another network than this one."""
-    # By name and folder: not every NCCL takes a path.
+    # The plugin is given by its name and a search path, since not every NCCL accepts a file's path.
     folders = ":".join(filter(None, (str(native_dir()), os.environ.get("LD_LIBRARY_PATH"))))
     return [
         f"NCCL_NET={network}",
@@ -82,7 +83,7 @@ def plugin_settings(network: str, plugin: str, transport: str) -> list[str]:
 def printed(*command: str | Path) -> str:
     """Return what a program prints; nothing if it is missing or hangs."""
     with suppress(OSError, subprocess.TimeoutExpired):
-        # Python imports from the current folder, and root's may be anybody's.
+        # Keep Python from importing from the current folder: we are root, and it may be any user's.
         environment = {**os.environ, "PYTHONSAFEPATH": "1"}
         process = subprocess.run(
             command,
@@ -100,7 +101,7 @@ def printed(*command: str | Path) -> str:
 class StepRunner:
     """Runs steps on the check's jobs. Each step of a sequence adds one thing that can fail.
 
-    A parameter `lacks` says what the machine lacks for a step, which is then skipped; it is empty if nothing.
+    A step with a non-empty `skip_reason` is skipped. `no_nccl` and `no_torch` are such reasons.
     """
 
     def __init__(self, options: GpuCheckOptions, jobs: Trainings, verdicts: Verdicts) -> None:
@@ -108,9 +109,9 @@ class StepRunner:
         self.jobs = jobs
         self._verdicts = verdicts
         self.gpus: Sequence[GpuDevice] = ()
-        """As they were before anything was done."""
+        """The GPUs as they were before the first job started."""
         self.mib = 64
-        """GPU memory of the largest job; a rank of any other has an eighth."""
+        """MiB of GPU memory for the largest job. A rank of any other job gets an eighth."""
         self.nccl = str(
             options.nccl
             or printed(options.python, "-c", _WHEELS_NCCL)
@@ -154,6 +155,7 @@ class StepRunner:
         self._verdicts.do(name, work, self.options.limit, skip_reason)
 
     def with_nccl(self, title: str, training: Training, skip_reason: str, *, local: bool = True) -> None:
+        """Run the steps for a job with NCCL. Only a `local` job gets the steps that do parts of a take."""
         self.do(f"{title}: sums", partial(self.jobs.run, training), skip_reason)
         if local:
             self.do(
@@ -169,7 +171,12 @@ class StepRunner:
     def parts(
         self, training: Training, facts: Facts, *, down: bool = False, held: bool = True, arenas: bool = False
     ) -> None:
-        """Do parts of a take without criu, and see the job go on."""
+        """Do parts of a take without criu, and check that the job goes on.
+
+        :param down: destroy and recreate the NCCL communicators.
+        :param held: move the GPU memory to the host and back.
+        :param arenas: use the driver's custom storage for that.
+        """
         self.jobs.use(training)
         with parts.communicators_down(self.jobs.tree(), facts) if down else nullcontext():
             if held:

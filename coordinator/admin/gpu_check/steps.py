@@ -1,11 +1,19 @@
 """The steps that try the driver, NCCL and our features on plain jobs (docs/guides/gpu-check.md).
 
-Beyond their titles in questions.py: `gpu` also measures pinned and pageable copies, and the driver's calls
-alone with up to 16 GiB. `workers` checks that forked children see their parent's pinned memory, also after a
-restore. `checkpoint` saves while the next step is queued. `torch-nccl` runs two ranks on a single GPU if need
-be. In `same-step` and `mirror`, a new start stands in for the restore. `nodes` restores with the nodes
-swapped. `migrate` moves rank 0's node to the last of `--nodes`, and back. `bandwidth` uses RDMA if present,
-or what CWSNAP_NET_TRANSPORT says. `other-gpu` restores in a cgroup that allows another GPU.
+questions.py has the title of each group of steps. What the titles leave out:
+
+- `gpu` also measures pinned and pageable copies, and the driver's calls alone with up to 16 GiB.
+- `workers` checks that forked children see their parent's pinned memory, also after a restore.
+- `checkpoint` saves while the next step is queued.
+- `torch-nccl` runs two ranks on a single GPU if need be.
+- In `same-step` and `mirror`, a new start stands in for the restore.
+- `nodes` restores with the nodes swapped.
+- `migrate` moves rank 0's node to the last of `--nodes`, and back.
+- `bandwidth` uses RDMA if present, or what CWSNAP_NET_TRANSPORT says.
+- `other-gpu` restores in a cgroup that allows another GPU.
+
+In the steps' names, "held" means that the GPU memory is on the host. "Down" and "up" mean that NCCL's
+communicators are destroyed and recreated.
 """
 
 from __future__ import annotations
@@ -50,12 +58,13 @@ from cw_snapshot.snapshot.kernel.process_info import gather
 from cw_snapshot.snapshot.native import program
 
 _TORCH_STEPS = 5000
-"""Of the undisturbed training: more than the other gets to."""
+"""Steps of the undisturbed training. It must get further than the training that is compared with it."""
 _SUM_MIB = 256
-"""Of the sums that measure the bandwidth."""
+"""The size of the all-reduces that measure the bandwidth."""
+_LARGEST_JOB_BYTES = 16 << 30
 _SMI_FIELDS = "driver_version,persistence_mode,pcie.link.gen.max,pcie.link.width.max"
 _PCIE_GB_S = {3: 0.985, 4: 1.969, 5: 3.938, 6: 7.563}
-"""Of one lane, one way, by generation."""
+"""The bandwidth of one lane in one direction, by PCIe generation."""
 _ANY_TORCH = "import sys, torch; print(sys.executable, torch.cuda.device_count())"
 _RESCUE_SECONDS = 2
 
@@ -106,7 +115,7 @@ class DriverSteps:
     def _storage(self) -> None:
         """The driver's custom storage calls, and a job that is taken with them and without."""
         why, fix = CudaBackend.missing_support(DriverFeature.CUSTOM_STORAGE)
-        skip_reason = why and f"{why}: {fix}"
+        skip_reason = f"{why}: {fix}" if why else ""
         option = ("--gpu-custom-storage",)
         training = Training("arenas", [*JOB, "--mib", str(self._runner.mib)], take_options=option)
         self._do(
@@ -116,8 +125,10 @@ class DriverSteps:
         )
         self._do("custom storage: both pauses", partial(self._compare_storage_pauses, training), skip_reason)
         self._do("custom storage: kill and restore", partial(self._jobs.restore, training), skip_reason)
+
         spread = replace(self._on_all_gpus("all-arenas", []), take_options=option)
-        skip_reason = skip_reason or (self._no_nccl if spread.ranks > 1 else "needs two GPUs")
+        if not skip_reason:
+            skip_reason = self._no_nccl if spread.ranks > 1 else "needs two GPUs"
         self._do(
             "custom storage, all GPUs: both pauses",
             partial(self._compare_storage_pauses, spread),
@@ -128,7 +139,7 @@ class DriverSteps:
         )
 
     def _compare_storage_pauses(self, training: Training, facts: Facts) -> None:
-        """After each take the job compares all its GPU memory with what it should hold."""
+        """Take a job without custom storage and with it. After each take the job checks its GPU memory."""
         for name, variant in (("driver", replace(training, take_options=())), ("arenas", training)):
             facts[name] = {}
             self._jobs.take(variant, facts[name])
@@ -140,7 +151,7 @@ class DriverSteps:
         facts["pause_ratio"] = round(facts["arenas"]["pause_seconds"] / facts["driver"]["pause_seconds"], 3)
 
     def _workers(self) -> None:
-        """With a communicator if possible: the workers inherit its files too."""
+        """Try a job with forked workers. It uses NCCL if possible, since they inherit NCCL's files too."""
         nccl = ("--nccl", self._nccl_library) if self._nccl_library else ()
         training = Training("workers", self._job("--workers", "2", *nccl))
         self._do("forked workers: pinned memory", partial(self._check_workers, training))
@@ -149,9 +160,13 @@ class DriverSteps:
     def _check_workers(self, training: Training, facts: Facts) -> None:
         self._jobs.run(training, facts)
         facts["start_seconds"] = list(map(float, re.findall(r"worker started in (\S+)", self._jobs.output())))
-        users = [one for one in gather(self._jobs.tree()) if CudaBackend.find([one])]
-        facts["devices"] = {one.who: sorted({f for f in one.files if f.startswith("/dev/")}) for one in users}
-        if len(users) > training.ranks:
+        gpu_users = [process for process in gather(self._jobs.tree()) if CudaBackend.find([process])]
+        facts["devices"] = {}
+        for process in gpu_users:
+            facts["devices"][process.who] = sorted(
+                {path for path in process.files if path.startswith("/dev/")}
+            )
+        if len(gpu_users) > training.ranks:
             raise StepFailedError("workers have kept the GPU's device files")
 
     def _torch(self) -> None:
@@ -217,7 +232,8 @@ class DriverSteps:
         run = partial(replay.run, python, self._jobs.evidence, mirrored=mirrored)
         skip_reason = "" if python else f"{self._options.python} has no torch: pass --python"
         self._do(f"{title}: replay on CPUs", partial(run, device="cpu"), skip_reason)
-        skip_reason = skip_reason or ("" if int(gpu_count) > 1 else "needs a torch that sees two GPUs")
+        if not skip_reason and int(gpu_count) < 2:
+            skip_reason = "needs a torch that sees two GPUs"
         self._do(f"{title}: replay on GPUs", partial(run, device="cuda"), skip_reason)
 
     def _check_error_is_held(self, training: Training, facts: Facts) -> None:
@@ -247,8 +263,9 @@ class DriverSteps:
         )
 
     def _bandwidth(self) -> None:
-        """NCCL's own transport and our net plugin, on the same kind of network. With NCCL_NET, NCCL fails
-        rather than use another. Both jobs start without `--gpu`, which may turn NCCL's InfiniBand off.
+        """Measure NCCL's own transport and our net plugin, on the same kind of network.
+
+        Both jobs start without `--gpu`, since that option may turn NCCL's InfiniBand off.
         """
         transport = chosen_transport()
         nodes = self._options.nodes
@@ -265,6 +282,7 @@ class DriverSteps:
             self._jobs.run(training, facts)
             log = self._jobs.output()
             self._jobs.stop()
+
             facts["gpu_direct"] = "/GDRDMA" in log
             samples = re.findall(r"^rate: (\S+) GB/s, (\S+) us$", log, re.MULTILINE)
             rate, small_sum_us = (median(map(float, column)) for column in zip(*samples, strict=True))
@@ -282,6 +300,7 @@ class DriverSteps:
         self._do("bandwidth: our net plugin", partial(measure, "cwsnap", "cwsnap"), skip_reason)
 
     def _machine(self, facts: Facts) -> None:
+        """Describe the machine, choose the size of the jobs, and fail if no take could work here."""
         facts |= {"cw-snapshot": version("cw-snapshot"), "nccl": self._nccl_library}
         gpus = gpu_inventory.read()
         facts["gpus"] = [asdict(gpu) for gpu in gpus]
@@ -289,19 +308,20 @@ class DriverSteps:
         unhealthy = [gpu.describe_failure() for gpu in gpus if gpu.failure]
         if unhealthy:
             raise StepFailedError("; ".join(unhealthy))  # before the jobs' size is derived from its memory
+
         free_host_bytes = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
-        self._runner.mib = facts["mib"] = (
-            min(16 << 30, free_host_bytes // 4, *((g.total - g.used) // 2 for g in gpus)) >> 20
-        )
-        told = printed("nvidia-smi", f"--query-gpu={_SMI_FIELDS}", "--format=csv,noheader,nounits")
-        facts |= dict(
-            zip(_SMI_FIELDS.split(","), map(str.strip, told.split("\n")[0].split(",")), strict=False)
-        )
+        gpu_limits = [(gpu.total - gpu.used) // 2 for gpu in gpus]
+        self._runner.mib = min(_LARGEST_JOB_BYTES, free_host_bytes // 4, *gpu_limits) >> 20
+        facts["mib"] = self._runner.mib
+
+        smi_output = printed("nvidia-smi", f"--query-gpu={_SMI_FIELDS}", "--format=csv,noheader,nounits")
+        first_gpu_row = smi_output.split("\n")[0].split(",")
+        facts |= dict(zip(_SMI_FIELDS.split(","), map(str.strip, first_gpu_row), strict=False))
         with suppress(ValueError, KeyError):
             lane_gb_s = _PCIE_GB_S[int(facts["pcie.link.gen.max"])]
             facts["pcie_gb_s"] = round(lane_gb_s * int(facts["pcie.link.width.max"]), 1)
         (self._jobs.evidence / "topology.txt").write_text(printed("nvidia-smi", "topo", "-m"))
-        facts["binds"] = this_machine()
+        facts["binds"] = this_machine()  # a stored verdict holds only for machines that match this
         facts["nccl_version"] = self._runner.nccl_version()
         facts["rdma"] = rdma_devices()
         facts["cw-gpu"] = printed(program("cw-gpu"), "driver")
@@ -316,6 +336,7 @@ class DriverSteps:
         }
         models = [f"{count} x {name}" for name, count in Counter(gpu.name for gpu in gpus).items()]
         facts["result"] = f"{', '.join(models)}, driver {facts.get('driver_version') or 'unknown'}"
+
         self._jobs.make_repository()
         findings = self._jobs.command("doctor", may_fail=True)["findings"]
         facts["doctor"] = [finding for finding in findings if finding["severity"] != "ok"]
@@ -337,6 +358,7 @@ class DriverSteps:
         facts |= json.loads(process.stdout)
 
     def _clean(self, facts: Facts) -> None:
+        """Wait until no job, folder or GPU memory of the check is left. The step's limit ends the wait."""
         self._jobs.stop()
         while True:
             busy_gpus = parts.fuller_than(self._runner.idle)

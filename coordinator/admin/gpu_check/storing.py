@@ -1,4 +1,8 @@
-"""Make a verdict that nodes can store out of a check's steps, and say what storing it would change."""
+"""Make a verdict that nodes can store out of a check's steps, and say what storing it would change.
+
+A verdict lists the abilities, such as kept communicators, that have passed on one kind of machine.
+`run --gpu` turns on those that the node's stored verdict lists.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ from cw_snapshot.coordinator.protocol.messages.gpu import (
 from cw_snapshot.errors import CwError, ExitCode
 
 _MOST_BYTES = 64 << 20
-"""Of a check.json that is read. A real one has less than a megabyte."""
+"""How much of a check.json is read. A real one has less than a megabyte."""
 _COSTS = {
     GpuAbility.KEEP: (
         "gains: the pause has no start-up of NCCL, and NCCL calls in CUDA graphs can be taken",
@@ -64,7 +68,7 @@ class VerdictNotStoredError(CwError):
 
 
 def _required_steps(machine: GpuMachine) -> dict[GpuAbility, list[str]]:
-    """Return the steps and groups that each ability needs: all that ask about hardware that this node has."""
+    """Return the steps and groups that must pass for each ability, given this machine's GPUs and NICs."""
     step = KeepStepName
     on_one_node: list[str] = [step.EXPORTED, step.RELEASED, step.PAUSES, step.GRAPH, step.CYCLES]
     if sum(machine["gpus"].values()) > 1:
@@ -81,6 +85,7 @@ def _required_steps(machine: GpuMachine) -> dict[GpuAbility, list[str]]:
 
 
 def _steps_of(needed: Sequence[str], steps: Sequence[CheckStep]) -> Iterator[CheckStep]:
+    """Yield the steps with these names or in these groups. A name without any step counts as skipped."""
     for name in (BEFORE, *needed, AFTER):
         matching_steps = [step for step in steps if name in (step.name, step.group)]
         yield from matching_steps or [CheckStep(name, "skipped", why="it was not part of the check")]
@@ -96,6 +101,7 @@ def verdict_of(steps: Sequence[CheckStep], begun: str) -> GpuVerdict | None:
     )
     for ability, needed in _required_steps(facts["binds"]).items():
         not_ok = [step for step in _steps_of(needed, steps) if step.verdict != "ok"]
+        # A step that never ended counts as failed too.
         failed = [step for step in not_ok if step.verdict != "skipped"]
         if failed:
             verdict["failed"].append(ability)
@@ -121,7 +127,10 @@ def consequences(verdict: GpuVerdict) -> list[str]:
 
 
 def read_verdict(archive: Path) -> GpuVerdict:
-    """:raises NoVerdictInArchiveError: the file is no archive of a check, or has no verdict."""
+    """Return the verdict in a check's archive.
+
+    :raises NoVerdictInArchiveError: the file is no archive of a check, or has no verdict.
+    """
     check_file(archive)
     try:
         with gzip.open(archive) as unpacked, tarfile.open(fileobj=unpacked, mode="r:") as files:
@@ -143,7 +152,10 @@ def read_verdict(archive: Path) -> GpuVerdict:
 
 
 def store_on_nodes(verdict: GpuVerdict, cluster: Cluster, nodes: Sequence[str]) -> None:
-    """:raises VerdictNotStoredError: some nodes differ from the checked one, or don't answer."""
+    """Ask the agents of these nodes to store a verdict.
+
+    :raises VerdictNotStoredError: some nodes differ from the checked one, or don't answer.
+    """
     question = StoreVerdictQuestion(verdict=verdict)
     with cluster.connect(nodes) as clients:
         answers = ask_each(STORE_GPU_VERDICT, {node: (clients[node], question) for node in nodes})

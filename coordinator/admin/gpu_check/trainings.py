@@ -48,13 +48,15 @@ class _CommandRefusedError(StepFailedError):
 
 @dataclass(frozen=True)
 class Training:
+    """A job of the check, with the options of the commands that run, take and restore it."""
+
     name: str
     command: Sequence[str | Path]
     ranks: int = 1
-    """On each node."""
+    """The number of ranks on each node."""
     nodes: Sequence[str] = ()
     losses: Mapping[str, str] | None = None
-    """The right one for each step, if the job does not check itself."""
+    """The expected loss of each step, if the job does not check itself."""
     take_options: Sequence[str] = ()
     run_options: Sequence[str] = ("--gpu",)
     restore_options: Sequence[str] = ()
@@ -72,17 +74,20 @@ class Trainings:
         self._cluster = cluster
         self._records = JobRecords(folder / "state")
         self._current: Training | None = None
-        self._job_id = self._snapshot = ""
+        self._job_id = ""
+        self._snapshot = ""
         self._is_healthy = False
+        """Whether the job was seen to go on after the last thing that a step did to it."""
         self._prefix: Sequence[str] = ()
         (folder / "config.yaml").write_text("{}\n")
+        inherited = {
+            name: text
+            for name, text in os.environ.items()
+            if name.startswith(_INHERITED_SETTINGS) or not name.startswith("CW_SNAPSHOT_")
+        }
         self._environment = {
             "NCCL_DEBUG": "INFO",
-            **{
-                k: v
-                for k, v in os.environ.items()
-                if k.startswith(_INHERITED_SETTINGS) or not k.startswith("CW_SNAPSHOT_")
-            },
+            **inherited,
             "CW_SNAPSHOT_CONFIG": str(folder / "config.yaml"),
             "CW_SNAPSHOT_GPU_FEATURES": "none",  # a verdict that is stored already must not change the steps
             "CW_SNAPSHOT_STATE_DIR": str(folder / "state"),
@@ -90,7 +95,10 @@ class Trainings:
         }
 
     def command(self, *words: str | Path, may_fail: bool = False) -> Facts:
-        """Run cw-snapshot with `--json`, and record what it says."""
+        """Run cw-snapshot with `--json`, log its output, and return its document.
+
+        :param words: the subcommand, such as "repo init", and then its arguments.
+        """
         on_nodes = self._current and self._current.nodes
         environment = self._environment | ({"CW_SNAPSHOT_CLUSTER": str(self._cluster)} if on_nodes else {})
         argv = [*self._prefix, *CLI_ARGV, *str(words[0]).split(), "--json", *words[1:]]
@@ -126,7 +134,10 @@ class Trainings:
         return self._folder / name
 
     def use(self, training: Training) -> None:
-        """Have it running. A job that was part of a failure is replaced, so that each verdict is its own."""
+        """Make sure that this training runs.
+
+        A job that was part of a failed step is replaced, so that one failure does not cause the next.
+        """
         if training is not self._current or not self._is_healthy:
             self.stop()
             self._current = training
@@ -139,6 +150,7 @@ class Trainings:
                 "run", "--job-id", self._job_id, *training.run_options, *placement, "--", *training.command
             )
             self.goes_on(1)
+        # The caller is about to disturb the job. It is healthy again once `goes_on` has passed.
         self._is_healthy = False
 
     def tree(self) -> tree.Tree:
@@ -154,11 +166,15 @@ class Trainings:
         return text
 
     def goes_on(self, more: int = MORE) -> list[tuple[str, str, str]]:
-        """Wait for more steps of every rank, and check all losses so far. Returns them."""
+        """Wait for `more` steps of every rank, and check all losses so far.
+
+        :returns: the rank, step and loss of each step in the job's log.
+        """
         training = self._current
         assert training
         ranks = [str(rank) for rank in range(training.ranks * max(1, len(training.nodes)))]
-        wanted = Counter(rank for rank, _, _ in _STEP_LINE.findall(self.output())) + Counter(ranks * more)
+        steps_so_far = Counter(rank for rank, _, _ in _STEP_LINE.findall(self.output()))
+        target_steps = steps_so_far + Counter(ranks * more)
         while True:
             has_ended = not training.nodes and self._records.find(self._job_id).state is not JobState.RUNNING
             text = self.output()
@@ -168,11 +184,11 @@ class Trainings:
             if has_ended or "Traceback" in text:
                 raise StepFailedError(f"the job has ended: {_STEP_LINE.sub('', text)[-1000:]}")
             step_lines = _STEP_LINE.findall(text)
-            if Counter(rank for rank, _, _ in step_lines) >= wanted:
+            if Counter(rank for rank, _, _ in step_lines) >= target_steps:
                 break
             time.sleep(0.2)
-        right = training.losses
-        wrong = [t for t in step_lines if "wrong" in t[2] or (right is not None and t[2] != right.get(t[1]))]
+
+        wrong = [(rank, step, loss) for rank, step, loss in step_lines if _is_wrong(training, step, loss)]
         if wrong:
             raise StepFailedError(
                 f"{len(wrong)} losses differ from those of an uninterrupted run: {wrong[:3]}"
@@ -196,10 +212,11 @@ class Trainings:
     def refusals(self) -> set[str]:
         """Return the codes of the findings for which a take of the running job would be refused."""
         plan = self.command("take", self._job_id, "--gpu", "--plan", may_fail=True)
-        nodes = plan["nodes"].values() if "nodes" in plan else [plan]
-        return {
-            one["code"] for node in nodes for one in node.get("findings", ()) if one["severity"] == "refusal"
-        }
+        node_plans = plan["nodes"].values() if "nodes" in plan else [plan]
+        findings: list[Facts] = []
+        for node_plan in node_plans:
+            findings += node_plan.get("findings", ())
+        return {finding["code"] for finding in findings if finding["severity"] == "refusal"}
 
     def take(self, training: Training, facts: Facts) -> None:
         self.make_repository()
@@ -209,11 +226,12 @@ class Trainings:
         try:
             report = self.command(*words)
         except _CommandRefusedError as error:
-            # Preflight knows no real GPU: whether it is right is a part of the question.
+            # Preflight's rules are unproven on real GPUs. A forced take shows whether the refusal was right.
             facts["first_try"] = refusal = str(error)
             if self.refusals() & _NEVER_FORCED:
                 raise
             report = self.command(*words, "--force")
+
         self._snapshot = report["snapshot"]
         report_fields = (
             "pause_seconds",
@@ -229,14 +247,14 @@ class Trainings:
             raise StepFailedError(f"the take worked, but only with --force: {refusal}")
 
     def take_refused(self) -> None:
-        """See a take of the running job refused, and the job go on."""
+        """Check that a take of the running job is refused, and that the job goes on."""
         with suppress(_CommandRefusedError):
             self.command("take", self._job_id, "--gpu")
             raise StepFailedError("the take was not refused")
         self.goes_on()
 
     def restore(self, training: Training, facts: Facts) -> None:
-        """Kill what :meth:`take` took, and restore it: on several nodes, each tree on the next one."""
+        """Kill the job that :meth:`take` took, and restore it, with each tree on the job's next node."""
         if training is not self._current or not self._snapshot:
             raise StepFailedError("the take left no snapshot")
         self._is_healthy = False
@@ -276,6 +294,12 @@ class Trainings:
         folders = [work_folder_of(path.name) for path in self._folder.glob("state/operations/*")]
         jobs = [view.record.id for view in self._records.all() if view.state is JobState.RUNNING]
         return jobs + [str(folder) for folder in folders if folder.exists()]
+
+
+def _is_wrong(training: Training, step: str, loss: str) -> bool:
+    if "wrong" in loss:  # gpu_train.py prints `wrong-memory-PART` instead of the loss
+        return True
+    return training.losses is not None and loss != training.losses.get(step)
 
 
 def _nodes_option(nodes: Sequence[str]) -> list[str]:

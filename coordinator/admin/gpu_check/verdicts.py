@@ -24,6 +24,8 @@ from cw_snapshot.coordinator.records.directory import sync_folder
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding
 
+_ALARM_REPEAT_SECONDS = 10
+
 
 class StepFailedError(Exception):
     """The step has found something that does not work."""
@@ -42,10 +44,10 @@ class GpuCheckReport:
     """What a check has found so far."""
 
     groups: Sequence[str]
-    """Those that it is to run."""
+    """The groups of steps that the check is to run."""
     steps: list[CheckStep] = field(default_factory=list)
     complete: bool = False
-    """Whether it has come to its end."""
+    """Whether the check has run to its end."""
     at: float = field(default_factory=time.time)
     host: str = field(default_factory=socket.gethostname)
 
@@ -62,7 +64,9 @@ class GpuCheckReport:
         return verdict_of(self.steps, self.begun)
 
     def to_json(self) -> Facts:
-        findings = [one.to_json() | {"part": part} for part, own in self.findings.items() for one in own]
+        findings = []
+        for part, part_findings in self.findings.items():
+            findings += [finding.to_json() | {"part": part} for finding in part_findings]
         return {
             "check": "gpu",
             "begun": self.begun,
@@ -73,11 +77,13 @@ class GpuCheckReport:
 
 
 class Verdicts:
-    """Fills a report. It is on disk before each step, because a failing driver can take the machine with it.
+    """Runs steps, and records their verdicts in a report.
+
+    The report is written to disk before each step, because a failing driver can crash the machine.
 
     :param evidence: the folder that becomes the archive.
-    :param copy: where check.json goes besides.
-    :param page: renders the report as it is then.
+    :param copy: where to write a further copy of check.json.
+    :param page: renders the report's current state as HTML.
     """
 
     def __init__(
@@ -90,7 +96,7 @@ class Verdicts:
     ) -> None:
         self.report = report
         self.group = ""
-        """Of the steps that are done now."""
+        """The group of the steps that run now."""
         self._evidence = evidence
         self._archive = archive
         self._copy = copy
@@ -113,6 +119,7 @@ class Verdicts:
         print(f"{step.verdict:8} {step.name}  {step.seconds} s", file=sys.stderr, flush=True)
 
     def _run_for_failure(self, work: Callable[[Facts], object], facts: Facts, seconds: float) -> str:
+        """Run a step's work, and return why it failed; "" if it passed."""
         try:
             with limited(seconds):
                 work(facts)
@@ -124,7 +131,7 @@ class Verdicts:
             return "\n".join([error.message, *error.evidence])
         except StepFailedError as error:
             return str(error) or "failed"
-        except Exception as error:  # whatever it is, the others may work
+        except Exception as error:  # the later steps must still run
             log_unexpected(error, file_only=True)
             return f"{type(error).__name__}: {error}"
         return ""
@@ -143,13 +150,16 @@ class Verdicts:
 
 @contextmanager
 def limited(seconds: float) -> Iterator[None]:
-    """:raises LateError: in whatever is done after so long, and again when that takes its time to end."""
+    """Limit the block's time, with SIGALRM.
+
+    :raises LateError: inside the block after `seconds`, and then repeatedly, in case its clean-up hangs too.
+    """
 
     def raise_late(*_: object) -> None:
         raise LateError
 
     previous_handler = signal.signal(signal.SIGALRM, raise_late)
-    signal.setitimer(signal.ITIMER_REAL, seconds, 10)
+    signal.setitimer(signal.ITIMER_REAL, seconds, _ALARM_REPEAT_SECONDS)
     try:
         yield
     finally:

@@ -1,4 +1,7 @@
-"""Decides which of several records of one job the nodes confirm. Pure."""
+"""Decides which of several records of one job the nodes confirm. Pure.
+
+The parameter `trees` is what the nodes report of the job's trees, running or not.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +24,18 @@ def is_contradicted(record: RecordedJob, trees: Sequence[TreeRecord]) -> bool:
     """Return whether the nodes' trees show that the job was migrated, restored or started since the record
     was written. With an open migration, the record may fit either side of it.
     """
-    if record.migration:
-        after = record.migration.job_after.nodes
-        moved = {(tree, node) for tree, node in enumerate(after) if node != record.job.nodes[tree]}
-        trees = [one for one in trees if (one.tree, one.node) not in moved]
     job = record.job
-    stale = stale_trees(record.job, trees)
-    others = [one for one in trees if one.runs and one.incarnation != job.incarnation and one not in stale]
-    return bool(others) or is_outdated(job, trees)
+    if record.migration:
+        # Ignore the trees on the migration's targets: the record expects that they may be there.
+        nodes_after = record.migration.job_after.nodes
+        targets = {(index, node) for index, node in enumerate(nodes_after) if node != job.nodes[index]}
+        trees = [tree for tree in trees if (tree.tree, tree.node) not in targets]
+
+    stale = stale_trees(job, trees)
+    of_other_incarnations = [tree for tree in trees if tree.runs and tree.incarnation != job.incarnation]
+    if any(tree not in stale for tree in of_other_incarnations):
+        return True
+    return is_outdated(job, trees)
 
 
 def best_record(
@@ -44,15 +51,14 @@ def best_record(
     def preference(record: RecordedJob) -> tuple[str, int, int, bool, bool, int]:
         job = record.job
         # A record from before a migration lacks a tree, even if the migration's target is silent now.
-        lacks = sum(
-            node in awake and (tree, node) not in running_places for tree, node in enumerate(job.nodes)
+        missing_trees = sum(
+            node in awake and (index, node) not in running_places for index, node in enumerate(job.nodes)
         )
-        fit = -lacks if running_places else 0
+        fit = -missing_trees if running_places else 0
         return job.started, job.incarnation, fit, job.stopped, job.stop_asked, len(job.redirects)
 
-    return max(
-        (record for record in records if not is_contradicted(record, trees)), key=preference, default=None
-    )
+    candidates = (record for record in records if not is_contradicted(record, trees))
+    return max(candidates, key=preference, default=None)
 
 
 def relocated(job: ClusterJob, trees: Sequence[TreeRecord]) -> RecordedJob:

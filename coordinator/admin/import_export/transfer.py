@@ -99,13 +99,17 @@ def export_records(settings: Settings, *, plan_only: bool = False) -> Iterator[T
 
 @dataclass(frozen=True, slots=True)
 class _Decision:
-    right: RecordedJob
+    record: RecordedJob
+    """The record that the target should have."""
     action: str
     detail: str
     runs: bool
+    """Whether any tree of the job runs."""
 
 
 class _Transfer:
+    """One import or export. An import's source is this machine, and its target the store."""
+
     def __init__(self, settings: Settings, *, importing: bool, plan_only: bool) -> None:
         if settings.cluster is None:
             raise NoClusterError()
@@ -119,21 +123,30 @@ class _Transfer:
         self._cluster = Cluster.load(settings.cluster)
         self._shared = ClusterJobStore(settings.state_dir, lambda: self._store)
         self._local = ClusterJobStore(settings.state_dir)
-        self._source, self._target = (self._local, self._shared) if importing else (self._shared, self._local)
+        self._source = self._local if importing else self._shared
+        self._target = self._shared if importing else self._local
+        self._source_store: ClusterStore = self._directory if importing else self._store
+        self._target_store: ClusterStore = self._store if importing else self._directory
 
     def run(self) -> Iterator[TransferResult]:
+        # Read from the store once, so that `outage` knows whether it is reachable.
         self._shared.listed()
         source_jobs = set(self._source.names())
         error = self._shared.outage()
         if error:
             raise error
-        running = {job for jobs in self._running.values() for job in jobs} if self._importing else set()
-        for job in sorted(source_jobs | running):
-            yield from _isolated("job", job, partial(self._transfer_job, job, offered=job in source_jobs))
+
+        jobs = set(source_jobs)
+        if self._importing:  # a running job without a record gets a new one
+            jobs.update(*self._running_by_node.values())
+        for job in sorted(jobs):
+            yield from _isolated("job", job, partial(self._transfer_job, job, in_source=job in source_jobs))
         yield from self._transfer_policy_state(REPOSITORY)
+
         membership = Membership.of(self._settings)
-        marked = {node: membership.marks.state(node) for node in self._cluster.nodes}
-        for node, state in (marked if self._importing else membership.states(marked)).items():
+        local_states = {node: membership.marks.state(node) for node in self._cluster.nodes}
+        node_states = local_states if self._importing else membership.states(local_states)
+        for node, state in node_states.items():
             if state.draining:
                 yield from _isolated(
                     "drain", node, partial(self._transfer_drain, membership, node, state.reason)
@@ -142,7 +155,7 @@ class _Transfer:
         yield from _isolated("recoveries", "history", self._transfer_recoveries)
 
     @cached_property
-    def _running(self) -> dict[str, set[str]]:
+    def _running_by_node(self) -> dict[str, set[str]]:
         """The jobs that run on each node that answers."""
         answers, _ = describe_nodes_patiently("", self._cluster)
         return {
@@ -156,27 +169,35 @@ class _Transfer:
         """The source's jobs that are not known to have ended."""
         return {job.id for job in self._source.active()}
 
-    def _transfer_job(self, job: str, *, offered: bool) -> Iterator[TransferResult]:
+    def _transfer_job(self, job: str, *, in_source: bool) -> Iterator[TransferResult]:
         decision = self._decide(job)
-        if decision is None or (decision.action == KEPT and not offered):
+        if decision is None:
             return
+        if decision.action == KEPT and not in_source:  # only the target has it, and is right
+            return
+
         with ExitStack() as locks:
             if not self._plan_only:
-                locked = [self._local] if offered else []
-                locked += [self._shared] if self._importing and decision.action != KEPT else []
-                for records in locked:
+                stores_to_lock = [self._local] if in_source else []
+                if self._importing and decision.action != KEPT:
+                    stores_to_lock.append(self._shared)
+                for records in stores_to_lock:
                     locks.enter_context(records.restart_lock(job))
                     locks.enter_context(records.lock(job))
-                if decision.action != KEPT and (decision := self._decide(job)) is None:
-                    return
-            if offered:  # first: a runner that finds the job must find its budgets
+                if decision.action != KEPT:
+                    # Another command may have changed the job before we had its locks.
+                    decision = self._decide(job)
+                    if decision is None:
+                        return
+            # The policy's state goes first: a runner that finds the job must also find its budgets.
+            if in_source:
                 yield from self._transfer_policy_state(job)
             if not self._plan_only:
                 self._carry_out(job, decision)
         yield TransferResult("job", job, decision.action, decision.detail)
 
     def _decide(self, job: str) -> _Decision | None:
-        """Compare a job's records with the nodes. Return None if it is no job on nodes."""
+        """Compare a job's records with the nodes. Return None if it has no record and no running tree."""
         stored = _read(self._shared, job)
         local = _read(self._local, job)
         error = self._shared.outage(job)
@@ -184,16 +205,18 @@ class _Transfer:
             raise error
         records = [record for record in (stored, local) if record]
         survey = self._survey(job, records)
-        runs_on = [one.node for one in sorted(survey.seen, key=lambda one: one.tree) if one.runs]
+        trees = sorted(survey.seen, key=lambda tree: tree.tree)
+        runs_on = [tree.node for tree in trees if tree.runs]
         if not (records or runs_on):
             return None
+
         best = self._best_record(stored, local, survey)
         action = COPIED
         if best is None and self._importing:
             best = self._rebuild(job, records, survey)
             action = REBUILT
         elif best is None:
-            best = stored  # no worse than it was in the store
+            best = stored  # an export copies even an outdated record: the store had no better one
         if best is None:
             raise NoFittingRecordError(job=job, nodes=nodes_text(runs_on) or "other nodes")
         if best == (stored if self._importing else local):
@@ -205,15 +228,22 @@ class _Transfer:
     ) -> RecordedJob | None:
         """Return the record that fits the nodes. One that a command has written beats a rebuilt one."""
         is_rebuilt = stored and local and self._is_rebuilt(stored.job)
-        if local and is_rebuilt and (fitting := best_record([local], survey.seen, survey.awake)):
-            return fitting
+        if local and is_rebuilt:
+            fitting = best_record([local], survey.seen, survey.awake)
+            if fitting:
+                return fitting
         return best_record([record for record in (stored, local) if record], survey.seen, survey.awake)
 
     def _survey(self, job: str, records: list[RecordedJob]) -> NodeSurvey:
         """Ask the nodes that the records name, and those that run the job."""
-        named = {node for one in records for node in (one.migration.nodes if one.migration else ())}
-        named |= {node for one in records for node in one.job.may_run_on}
-        nodes_to_ask = [node for node, jobs in self._running.items() if node in named or job in jobs]
+        recorded_nodes: set[str] = set()
+        for record in records:
+            if record.migration:
+                recorded_nodes.update(record.migration.nodes)
+            recorded_nodes.update(record.job.may_run_on)
+        nodes_to_ask = [
+            node for node, jobs in self._running_by_node.items() if node in recorded_nodes or job in jobs
+        ]
         return survey_nodes(job, self._cluster, nodes_to_ask)
 
     def _rebuild(self, job: str, records: list[RecordedJob], survey: NodeSurvey) -> RecordedJob | None:
@@ -221,16 +251,26 @@ class _Transfer:
         candidates = [relocated(record.job, survey.seen) for record in records if not record.job.stopped]
         members = [tree.node for tree in survey.seen if tree.state != "lost"]
         commits = []
+        # If a record fits already, we can do without snapshots that can't be read.
+        tolerated_errors = [CwError] if best_record(candidates, survey.seen, survey.awake) else []
         with (
-            suppress(*([CwError] if best_record(candidates, survey.seen, survey.awake) else [])),
-            recovery_sources(self._settings, self._cluster, job, survey.awake, members=members) as offered,
+            suppress(*tolerated_errors),
+            recovery_sources(self._settings, self._cluster, job, survey.awake, members=members) as sources,
         ):
-            commits = [one.commit for one in offered.snapshots if summary_of(one.commit).get("cluster_job")]
+            commits = [
+                snapshot.commit
+                for snapshot in sources.snapshots
+                if summary_of(snapshot.commit).get("cluster_job")
+            ]
+
         if commits:
             rebuilt = reconstruct_job(commits[0], survey.seen)
             lease = leases.lease_status(job, self._cluster)
             snapshot_job_started = summary_of(commits[0])["cluster_job"]["started"]
-            if lease and lease.incarnation == rebuilt.incarnation and lease.started >= snapshot_job_started:
+            is_lease_of_this_run = (
+                lease and lease.incarnation == rebuilt.incarnation and lease.started >= snapshot_job_started
+            )
+            if lease and is_lease_of_this_run:
                 # The witnesses know the exact start, without which the lease would prove nothing.
                 rebuilt = replace(rebuilt, started=lease.started, lease=lease.term.total_seconds())
             elif rebuilt.started != snapshot_job_started:
@@ -248,17 +288,18 @@ class _Transfer:
     def _carry_out(self, job: str, decision: _Decision) -> None:
         if decision.action != KEPT:
             if self._importing:
-                mark = _mark(decision.right.job) if decision.action == REBUILT else None
+                mark = _mark(decision.record.job) if decision.action == REBUILT else None
                 self._store.update(f"{REBUILT_MARKS}/{job}.json", lambda _: mark)
-            self._target.save(decision.right.job)
-            if decision.right.migration:
-                self._target.save_migration(decision.right.migration)
+            self._target.save(decision.record.job)
+            if decision.record.migration:
+                self._target.save_migration(decision.record.migration)
             else:
                 self._target.close_migration(job)
             if not decision.runs and job not in self._active_in_source:
-                self._target.mark_inactive(decision.right.job)
-        for suffix in ("json", "move") if self._importing else ():
-            _set_aside(self._directory.path(f"cluster-jobs/{job}.{suffix}"))
+                self._target.mark_inactive(decision.record.job)
+        if self._importing:
+            for suffix in ("json", "move"):
+                _set_aside(self._directory.path(f"cluster-jobs/{job}.{suffix}"))
 
     def _transfer_drain(self, membership: Membership, node: str, reason: str) -> Iterator[TransferResult]:
         file = membership.marks.folder / f"{node}.drain"
@@ -272,29 +313,27 @@ class _Transfer:
 
     def _transfer_probes(self) -> Iterator[TransferResult]:
         """Copy the list of nodes that always probe. If both sides have one, the store's is the newer."""
-        stores: tuple[ClusterStore, ClusterStore] = self._directory, self._store
-        source, target = stores if self._importing else stores[::-1]
-        source_entry = source.get(ALWAYS_ON_KEY)
+        source_entry = self._source_store.get(ALWAYS_ON_KEY)
         if source_entry is None:
             return
-        target_entry = target.get(ALWAYS_ON_KEY)
+        target_entry = self._target_store.get(ALWAYS_ON_KEY)
         keeps_target = target_entry is not None and (
             self._importing or target_entry.document == source_entry.document
         )
         if not (self._plan_only or keeps_target):
-            target.put(ALWAYS_ON_KEY, source_entry.document, target_entry.version if target_entry else None)
+            self._target_store.put(
+                ALWAYS_ON_KEY, source_entry.document, target_entry.version if target_entry else None
+            )
         if self._importing and not self._plan_only:
             _set_aside(self._directory.path(ALWAYS_ON_KEY))
         yield TransferResult("probes", ALWAYS_ON, KEPT if keeps_target else COPIED)
 
     def _transfer_recoveries(self) -> Iterator[TransferResult]:
         """Add the past recoveries that the other side lacks."""
-        stores: tuple[ClusterStore, ClusterStore] = self._directory, self._store
-        source, target = stores if self._importing else stores[::-1]
-        missing = set(read_recoveries(source)) - set(read_recoveries(target))
+        missing = set(read_recoveries(self._source_store)) - set(read_recoveries(self._target_store))
         if missing:
             if not self._plan_only:
-                add_recoveries(target, missing)
+                add_recoveries(self._target_store, missing)
             yield TransferResult("recoveries", "history", COPIED)
 
     def _transfer_policy_state(self, job: str) -> Iterator[TransferResult]:
@@ -302,15 +341,16 @@ class _Transfer:
             yield from _isolated(kind, job, partial(self._copy_if_newer, kind, job, f"{folder}/{job}.json"))
 
     def _copy_if_newer(self, kind: str, job: str, key: str) -> Iterator[TransferResult]:
-        stores: tuple[ClusterStore, ClusterStore] = self._directory, self._store
-        source, target = stores if self._importing else stores[::-1]
-        source_entry = source.get(key)
+        source_entry = self._source_store.get(key)
         if source_entry is None:
             return
-        target_entry = target.get(key)
+        target_entry = self._target_store.get(key)
+        # `wall` is the wall-clock time at which the document was saved.
         if target_entry is None or target_entry.document["wall"] < source_entry.document["wall"]:
             if not self._plan_only:
-                target.put(key, source_entry.document, target_entry.version if target_entry else None)
+                self._target_store.put(
+                    key, source_entry.document, target_entry.version if target_entry else None
+                )
             yield TransferResult(kind, job, COPIED)
 
 
@@ -326,6 +366,7 @@ def _set_aside(path: Path) -> None:
 
 
 def _mark(job: ClusterJob) -> dict[str, Any]:
+    """Return the document that marks this very record as rebuilt. It no longer matches a changed record."""
     digest = hashlib.sha256(json.dumps(job.to_migration_json(), sort_keys=True).encode()).hexdigest()
     return {"schema": "cw-snapshot/rebuilt-job/1", "sha256": digest}
 
@@ -333,7 +374,10 @@ def _mark(job: ClusterJob) -> dict[str, Any]:
 def _isolated(
     kind: str, name: str, steps: Callable[[], Iterator[TransferResult]]
 ) -> Iterator[TransferResult]:
-    """Yield the steps about one record, and its error as a last one. An outage of the store is raised."""
+    """Yield the results for one record, and turn its error into a `failed` result, so that the others go on.
+
+    Only an outage of the store is raised.
+    """
     try:
         yield from steps()
     except ClusterStoreUnreachableError:

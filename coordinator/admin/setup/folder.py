@@ -41,6 +41,9 @@ from cw_snapshot.coordinator.records.directory import sync_folder
 from cw_snapshot.errors import CwError, ExitCode
 
 AGENT_PORT = 7431
+_ETCD_CLIENT_PORT = 2379
+_ETCD_PEER_PORT = 2380
+# The roles of an authority.
 CURRENT = "current"
 NEXT = "next"
 PREVIOUS = "previous"
@@ -91,6 +94,7 @@ class SetupFolder:
         self.path.mkdir(mode=0o755, parents=True, exist_ok=True)
         self._authority_folder.mkdir(mode=0o700, exist_ok=True)
         with self._lock():
+            # Another `init` may have got the lock first.
             if self.has_authority:
                 raise AuthorityExistsError(path=self._authority_folder)
             authority = self.create_authority(CURRENT, valid)
@@ -171,20 +175,26 @@ class SetupFolder:
         listens_by_node = {
             folder.name: _LISTEN.findall(_text(folder / "agent.env")) for folder in self._folders("nodes")
         }
+        # As in systemd, the last assignment counts.
         return {name: listens[-1] if listens else "" for name, listens in listens_by_node.items()}
 
     def etcd_members(self) -> dict[str, str]:
         """Return the etcd members that have a certificate, each with its IP address."""
-        found = {folder.name: _certificate(folder / "etcd.pem") for folder in self._folders("etcd")}
-        return {name: hosts_of(one)[0] for name, one in found.items() if one and hosts_of(one)}
+        members = {}
+        for folder in self._folders("etcd"):
+            certificate = _certificate(folder / "etcd.pem")
+            if certificate and hosts_of(certificate):
+                members[folder.name] = hosts_of(certificate)[0]  # `issue` puts the address first
+        return members
 
     def endpoints(self, hosts: Mapping[str, str], port: int | None) -> dict[str, str]:
         """Return ADDRESS:PORT of these nodes' agents. What is not given stays as it was issued."""
-        issued = {name: split_port(at) for name, at in self.nodes().items() if at}
-        addresses = resolve(dict(hosts), {name: host for name, (host, _) in issued.items()})
+        issued = {name: split_port(endpoint) for name, endpoint in self.nodes().items() if endpoint}
+        issued_addresses = {name: address for name, (address, _) in issued.items()}
+        issued_ports = {name: issued_port for name, (_, issued_port) in issued.items()}
         return {
-            name: with_port(address, port or issued.get(name, ("", AGENT_PORT))[1])
-            for name, address in addresses.items()
+            name: with_port(address, port or issued_ports.get(name, AGENT_PORT))
+            for name, address in resolve(dict(hosts), issued_addresses).items()
         }
 
     def outdated(self) -> list[Path]:
@@ -193,7 +203,12 @@ class SetupFolder:
         paths += [folder / "node.pem" for folder in self._folders("nodes")]
         paths += [folder / "etcd.pem" for folder in self._folders("etcd")]
         signer = self.authority(CURRENT).certificate
-        return [path for path in paths if (one := _certificate(path)) and not is_signed_by(one, signer)]
+        outdated_paths = []
+        for path in paths:
+            certificate = _certificate(path)
+            if certificate and not is_signed_by(certificate, signer):
+                outdated_paths.append(path)
+        return outdated_paths
 
     def issue(self, nodes: Mapping[str, str], etcd: Mapping[str, str], valid: timedelta) -> datetime:
         """Issue or renew the coordinator's certificate and those of these hosts. Return when they expire.
@@ -209,6 +224,7 @@ class SetupFolder:
             )
             error.fix = "replace the authority with `cw-snapshot cluster rotate`."
             raise error
+
         if not (self.path / "ca.pem").exists():
             self.publish_authorities()
         trusted = read_pem(self.path / "ca.pem")
@@ -218,11 +234,13 @@ class SetupFolder:
             certify(folder / "node", partial(signer.node, name))
             if endpoint:
                 _set_variables(folder / "agent.env", {"AGENT_NODE": name, "AGENT_LISTEN": endpoint})
+
         for name, address in etcd.items():
             hosts = (address, name, "localhost", "127.0.0.1")
             certify(self._host_folder("etcd", name, trusted) / "etcd", partial(signer.etcd_member, *hosts))
         if etcd:
             certify(self.path / "etcd-root", partial(signer.client, "root"))
+            # The settings of each member list all members, so the older ones' change too.
             members = self.etcd_members()
             for name in members:
                 _set_variables(self.path / "etcd" / name / "etcd.env", _etcd_settings(name, members))
@@ -248,6 +266,7 @@ class SetupFolder:
                 key_file.chmod(0o600)
             else:
                 self._keep_copy(key_file)
+
         pair = issue(key=key, valid=valid)
         if key is None:
             pair.write(certificate, key_file)
@@ -266,7 +285,7 @@ class SetupFolder:
 
     def _host_folder(self, kind: str, name: str, trusted: bytes) -> Path:
         (self.path / kind).mkdir(mode=0o700, exist_ok=True)
-        # A copy may give this mode to /etc/cw-snapshot, whose settings all users read.
+        # Copying this folder to a node may give its mode to /etc/cw-snapshot, which all users must read.
         folder = self.path / kind / name
         folder.mkdir(mode=0o755, exist_ok=True)
         write_private(folder / "ca.pem", trusted)
@@ -278,8 +297,8 @@ class SetupFolder:
 
 def _etcd_settings(name: str, members: Mapping[str, str]) -> dict[str, str]:
     """Return the variables of docs/guides/etcd.md for one member."""
-    clients = f"https://{with_port(members[name], 2379)}"
-    peers = {member: f"https://{with_port(address, 2380)}" for member, address in members.items()}
+    clients = f"https://{with_port(members[name], _ETCD_CLIENT_PORT)}"
+    peers = {member: f"https://{with_port(address, _ETCD_PEER_PORT)}" for member, address in members.items()}
     tls = {
         "CLIENT_CERT_AUTH": "true",
         "TRUSTED_CA_FILE": "/etc/cw-snapshot/etcd/ca.pem",

@@ -62,10 +62,12 @@ def parse_hosts(lists: Iterable[str]) -> Hosts:
 
 
 def _pairs(element: str) -> Iterable[tuple[str, str]]:
+    """Expand `NAMES` or `NAMES=ADDRESSES` into (name, address) pairs."""
     names_text, equals, addresses_text = element.partition("=")
     names = [_checked(name) for name in node_lists.expand(names_text)]
     if not equals:
         return [(name, "") for name in names]
+    # Brackets around an IPv6 address are no range.
     unbracketed = addresses_text.removeprefix("[").removesuffix("]")
     if _is_ip(unbracketed):
         addresses_text = unbracketed
@@ -78,10 +80,12 @@ def _pairs(element: str) -> Iterable[tuple[str, str]]:
 
 
 def _checked(name: str) -> str:
-    if not _NAME.fullmatch(name := name.removesuffix(".")):
+    name = name.removesuffix(".")
+    if not _NAME.fullmatch(name):
         port_hint = "; give the port with its own option" if re.search(r":[0-9]+$", name) else ""
         raise ValueError(f"{name[:80]!r} is not a host name{port_hint}")
-    if re.fullmatch("[0-9.]+", name) and "." in name and not _is_ip(name):
+    looks_like_ipv4 = re.fullmatch("[0-9.]+", name) and "." in name
+    if looks_like_ipv4 and not _is_ip(name):
         raise ValueError(f"{name} is not an IP address")
     return name
 
@@ -136,18 +140,19 @@ def resolve(hosts: Hosts, known: Mapping[str, str]) -> dict[str, str]:
 
 
 def _look_up(host: str) -> tuple[str, str]:
-    """Return a host's address, IPv4 if it has one, or else why it has none."""
+    """Return a host's address, IPv4 if it has one, and why the host is unusable; the latter is "" if not."""
     if _is_ip(host):
         literal = ipaddress.ip_address(host)
-        return str(literal), "it stands for any address" if literal.is_unspecified else ""
+        problem = "it stands for any address" if literal.is_unspecified else ""
+        return str(literal), problem
     try:
         answers = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError) as error:
         return "", getattr(error, "strerror", None) or str(error)
-    addresses = [ipaddress.ip_address(answer[4][0]) for answer in answers]
+    addresses = [ipaddress.ip_address(socket_address[0]) for *_, socket_address in answers]
     usable = [address for address in addresses if not (address.is_loopback or address.is_link_local)]
     if usable:
-        return str(min(usable, key=lambda one: one.version)), ""
+        return str(min(usable, key=lambda address: address.version)), ""
     return "", f"on this machine the name resolves to {addresses[0]}, which is of no use to other nodes"
 
 

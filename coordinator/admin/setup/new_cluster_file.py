@@ -63,42 +63,49 @@ def write_cluster_file(
         "certificate": "coordinator.pem",
         "key": "coordinator.key",
     }
-    before: Mapping[str, str] = {}
+    old_nodes: Mapping[str, str] = {}
     if path.exists():
-        before = ClusterFile.load(path).nodes
+        old_nodes = ClusterFile.load(path).nodes
         document = read_cluster_file(path)
-    gone = before.keys() - nodes.keys()
-    if gone and not force:
-        raise NodesLeftOutError(path=path, nodes=compress(gone))
+    removed_nodes = old_nodes.keys() - nodes.keys()
+    if removed_nodes and not force:
+        raise NodesLeftOutError(path=path, nodes=compress(removed_nodes))
+
     # The order stays, since the choice of witnesses depends on it.
-    document["nodes"] = {name: nodes[name] for name in (*before, *nodes) if name in nodes}
-    for key, given in (("spares", spares), ("witnesses", witnesses)):
-        if given is not None:
-            document[key] = list(given)
+    document["nodes"] = {name: nodes[name] for name in (*old_nodes, *nodes) if name in nodes}
+    for key, new_entries in (("spares", spares), ("witnesses", witnesses)):
+        if new_entries is not None:
+            document[key] = list(new_entries)
         elif isinstance(document.get(key), list):
-            document[key] = [kept for entry in document[key] for kept in _without(entry, gone, before)]
+            remaining_entries: list[object] = []
+            for entry in document[key]:
+                remaining_entries += _without(entry, removed_nodes, old_nodes)
+            document[key] = remaining_entries
     if etcd:
-        members = {"prefix": "/cw-snapshot", **document.get("store", {}).get("etcd", {}), "endpoints": etcd}
-        document |= {"schema": STORE_SCHEMA, "store": {"etcd": members}}
-    data = json.dumps(document, indent=1).encode() + b"\n"
+        old_etcd = document.get("store", {}).get("etcd", {})
+        new_etcd = {"prefix": "/cw-snapshot", **old_etcd, "endpoints": etcd}
+        document |= {"schema": STORE_SCHEMA, "store": {"etcd": new_etcd}}
+
+    content = json.dumps(document, indent=1).encode() + b"\n"
     try:
-        written = ClusterFile.parse(data, path)
-        if written.warnings:
-            raise ClusterFileError.listing(path, written.warnings)
+        cluster_file = ClusterFile.parse(content, path)
+        if cluster_file.warnings:
+            raise ClusterFileError.listing(path, cluster_file.warnings)
     except ClusterFileError as error:
         raise ClusterFileNotWrittenError(path=path, evidence=error.evidence) from error
     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-    write_private(path.resolve(), data, durable=True)
-    return written
+    write_private(path.resolve(), content, durable=True)
+    return cluster_file
 
 
-def _without(entry: object, gone: Collection[str], nodes: Collection[str]) -> Sequence[object]:
-    """Return what is left of an entry of a list without the nodes that are `gone`. A range that loses no node
-    stays as it was written.
+def _without(entry: object, removed_nodes: Collection[str], nodes: Collection[str]) -> Sequence[object]:
+    """Return an entry of `spares` or `witnesses` without the removed nodes, as a list of entries.
+
+    A range that loses no node stays as it was written.
     """
     try:
         names = names_in(entry, nodes)
     except ValueError:  # the check of the new file reports it
         return [entry]
-    left = [name for name in names if not (isinstance(name, str) and name in gone)]
-    return [entry] if len(left) == len(names) else left
+    remaining = [name for name in names if not (isinstance(name, str) and name in removed_nodes)]
+    return [entry] if len(remaining) == len(names) else remaining

@@ -95,21 +95,31 @@ def finish(folder: SetupFolder, cluster_file: Path | None) -> None:
 def _require_handshakes(
     folder: SetupFolder, path: Path, trusted: bytes, client_pair: KeyPair, lack: str
 ) -> None:
+    """Try a TLS handshake with each host of the cluster file at `path`.
+
+    :param trusted: the certificates of the authorities that we trust in the handshake.
+    :param lack: what the error says of the hosts that fail.
+    :raises RotationEarlyError: a handshake has failed.
+    """
     file = ClusterFile.load(path)
-    with suppress(CertificateError):  # ours has expired
-        node_checkups.certificates_of(Cluster.load(path))  # an agent that is asked reloads at once
+    # Asking an agent for its certificates makes it reload them at once. We can't ask if ours has expired.
+    with suppress(CertificateError):
+        node_checkups.certificates_of(Cluster.load(path))
+
     hosts = {node: (node, address) for node, address in file.nodes.items()}
-    if (
-        isinstance(file.store, EtcdConfig)
-        and file.store.authority.resolve() == (folder.path / "ca.pem").resolve()
-    ):
-        hosts |= {f"etcd at {one}": (split_port(one)[0], one) for one in file.store.endpoints}
+    our_authority = folder.path / "ca.pem"
+    # An etcd with an authority of its own is not affected by the rotation.
+    if isinstance(file.store, EtcdConfig) and file.store.authority.resolve() == our_authority.resolve():
+        for endpoint in file.store.endpoints:
+            host_name, _ = split_port(endpoint)
+            hosts[f"etcd at {endpoint}"] = (host_name, endpoint)
+
     credentials = grpc.ssl_channel_credentials(trusted, client_pair.key_pem, client_pair.certificate_pem)
     nodes_by_reason: dict[str, list[str]] = {}
     evidence = []
     for host, answer in node_checkups.describe_with(credentials, hosts).items():
         if not isinstance(answer, NodeUnreachableError):
-            continue  # etcd's answer is that it has no such method
+            continue  # any answer proves the handshake, even etcd's error that it has no such method
         if host in file.nodes:
             nodes_by_reason.setdefault(answer.fields["why"], []).append(host)
         else:

@@ -14,6 +14,8 @@ from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.native import native_dir
 
 _SHOWN_LINES = 8
+_PLUGIN_MARKER = b"SLURM_CW_SNAPSHOT\0"
+"""A string in the compiled plugin, by which an earlier build is recognized."""
 
 
 class PluginNotBuiltError(CwError):
@@ -27,23 +29,29 @@ class PluginNotBuiltError(CwError):
     exit_code = ExitCode.REFUSED
 
 
+def _is_our_plugin(path: Path) -> bool:
+    return path.is_file() and _PLUGIN_MARKER in path.read_bytes()
+
+
 def build(target: Path, state_dir: Path) -> str:
     """Compile the plugin, and return its line for plugstack.conf."""
     target = target.absolute()
     native = native_dir().absolute()
     paths = [str(path) for path in (target, native / "cw-task", state_dir.absolute() / RULES_FILE)]
-    for path in (path for path in paths if "#" in path or len(path.split()) != 1):
-        raise UsageError(what=f"plugstack.conf can't name {path!r}, which has a space or #")
+    for path in paths:
+        if "#" in path or len(path.split()) != 1:
+            raise UsageError(what=f"plugstack.conf can't name {path!r}, which has a space or #")
     if not target.parent.is_dir() or target.is_dir():
         raise UsageError(what=f"{target} is not the name of a file in a folder that exists")
-    if target.exists() and not (target.is_file() and b"SLURM_CW_SNAPSHOT\0" in target.read_bytes()):
+    if target.exists() and not _is_our_plugin(target):
         raise UsageError(
             what=f"{target} exists, and is not this plugin; name a new file, such as cw-snapshot.so"
         )
-    for folder in (
-        folder for folder in (native, *native.parents) if not folder.stat().st_mode & stat.S_IXOTH
-    ):
-        raise UsageError(what=f"users can't enter {folder}, which has cw-task; install cw-snapshot elsewhere")
+    for folder in (native, *native.parents):
+        if not folder.stat().st_mode & stat.S_IXOTH:
+            raise UsageError(
+                what=f"users can't enter {folder}, which has cw-task; install cw-snapshot elsewhere"
+            )
     # Running steps have the old file mapped, so it is replaced and not overwritten.
     with tempfile.TemporaryDirectory(dir=target.parent, prefix=".cw-") as build_folder:
         built = Path(build_folder, target.name)

@@ -58,20 +58,27 @@ def survey(
     cluster = Cluster.load(settings.cluster)
     listing = Membership.of(settings).listing()
     nodes = ask_nodes(listing, cluster)
-    running = {job for node in nodes.values() for job in node.jobs}
-    for job in jobs:
-        for name in set(job.nodes) if job.id in running else ():
-            if name in nodes and not nodes[name].answers:
-                nodes[name].jobs.append(job.id)
+    running_jobs: set[str] = set()
+    for node in nodes.values():
+        running_jobs.update(node.jobs)
+    running_records = [job for job in jobs if job.id in running_jobs]
+
+    # A silent node can't list its jobs, so they are taken from the records of jobs that run on other nodes.
+    silent_nodes = {name: node for name, node in nodes.items() if not node.answers}
+    for job in running_records:
+        for name in silent_nodes.keys() & job.nodes:
+            silent_nodes[name].jobs.append(job.id)
     yield from nodes.values()
-    yield from listing.problems if store_usable else ()  # the page says once that it is away
-    cluster = without_asking(
-        cluster, {n: node.condition.word for n, node in nodes.items() if not node.answers}
-    )
+    if store_usable:  # otherwise the page already says that the store is unreachable
+        yield from listing.problems
+
+    # Don't wait for the silent nodes again for each job.
+    cluster = without_asking(cluster, {name: node.condition.word for name, node in silent_nodes.items()})
     with runtime.thread_pool(JOBS_AT_ONCE) as pool:
-        for asked in runtime.as_completed([pool.submit(_job_or_error, job, cluster, nodes) for job in jobs]):
-            yield asked.result()
-    yield from witness_warnings([job for job in jobs if job.id in running], cluster)
+        futures = [pool.submit(_job_or_error, job, cluster, nodes) for job in jobs]
+        for future in runtime.as_completed(futures):
+            yield future.result()
+    yield from witness_warnings(running_records, cluster)
 
 
 def find_outages(
@@ -87,8 +94,11 @@ def find_outages(
     :param jobs: each with what its nodes have just answered. A dead node is not asked a second time.
     """
     if store_usable:
-        failed = {job.nodes[tree] for job, answers in jobs for tree in answers.keys() - _answered(answers)}
-        nodes = _overviews(listing, cluster, {}, _probe_all(failed & cluster.nodes.keys(), listing, cluster))
+        silent_nodes: set[str] = set()
+        for job, answers in jobs:
+            silent_nodes.update(job.nodes[tree] for tree in answers.keys() - _answered(answers))
+        probe_results = _probe_all(silent_nodes & cluster.nodes.keys(), listing, cluster)
+        nodes = _overviews(listing, cluster, {}, probe_results)
     else:  # a job may have moved since this machine has last read its record
         nodes = ask_nodes(listing, cluster)
     trees = {record.id: answers for record, answers in jobs}
@@ -138,7 +148,8 @@ def _overviews(
     """
     nodes = {}
     for listed in listing.nodes:
-        node = nodes[listed.node] = NodeOverview(listed.node, witness=listed.node in cluster.witnesses)
+        node = NodeOverview(listed.node, witness=listed.node in cluster.witnesses)
+        nodes[listed.node] = node
         node.spare = listed.spare and not (listed.off or listed.held_by)
         node.drained = listed.reason if listed.drained else ""
         if node.name not in failed:
@@ -188,10 +199,12 @@ def _job_answers(job: ClusterJob, answers: TreeAnswers, cluster: Cluster) -> Job
     job_answers.errors = [answer.message for answer in answers.values() if isinstance(answer, CwError)]
     job_answers.running_findings = findings_of(job, trees)
     job_answers.finished = loss.is_over and not loss.exit_codes
+
     lost_trees = [job.nodes[tree] for tree in loss.lost if tree in trees]
     job_answers.loss = JobLoss(lost_trees, loss.suspects, has_stalled=bool(lost_trees or loss.exit_codes))
     if loss.lost and job.lease:
         lease = leases.lease_status(job.id, with_witnesses_of(job, cluster), job.incarnation)
+        # A lease with another start belongs to another run under the same job id.
         if lease and lease.started == job.started:
             job_answers.loss = _with_lease(job_answers.loss, lease, loss.lost)
     return job_answers
@@ -199,6 +212,7 @@ def _job_answers(job: ClusterJob, answers: TreeAnswers, cluster: Cluster) -> Job
 
 def _with_lease(loss: JobLoss, lease: leases.LeaseStatus, lost: Sequence[int]) -> JobLoss:
     """Add what the witnesses know of the `lost` trees."""
+    # A tree whose lease has run out has been killed.
     if any(lease.left.get(tree) == 0 for tree in lost):
         loss = replace(loss, has_stalled=True)
     if lease.silent_for.keys() >= set(lost):

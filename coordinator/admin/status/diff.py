@@ -74,7 +74,10 @@ def diff_lists(first: Sequence[H], second: Sequence[H]) -> ListDiff[H]:
     """Return the items that two lists do not share, in their original order."""
     before = set(first)
     after = set(second)
-    return ListDiff(tuple(v for v in first if v not in after), tuple(v for v in second if v not in before))
+    return ListDiff(
+        went=tuple(entry for entry in first if entry not in after),
+        came=tuple(entry for entry in second if entry not in before),
+    )
 
 
 def pair_up(
@@ -83,20 +86,21 @@ def pair_up(
     """Match the items of two lists into pairs: those that are equal under the first key function, in order,
     then the rest under the second, and so on. Leftovers stay unpaired.
     """
-    partner: dict[int, int] = {}
-    free = dict.fromkeys(range(len(second)))
+    partners: dict[int, T] = {}  # by the index in `first`
+    unpaired = dict(enumerate(second))
     for key in keys:
-        places: dict[Hashable, list[int]] = {}
-        for at in free:
-            places.setdefault(key(second[at]), []).append(at)
-        for at, one in enumerate(first):
-            if at not in partner and (found := places.get(key(one))):
-                partner[at] = found.pop(0)
-                del free[partner[at]]
-    together: list[Pair[T]] = [
-        (one, second[partner[at]] if at in partner else None) for at, one in enumerate(first)
-    ]
-    return together + [(None, second[at]) for at in free]
+        unpaired_by_key: dict[Hashable, list[int]] = {}
+        for second_index, entry in unpaired.items():
+            unpaired_by_key.setdefault(key(entry), []).append(second_index)
+        for first_index, entry in enumerate(first):
+            if first_index in partners:
+                continue
+            candidates = unpaired_by_key.get(key(entry))
+            if candidates:
+                partners[first_index] = unpaired.pop(candidates.pop(0))
+
+    pairs: list[Pair[T]] = [(entry, partners.get(index)) for index, entry in enumerate(first)]
+    return pairs + [(None, entry) for entry in unpaired.values()]
 
 
 def compare_snapshots(
@@ -149,7 +153,8 @@ def _compare_processes(
     # Compare before redacting, so that a changed secret is reported as changed.
     variables = diff_lists(old.environment, new.environment)
     if redactor is not None:
-        redactor.environment({*old.environment, *new.environment})  # to know their secrets elsewhere
+        # Let the redactor learn the secrets of unchanged variables too, which a command line may repeat.
+        redactor.environment({*old.environment, *new.environment})
         redacted = [redactor.arguments(command), *map(redactor.environment, (variables.went, variables.came))]
         command, went, came = map(tuple, redactor.hide_known_secrets(redacted))
         variables = ListDiff(went, came)

@@ -87,7 +87,9 @@ def export_snapshot(
     :raises ExportExistsError, ExportTooLargeError, NodeNotInSnapshotError: before anything is written.
     """
     require_kind(commit, EntryKind.SNAPSHOT)
-    check_targets(commit)  # its script would restore it on the host
+    # Refuse a snapshot that needs a container to restore into: the exported script would restore it on the
+    # host.
+    check_targets(commit)
     names = participant_names([node.node for node in commit.nodes])
     unknown = sorted(set(nodes) - set(names))
     if unknown:
@@ -99,11 +101,13 @@ def export_snapshot(
     for path in folders.values():
         if path.exists():
             raise ExportExistsError(path=path)
+
     summary = summary_of(commit)
     job: JobFields = summary.get("cluster_job") or summary.get("job") or {}
     readers = {name: open_tree(repository, node.ref) for name, node in chosen_nodes.items()}
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     _refuse_if_too_large(folder, readers.values())
+
     for name, reader in readers.items():
         phase(name)
         partial_folder = folder / f".{name}.partial"
@@ -126,6 +130,7 @@ def _open_new_folder(path: Path) -> Iterator[Path]:
     """Open the folder that we have just created, and yield a /proc path to it that nobody can redirect."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
     try:
+        # Whoever can write to the parent may have swapped in another folder, to read the job's memory.
         if os.fstat(fd).st_uid != os.geteuid() or os.listdir(fd):
             raise ExportFolderForeignError(path=path, uid=os.fstat(fd).st_uid)
         yield Path(f"/proc/self/fd/{fd}")
@@ -134,11 +139,11 @@ def _open_new_folder(path: Path) -> Iterator[Path]:
 
 
 def _refuse_if_too_large(folder: Path, readers: Iterable[TreeReader]) -> None:
-    pages = sum(
-        int(stream.extents["pages"][stream.extents["chunk"] != ZERO].sum(dtype=np.uint64))
-        for reader in readers
-        for stream in reader.streams.values()
-    )
+    pages = 0
+    for reader in readers:
+        for stream in reader.streams.values():
+            has_data = stream.extents["chunk"] != ZERO
+            pages += int(stream.extents["pages"][has_data].sum(dtype=np.uint64))
     space = os.statvfs(folder)
     free_bytes = space.f_bavail * space.f_frsize
     if pages * PAGE_SIZE > free_bytes:
@@ -161,8 +166,10 @@ def _export_tree(
         sinks = {}
         for name, stream in reader.streams.items():
             if name.startswith(_PAGES):
-                data, zeros = (_runs(stream.extents, zero=zero) for zero in (False, True))
-                sink = export.memory_sink(int(name.removeprefix(_PAGES)), data, zeros)
+                pid = int(name.removeprefix(_PAGES))
+                data_runs = _runs(stream.extents, zero=False)
+                zero_runs = _runs(stream.extents, zero=True)
+                sink = export.memory_sink(pid, data_runs, zero_runs)
                 sinks[name] = stack.enter_context(closing(sink))
         reader.restore_pages(sinks, threads=threads, progress=progress)
 

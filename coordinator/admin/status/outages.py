@@ -1,7 +1,8 @@
 """Says of each job that is down what it waits for, and which command helps. Pure.
 
-`cluster.loss.assessment` says what a job is missing. It must treat every silent agent as a possible death.
-A view claims less: jobs outlive agents, so a node that is up without one is no outage by itself.
+`cluster.loss.assessment` says what a job is missing, and must treat every silent agent as a possible death.
+The views here are slower to call a job down: jobs outlive agents, so a node that is up without its agent
+is no outage by itself.
 
 Times are seconds since 1970.
 """
@@ -39,6 +40,8 @@ class NodeCondition(Enum):
 
 
 _GONE = (NodeCondition.OFF, NodeCondition.SILENT)
+_NODES_NAMED = 3
+"""How many nodes the cause of an outage names. The rest are counted."""
 
 
 @dataclass(slots=True)
@@ -74,7 +77,9 @@ class NodeOverview:
 
     @property
     def is_free_spare(self) -> bool:
-        return self.spare and self.answers and not (self.jobs or self.slurm_jobs or self.drained)
+        is_idle = not (self.jobs or self.slurm_jobs)
+        is_in_service = self.answers and not self.drained
+        return self.spare and is_in_service and is_idle
 
 
 @dataclass(slots=True)
@@ -117,7 +122,7 @@ class OutageReport:
     condition: str = ""
     """What the operator must do or know before typing the command."""
     by_policy: bool = False
-    """Whether it is a runner that waits."""
+    """Whether a policy runner is handling the outage, so that `waits_for` is what the runner waits for."""
 
 
 def is_recovered_by_us(record: ClusterJob) -> bool:
@@ -143,6 +148,7 @@ def assess_outage(
     lost = _lost_nodes(job.loss, nodes, policy_outage.nodes if policy_outage else ())
     if not (lost and job.should_run):
         return None
+
     since = recorded_outage.since if recorded_outage else job.loss.last_renewal
     snapshot_time = saved_at(job)
     redo = None if since is None or snapshot_time is None else max(0.0, since - snapshot_time)
@@ -159,7 +165,7 @@ def assess_outage(
 def _lost_nodes(loss: JobLoss, nodes: Mapping[str, NodeOverview], lost_by_policy: Sequence[str]) -> list[str]:
     """Return the nodes that a job has lost; none if all that is missing is agents.
 
-    :param lost_by_policy: the nodes that a runner has found lost. It also knows of failed GPUs.
+    :param lost_by_policy: the nodes that a runner has found lost. A runner also knows of failed GPUs.
     """
     silent = [nodes[name] for name in loss.suspects if name in nodes and not nodes[name].answers]
     # An agent that has lost its records answers, and knows nothing of the tree.
@@ -168,7 +174,8 @@ def _lost_nodes(loss: JobLoss, nodes: Mapping[str, NodeOverview], lost_by_policy
     )
     # A runner also waits for a migration's destination, which the job's record does not name.
     has_node_gone = any(nodes[name].is_gone for name in (*loss.suspects, *lost_by_policy) if name in nodes)
-    if not (loss.has_stalled or has_forgotten or has_node_gone):
+    is_down = loss.has_stalled or has_forgotten or has_node_gone
+    if not is_down:
         return []
     return list(dict.fromkeys([*(node.name for node in silent), *loss.lost_trees, *lost_by_policy]))
 
@@ -185,8 +192,9 @@ def doubt_of(job: JobOverview, nodes: Mapping[str, NodeOverview], now: float) ->
 
 
 def _unproven(lost: Sequence[str], nodes: Mapping[str, NodeOverview]) -> list[str]:
-    """Return the lost nodes for which `recover` would ask. The page knows only the marks, which count for
-    every kind of job.
+    """Return the lost nodes for which `recover` would demand proof that they are dead.
+
+    The only proof that a view knows is a node's mark as off. That counts for every kind of job.
     """
     silent = {
         name: SilentNode(marked_off=nodes[name].condition is NodeCondition.OFF)
@@ -207,6 +215,7 @@ def _without_store(
 
 
 def _blocked_policy(report: OutageReport, outage: Outage, unproven: Sequence[str]) -> OutageReport:
+    """Say what keeps the policy from recovering the job, and what the operator can do."""
     condition = ""
     if outage.code in NO_PROOF:
         condition = _if_off(unproven or report.nodes)
@@ -225,18 +234,19 @@ def _recovery(
     runner: bool,
 ) -> OutageReport:
     """Say who recovers the job, or else give the command for it."""
-    options = [word for name in unproven for word in ("--assume-dead", name)]
+    options = []
+    for name in unproven:
+        options += ["--assume-dead", name]
     command = shlex.join(["cw-snapshot", "recover", job.id, *options])
     report = replace(report, command=command, condition=_if_off(unproven))
     if policy_outage and unproven:  # its recovery waits for a while before it is refused
         return replace(report, waits_for=f"proof that {_subject(unproven)} dead", by_policy=True)
     if policy_outage:
         return replace(report, waits_for=policy_outage.waits_for, command="", by_policy=True)
-    busy = next((op for op in job.operations if op.runs and op.kind in ("recover", "restore")), None)
-    if busy:
-        return replace(
-            report, waits_for="the running recovery", command=f"cw-snapshot wait {busy.id}", condition=""
-        )
+    for operation in job.operations:
+        if operation.runs and operation.kind in ("recover", "restore"):
+            wait_command = f"cw-snapshot wait {operation.id}"
+            return replace(report, waits_for="the running recovery", command=wait_command, condition="")
     return replace(
         report, why="No policy is recovering the job." if runner else "No policy runner is running."
     )
@@ -247,8 +257,8 @@ def _cause(lost: Sequence[str], nodes: Mapping[str, NodeOverview], rest: str = "
         node = nodes.get(name)
         return "has lost its part of the job" if node is None or node.answers else node.condition.value
 
-    more = f"; {len(lost) - 3} more nodes {rest}" if len(lost) > 3 else ""
-    return "; ".join(f"{name} {describe(name)}" for name in lost[:3]) + more
+    more = f"; {len(lost) - _NODES_NAMED} more nodes {rest}" if len(lost) > _NODES_NAMED else ""
+    return "; ".join(f"{name} {describe(name)}" for name in lost[:_NODES_NAMED]) + more
 
 
 def _subject(nodes: Sequence[str]) -> str:
@@ -257,8 +267,7 @@ def _subject(nodes: Sequence[str]) -> str:
 
 
 def _if_off(nodes: Sequence[str]) -> str:
-    return (
-        f"Type this only if you know that {_subject(nodes)} off; otherwise the job may run twice"
-        if nodes
-        else ""
-    )
+    """Return the warning that goes with a command which declares these nodes dead."""
+    if not nodes:
+        return ""
+    return f"Type this only if you know that {_subject(nodes)} off; otherwise the job may run twice"

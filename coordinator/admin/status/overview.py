@@ -77,6 +77,10 @@ if TYPE_CHECKING:
     from cw_snapshot.coordinator.diagnostics.fabric.verdict import NetworkVerdict
 
 
+_ID_TIME_LENGTH = 16
+"""An operation's id begins with its time, in so many characters."""
+
+
 @dataclass(frozen=True, slots=True)
 class StatusOverview:
     """The state of all jobs at one moment, for the status page."""
@@ -125,7 +129,7 @@ def read_overview(settings: Settings, limit: timedelta, *, snapshots: bool = Tru
     return reader.assess()
 
 
-def _seconds(text: str) -> float:
+def _timestamp(text: str) -> float:
     return datetime.fromisoformat(text).timestamp()
 
 
@@ -136,21 +140,24 @@ class _OverviewReader:
         self._settings = settings
         self._limit = limit
         self._jobs: dict[str, JobOverview] = {}
-        self._on_nodes: list[ClusterJob] = []
+        self._jobs_to_survey: list[ClusterJob] = []
         self._healable: set[str] = set()
         """The jobs on nodes that nobody has stopped."""
         self._owners: dict[str, str] = {}
-        self._begun: dict[str, float] = {}
+        self._take_started_at: dict[str, float] = {}
         """By snapshot id: when its take began, in seconds since 1970. The time in the snapshot's commit is
         later, because that is written after the upload.
         """
         self._unread: list[str] = []
         self._redactor = Redactor()
-        self._pruning = ""
+        self._prune_failure = ""
         self._health: StoreHealth | None = None
-        self._runner = self._leader = runner_is_active(settings.state_dir)
-        """Whether a runner serves this machine's own jobs, and whether one serves those of `_led`."""
-        self._led: set[str] = set()
+        self._has_local_runner = runner_is_active(settings.state_dir)
+        """Whether a policy runner serves this machine's own jobs."""
+        self._has_leader = self._has_local_runner
+        """Whether the cluster has a leading runner. Without a shared store, that is the local runner."""
+        self._leaders_jobs: set[str] = set()
+        """The jobs that the leading runner is responsible for."""
         self._nodes: dict[str, NodeOverview] = {}
         self._warnings: list[str] = []
         self._series: dict[str, list[TimelineEvent]] = {}
@@ -170,69 +177,80 @@ class _OverviewReader:
         try:
             if not open_store(self._settings).shared:
                 return self._read_records()
-            found, why = remote_status.collect_with_timeout(self._limit, lambda: iter([self._read_records()]))
-            if found:
-                return found[0]
+            readers, why = remote_status.collect_with_timeout(
+                self._limit, lambda: iter([self._read_records()])
+            )
+            if readers:
+                return readers[0]
             self._health = StoreHealth(False, why)
         except CwError as error:
             self._unread.append(f"cluster: {remote_status.describe_error(error)}")
-        self._settings, settings = replace(self._settings, cluster=None), self._settings
+
+        # The cluster's records can't be read. Read this machine's own, as if it had no cluster.
+        settings = self._settings
+        self._settings = replace(settings, cluster=None)
         self._read_records(on_nodes=False)
         self._settings = settings
         return self
 
     def _read_records(self, *, on_nodes: bool = True) -> _OverviewReader:
         settings = self._settings
-        shared = open_store(self._settings)
-        self._health = shared.health() if shared.shared else None
+        cluster_store = open_store(self._settings)
+        self._health = cluster_store.health() if cluster_store.shared else None
         store = JobRecords.of(settings)
-        own = LocalPolicyState(settings.state_dir)
+        local_documents = LocalPolicyState(settings.state_dir)
         documents = cluster_documents(settings) if self._store_usable else None
-        if shared.shared:
-            self._leader = False
+        if cluster_store.shared:
+            self._has_leader = False
             self._in_kubernetes = kubernetes_api(settings) is not None
             self._warnings += filter(None, [unimported_warning(settings.state_dir)])
             with self._noting_errors("the leading policy runner"):
-                self._leader = bool(documents and current_leader(shared))
+                self._has_leader = bool(documents and current_leader(cluster_store))
+
         self._read_operations()
         names = {*store.index.jobs(), *store.index.recent(), *filter(None, self._jobs)}
         active = set[str]()
-        with self._noting_errors("jobs on nodes"):
-            active = {job.id for job in store.cluster.active()} if on_nodes else active
-            names |= active | set(store.cluster.recent() if on_nodes else ())
+        if on_nodes:
+            with self._noting_errors("jobs on nodes"):
+                active = {job.id for job in store.cluster.active()}
+                names |= active | set(store.cluster.recent())
         for name in sorted(name for name in names if self._knows(store, name, on_nodes=on_nodes)):
             job = self._job(name)
             with self._noting_errors(f"job {name}"):
-                self._record(store, job, active=name in active)
+                self._read_job_record(store, job, active=name in active)
             with self._noting_errors(f"policy history of {name}"):
-                source = documents if name in self._led else own
+                source = documents if name in self._leaders_jobs else local_documents
                 if source:
-                    self._policy_state(job, source)
+                    self._read_policy_state(job, source)
+
         with self._noting_errors("network probes"):
             self._probing = self._store_usable and is_always_on(settings)
         with self._noting_errors("history of recoveries"):
-            self._recoveries = read_recoveries(shared) if self._store_usable else []
+            self._recoveries = read_recoveries(cluster_store) if self._store_usable else []
         with self._noting_errors("history of prunes"):
-            self._pruning = read_stats(documents or own, REPOSITORY).message
+            self._prune_failure = read_stats(documents or local_documents, REPOSITORY).message
         return self
 
     @property
     def _store_usable(self) -> bool:
         return self._health is None or self._health.usable
 
-    def _policy_state(self, job: JobOverview, documents: PolicyStateStorage) -> None:
+    def _read_policy_state(self, job: JobOverview, documents: PolicyStateStorage) -> None:
         job.stats = read_stats(documents, job.id)
-        self._begun.setdefault(job.stats.newest, float(job.stats.newest_at))
+        self._take_started_at.setdefault(job.stats.newest, float(job.stats.newest_at))
         job.obstacles = job.stats.obstacles if job.may_run else []
         if job.id in self._healable:
             state = HealingStateStore(documents, boot_id()).load(job.id, Instant.now())
             job.obstacles = [*job.obstacles, *state.obstacles]
-            if state.outage and (state.unfinished or state.outage.incarnation == job.incarnation):
+            if not state.outage:
+                return
+            # Another incarnation's outage is over, unless its recovery or migration is unfinished.
+            if state.unfinished or state.outage.incarnation == job.incarnation:
                 job.outage = state.outage
 
     def _why_schedule_is_unknown(self, job: JobOverview) -> str:
         """Return what to say in place of "no schedule" if this machine could not see the job's schedule."""
-        if job.id in self._led:
+        if job.id in self._leaders_jobs:
             return "" if self._store_usable else "its policy is unknown"
         # A job in pods is scheduled by the runner on the node of its first rank.
         return f"no schedule is known here; the agent on {job.nodes[0]} keeps it" if job.nodes else ""
@@ -242,53 +260,57 @@ class _OverviewReader:
         risks = []
         outages = []
         for job in self._jobs.values():
+            # This stays if the assessment below raises.
             risk = Risk(job, RiskLevel.RISK, ["its records are damaged"])
             with self._noting_errors(f"job {job.id}"):
-                runner = self._leader if job.id in self._led else self._runner
+                runner = self._has_leader if job.id in self._leaders_jobs else self._has_local_runner
                 outage = assess_outage(job, self._nodes, runner=runner, store_usable=self._store_usable)
                 if outage:
                     job.state = "down"
                     outages.append(outage)
                 job.doubt = doubt_of(job, self._nodes, now)
                 risk = assess_risk(job, now, runner=runner)
-                unknown = self._why_schedule_is_unknown(job)
-                if unknown:
+                schedule_note = self._why_schedule_is_unknown(job)
+                if schedule_note:
                     risk = replace(
-                        risk, reasons=[one.replace("no schedule", unknown) for one in risk.reasons]
+                        risk,
+                        reasons=[reason.replace("no schedule", schedule_note) for reason in risk.reasons],
                     )
             risks.append(risk)
         risks.sort(key=by_urgency)
         outages.sort(key=lambda outage: (outage.since or now, outage.job))
-        where = repository_name(self._settings) or ""
+
+        repository = repository_name(self._settings) or ""
         nodes = list(self._nodes.values())
         texts = [*(outage.why for outage in outages), *(node.drained for node in nodes)]
-        texts += [entry.text for entries in self._series.values() for entry in entries]
-        clean = self._redact(where, self._pruning, *self._unread, *texts)
+        for entries in self._series.values():
+            texts += [entry.text for entry in entries]
+        redacted = self._redact(repository, self._prune_failure, *self._unread, *texts)
         return StatusOverview(
-            records.host(),
-            clean[where],
-            now,
-            self._runner or self._leader,
-            risks,
-            [*dict.fromkeys(clean[text] for text in self._unread)],
-            clean[self._pruning],
-            [replace(outage, why=clean[outage.why]) for outage in outages],
-            [replace(node, drained=clean[node.drained]) for node in nodes],
-            self._health,
-            self._warnings,
-            {
-                name: [replace(entry, text=clean[entry.text]) for entry in entries]
+            host=records.host(),
+            repository=redacted[repository],
+            at=now,
+            runner=self._has_local_runner or self._has_leader,
+            jobs=risks,
+            unread=[*dict.fromkeys(redacted[text] for text in self._unread)],
+            prune_failure=redacted[self._prune_failure],
+            outages=[replace(outage, why=redacted[outage.why]) for outage in outages],
+            nodes=[replace(node, drained=redacted[node.drained]) for node in nodes],
+            store=self._health,
+            warnings=self._warnings,
+            series={
+                name: [replace(entry, text=redacted[entry.text]) for entry in entries]
                 for name, entries in sorted(self._series.items())
             },
-            self._network,
-            self._recoveries,
-            combined(self._slurm_fleet(), self._pods),
+            network=self._network,
+            recoveries=self._recoveries,
+            fleet=combined(self._slurm_fleet(), self._pods),
         )
 
     def _slurm_fleet(self) -> FleetView | None:
         if self._slurm is None:
             return None
-        taken = [
+        statuses = [
             JobSnapshotStatus(
                 job.id,
                 self._slurm_jobs[job.id],
@@ -303,7 +325,12 @@ class _OverviewReader:
         ]
         silent = {name for name, node in self._nodes.items() if not node.answers}
         return view_of(
-            self._slurm.queue, self._slurm.fleet, self._slurm.records, taken, silent, has_runner=self._leader
+            self._slurm.queue,
+            self._slurm.fleet,
+            self._slurm.records,
+            statuses,
+            silent,
+            has_runner=self._has_leader,
         )
 
     @contextmanager
@@ -318,6 +345,7 @@ class _OverviewReader:
             self._unread.append(f"{what}: {remote_status.describe_error(error)}")
 
     def _knows(self, store: JobRecords, name: str, *, on_nodes: bool) -> bool:
+        """Return whether a job has a record. A damaged record counts, so that the page reports it."""
         try:
             return store.knows(name) or (on_nodes and store.cluster.find(name) is not None)
         except InvalidNameError as error:
@@ -333,7 +361,7 @@ class _OverviewReader:
     def _job(self, name: str) -> JobOverview:
         return self._jobs.setdefault(name, JobOverview(name))
 
-    def _record(self, store: JobRecords, job: JobOverview, *, active: bool) -> None:
+    def _read_job_record(self, store: JobRecords, job: JobOverview, *, active: bool) -> None:
         job.state = "unknown"
         record: ClusterJob | JobRecord | None = store.on_nodes(job.id)
         if isinstance(record, ClusterJob):
@@ -341,7 +369,7 @@ class _OverviewReader:
             job.loss = JobLoss(suspects=job.nodes)  # until its nodes have answered
             job.lease = float(record.lease)
             if is_recovered_by_us(record):
-                self._led.add(job.id)
+                self._leaders_jobs.add(job.id)
             job.should_run = active and should_run(record)
             if not (record.stopped or record.stop_asked):
                 self._healable.add(job.id)
@@ -349,7 +377,7 @@ class _OverviewReader:
             if record.stopped:
                 job.state = "ended"
             elif migration is None or migration.verdict:
-                self._on_nodes.append(record)
+                self._jobs_to_survey.append(record)
             elif any(op.runs and op.id == migration.operation for op in job.operations):
                 job.state = "moving"
             else:
@@ -360,54 +388,71 @@ class _OverviewReader:
             view = store.find(job.id)
             record = view.record
             failed = view.exit_code and not view.signal
-            job.state = "running" if view.runs else "failed" if failed else view.state.value
+            job.state = "failed" if failed else view.state.value
             if view.runs:
-                found = running_findings.of_tree(view.record)
-                job.running_findings = running_findings.since_start(found, record.start_findings)
+                job.state = "running"
+                findings = running_findings.of_tree(view.record)
+                job.running_findings = running_findings.since_start(findings, record.start_findings)
             with dropping(OSError):
                 job.last_seen = Path(record.status if failed else record.log).lstat().st_mtime
-        job.started, job.incarnation = _seconds(record.started), int(record.incarnation)
-        job.restored_from, self._owners[job.id] = str(record.restored_from), owner_of(record)
+
+        job.started = _timestamp(record.started)
+        job.incarnation = int(record.incarnation)
+        job.restored_from = str(record.restored_from)
+        self._owners[job.id] = owner_of(record)
         self._slurm_jobs[job.id] = record.labels.get(JOB_LABEL, "")
         job.command = shlex.join(self._redactor.arguments(record.command))
-        job.labels = " ".join(self._redactor.environment(f"{k}={v}" for k, v in record.labels.items()))
+        job.labels = " ".join(
+            self._redactor.environment(f"{name}={text}" for name, text in record.labels.items())
+        )
         job.findings = start_findings.from_record(record.start_findings)
 
     def _read_operations(self) -> None:
-        found: dict[str, Mapping[str, Any]] = {}
+        summaries: dict[str, Mapping[str, Any]] = {}
         with self._noting_errors("operations of other machines"):
-            if self._store_usable and (shared := SharedOperations.of(self._settings)):
-                found |= sorted(shared.all().items(), key=lambda item: item[1]["written"])
+            shared = SharedOperations.of(self._settings) if self._store_usable else None
+            if shared:
+                published = shared.all()
+                for operation_id in sorted(published, key=lambda key: published[key]["written"]):
+                    summaries[operation_id] = published[operation_id]
         for folder in records.operations_by_age(self._settings.state_dir):
             with self._noting_errors(f"operation {folder.name}"):
                 # Without a record it is just starting, or was just deleted.
                 if not records.is_node_part(folder.name) and read_json(folder / records.RECORD) is not None:
-                    found[folder.name] = records.summary(folder) | {"id": folder.name}
-        for operation in sorted(fold_restores(list(found.values())), key=lambda one: str(one["id"])[:16]):
-            with self._noting_errors(f"operation {operation['id']}"):
-                self._operation(operation)
+                    summaries[folder.name] = records.summary(folder) | {"id": folder.name}
 
-    def _operation(self, record: Mapping[str, Any]) -> None:
+        # The sort is stable, so operations with the same time keep the order from above.
+        operations = fold_restores(list(summaries.values()))
+        operations.sort(key=lambda summary: str(summary["id"])[:_ID_TIME_LENGTH])
+        for operation in operations:
+            with self._noting_errors(f"operation {operation['id']}"):
+                self._add_operation(operation)
+
+    def _add_operation(self, record: Mapping[str, Any]) -> None:
         event = TimelineEvent(
-            record["id"], str(record["kind"]), _seconds(record["begun"]), record["standing"]
+            record["id"], str(record["kind"]), _timestamp(record["begun"]), record["standing"]
         )
         if record["pause_seconds"]:
             event.pause = float(record["pause_seconds"])
         if event.kind == "take" and record["snapshot"]:
-            self._begun[record["snapshot"]] = event.at
+            self._take_started_at[record["snapshot"]] = event.at
         if event.runs:
             nodes = record["progress"].values()
             event.text = str(record["phase"])
-            event.done, event.seen = (sum(int(n[k]) for n in nodes) for k in ("done_bytes", "total_bytes"))
+            event.done = sum(int(node["done_bytes"]) for node in nodes)
+            event.seen = sum(int(node["total_bytes"]) for node in nodes)
         elif event.outcome == records.DIED:
             event.text = "The operation's command died. `cw-snapshot doctor` shows what was left behind."
         elif event.failed:
             fix = record.get("fix")
-            lines = [record.get("message"), *record.get("evidence", [])[:3], fix and f"Fix: {fix}"]
+            lines = [record.get("message"), *record.get("evidence", [])[:3]]
+            if fix:
+                lines.append(f"Fix: {fix}")
             event.text = "\n".join(" ".join(line.split()) for line in lines if line)
         elif event.kind == "migrate":
             event.text = moves_text(record["moves"], "→")
-            event.seen, event.stored = (int(record["migration"][k] or 0) for k in ("bytes", "wire_bytes"))
+            event.seen = int(record["migration"]["bytes"] or 0)
+            event.stored = int(record["migration"]["wire_bytes"] or 0)
         elif event.kind == "restore":
             event.text = f"from {record['snapshot']}"
         elif event.kind == "recover":
@@ -418,24 +463,26 @@ class _OverviewReader:
         def survey() -> Iterator[NodeOverview | JobAnswers | str]:
             from cw_snapshot.coordinator.admin.status import cluster_status  # it imports gRPC
 
-            return cluster_status.survey(self._settings, self._on_nodes, store_usable=self._store_usable)
+            return cluster_status.survey(
+                self._settings, self._jobs_to_survey, store_usable=self._store_usable
+            )
 
-        if not (self._on_nodes or self._settings.cluster):
+        if not (self._jobs_to_survey or self._settings.cluster):
             return
-        found, why = remote_status.collect_with_timeout(self._limit, survey)
-        for one in found:
-            if isinstance(one, str):
-                self._warnings.append(one)
-            elif isinstance(one, NodeOverview):
-                self._nodes[one.name] = one
+        answers, why = remote_status.collect_with_timeout(self._limit, survey)
+        for answer in answers:
+            if isinstance(answer, str):
+                self._warnings.append(answer)
+            elif isinstance(answer, NodeOverview):
+                self._nodes[answer.name] = answer
             else:
-                job = self._jobs[one.job]
-                one.apply_to(job)
-                job.same_step = one.same_step
-                job.mirror = one.mirror
+                job = self._jobs[answer.job]
+                answer.apply_to(job)
+                job.same_step = answer.same_step
+                job.mirror = answer.mirror
                 at_start = running_findings.to_json(job.findings)
-                job.running_findings = running_findings.since_start(one.running_findings, at_start)
-                self._unread += one.errors
+                job.running_findings = running_findings.since_start(answer.running_findings, at_start)
+                self._unread += answer.errors
         if why:
             self._unread.insert(0, f"nodes: {why}")
 
@@ -445,7 +492,8 @@ class _OverviewReader:
         answers, why = remote_status.collect_with_timeout(
             self._limit, lambda: iter([read_slurm(self._settings, store_usable=self._store_usable)])
         )
-        self._unread += [f"Slurm: {why}"] * bool(why)
+        if why:
+            self._unread.append(f"Slurm: {why}")
         self._slurm = answers[0] if answers else None
         if self._slurm:
             note_allocations(self._nodes, self._slurm.queue)
@@ -459,7 +507,8 @@ class _OverviewReader:
         if not (self._in_kubernetes and self._store_usable):
             return
         answers, why = remote_status.collect_with_timeout(self._limit, read)
-        self._unread += [f"Kubernetes: {why}"] * bool(why)
+        if why:
+            self._unread.append(f"Kubernetes: {why}")
         for facts in filter(None, answers):
             agents = {name for name, node in self._nodes.items() if node.answers}
             self._pods = view_of_pods(facts, agents, runtime.time())
@@ -467,33 +516,36 @@ class _OverviewReader:
 
     def ask_repository(self) -> None:
         running = {job.id: job.restored_from for job in self._jobs.values() if job.may_run or job.should_run}
-        found, why = remote_status.collect_with_timeout(
+        listings, why = remote_status.collect_with_timeout(
             self._limit, lambda: remote_status.recent_snapshots(self._settings, running, self._owners)
         )
         if why:
             self._unread.insert(0, f"repository: {why}")
         else:
+            # The listing is complete, so a job that is not in it has no snapshots. None would mean unknown.
             for job in self._jobs.values():
                 job.snapshots = []
-        for name, entries, errors in found:
+        for name, entries, errors in listings:
             self._unread += errors
             snapshots = [entry for entry in entries if entry.kind == EntryKind.SNAPSHOT]
-            others = [entry for entry in entries if entry.kind != EntryKind.SNAPSHOT]
-            if others:
-                self._series[name] = others
-                if all(entry.outcome == "damaged" for entry in snapshots):  # their kind is unknown
+            series_entries = [entry for entry in entries if entry.kind != EntryKind.SNAPSHOT]
+            if series_entries:
+                self._series[name] = series_entries
+                # A damaged entry's kind is unknown, so it does not show that this name is a job's too.
+                if all(entry.outcome == "damaged" for entry in snapshots):
                     continue
             self._job(name).snapshots = snapshots
             for snapshot in snapshots:
-                snapshot.at = self._begun.get(snapshot.id, snapshot.at)
+                snapshot.at = self._take_started_at.get(snapshot.id, snapshot.at)
 
     def ask_probes(self) -> None:
         if self._probing:
-            found, why = remote_status.collect_with_timeout(
+            verdicts, why = remote_status.collect_with_timeout(
                 self._limit, lambda: iter([read_verdict(self._settings)])
             )
-            self._network = found[0] if found else None
-            self._unread += [f"network probes: {why}"] * bool(why)
+            self._network = verdicts[0] if verdicts else None
+            if why:
+                self._unread.append(f"network probes: {why}")
 
     def _redact(self, *others: str) -> dict[str, str]:
         """Hide secrets in the commands, labels and messages of all jobs, in place, and return what becomes
@@ -509,24 +561,25 @@ class _OverviewReader:
             texts.update(obstacle.message for obstacle in job.obstacles)
             texts.update(finding.evidence for finding in (*job.findings, *job.running_findings))
         hidden = redactor.hide_known_secrets([redactor.text(text) for text in texts])
-        clean = dict(zip(texts, hidden, strict=True))
+        redacted = dict(zip(texts, hidden, strict=True))
+
         for job in jobs:
-            job.mirror = clean[job.mirror]
-            job.command, job.labels, job.same_step = (
-                clean[job.command],
-                clean[job.labels],
-                clean[job.same_step],
-            )
-            job.findings = [replace(one, evidence=clean[one.evidence]) for one in job.findings]
+            job.mirror = redacted[job.mirror]
+            job.command = redacted[job.command]
+            job.labels = redacted[job.labels]
+            job.same_step = redacted[job.same_step]
+            job.findings = [replace(finding, evidence=redacted[finding.evidence]) for finding in job.findings]
             job.running_findings = [
-                replace(one, evidence=clean[one.evidence]) for one in job.running_findings
+                replace(finding, evidence=redacted[finding.evidence]) for finding in job.running_findings
             ]
-            job.obstacles = [replace(one, message=clean[one.message]) for one in job.obstacles]
+            job.obstacles = [
+                replace(obstacle, message=redacted[obstacle.message]) for obstacle in job.obstacles
+            ]
             job.stats.failing = {
                 # A hook's command line and output may hold anything.
-                task: "a hook failed; see the runner's log" if why.startswith("hook ") else clean[why]
+                task: "a hook failed; see the runner's log" if why.startswith("hook ") else redacted[why]
                 for task, why in job.stats.failing.items()
             }
-            for op in job.operations:
-                op.text = clean[op.text]
-        return clean
+            for operation in job.operations:
+                operation.text = redacted[operation.text]
+        return redacted

@@ -10,8 +10,9 @@ from cw_snapshot.coordinator.schedulers.node_lines import moves_text
 
 
 def fold_restores(operations: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
-    """Return these summaries without the restores of the recoveries among them. A recovery shows the phase
-    and progress of its running restore.
+    """Return the summaries of operations, without the restores that are part of a listed recovery.
+
+    A recovery shows the phase and progress of its running restore instead.
     """
     folded = {operation["id"]: operation for operation in operations}
     for operation in operations:
@@ -21,7 +22,8 @@ def fold_restores(operations: Sequence[Mapping[str, Any]]) -> list[Mapping[str, 
             if operation["standing"] == recovery["standing"] == "running":
                 folded[recovery["id"]] = {
                     **recovery,
-                    **{key: operation[key] for key in ("phase", "progress")},
+                    "phase": operation["phase"],
+                    "progress": operation["progress"],
                 }
     return list(folded.values())
 

@@ -26,10 +26,12 @@ from cw_snapshot.storage.format.commit import Commit, SnapshotRef
 
 RECENT = 20
 """How many snapshots of each job to read. Each costs one request to the store."""
-_REQUESTS, _FEWEST = 4000, 3
-"""The number of requests to the store that the status page aims to stay near, by reading fewer snapshots of
-each job if there are many jobs; and the fewest that it reads of each.
-"""
+_REQUESTS = 4000
+"""The status page's budget of requests to the store. With many jobs, it reads fewer snapshots of each."""
+_FEWEST = 3
+"""The fewest snapshots of each job that are read, even beyond that budget."""
+_LONGEST_POLL_SECONDS = 3600
+"""poll(2) counts milliseconds in an int, which a long limit would overflow."""
 JOBS_AT_ONCE = 16
 
 T = TypeVar("T")
@@ -46,6 +48,7 @@ def collect_with_timeout(limit: timedelta, items: Callable[[], Iterator[T]]) -> 
     receiver, sender = context.Pipe(duplex=False)
 
     def send() -> None:
+        """Send each answer in a list of one. A bare string ends the stream: the error, or "" for none."""
         signal.signal(signal.SIGINT, signal.SIG_DFL)
         receiver.close()
         try:
@@ -62,13 +65,15 @@ def collect_with_timeout(limit: timedelta, items: Callable[[], Iterator[T]]) -> 
     child.start()
     sender.close()
     try:
-        while (left := deadline - runtime.monotonic()) > 0:
-            if receiver.poll(min(left, 3600)):  # poll(2) counts milliseconds in an int
-                got = receiver.recv()
-                if isinstance(got, str):
-                    return answers, got
-                answers += got
-        return answers, f"no complete answer within {limit.total_seconds():g} s"
+        while True:
+            seconds_left = deadline - runtime.monotonic()
+            if seconds_left <= 0:
+                return answers, f"no complete answer within {limit.total_seconds():g} s"
+            if receiver.poll(min(seconds_left, _LONGEST_POLL_SECONDS)):
+                message = receiver.recv()
+                if isinstance(message, str):
+                    return answers, message
+                answers += message
     except EOFError as error:
         log_dropped(error)
         return answers, "the reading process died"
@@ -100,7 +105,9 @@ def recent_snapshots(
     depth = min(RECENT, max(_FEWEST, _REQUESTS // max(1, len(refs))))
 
     def read(job: str, depth: int = depth) -> tuple[str, list[TimelineEvent], list[str]]:
-        refs_to_read = {*refs[job][-depth:], *[ref for ref in refs[job] if ref not in marked_bad][-1:]}
+        # Read the newest ones. Add, however old, the last good one and the one the job was restored from.
+        good_refs = [ref for ref in refs[job] if ref not in marked_bad]
+        refs_to_read = {*refs[job][-depth:], *good_refs[-1:]}
         refs_to_read.update(ref for ref in refs[job] if ref.snapshot == running.get(job))
         commits = []
         damaged = {}
@@ -112,17 +119,24 @@ def recent_snapshots(
                 continue
             except IntegrityError as error:
                 damaged[ref] = error.message
+
         owners_commits = [
             commit for commit in commits if job not in owners or owner_of_commit(commit) == owners[job]
         ]
-        if len(owners_commits) < len(commits) and depth < len(refs[job]):  # its own may be older
+        # Another owner has used the same job id, so this owner's snapshots may lie further back.
+        if len(owners_commits) < len(commits) and depth < len(refs[job]):
             return read(job, len(refs[job]))
-        events = [
-            _event(c, "damaged" if c.ref in damaged else "marked bad" if c.ref in marked_bad else "ok")
-            for c in in_order(
-                [*owners_commits, *(placeholder_commit(ref, commits) for ref in damaged)], runtime.now()
-            )
-        ]
+
+        placeholders = [placeholder_commit(ref, commits) for ref in damaged]
+        events = []
+        for commit in in_order([*owners_commits, *placeholders], runtime.now()):
+            if commit.ref in damaged:
+                outcome = "damaged"
+            elif commit.ref in marked_bad:
+                outcome = "marked bad"
+            else:
+                outcome = "ok"
+            events.append(_event(commit, outcome))
         return job, events, list(damaged.values())
 
     with runtime.thread_pool(JOBS_AT_ONCE) as pool:
@@ -135,15 +149,19 @@ def _event(commit: Commit, outcome: str) -> TimelineEvent:
         summary = tensor_summary(commit)
         event = TimelineEvent(commit.snapshot, kind.value, commit.created.timestamp(), outcome)
         event.text = str(summary.get("label") or "")
-        event.seen, event.stored = int(summary.get("tensor_bytes", 0)), int(summary.get("stored_bytes", 0))
+        event.seen = int(summary.get("tensor_bytes", 0))
+        event.stored = int(summary.get("stored_bytes", 0))
         return event
+
     take = summary_of(commit).get("take") or {}
     pages = take.get("pages") or {}
     pause = take.get("pause_seconds")
     event = TimelineEvent(
         commit.snapshot, "snapshot", commit.created.timestamp(), outcome, text=commit.name or ""
     )
-    event.incarnation, event.pause = commit.incarnation, None if pause is None else float(pause)
+    event.incarnation = commit.incarnation
+    event.pause = None if pause is None else float(pause)
     if pages:
-        event.seen, event.stored = int(pages.get("seen_bytes", 0)), int(pages.get("stored_bytes", 0))
+        event.seen = int(pages.get("seen_bytes", 0))
+        event.stored = int(pages.get("stored_bytes", 0))
     return event

@@ -12,6 +12,7 @@ import os
 import tarfile
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -87,7 +88,9 @@ class ReportBundle:
             for name, text in self.members.items():
                 content = text.encode(errors="backslashreplace")  # names that are not UTF-8
                 info = tarfile.TarInfo(f"{self.name}/{name}")
-                info.size, info.mode, info.mtime = len(content), 0o600, int(runtime.time())
+                info.size = len(content)
+                info.mode = 0o600
+                info.mtime = int(runtime.time())
                 tar.addfile(info, io.BytesIO(content))
         return out.getvalue()
 
@@ -152,8 +155,11 @@ class _ReportBuilder:
         if bundle.standing in ("running", "died"):
             self._logs(work_folder_of(bundle.operation) / "images", "work")
             self._add("work/guard", lambda: self._log(work_folder_of(bundle.operation) / "guard"))
+        # These two add their files themselves. `_add` only records a failure.
         self._add("this-machine", self._own_logs)
         self._add("nodes", self._logs_of_nodes)
+
+        # A secret that a later file has revealed may also stand in an earlier one.
         members = {name: redactor.hide_known_secrets(content) for name, content in self._members.items()}
         bundle.missing = redactor.hide_known_secrets(bundle.missing)
         bundle.job = redactor.hide_known_secrets(bundle.job)
@@ -181,11 +187,16 @@ class _ReportBuilder:
                 self._members[name] = self._redactor.document(content)
 
     def _logs(self, folder: Path, prefix: str) -> None:
-        """Add the logs in a folder to the report, under the prefix `prefix`."""
-        if folder.is_dir():
-            for path in sorted(folder.iterdir()):
-                if path.name not in (RECORD, PROGRESS) and (prefix == "logs" or path.suffix == ".log"):
-                    self._add(f"{prefix}/{path.name}", lambda path=path: self._log(path))  # type: ignore[misc]
+        """Add the logs in a folder to the report, with `prefix` before their names."""
+        if not folder.is_dir():
+            return
+        for path in sorted(folder.iterdir()):
+            if path.name in (RECORD, PROGRESS):  # they are added as documents
+                continue
+            # The work folder also has criu's images, which hold the job's data and must stay out.
+            if prefix != "logs" and path.suffix != ".log":
+                continue
+            self._add(f"{prefix}/{path.name}", partial(self._log, path))
 
     def _logs_question(self, machines: int) -> LogsQuestion:
         names = [self._bundle.operation, self._bundle.job]
@@ -334,8 +345,9 @@ def write_private(data: bytes, target: Path, *, force: bool) -> int:
     With `force`, a crash of the machine leaves the old file or the new file whole.
     """
     refuse_foreign_links(target.parent)
-    # The rename would put a file in the place of /dev/null.
-    if force and target.exists() and not target.is_file():
+    # With a target such as /dev/null, the rename below would replace the device by a file.
+    would_replace = force and target.exists()
+    if would_replace and not target.is_file():
         raise UsageError(what=f"{target} is not a regular file: name another path")
     path = target.with_name(f".{target.name}.{os.getpid()}.tmp") if force else target
     try:

@@ -45,6 +45,7 @@ class TimelineEvent:
     pause: float | None = None
     """How long the job was paused, in seconds."""
     seen: int | None = None
+    """The size of the data in bytes, before deduplication and compression."""
     stored: int | None = None
     """The bytes that a take stored or a migration sent."""
     text: str = ""
@@ -147,26 +148,31 @@ def assess_risk(job: JobOverview, now: float, *, runner: bool) -> Risk:
     """
     if not job.may_run:
         return _risk_of_ended_job(job, now)
+    # A risk puts the job at the level RISK. Doubts alone put it at WATCH.
     risks: list[str] = []
     doubts: list[str] = []
     if job.state == "unknown":
         risks.append("can't tell whether the job runs" + (f": {job.doubt}" if job.doubt else ""))
     for finding in job.findings:
-        (risks if refusals([finding]) else doubts).append(f"found at the job's start: {finding.what}")
+        reasons = risks if refusals([finding]) else doubts
+        reasons.append(f"found at the job's start: {finding.what}")
     for finding in job.running_findings:
         if refusals([finding]):
             risks.append(f"the job can't be taken: {finding.what}")
         else:
             doubts.append(finding.what)
+
     loss, level, problem = _unsaved_work(job, now, runner=runner)
     if problem:
-        (risks if level is RiskLevel.RISK else doubts).append(problem)
+        reasons = risks if level is RiskLevel.RISK else doubts
+        reasons.append(problem)
     risks += _failures(job)
     doubts += [obstacle.headline for obstacle in job.obstacles]
     if not job.stats.schedule:
         doubts.append("no schedule")
     elif not runner:
         risks.append("the policy runner is not running")
+
     if risks:
         return Risk(job, RiskLevel.RISK, risks + doubts, loss)
     return Risk(job, RiskLevel.WATCH if doubts else RiskLevel.SAFE, doubts, loss)
@@ -184,7 +190,8 @@ def _unsaved_work(job: JobOverview, now: float, *, runner: bool) -> tuple[float 
     if saved_until is None:
         if job.restored_from:
             return None, RiskLevel.RISK, "the snapshot that the job was restored from is gone or damaged"
-        if runner and due is not None and now <= due:
+        is_on_schedule = due is not None and now <= due
+        if runner and is_on_schedule:
             return loss, RiskLevel.WATCH, "waiting for its first snapshot"
         return loss, RiskLevel.RISK, "no good snapshot of this run"
     if saved_until > now + _SLACK:
@@ -199,10 +206,13 @@ def _failures(job: JobOverview) -> list[str]:
     if job.snapshots and job.snapshots[-1].failed:
         failures.append(f"its newest snapshot is {job.snapshots[-1].outcome}")
     failing = set(job.stats.failing)
-    takes = [op for op in job.operations if op.kind == "take" and not op.runs and op.outcome != "busy"]
+    takes = [operation for operation in job.operations if operation.kind == "take"]
+    ended_takes = [take for take in takes if not take.runs and take.outcome != "busy"]
     # A take by hand is not in the policy's statistics. It counts unless a snapshot has been made since.
-    if takes and takes[-1].failed and takes[-1].at >= int(saved_at(job) or job.started or 0):
-        failing.add("take")
+    if ended_takes and ended_takes[-1].failed:
+        last_saved = int(saved_at(job) or job.started or 0)
+        if ended_takes[-1].at >= last_saved:
+            failing.add("take")
     return failures + [f"the last {task} failed" for task in sorted(failing)]
 
 
@@ -218,6 +228,7 @@ def saved_at(job: JobOverview) -> float | None:
     ]
     if of_this_run:
         return of_this_run[-1].at
+    # The snapshot that a job was restored from holds its work up to this incarnation's start.
     return job.started if any(snapshot.id == job.restored_from for snapshot in good_snapshots) else None
 
 
@@ -232,7 +243,8 @@ def _next_snapshot_deadline(stats: JobStats, started: float, saved_until: float 
     else:
         take_begins = since + schedule["every"]
     take_begins = max(take_begins, started + schedule["start_after"])
-    return take_begins + float(schedule["jitter"]) + 2 * max(stats.durables, default=0.0) + _SLACK
+    longest_take = max(stats.durables, default=0.0)
+    return take_begins + float(schedule["jitter"]) + 2 * longest_take + _SLACK
 
 
 def _risk_of_ended_job(job: JobOverview, now: float) -> Risk:
@@ -241,11 +253,11 @@ def _risk_of_ended_job(job: JobOverview, now: float) -> Risk:
         return Risk(job, RiskLevel.RISK, ["the job is down"])
     if job.state == "partial":
         return Risk(job, RiskLevel.RISK, ["the job runs on only some of its nodes"])
+
+    # A snapshot of a later incarnation shows that the job was restored since this record.
     went_on = newest is not None and newest.incarnation > job.incarnation
-    if (
-        not went_on
-        and now - max(job.last_seen, job.started or 0, newest.at if newest else 0) < _ATTENTION_SECONDS
-    ):
+    last_sign_of_life = max(job.last_seen, job.started or 0, newest.at if newest else 0)
+    if not went_on and now - last_sign_of_life < _ATTENTION_SECONDS:
         if job.state == "lost":
             return Risk(job, RiskLevel.RISK, ["the job was killed, or its node restarted"])
         if job.state == "failed":

@@ -1,4 +1,4 @@
-"""Reads what `cluster status` and the status page need to count the protected among Slurm's jobs."""
+"""Reads Slurm's jobs and our records of them, so that the status views can count which are protected."""
 
 from __future__ import annotations
 
@@ -31,13 +31,17 @@ def read_slurm(settings: Settings, *, store_usable: bool) -> SlurmFacts | None:
         return None
     documents = SlurmDocuments(open_store(settings))
     fleet = documents.fleet() if store_usable else None
-    if not ((fleet and fleet.rules) or (settings.ask_slurm and slurm_queue.is_configured())):
+    has_rules = fleet and fleet.rules
+    uses_slurm = has_rules or (settings.ask_slurm and slurm_queue.is_configured())
+    if not uses_slurm:
         return None
     return SlurmFacts(slurm_queue.active_jobs(), fleet or FleetDocument(), documents.jobs() if fleet else {})
 
 
 def note_allocations(nodes: Mapping[str, NodeOverview], queue: Iterable[SqueueJob]) -> None:
-    """A node that Slurm has given to a job is no free spare."""
-    for job in (job for job in queue if job.holds_nodes):
+    """Add to each node the Slurm jobs that hold it. Such a node is no free spare."""
+    for job in queue:
+        if not job.holds_nodes:
+            continue
         for name in nodes.keys() & job.nodes:
             nodes[name].slurm_jobs.append(job.name)

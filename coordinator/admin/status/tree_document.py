@@ -52,7 +52,9 @@ def tree_document(reader: TreeReader, redactor: Redactor | None) -> dict[str, An
             description["environment"] = redactor.environment(process.get("environment", []))
             description["cmdline"] = redactor.arguments(process.get("cmdline", []))
         processes.append({**description, "memory": memory_of(reader.streams.get(f"pages/{process['pid']}"))})
-    if redactor is not None:  # a secret may also stand where nothing names it
+
+    # A second pass: a secret that one variable's name gives away may also stand in other texts.
+    if redactor is not None:
         texts = redactor.hide_known_secrets(
             [[description["environment"], description["cmdline"]] for description in processes]
         )

@@ -39,6 +39,7 @@ def unhealed_jobs(
             yield from _saved_obstacles(local_documents, SCHEDULES, "story", job)
     if only in local_jobs or not on_nodes:  # a job of this machine needs no store
         return
+
     try:
         documents = cluster_documents(settings)
         for record in records.cluster.active():
@@ -54,6 +55,10 @@ def unhealed_jobs(
 def _saved_obstacles(
     documents: PolicyStateStorage, folder: str, part: str, job: str
 ) -> list[tuple[str, Obstacle]]:
+    """Return the obstacles in a job's document of policy state.
+
+    :param part: the document's key for the state: `story` in a schedule's, and `chart` in a healing's.
+    """
     with dropping(StateDamagedError, LookupError, TypeError):  # no runner of this release has written it
         return [(job, Obstacle(**fields)) for fields in documents.read(folder, job)[part]["obstacles"]]
     return []

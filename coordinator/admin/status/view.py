@@ -50,8 +50,8 @@ class TreeView:
     processes: tuple[ProcessView, ...]
     files: tuple[FileView, ...]
     streams: tuple[PageSpans, ...]
-    """By the name of each thing that the tree's manifest lists (a process's memory, a criu image, a stored
-    file): its page ranges and the chunks that hold them.
+    """The page ranges, and the chunks that hold them, of each entry of the tree's manifest: a process's
+    memory, a criu image or a stored file.
     """
 
 
@@ -62,19 +62,23 @@ def load_views(
     snapshots, so that memory can be compared by these numbers. Only small criu images are fetched, and no
     pages.
     """
-    commits = (first, second)
-    for commit in commits:
-        require_kind(commit, EntryKind.SNAPSHOT)
-    readers = [[open_tree(repository, node.ref) for node in commit.nodes] for commit in commits]
-    numbers = iter(page_diff.number_chunks([reader.chunks for own in readers for reader in own]))
-    views = [
-        [
-            _view(reader, name, next(numbers), threads)
-            for reader, name in zip(own, participant_names([node.node for node in commit.nodes]), strict=True)
+    require_kind(first, EntryKind.SNAPSHOT)
+    require_kind(second, EntryKind.SNAPSHOT)
+    first_readers = [open_tree(repository, node.ref) for node in first.nodes]
+    second_readers = [open_tree(repository, node.ref) for node in second.nodes]
+    # One array for each tree, in the order in which `views_of` takes them.
+    chunk_numbers = iter(
+        page_diff.number_chunks([reader.chunks for reader in first_readers + second_readers])
+    )
+
+    def views_of(commit: Commit, readers: list[TreeReader]) -> list[TreeView]:
+        names = participant_names([node.node for node in commit.nodes])
+        return [
+            _view(reader, name, next(chunk_numbers), threads)
+            for reader, name in zip(readers, names, strict=True)
         ]
-        for own, commit in zip(readers, commits, strict=True)
-    ]
-    return views[0], views[1]
+
+    return views_of(first, first_readers), views_of(second, second_readers)
 
 
 def _view(reader: TreeReader, node: str, numbers: page_diff.Numbers, threads: int) -> TreeView:
@@ -110,7 +114,9 @@ def _unpack(reader: TreeReader, folder: Path, threads: int) -> None:
 
 
 def _pages(folder: Path, pid: int, streams: Mapping[str, PageSpans]) -> PageSpans:
-    parts = [streams[name] for name in (f"pages/{pid}",) if name in streams]
+    """Return a process's own pages, and its part of those that related processes share copy-on-write."""
+    stream_name = f"pages/{pid}"
+    parts = [streams[stream_name]] if stream_name in streams else []
     share = imaged_memory.family_share(folder, pid)
     if share:
         stored = streams[f"{family_images.FOLDER}/{share.pages}"]

@@ -14,11 +14,13 @@ WORLD = int(os.environ.get("WORLD_SIZE", "1"))
 
 
 def expect(condition: bool, failure: str) -> None:
+    """End the job unless the condition holds. The check looks for this line in the job's log."""
     if not condition:
         sys.exit(f"FAILED on rank {RANK}: {failure}")
 
 
 def call(library: ctypes.CDLL, name: str, *arguments: object) -> None:
+    """Call a C function that returns 0 on success, and end the job if it fails."""
     error_code = getattr(library, name)(*arguments)
     expect(not error_code, f"{name} returned {error_code}")
 

@@ -24,7 +24,10 @@ KERNEL = b"""
 
 
 class CountingGraph:
-    """A kernel counts the launches, and a copy follows. The copy is right only if both ran each time."""
+    """A graph of two nodes: a kernel that counts the launches, and a copy of the counter.
+
+    The copy equals the step's number only if the graph has run at each step.
+    """
 
     def __init__(self, gpu: Gpu) -> None:
         self._gpu = gpu
@@ -40,9 +43,10 @@ class CountingGraph:
         call(driver, "cuCtxSynchronize")
         call(driver, "cuModuleLoadData", byref(module), KERNEL)
         call(driver, "cuModuleGetFunction", byref(kernel), module, b"count")
+
         call(driver, "cuStreamCreate", byref(self._stream), 0)
         call(driver, "cuStreamBeginCapture_v2", self._stream, CAPTURE_GLOBAL)
-        one_thread = (1,) * 6
+        one_thread = (1,) * 6  # x, y and z of the grid, and of the block
         arguments = (c_void_p * 1)(addressof(counter))
         call(driver, "cuLaunchKernel", kernel, *one_thread, 0, self._stream, arguments, None)
         call(driver, "cuMemcpyDtoDAsync_v2", self._copy, counter, c_size_t(8), self._stream)

@@ -23,7 +23,10 @@ NAME = "gpu.checkpoints"
 
 
 class StepNumberOptimizer(torch.optim.Optimizer):  # type: ignore[misc]
-    """Sets all weights to the number of the step, the last one first: that is the last to be copied."""
+    """Sets all weights to the number of the step.
+
+    It begins with the last weight. A save copies that one last, so a step that overtakes the save tears it.
+    """
 
     def __init__(self, weights: list[torch.Tensor], numbers: Iterable[torch.Tensor]) -> None:
         super().__init__(weights, {})
@@ -58,6 +61,7 @@ def check(writer: Writer, reader: Reader) -> None:
     staging_memory = saves().staging._memory
     assert torch.from_numpy(staging_memory).is_pinned()
 
+    # While the stream is held up, queue a step, a save and further changes. The save must see only that step.
     gate = StreamGate()
     optimizer.step()
     pending_save = dcp.async_save(state, storage_writer=writer, checkpoint_id="held up")
@@ -70,6 +74,7 @@ def check(writer: Writer, reader: Reader) -> None:
     dcp.save(state, storage_writer=writer, checkpoint_id="last")
     assert saves().staging._memory is staging_memory
 
+    # Each checkpoint, with the values that the weights and the statistics had when it was saved.
     for label, weight, statistic in (("first", 1, 0), ("held up", 2, 0), ("last", 3, 3)):
         dcp.load(state, storage_reader=reader, checkpoint_id=label)
         assert all(torch.equal(tensor.cpu(), filled(weight, "cpu")) for tensor in weights), f"{label} is torn"

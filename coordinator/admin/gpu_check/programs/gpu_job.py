@@ -53,7 +53,10 @@ class UniqueId(ctypes.Structure):
 
 
 def copies(gpu: Gpu, size: int) -> dict[str, float]:
-    """Pinned memory shows what the bus can do, pageable memory what a plain program gets."""
+    """Return the GB/s of copies between the host and the GPU, in both directions.
+
+    Pinned memory shows what the bus can do, and pageable memory what a plain program gets.
+    """
 
     def rate(function: str, target: object, source: object) -> float:
         started_at = time.perf_counter()
@@ -78,6 +81,8 @@ def copies(gpu: Gpu, size: int) -> dict[str, float]:
 
 
 class SumCommunicator:
+    """An NCCL communicator of all ranks, with a buffer of `count` 64-bit integers on the GPU to sum."""
+
     def __init__(self, gpu: Gpu, library: str, count: int = NUMBERS) -> None:
         ctypes.CDLL(library, ctypes.RTLD_GLOBAL)
         self._nccl = ctypes.CDLL(None)  # as in a linked program, what is preloaded comes first
@@ -88,14 +93,17 @@ class SumCommunicator:
         call(self._nccl, "ncclCommInitRank", byref(self._handle), WORLD, self._shared_id(), RANK)
 
     def _shared_id(self) -> UniqueId:
-        master = (os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
+        """Return the communicator's id. Rank 0 makes it, and the other ranks fetch it from there over TCP."""
+        master_host = os.environ["MASTER_ADDR"]
+        master = (master_host, int(os.environ["MASTER_PORT"]))
         unique_id = UniqueId()
-        while RANK:
+        while RANK != 0:  # retry until rank 0 listens
             with suppress(ConnectionRefusedError), socket.create_connection(master) as peer:
                 return UniqueId.from_buffer_copy(peer.recv(ctypes.sizeof(unique_id), socket.MSG_WAITALL))
             time.sleep(0.1)
+
         call(self._nccl, "ncclGetUniqueId", byref(unique_id))
-        family = socket.AF_INET6 if ":" in master[0] else socket.AF_INET
+        family = socket.AF_INET6 if ":" in master_host else socket.AF_INET
         with socket.create_server(master, family=family) as server:
             for _ in range(WORLD - 1):
                 with server.accept()[0] as peer:
@@ -103,7 +111,7 @@ class SumCommunicator:
         return unique_id
 
     def add_up(self, step: int, launch: Callable[[], None] | None = None) -> None:
-        """The sum is wrong if a rank is at another step.
+        """Run an all-reduce, and check its result. The sum is wrong if any rank is at another step.
 
         :param launch: what :meth:`capture` has returned, to sum with that graph.
         """
@@ -120,6 +128,7 @@ class SumCommunicator:
         start = self._numbers.value or 0
         self._gpu.write(self._numbers, bytes(array("q", [step * (RANK + 1)])))
         call(self._nccl, "ncclGroupStart")
+        # The buffer's first number is sent. The peers' numbers are received behind it.
         for peer in range(WORLD):
             for function, index in (("ncclSend", 0), ("ncclRecv", 1 + peer)):
                 address = c_void_p(start + 8 * index)
@@ -162,7 +171,10 @@ class SumCommunicator:
         )
 
     def lose_peer(self) -> None:
-        """Rank 1 closes its connections by an abort: if it died, the launcher would end rank 0 too."""
+        """Let rank 1 leave a sum, and check that rank 0 gets NCCL's error only after the wait for a rescue.
+
+        Rank 1 closes its connections by an abort. If it died, the launcher would end rank 0 too.
+        """
         self.add_up(1)
         if RANK:
             time.sleep(0.5)  # rank 0 may still be receiving the first sum
@@ -184,7 +196,8 @@ class SumCommunicator:
         call(self._nccl, "ncclCommAbort", self._handle)
 
     def seconds(self, count: int) -> float:
-        """Of one sum of so many numbers. A short one before lets the ranks begin together."""
+        """Return the mean seconds of a sum of `count` numbers."""
+        # A short sum first lets the ranks begin together.
         self._sum(1)
         call(self._gpu.driver, "cuCtxSynchronize")
         started_at = time.perf_counter()
@@ -195,7 +208,7 @@ class SumCommunicator:
 
 
 def rates(gpu: Gpu, size: int, library: str) -> None:
-    """The bus bandwidth, as nccl-tests defines it for an all-reduce, and the time of the smallest sum."""
+    """Keep printing an all-reduce's bus bandwidth, as nccl-tests defines it, and the smallest sum's time."""
     communicator = SumCommunicator(gpu, library, size // 8)
     for step in itertools.count(1):
         communicator.add_up(step)
@@ -225,7 +238,7 @@ class Workers:
         return parent_end
 
     def read(self, step: int) -> None:
-        """They see what was written after the fork only if the memory is still shared."""
+        """Write to the pinned memory, and check that each worker sees it, so that it is still shared."""
         content = step.to_bytes(8) * (PART // 8)
         ctypes.memmove(self._pinned, content, PART)
         for child in self._children:
@@ -268,7 +281,10 @@ class CheckedMemory:
 
 
 def train(gpu: Gpu, size: int, works: Sequence[Callable[[int], None]]) -> None:
-    """:param works: each is called with the number of each step, and checks its own results."""
+    """Run steps for ever, and check a share of the GPU memory in each.
+
+    :param works: functions that are called with the number of each step, and check their own results.
+    """
     memory = CheckedMemory(gpu, size)
     counter = gpu.allocate(8)
     for step in itertools.count(1):
@@ -325,6 +341,7 @@ def main() -> None:
     parser.add_argument("--rate", action="store_true")
     parser.add_argument("--lose-peer", action="store_true")
     options = parser.parse_args()
+
     if not options.spread:
         # NCCL refuses two ranks on one GPU unless they seem to be on different hosts (src/init.cc).
         os.environ.update(NCCL_HOSTID=f"rank-{RANK}", NCCL_MAX_CTAS="2")

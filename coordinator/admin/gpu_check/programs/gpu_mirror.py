@@ -1,4 +1,7 @@
-"""Makes the mirror's versions of a GPU's tensors while streams are held up, and times them: gpu_mirror.py MIB
+"""Checks and times the mirror's copies of a GPU's tensors: gpu_mirror.py MIB
+
+After a step, the mirror copies a rank's training state into a slot of shared memory. Such a copy is a
+version, and its stamp says that it is complete. The checks hold up a stream to see what waits for what.
 
 It prints its figures as JSON. It only copies, so that it also runs on the stand-in for CUDA, which has no
 kernels.
@@ -31,24 +34,26 @@ HELD_SECONDS = 0.2
 
 
 class MirroredRank:
-    """A rank whose values are all its step modulo 3, with this process as its agent."""
+    """A rank whose tensors are filled with its step modulo 3. This process also plays the node's agent."""
 
     def __init__(self, mib: int) -> None:
         self.step = UNWATCHED_STEPS
+        # Each parameter has a weight and a moment, of 4 bytes an element.
+        elements = (mib << 20) // 8 // PARAMETERS
         # In pinned memory, so that queueing an update never waits for the GPU.
-        self._values = [
-            torch.full(((mib << 17) // PARAMETERS,), float(number)).pin_memory() for number in range(3)
-        ]
+        self._values = [torch.full((elements,), float(number)).pin_memory() for number in range(3)]
         weights = [self._values[0].cuda() for _ in range(PARAMETERS)]
         optimizer = torch.optim.Optimizer(weights, {})
         for weight in weights:
             optimizer.state[weight] = {"moment": self._values[0].cuda(), "step": torch.zeros(())}
         self.tensors = [*weights, *(optimizer.state[weight]["moment"] for weight in weights)]
+
         self.state = TrainingState()
         self.state.optimizers.append(optimizer)
         self.state.taint()
         self.mirror = RankMirror(self.state)
         self.end_step()
+
         self._slots = [os.memfd_create("slot") for _ in range(2)]
         for slot in self._slots:
             os.posix_fallocate(slot, 0, self.status["slot_bytes"])
@@ -75,8 +80,9 @@ class MirroredRank:
         self.mirror.end_step(VersionStamp(0, self.step, 1), self.mirror.vote(), overlap=True)
 
     def acknowledge(self) -> int:
-        """Wait for a version, and answer as its holder would. Return its slot."""
-        slot = self._slots[self._channel.recv(1)[0]]
+        """Wait for a version, and confirm it as the node that keeps its copy would. Return its slot."""
+        slot_index = self._channel.recv(1)[0]
+        slot = self._slots[slot_index]
         stamp = read_stamp(slot)
         assert stamp, "a slot without a stamp was announced"
         self._channel.send(stamp.pack())
@@ -84,6 +90,7 @@ class MirroredRank:
 
     def check(self, slot: int, step: int) -> None:
         """Install a version as a replay does, and compare it with the state after `step`."""
+        # Overwrite the tensors first, so that only the load can make them right.
         for tensor in self.tensors:
             tensor.copy_(self._values[(step + 1) % 3])
         with os.fdopen(os.dup(slot), "rb") as file:
@@ -93,6 +100,7 @@ class MirroredRank:
 
 
 def hold_copies() -> Any:
+    """Hold up the stream on which the mirror copies, and return the gate."""
     with torch.cuda.stream(devices.copy_stream(torch.device("cuda", torch.cuda.current_device()))):
         return StreamGate()
 
@@ -147,7 +155,9 @@ def time_version(rank: MirroredRank) -> tuple[float, float, float]:
 def main() -> None:
     rank = MirroredRank(int(sys.argv[1]))
     assert rank.status["pinned"], "the driver has refused to pin the slots"
-    stall, read, copy = map(median, zip(*(time_version(rank) for _ in range(ROUNDS))))
+    timings = [time_version(rank) for _ in range(ROUNDS)]
+    stall, read, copy = map(median, zip(*timings))
+
     check_copy_follows_update(rank)
     check_only_update_waits(rank)
     check_rescue_does_not_hang(rank)

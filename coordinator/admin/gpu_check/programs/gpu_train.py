@@ -2,9 +2,9 @@
 
     RANK=R python gpu_train.py MIB NAP_SECONDS
 
-MIB of GPU memory hold drawn numbers; a part of them is added up at each step. A wrong sum is printed in the
-loss's place, so losses do not depend on MIB. Inputs come from a DataLoader, whose workers are forked
-in each epoch and read pinned memory.
+MIB of GPU memory hold random numbers, and each step checks the sum of one part of them. A wrong sum prints
+`wrong-memory-PART` instead of the loss. The losses do not depend on MIB. Inputs come from a DataLoader, whose
+workers are forked in each epoch and read pinned memory.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import sys
 import time
 from collections.abc import Iterator
 
-# Before CUDA is initialized: cuBLAS is deterministic only so.
+# cuBLAS is deterministic only with this variable, which must be set before CUDA is initialized.
 os.environ["CUBLAS_WORKSPACE_CONFIG"] = ":4096:8"
 
 import torch
@@ -22,13 +22,14 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 PART_MIB = 64
+INT64_PER_MIB = 1 << 17
 BATCH = 64
 EPOCH_STEPS = 200
 
 
 def part(seed: int) -> torch.Tensor:
     generator = torch.Generator("cuda").manual_seed(seed)
-    return torch.randint(-(1 << 62), 1 << 62, (PART_MIB << 17,), device="cuda", generator=generator)
+    return torch.randint(-(1 << 62), 1 << 62, (PART_MIB * INT64_PER_MIB,), device="cuda", generator=generator)
 
 
 def batches() -> Iterator[list[torch.Tensor]]:

@@ -13,7 +13,7 @@ import sys
 import time
 from collections.abc import Iterator
 
-# Before CUDA is initialized: cuBLAS is deterministic only so.
+# cuBLAS is deterministic only with this variable, which must be set before CUDA is initialized.
 os.environ["CUBLAS_WORKSPACE_CONFIG"] = ":4096:8"
 
 import torch

@@ -2,7 +2,8 @@
 
     import_states.py FD    the importing process, on a unix socket
 
-Signatures are those of cuda.h.
+The exporting process starts the importer, and sends it orders of one letter. The importer answers each with a
+dot. Signatures are those of cuda.h.
 """
 
 from __future__ import annotations
@@ -81,7 +82,10 @@ class ExportingProcess:
 
 
 def obey(parent: socket.socket) -> None:
-    """Each import is mapped at the same address, as after a take that keeps communicators."""
+    """Be the importer: carry out the parent's orders until it closes the socket.
+
+    Each import is mapped at the same address, as after a take that keeps communicators.
+    """
     gpu = Gpu(0)
     address = reserve(gpu, PART)
     handle = c_uint64()

@@ -2,7 +2,7 @@
 
     mapped_memory.py FD    the other process of :class:`SharedSegment`, on a unix socket
 
-Structures and constants are those of cuda.h.
+A part is one physical allocation of `PART` bytes. Structures and constants are those of cuda.h.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ ON_DEVICE = 1
 READ_WRITE = 3
 NO_FLAGS = c_uint64(0)
 RESERVED = 64 << 30
-"""Addresses of an expandable segment. torch reserves more than its GPU has memory."""
+"""Bytes of address space for an expandable segment. torch reserves more than its GPU has memory."""
 MAPPED_PARTS = 8
 RELEASE = 0
-"""Sent in the place of a step's number."""
+"""Sent to the child instead of a step's number, to make it release the shared part."""
 
 
 class AllocationProperties(ctypes.Structure):
@@ -157,9 +157,13 @@ class SharedSegment:
 
 
 def import_from(parent: socket.socket) -> None:
-    """The child stays a CUDA process after the release, so that a take has to accept a former importer."""
+    """Be the child: import the parent's part, and check its content at each step.
+
+    The child stays a CUDA process after the release, so that a take has to accept a former importer.
+    """
     gpu = Gpu(0)
-    (exported_fd,) = socket.recv_fds(parent, 1, 1)[1]
+    _, descriptors, _, _ = socket.recv_fds(parent, 1, 1)
+    (exported_fd,) = descriptors
     handle = import_handle(gpu, exported_fd)
     os.close(exported_fd)
     part = MappedPart(gpu, reserve(gpu, PART), handle)

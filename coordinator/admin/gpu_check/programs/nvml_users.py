@@ -1,4 +1,4 @@
-"""Processes that have the GPU open and no context.
+"""Processes that have the GPU's device files open without a CUDA context, as launchers and monitors do.
 
 nvml_users.py launch COMMAND…    calls cuInit and NVML as torchrun does, then runs the command
 nvml_users.py monitor            polls NVML for each line of its input, and prints NVML's result

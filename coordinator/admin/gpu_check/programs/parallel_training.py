@@ -4,7 +4,8 @@
 
 It has tensor and sequence parallelism within a node, FSDP2 across the rest, an all-to-all as a mixture of
 experts has it, and sends as a pipeline has them. It saves into FOLDER with `dcp.save`, which gathers
-objects. With a NIC for each GPU, NCCL sends those last three through a neighbour's NIC (PXN).
+objects. With a NIC for each GPU, NCCL routes the all-to-all, the sends and the gather through a neighbour's
+NIC (PXN).
 
 Each loss depends on all that NCCL has carried before, and is the same in every run.
 """

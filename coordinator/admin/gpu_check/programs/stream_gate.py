@@ -6,19 +6,23 @@ import threading
 import torch
 
 libc = ctypes.CDLL(None)
+_SEMAPHORE_BYTES = 64
+"""Room for a sem_t."""
+_LONGEST_HOLD_SECONDS = 30
 
 
 class StreamGate:
-    """Holds up the current stream, as a long kernel does."""
+    """Holds up the current stream until :meth:`open`, by queueing a wait for a semaphore on it."""
 
     def __init__(self) -> None:
-        self.semaphore = ctypes.create_string_buffer(64)
+        self.semaphore = ctypes.create_string_buffer(_SEMAPHORE_BYTES)
         self.opened = False
         libc.sem_init(self.semaphore, 0, 0)
         driver = ctypes.CDLL("libcuda.so.1")
         stream = ctypes.c_void_p(torch.cuda.current_stream().cuda_stream)
         assert driver.cuLaunchHostFunc(stream, libc.sem_wait, self.semaphore) == 0
-        self.timer = threading.Timer(30, self.open)
+        # If the host wrongly waits for the stream, the timer ends that wait, and `opened` gives it away.
+        self.timer = threading.Timer(_LONGEST_HOLD_SECONDS, self.open)
         self.timer.daemon = True
         self.timer.start()
 

@@ -26,7 +26,8 @@ NAP_SECONDS = 0.02
 WEIGHTS = 1 << 14
 LIVE_TENSORS = 4
 TENSOR_MIB = (1, 3, 12, 25, 5)
-"""Of both of the allocator's pools, and across its parts of 20 MiB."""
+"""Sizes that use both of the allocator's pools, and cross the borders of its 20 MiB parts."""
+INT64_PER_MIB = 1 << 17
 
 
 def expect(condition: bool, failure: str) -> None:
@@ -35,7 +36,7 @@ def expect(condition: bool, failure: str) -> None:
 
 
 class ScaledSum(nn.Module):  # type: ignore[misc]
-    """Its input is the gradient of each weight."""
+    """A model in which the gradient of each weight equals the input, so that gradients are easy to check."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -46,9 +47,9 @@ class ScaledSum(nn.Module):  # type: ignore[misc]
 
 
 def add_up(group, bucket):  # type: ignore[no-untyped-def]  # DDP rejects annotations that are strings
-    """DDP's own reduction divides with a kernel."""
+    """Sum the gradients for DDP. Its own hook also divides them, which needs a kernel."""
     reduced = dist.all_reduce(bucket.buffer(), group=group, async_op=True).get_future()
-    return reduced.then(lambda done: done.value()[0])
+    return reduced.then(lambda future: future.value()[0])
 
 
 def ddp(spread: bool) -> Callable[[int], None]:
@@ -74,7 +75,7 @@ def expandable() -> Callable[[int], None]:
     tensors: deque[tuple[int, torch.Tensor]] = deque()
 
     def one_step(step: int) -> None:
-        count = TENSOR_MIB[step % len(TENSOR_MIB)] << 17
+        count = TENSOR_MIB[step % len(TENSOR_MIB)] * INT64_PER_MIB
         tensors.append((step, torch.full((count,), step, dtype=torch.int64).cuda()))
         if step == 1:
             expands = any(segment.get("is_expandable") for segment in torch.cuda.memory_snapshot())
