@@ -32,8 +32,8 @@ def cache_findings(settings: Settings) -> list[Finding]:
     with dropping(CwError, OSError):  # other checks report the cluster file, its nodes and the repository
         cluster = Cluster.load(settings.cluster)
         with cluster.connect(list(cluster.nodes)) as clients:
-            described = answered(describe(clients, deadlines.SILENCE))
-        has_cache = {node: facts.cache for node, facts in described.items()}
+            node_facts = answered(describe(clients, deadlines.SILENCE))
+        has_cache = {node: facts.cache for node, facts in node_facts.items()}
     if len(has_cache) < 2:  # a copy needs a second node
         return []
     with dropping(CwError, OSError):
@@ -47,14 +47,14 @@ def advise(has_cache: Mapping[str, bool], snapshots: Iterable[Commit], *, encryp
 
     :param encrypted: whether the repository is known to be.
     """
-    without = [node for node, cached in has_cache.items() if not cached]
+    uncached_nodes = [node for node, cached in has_cache.items() if not cached]
     state = f"{len(has_cache)} nodes have caches"
-    if without:
-        state = f"caches are off on {nodes_text(without)}, so recoveries there read the repository"
+    if uncached_nodes:
+        state = f"caches are off on {nodes_text(uncached_nodes)}, so recoveries there read the repository"
     size = f"{_SHARES} times what a job has in one node's memory and GPUs"
-    share, job = max(((_bytes_per_node(commit), commit.job) for commit in snapshots), default=(0, ""))
-    if share:
-        size = f"{math.ceil(_SHARES * share / (1 << 30))}G, for job {job}"
+    largest_share, job = max(((_bytes_per_node(commit), commit.job) for commit in snapshots), default=(0, ""))
+    if largest_share:
+        size = f"{math.ceil(_SHARES * largest_share / (1 << 30))}G, for job {job}"
     lines = [state, f"recommended `cache_size`: {size} (docs/guides/failures.md)"]
     if not encrypted:
         lines.append(

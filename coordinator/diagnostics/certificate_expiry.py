@@ -36,16 +36,18 @@ class CertificateExpiry:
 
     def refresh(self) -> None:
         cluster = Cluster.load(self._cluster_file)
-        ours = certificates_json(cluster.identity)
+        our_certificates = certificates_json(cluster.identity)
         # In Kubernetes every node has a runner, and all certificates expire with the authority.
         if "KUBERNETES_SERVICE_HOST" not in os.environ:
-            known = self._nodes | certificates_of(cluster)
-            self._nodes = {node: known[node] for node in cluster.nodes if node in known}
-        earliest = {("coordinator", ""): ours["expires"]}
-        earliest["authority", ""] = min(one["authority_expires"] for one in (ours, *self._nodes.values()))
+            last_answers = self._nodes | certificates_of(cluster)
+            self._nodes = {node: last_answers[node] for node in cluster.nodes if node in last_answers}
+        earliest = {("coordinator", ""): our_certificates["expires"]}
+        earliest["authority", ""] = min(
+            certificates["authority_expires"] for certificates in (our_certificates, *self._nodes.values())
+        )
         if self._nodes:
-            first = min(self._nodes, key=lambda node: self._nodes[node]["expires"])
-            earliest["node", first] = self._nodes[first]["expires"]
+            first_to_expire = min(self._nodes, key=lambda node: self._nodes[node]["expires"])
+            earliest["node", first_to_expire] = self._nodes[first_to_expire]["expires"]
         self._earliest = earliest
 
     def _follow(self) -> None:

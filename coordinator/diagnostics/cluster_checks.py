@@ -63,7 +63,7 @@ def check_nodes(
     :param limit: how long a node may take for an answer, besides what the number of nodes adds.
     """
     try:
-        ours = certificates_json(cluster.identity)
+        our_certificates = certificates_json(cluster.identity)
         if COORDINATOR not in common_names(cluster.identity.current().certificate):
             what = (
                 f"{cluster.identity.certificate} is not for {COORDINATOR}, "
@@ -77,41 +77,47 @@ def check_nodes(
     except CwError as error:
         return [refusal("certificates", error.message, "", error.fix)]
     with cluster.connect(list(cluster.nodes)) as clients:
-        described = node_checkups.describe(clients, limit)
-        facts = answered(described)
-        asked = node_checkups.checkups({node: clients[node] for node in facts}, limit, listen=True)
-        checkups = answered(asked)
-        current = {node: clients[node] for node in checkups}
-        ports = {node: one.answer["port"] for node, one in checkups.items()}
-        probed = node_checkups.probe_ports(current, ports, cluster.witnesses, limit)
-        stores = repository_findings(current, repository, limit) if repository else None
-        relays = relay_findings(current)
-    certificates = {_OURS: ours} | {node: one.answer["certificates"] for node, one in checkups.items()}
-    first = min(one["expires"] for one in certificates.values())
+        descriptions = node_checkups.describe(clients, limit)
+        facts = answered(descriptions)
+        checkup_answers = node_checkups.checkups({node: clients[node] for node in facts}, limit, listen=True)
+        checkups = answered(checkup_answers)
+        checked_clients = {node: clients[node] for node in checkups}
+        ports = {node: checkup.answer["port"] for node, checkup in checkups.items()}
+        port_answers = node_checkups.probe_ports(checked_clients, ports, cluster.witnesses, limit)
+        repository_refusals = repository_findings(checked_clients, repository, limit) if repository else None
+        relays = relay_findings(checked_clients)
+    certificates = {_OURS: our_certificates} | {
+        node: checkup.answer["certificates"] for node, checkup in checkups.items()
+    }
+    first_expiry = min(of_machine["expires"] for of_machine in certificates.values())
     tested = f"{len(checkups)} node(s)"
     findings = summarize(
-        "agents", f"{len(facts)} agent(s) answer under their names", _agents(described, set(out_of_service))
+        "agents",
+        f"{len(facts)} agent(s) answer under their names",
+        _agents(descriptions, set(out_of_service)),
     )
     findings += summarize(
-        "certificates", f"the first certificate expires on {_day(first)}", _expiry(certificates)
+        "certificates", f"the first certificate expires on {_day(first_expiry)}", _expiry(certificates)
     )
     if facts:
-        same = f"{len(facts)} agent(s) have this version, {version('cw-snapshot')}"
-        findings += summarize("versions", same, _versions(facts, asked))
+        versions_ok = f"{len(facts)} agent(s) have this version, {version('cw-snapshot')}"
+        findings += summarize("versions", versions_ok, _versions(facts, checkup_answers))
     if checkups:
-        agree = f"the clocks of {tested} are within {MAX_SKEW.total_seconds():g} s of this machine's"
-        findings += summarize("clocks", agree, _clocks(checkups))
+        clocks_ok = f"the clocks of {tested} are within {MAX_SKEW.total_seconds():g} s of this machine's"
+        findings += summarize("clocks", clocks_ok, _clocks(checkups))
     if len(checkups) > 1:
-        findings += summarize("ports", f"TCP and UDP pass between {tested}", _ports(probed))
-    if checkups and stores is not None:
-        findings += summarize("node-repository", f"{tested} can write to the same repository", stores.items())
+        findings += summarize("ports", f"TCP and UDP pass between {tested}", _ports(port_answers))
+    if checkups and repository_refusals is not None:
+        findings += summarize(
+            "node-repository", f"{tested} can write to the same repository", repository_refusals.items()
+        )
     return findings + relays
 
 
-def summarize(code: str, all_well: str, found: Iterable[tuple[str, Finding]]) -> list[Finding]:
+def summarize(code: str, all_well: str, node_findings: Iterable[tuple[str, Finding]]) -> list[Finding]:
     """Merge the findings that differ only in node and evidence. Without any, return one that says so."""
     alike: dict[Finding, dict[str, list[str]]] = {}
-    for node, finding in found:
+    for node, finding in node_findings:
         alike.setdefault(replace(finding, evidence=""), {}).setdefault(finding.evidence, []).append(node)
     merged = []
     for finding, details in alike.items():
@@ -130,8 +136,8 @@ def error_reason(error: CwError) -> str:
     return error.plain if isinstance(error, RemoteError) else error.message
 
 
-def _agents(described: Mapping[str, wire.NodeFacts | CwError], out_of_service: set[str]) -> NodeFindings:
-    for node, facts in described.items():
+def _agents(descriptions: Mapping[str, wire.NodeFacts | CwError], out_of_service: set[str]) -> NodeFindings:
+    for node, facts in descriptions.items():
         if isinstance(facts, NodeCertificateError):
             yield node, refusal("certificates", "TLS fails with some agents", error_reason(facts), facts.fix)
         elif isinstance(facts, NodeUnreachableError) and node in out_of_service:
@@ -155,63 +161,65 @@ def _day(seconds: float) -> str:
 def _expiry(certificates: Mapping[str, CertificatesJson]) -> NodeFindings:
     soon = time.time() + EXPIRY_WARNING.total_seconds()
     within = f"within {EXPIRY_WARNING.days} days"
-    for node, one in certificates.items():
+    for node, of_node in certificates.items():
         problems = []
-        if one["authority_expires"] < soon:
+        if of_node["authority_expires"] < soon:
             fix = "replace it with `cw-snapshot cluster rotate`; see docs/guides/cluster.md"
-            problems.append((f"the authority expires {within}", f"on {_day(one['authority_expires'])}", fix))
-        elif one["expires"] < soon:
+            problems.append(
+                (f"the authority expires {within}", f"on {_day(of_node['authority_expires'])}", fix)
+            )
+        elif of_node["expires"] < soon:
             fix = "`cw-snapshot cluster issue --all` renews them; agents reload them by themselves"
-            problems.append((f"some certificates expire {within}", f"on {_day(one['expires'])}", fix))
-        if one["not_loaded"]:
+            problems.append((f"some certificates expire {within}", f"on {_day(of_node['expires'])}", fix))
+        if of_node["not_loaded"]:
             what = "some agents keep their old certificates, since the new files can't be loaded"
             problems.append(
-                (what, one["not_loaded"], "copy the node's certificate and key to the node again")
+                (what, of_node["not_loaded"], "copy the node's certificate and key to the node again")
             )
         for problem in problems:
             yield node, Finding("certificates", Severity.WARNING, *problem)
 
 
 def _versions(
-    facts: Mapping[str, wire.NodeFacts], asked: Mapping[str, NodeCheckup | CwError]
+    facts: Mapping[str, wire.NodeFacts], checkup_answers: Mapping[str, NodeCheckup | CwError]
 ) -> NodeFindings:
-    ours = version("cw-snapshot")
-    for node, answer in asked.items():
-        theirs = facts[node].version
+    our_version = version("cw-snapshot")
+    for node, answer in checkup_answers.items():
+        node_version = facts[node].version
         if isinstance(answer, CwError) and is_too_old(answer):
             what = "some agents are too old to check their certificate's expiry, clock, ports and repository"
-            yield node, Finding("versions", Severity.WARNING, what, theirs, _UPGRADE)
+            yield node, Finding("versions", Severity.WARNING, what, node_version, _UPGRADE)
         elif isinstance(answer, CwError):
             yield (
                 node,
                 refusal("agents", "some agents could not be checked", error_reason(answer), answer.fix),
             )
-        elif theirs != ours:
-            what = f"some agents have another version than this machine, which has {ours}"
-            yield node, Finding("versions", Severity.WARNING, what, theirs, _UPGRADE)
+        elif node_version != our_version:
+            what = f"some agents have another version than this machine, which has {our_version}"
+            yield node, Finding("versions", Severity.WARNING, what, node_version, _UPGRADE)
 
 
 def _clocks(checkups: Mapping[str, NodeCheckup]) -> NodeFindings:
     what = "some clocks differ from this machine's, which misleads logs, retention and TLS"
-    for node, one in checkups.items():
-        if abs(one.ahead) > MAX_SKEW.total_seconds():
-            how = f"{abs(one.ahead):.0f} s {'ahead' if one.ahead > 0 else 'behind'}"
+    for node, checkup in checkups.items():
+        if abs(checkup.ahead) > MAX_SKEW.total_seconds():
+            how = f"{abs(checkup.ahead):.0f} s {'ahead' if checkup.ahead > 0 else 'behind'}"
             yield node, Finding("clocks", Severity.WARNING, what, how, "run NTP on all machines")
 
 
-def _ports(probed: Mapping[str, PortsAnswer | CwError]) -> NodeFindings:
-    tcp = (
+def _ports(port_answers: Mapping[str, PortsAnswer | CwError]) -> NodeFindings:
+    tcp_blocked = (
         "TCP is blocked between some nodes, so migrations fail, "
         "and a take uploads data that nodes share more than once"
     )
-    udp = "UDP is blocked between some nodes, so leases run out, and migrations are refused"
-    for node, answer in probed.items():
+    udp_blocked = "UDP is blocked between some nodes, so leases run out, and migrations are refused"
+    for node, answer in port_answers.items():
         if isinstance(answer, CwError):
             yield node, refusal("ports", "some agents could not test ports", error_reason(answer), answer.fix)
             continue
         for what, peers, ports in (
-            (tcp, answer["tcp"], "every TCP port"),
-            (udp, answer["udp"], "the UDP port"),
+            (tcp_blocked, answer["tcp"], "every TCP port"),
+            (udp_blocked, answer["udp"], "the UDP port"),
         ):
             if peers:
                 fix = f"let the nodes reach {ports} of each other's agent address"
@@ -225,19 +233,21 @@ def repository_findings(
     this machine can't read it either, which is reported elsewhere.
     """
     with suppress(CwError, OSError):
-        ours = repository_fingerprint(url)
+        our_fingerprint = repository_fingerprint(url)
         answers = node_checkups.repositories(clients, url, limit)
-        return {node: found for node, answer in answers.items() if (found := _repository(answer, ours))}
+        return {
+            node: found for node, answer in answers.items() if (found := _repository(answer, our_fingerprint))
+        }
     return None
 
 
-def _repository(answer: RepositoryAnswer | CwError, ours: str) -> Finding | None:
+def _repository(answer: RepositoryAnswer | CwError, our_fingerprint: str) -> Finding | None:
     if isinstance(answer, CwError):
         if is_too_old(answer):
             return None
         what = "a node can't reach the repository"
         evidence = error_reason(answer)
-    elif answer["fingerprint"] != ours:
+    elif answer["fingerprint"] != our_fingerprint:
         what = "a node finds a different repository at this location than this machine does"
         evidence = ""
     elif answer["unwritable"]:

@@ -67,14 +67,16 @@ def ask_nodes(
 ) -> dict[str, AnswerT | CwError]:
     """Ask all nodes the same question."""
     timeout = _timeout(clients, limit)
-    return ask_at_once({node: one.ask_async(topic, question, timeout) for node, one in clients.items()})
+    return ask_at_once({node: client.ask_async(topic, question, timeout) for node, client in clients.items()})
 
 
 def describe(clients: Clients, limit: timedelta = CALL_TIMEOUT) -> dict[str, wire.NodeFacts | CwError]:
     """Ask for the nodes' names and versions, which agents of every release tell."""
     request = wire.DescribeRequest()
     timeout = _timeout(clients, limit)
-    return ask_at_once({node: one.call_async("Describe", request, timeout) for node, one in clients.items()})
+    return ask_at_once(
+        {node: client.call_async("Describe", request, timeout) for node, client in clients.items()}
+    )
 
 
 def describe_with(
@@ -99,10 +101,10 @@ def checkups(clients: Clients, limit: timedelta, *, listen: bool) -> dict[str, N
     timeout = _timeout(clients, limit)
 
     async def ask(client: AgentClient) -> NodeCheckup:
-        asked = time.time()
+        asked_at = time.time()
         seconds = 3 * timeout.total_seconds() if listen else 0
         answer = await client.ask_async(CHECKUP, CheckupQuestion(listen=seconds), timeout)
-        return NodeCheckup(answer, asked, time.time())
+        return NodeCheckup(answer, asked_at, time.time())
 
     return ask_at_once({node: ask(client) for node, client in clients.items()})
 
@@ -110,8 +112,8 @@ def checkups(clients: Clients, limit: timedelta, *, listen: bool) -> dict[str, N
 def certificates_of(cluster: Cluster) -> dict[str, CertificatesJson]:
     """Return the certificates of those nodes that answer, and are new enough to."""
     with cluster.connect(list(cluster.nodes)) as clients:
-        found = answered(checkups(clients, CALL_TIMEOUT, listen=False))
-    return {node: one.answer["certificates"] for node, one in found.items()}
+        answers = answered(checkups(clients, CALL_TIMEOUT, listen=False))
+    return {node: checkup.answer["certificates"] for node, checkup in answers.items()}
 
 
 def probe_ports(
@@ -123,12 +125,12 @@ def probe_ports(
     nodes = list(ports)
     calls = {}
     for index, node in enumerate(nodes):
-        tried = {other: 0 for other in witnesses if other in ports}
+        tcp_ports = {other: 0 for other in witnesses if other in ports}
         for other in (nodes[(index + step) % len(nodes)] for step in (1, len(nodes) // 2)):
-            tried[other] = ports[other]
+            tcp_ports[other] = ports[other]
         peers = [
             PeerJson(node=other, address=clients[other].address, port=port)
-            for other, port in tried.items()
+            for other, port in tcp_ports.items()
             if other != node
         ]
         question = PortsQuestion(peers=peers, seconds=limit.total_seconds() / 2)

@@ -61,37 +61,37 @@ def _not_checked(why: str) -> Finding:
 def _probe(client: AgentClient, limit: timedelta) -> Finding | None:
     host, _, port = client.address.rpartition(":")
     try:
-        family, *_, theirs = socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)[0]
-        with socket.socket(family, socket.SOCK_DGRAM) as route, socket.socket(family) as end:
-            route.connect(theirs)  # sends nothing
-            ours = route.getsockname()[0]
-            if ours == theirs[0]:
+        family, *_, agent_address = socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)[0]
+        with socket.socket(family, socket.SOCK_DGRAM) as route, socket.socket(family) as connection:
+            route.connect(agent_address)  # sends nothing
+            our_ip = route.getsockname()[0]
+            if our_ip == agent_address[0]:
                 return None
-            end.bind((ours, 0))
-            establish(end, (), theirs)
+            connection.bind((our_ip, 0))
+            establish(connection, (), agent_address)
             seconds = (CALL_TIMEOUT + limit).total_seconds()
             question: FlowEchoQuestion = {
-                "own": theirs[:2],
-                "peer": end.getsockname()[:2],
+                "own": agent_address[:2],
+                "peer": connection.getsockname()[:2],
                 "seconds": seconds,
             }
             problem = client.ask(topics.FLOW_ECHO, question)["problem"]
             if problem:
                 return _not_checked(f"node {client.node}: {problem}")
-            why = _echo_failure(end, limit)
+            why = _echo_failure(connection, limit)
     except OSError as error:
         return _not_checked(f"node {client.node}: {error}")
     if why:
         what = "the network stops TCP flows without a SYN: a restored job loses its connections between nodes"
-        return Finding(_CODE, Severity.WARNING, what, f"{ours} to node {client.node}: {why}", _FIX)
+        return Finding(_CODE, Severity.WARNING, what, f"{our_ip} to node {client.node}: {why}", _FIX)
     return Finding(_CODE, Severity.OK, f"restored TCP connections pass to node {client.node}")
 
 
-def _echo_failure(end: socket.socket, limit: timedelta) -> str:
+def _echo_failure(connection: socket.socket, limit: timedelta) -> str:
     """Send a byte, and return why its echo does not come; "" if it does."""
-    end.settimeout(limit.total_seconds())
+    connection.settimeout(limit.total_seconds())
     try:
-        end.sendall(b"?")
-        return "" if end.recv(1) else "closed"
+        connection.sendall(b"?")
+        return "" if connection.recv(1) else "closed"
     except OSError as error:
         return error.strerror or f"no answer in {limit.total_seconds():g} s"

@@ -54,25 +54,25 @@ def check_cluster(
     from cw_snapshot.coordinator.schedulers.membership import Membership
 
     try:
-        cluster, members = Cluster.load(settings.cluster), Membership.of(settings)
+        cluster, membership = Cluster.load(settings.cluster), Membership.of(settings)
     except CwError as error:
         return [_finding("cluster-file", Severity.REFUSAL, error)]
     what = f"cluster file {settings.cluster} lists {len(cluster.nodes)} node(s)"
     findings = [Finding("cluster-file", Severity.OK, what)]
-    if members.file and members.file.warnings:
-        evidence = "; ".join(first_errors(members.file.warnings))
+    if membership.file and membership.file.warnings:
+        evidence = "; ".join(first_errors(membership.file.warnings))
         fix = "correct them"
         findings.append(
             Finding("cluster-file", Severity.WARNING, "the cluster file has mistakes", evidence, fix)
         )
     if os.geteuid() == 0:
         findings += (store := check_store(settings))
-        listed = members.listing()
+        listing = membership.listing()
         if all(one.severity is not Severity.REFUSAL for one in store):  # or they would repeat it
-            findings += [Finding("cluster-nodes", Severity.WARNING, problem) for problem in listed.problems]
-        out_of_service = [one.node for one in listed.nodes if one.off or one.drained]
-        chosen = cluster.only(nodes or cluster.nodes)
-        findings += check_nodes(chosen, settings.repository, out_of_service, limit or CALL_TIMEOUT)
+            findings += [Finding("cluster-nodes", Severity.WARNING, problem) for problem in listing.problems]
+        out_of_service = [node.node for node in listing.nodes if node.off or node.drained]
+        chosen_nodes = cluster.only(nodes or cluster.nodes)
+        findings += check_nodes(chosen_nodes, settings.repository, out_of_service, limit or CALL_TIMEOUT)
         findings += check_flows(settings.cluster, nodes=nodes)
     return findings
 

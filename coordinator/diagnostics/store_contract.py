@@ -67,13 +67,13 @@ def _test_writes(backend: Backend, name: str) -> Iterator[Finding]:
         yield Finding(_CODE, Severity.WARNING, what, f"{name} was created twice", fix)
     elif backend.get_range(name) != b"first":
         yield _breach("changes an object although it refuses the write", name)
-    data = secrets.token_bytes(4096)
-    backend.put(name, data)
-    if backend.get_range(name) != data or backend.head(name) != len(data):
+    content = secrets.token_bytes(4096)
+    backend.put(name, content)
+    if backend.get_range(name) != content or backend.head(name) != len(content):
         yield _breach("does not return what was written last", name)
-    elif backend.get_range(name, 1000, 100) != data[1000:1100]:
+    elif backend.get_range(name, 1000, 100) != content[1000:1100]:
         yield _breach("returns the wrong part of an object", name)
-    if _listed_size(backend, name) != len(data):
+    if _listed_size(backend, name) != len(content):
         yield _breach("does not list a new object at once", name)
 
 

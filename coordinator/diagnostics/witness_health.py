@@ -68,10 +68,10 @@ class WitnessHealth:
 
     def danger(self, jobs: Sequence[str]) -> str:
         """Return what threatens these jobs, if :attr:`is_critical`."""
-        named = f"{'job' if len(jobs) == 1 else 'jobs'} {first_names(jobs, _NAMED_JOBS)}"
+        jobs_text = f"{'job' if len(jobs) == 1 else 'jobs'} {first_names(jobs, _NAMED_JOBS)}"
         if self.margin < 0:
-            return f"{self}: the lease of {named} is not renewed. A job is killed when its lease runs out"
-        return f"{self}: one more dead witness ends {named}, even if all ranks are healthy"
+            return f"{self}: the lease of {jobs_text} is not renewed. A job is killed when its lease runs out"
+        return f"{self}: one more dead witness ends {jobs_text}, even if all ranks are healthy"
 
     def _repairs(self) -> Iterator[str]:
         if self.silent:
@@ -135,16 +135,22 @@ def judge(job: ClusterJob, witnesses: Sequence[str], answers: Mapping[str, Renew
     leases = _own_leases(job, answers)
     silences = {node: leases[node]["silence"] for node in witnesses if node in leases}
     lag = min(job.lease / 2, _LONGEST_LAG)
-    behind: list[tuple[str, ...]] = []
+    lagging_by_tree: list[tuple[str, ...]] = []
     for tree in dict.fromkeys(tree for silence in silences.values() for tree in silence):
-        heard = {node: silence[tree] for node, silence in silences.items() if tree in silence}
-        newest = min(heard.values())
-        if newest <= lag:
-            behind.append(tuple(node for node in silences if node not in heard or heard[node] > newest + lag))
-    if not behind:
+        tree_silences = {node: silence[tree] for node, silence in silences.items() if tree in silence}
+        shortest = min(tree_silences.values())
+        if shortest <= lag:
+            lagging_by_tree.append(
+                tuple(
+                    node
+                    for node in silences
+                    if node not in tree_silences or tree_silences[node] > shortest + lag
+                )
+            )
+    if not lagging_by_tree:
         return at_best
     without_lease = tuple(node for node in witnesses if answers.get(node) is not None and node not in leases)
-    return WitnessHealth(at_best.witnesses, at_best.silent, without_lease, max(behind, key=len))
+    return WitnessHealth(at_best.witnesses, at_best.silent, without_lease, max(lagging_by_tree, key=len))
 
 
 def check_witnesses(jobs: Iterable[ClusterJob], cluster: Cluster) -> dict[str, WitnessHealth]:

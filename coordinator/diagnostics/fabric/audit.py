@@ -38,7 +38,7 @@ from cw_snapshot.snapshot.network.netns import matches_ifname
 PARTS = ("cluster", "machines", "nics", "idle", "bandwidth", "loaded")
 _LEAST_SECONDS = 30
 _REPORT_SECONDS = 2
-_UNITS, _MACHINES, _PROBES, _CLOSING, _BESIDE_BANDWIDTH = 25, 5, 3, 3, 15
+_UNITS, _MACHINE_UNITS, _PROBE_UNITS, _CLOSING_UNITS, _UNITS_BESIDE_BANDWIDTH = 25, 5, 3, 3, 15
 """An audit's time has 25 units, of at most `CALL_TIMEOUT`, and an agent has one to answer. These many are for
 the machines' checks, for the idle probes, for the last verdict, and for all but the bandwidth test.
 """
@@ -89,8 +89,8 @@ class NetworkAudit:
 def require_time(seconds: float, nodes: int, rounds: int) -> None:
     """:raises AuditTooShortError: the other steps may leave too little for so many rounds of bandwidth."""
     test = least_seconds(rounds)
-    in_proportion = test * _UNITS / (_UNITS - _BESIDE_BANDWIDTH)
-    needed = math.ceil(min(in_proportion, test + _BESIDE_BANDWIDTH * CALL_TIMEOUT.total_seconds()))
+    in_proportion = test * _UNITS / (_UNITS - _UNITS_BESIDE_BANDWIDTH)
+    needed = math.ceil(min(in_proportion, test + _UNITS_BESIDE_BANDWIDTH * CALL_TIMEOUT.total_seconds()))
     if seconds < (needed := max(needed, _LEAST_SECONDS)):
         raise AuditTooShortError(nodes=nodes, seconds=seconds, needed=needed)
 
@@ -121,40 +121,40 @@ class NetworkAuditor:
         self._file = ClusterFile.load(settings.cluster)
         self._seconds = seconds
         self._began = began
-        self._unit = min(seconds / _UNITS, CALL_TIMEOUT.total_seconds())
+        self._unit_seconds = min(seconds / _UNITS, CALL_TIMEOUT.total_seconds())
         self._found = NetworkAudit(nodes, time.time())
 
     def run(self) -> NetworkAudit:
         """:raises CwError: before any traffic, if the time can't suffice or no chosen NICs are connected."""
-        found = self._found
+        audit = self._found
         nodes = self._found.nodes
-        patience = timedelta(seconds=self._unit)
+        patience = timedelta(seconds=self._unit_seconds)
         with self._cluster.connect(nodes) as clients:
             require_time(self._seconds, len(nodes), 2 * (len(nodes) - 1 + len(nodes) % 2))  # one NIC each
-            networks, live = self._survey(clients, 2 * patience)  # also for the TLS handshake
+            networks, live_clients = self._survey(clients, 2 * patience)  # also for the TLS handshake
             self._tell(f"checking {len(nodes)} nodes; the audit takes at most {self._seconds:g} s")
-            cluster = in_daemon_thread(lambda: self._check_cluster(patience))
-            question = MachineChecksQuestion(seconds=(_MACHINES - 1) * self._unit)
-            answers = ask_nodes(live, MACHINE, question, _MACHINES * patience)
-            found.findings["machines"] += judge.machines(answers)
+            cluster_check = in_daemon_thread(lambda: self._check_cluster(patience))
+            question = MachineChecksQuestion(seconds=(_MACHINE_UNITS - 1) * self._unit_seconds)
+            answers = ask_nodes(live_clients, MACHINE, question, _MACHINE_UNITS * patience)
+            audit.findings["machines"] += judge.machines(answers)
             if networks:
-                self._test_network(live, networks)
-        found.findings["cluster"] += judge.cluster(self._result(cluster, "cluster") or [])
+                self._test_network(live_clients, networks)
+        audit.findings["cluster"] += judge.cluster(self._result(cluster_check, "cluster") or [])
         for part in PARTS:
-            found.findings[part] = found.findings[part] or [
+            audit.findings[part] = audit.findings[part] or [
                 judge.not_checked("too few nodes are left to test the network")
             ]
-        found.seconds = time.monotonic() - self._began
-        return found
+        audit.seconds = time.monotonic() - self._began
+        return audit
 
-    def _left(self) -> float:
+    def _seconds_left(self) -> float:
         return max(0.0, self._began + self._seconds - _REPORT_SECONDS - time.monotonic())
 
     def _result(self, step: Future[_T], *parts: str) -> _T | None:
         """Wait for a step while there is time. If it fails, note that these parts are not checked."""
         why = "the audit's time was up"
         fix = "allow more time with --within"
-        if wait([step], self._left()).done:
+        if wait([step], self._seconds_left()).done:
             error = step.exception()
             if not isinstance(error, CwError):
                 return step.result()
@@ -165,72 +165,81 @@ class NetworkAuditor:
         return None
 
     def _check_cluster(self, patience: timedelta) -> list[Finding]:
-        found = [
+        findings = [
             check_repository(self._settings),
             *check_cluster(self._settings, self._found.nodes, patience),
         ]
-        return found + [judge.not_checked("only root checks the agents", "use sudo")] * (os.geteuid() != 0)
+        return findings + [judge.not_checked("only root checks the agents", "use sudo")] * (os.geteuid() != 0)
 
     def _survey(
         self, clients: Mapping[str, AgentClient], patience: timedelta
     ) -> tuple[Networks, dict[str, AgentClient]]:
         """Compare the chosen NICs. Return their networks, and the agents that can take part."""
-        found = self._found
+        audit = self._found
         answers = ask_nodes(clients, NIC_FACTS, NoAnswer(), patience)
-        live = answered(answers)
-        found.nics = {
+        nic_facts = answered(answers)
+        audit.nics = {
             NicUnderTest(node, nic["name"], nic["address"]): nic
-            for node, answer in live.items()
+            for node, answer in nic_facts.items()
             for nic in answer["nics"]
             if matches_ifname(self._choice, nic["name"])
         }
-        networks = routed_networks(list(found.nics))
+        networks = routed_networks(list(audit.nics))
         if networks:
             require_time(self._seconds, len(clients), max_rounds(networks))
-        elif len(live) == len(clients):
+        elif len(nic_facts) == len(clients):
             raise NothingToProbeError()
-        found.findings["machines"] += judge.left_out(answers, "some nodes are left out of the audit")
-        found.findings["nics"] += judge.differences(networks, found.nics)
-        return networks, {node: clients[node] for node in live}
+        audit.findings["machines"] += judge.left_out(answers, "some nodes are left out of the audit")
+        audit.findings["nics"] += judge.differences(networks, audit.nics)
+        return networks, {node: clients[node] for node in nic_facts}
 
     def _test_network(self, clients: Mapping[str, AgentClient], networks: Networks) -> None:
-        found = self._found
-        seconds = _PROBES * self._unit
+        audit = self._found
+        seconds = _PROBE_UNITS * self._unit_seconds
         run = ProbeRun(secrets.token_hex(8), clients, self._file)
         nodes = list(dict.fromkeys(nic.node for nics in networks.values() for nic in nics))
         try:
-            starting = in_daemon_thread(lambda: run.start(self._choice, self._dscp, self._left()))
+            starting = in_daemon_thread(lambda: run.start(self._choice, self._dscp, self._seconds_left()))
             started = self._result(starting, "idle", "loaded")
             if started:
                 self._tell(f"{started}, for {seconds:.0f} s")
-                time.sleep(min(seconds, self._left()))
-                found.idle = self._result(in_daemon_thread(lambda: run.verdict(required=clients)), "idle")
-            if found.idle:
-                whole = set(found.nodes) == set(self._cluster.nodes)
-                found.findings["idle"] += judge.idle(found.idle, whole_cluster=whole)
-                run.left_out |= found.idle.silent
+                time.sleep(min(seconds, self._seconds_left()))
+                audit.idle = self._result(in_daemon_thread(lambda: run.verdict(required=clients)), "idle")
+            if audit.idle:
+                is_whole_cluster = set(audit.nodes) == set(self._cluster.nodes)
+                audit.findings["idle"] += judge.idle(audit.idle, whole_cluster=is_whole_cluster)
+                run.left_out |= audit.idle.silent
             nodes = [node for node in nodes if node not in run.left_out]
             if len(nodes) > 1:
                 self._test_under_load(nodes, run if started else None)
         finally:
             # Probers that miss this stop by themselves.
-            wait([in_daemon_thread(run.stop)], min(self._unit, self._left()))
+            wait([in_daemon_thread(run.stop)], min(self._unit_seconds, self._seconds_left()))
 
     def _test_under_load(self, nodes: Sequence[str], run: ProbeRun | None) -> None:
         def measure() -> LinkTestReport:
-            seconds = round(max(0, self._left() - _CLOSING * self._unit), 1)
-            least = _PROBES * self._unit  # a few nodes would be measured before enough probes are sent
+            seconds = round(max(0, self._seconds_left() - _CLOSING_UNITS * self._unit_seconds), 1)
+            min_seconds = (
+                _PROBE_UNITS * self._unit_seconds
+            )  # a few nodes would be measured before enough probes are sent
             return run_link_test(
-                self._cluster, nodes, self._choice, seconds, _SLOW_FACTOR, self._tell, routed_networks, least
+                self._cluster,
+                nodes,
+                self._choice,
+                seconds,
+                _SLOW_FACTOR,
+                self._tell,
+                routed_networks,
+                min_seconds,
             )
 
-        found = self._found
-        found.bandwidth = self._result(in_daemon_thread(measure), "bandwidth", *["loaded"] * bool(run))
-        if found.bandwidth:
-            found.findings["bandwidth"] += judge.bandwidth(found.bandwidth)
-        if found.bandwidth and run:
+        audit = self._found
+        audit.bandwidth = self._result(in_daemon_thread(measure), "bandwidth", *["loaded"] * bool(run))
+        if audit.bandwidth:
+            audit.findings["bandwidth"] += judge.bandwidth(audit.bandwidth)
+        if audit.bandwidth and run:
             # Beyond the agents' history, only the whole run covers all of the load.
-            seconds = found.bandwidth.seconds if found.bandwidth.seconds < HISTORY_SECONDS else None
+            seconds = audit.bandwidth.seconds if audit.bandwidth.seconds < HISTORY_SECONDS else None
             verdict = in_daemon_thread(lambda: run.verdict(seconds, nodes, _UNDER_LOAD))
-            found.loaded = self._result(verdict, "loaded")
-            found.findings["loaded"] += judge.loaded(found.loaded) if found.loaded else []
+            audit.loaded = self._result(verdict, "loaded")
+            audit.findings["loaded"] += judge.loaded(audit.loaded) if audit.loaded else []

@@ -22,7 +22,7 @@ from cw_snapshot.coordinator.schedulers.host_lists import compress
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding, Severity, merge_similar
 
-_ALIKE: dict[str, Callable[[NicFactsJson], str]] = {
+_NIC_PROPERTIES: dict[str, Callable[[NicFactsJson], str]] = {
     "MTU": lambda nic: str(nic["mtu"]),
     "speed": lambda nic: rate_text(nic["speed"] * 125e3) if nic["speed"] else "",
     "driver": lambda nic: nic["driver"],
@@ -48,8 +48,10 @@ def left_out(answers: Mapping[str, object], what: str) -> list[Finding]:
 def cluster(findings: Sequence[Finding]) -> list[Finding]:
     """Return `doctor`'s findings, with a warning where it only notes that it could not check."""
     return [
-        replace(one, severity=max(one.severity, Severity.WARNING)) if one.inconclusive else one
-        for one in findings
+        replace(finding, severity=max(finding.severity, Severity.WARNING))
+        if finding.inconclusive
+        else finding
+        for finding in findings
     ]
 
 
@@ -58,19 +60,19 @@ def machines(answers: Mapping[str, MachineChecksAnswer | CwError]) -> list[Findi
     checked = answered(answers)
     every = ((node, Finding.from_json(one)) for node in checked for one in checked[node]["findings"])
     problems = [(node, finding) for node, finding in every if finding.severity is not Severity.OK]
-    found = left_out(answers, "doctor's checks have not run on some nodes")
-    found += summarize("machines", "", problems) if problems else []
+    findings = left_out(answers, "doctor's checks have not run on some nodes")
+    findings += summarize("machines", "", problems) if problems else []
     healthy = sorted(checked.keys() - {node for node, _ in problems})
     if healthy:
-        found.append(Finding("machines", Severity.OK, f"doctor's checks pass on {compress(healthy)}"))
-    return found
+        findings.append(Finding("machines", Severity.OK, f"doctor's checks pass on {compress(healthy)}"))
+    return findings
 
 
 def differences(networks: Networks, facts: Mapping[NicUnderTest, NicFactsJson]) -> Iterator[Finding]:
     """Compare the NICs of each network. Without a majority, none of them counts as the usual one."""
     for network, nics in networks.items():
         alike = []
-        for name, read in _ALIKE.items():
+        for name, read in _NIC_PROPERTIES.items():
             having: dict[str, list[NicUnderTest]] = defaultdict(list)
             for nic in nics:
                 having[read(facts[nic])].append(nic)
@@ -79,7 +81,9 @@ def differences(networks: Networks, facts: Mapping[NicUnderTest, NicFactsJson]) 
                 alike += [f"{name} {usual}"] * bool(usual)
                 continue
             majority = 2 * len(most) > len(nics)
-            odd = [f"{_nics(own)}: {value or 'unknown'}" for value, own in (others if majority else groups)]
+            odd = [
+                f"{_nics_text(own)}: {value or 'unknown'}" for value, own in (others if majority else groups)
+            ]
             evidence = _listed(odd, "; ") + f"; the other {len(most)}: {usual or 'unknown'}" * majority
             what = f"the NICs of {network} differ in {name}"
             fix = "configure these NICs alike, or leave some out with --nics"
@@ -88,25 +92,25 @@ def differences(networks: Networks, facts: Mapping[NicUnderTest, NicFactsJson]) 
             yield Finding("nics", Severity.OK, f"the {len(nics)} NICs of {network} have {', '.join(alike)}")
 
 
-def _nics(nics: Sequence[NicUnderTest]) -> str:
+def _nics_text(nics: Sequence[NicUnderTest]) -> str:
     nodes = defaultdict(list)
     for nic in nics:
         nodes[nic.name].append(nic.node)
-    return ", ".join(f"{name} of {compress(own)}" for name, own in nodes.items())
+    return ", ".join(f"{name} of {compress(node_names)}" for name, node_names in nodes.items())
 
 
 def _listed(texts: Sequence[str], separator: str = ", ") -> str:
     return separator.join(first_lines(texts, _SHOWN))
 
 
-def _links(links: Sequence[FabricLink]) -> str:
-    return _listed([one.with_port for one in links])
+def _links_text(links: Sequence[FabricLink]) -> str:
+    return _listed([link.with_port for link in links])
 
 
 def idle(verdict: NetworkVerdict, *, whole_cluster: bool) -> Iterator[Finding]:
     """:param whole_cluster: else it is expected that no flow crosses some links."""
     for fault in verdict.faults:
-        what = f"faulty link {_links([fault.link])}"
+        what = f"faulty link {_links_text([fault.link])}"
         fix = (
             "check the link's cable and both ports"
             if fault.symptom == "loss"
@@ -119,7 +123,7 @@ def idle(verdict: NetworkVerdict, *, whole_cluster: bool) -> Iterator[Finding]:
     if verdict.unknown and whole_cluster:
         what = "some links have had too few probes"
         fix = "check that these links are up and routed, and that the audit includes their nodes and NICs"
-        yield Finding("unknown-links", Severity.WARNING, what, _links(verdict.unknown), fix)
+        yield Finding("unknown-links", Severity.WARNING, what, _links_text(verdict.unknown), fix)
     for network, why in verdict.untraced.items():
         yield Finding(
             "untraced",
@@ -131,7 +135,7 @@ def idle(verdict: NetworkVerdict, *, whole_cluster: bool) -> Iterator[Finding]:
 def loaded(verdict: NetworkVerdict) -> Iterator[Finding]:
     """Loss is only a warning here: a healthy link that is full may drop packets too."""
     for fault in verdict.faults:
-        what = f"link {_links([fault.link])} loses probes under load"
+        what = f"link {_links_text([fault.link])} loses probes under load"
         fix = "if the link loses no probes when idle, check its capacity, buffers and flow control"
         yield Finding("loss-under-load", Severity.WARNING, what, fault.evidence, fix)
     yield from _doubts_or_clear(verdict, "no link loses probes under load")
@@ -139,33 +143,35 @@ def loaded(verdict: NetworkVerdict) -> Iterator[Finding]:
 
 def _doubts_or_clear(verdict: NetworkVerdict, clear: str) -> Iterator[Finding]:
     for doubt in verdict.doubts:
-        candidates = f"candidates: {_links(doubt.candidates)}" if doubt.candidates else ""
+        candidates = f"candidates: {_links_text(doubt.candidates)}" if doubt.candidates else ""
         yield Finding("unsure", Severity.WARNING, f"unsure: {doubt.evidence}", candidates)
     if verdict.state == "clear":
-        seen = (
+        coverage = (
             f"{verdict.seen} of {verdict.seen + verdict.unknown_count} links seen in {verdict.seconds:.0f} s"
         )
-        yield Finding("clear", Severity.OK, f"{clear}: {seen}; loss under {100 * verdict.loss_bound:.2g} %")
+        yield Finding(
+            "clear", Severity.OK, f"{clear}: {coverage}; loss under {100 * verdict.loss_bound:.2g} %"
+        )
 
 
 def bandwidth(report: LinkTestReport) -> list[Finding]:
-    found = []
+    findings = []
     comparison = report.comparison
     for fault in report.faults:
         severity = Severity.REFUSAL if fault.state == "dead" else Severity.WARNING
         what = f"some paths of {fault.network} are {fault.state}"
-        found.append(
+        findings.append(
             Finding(f"{fault.state}-paths", severity, what, f"{_listed(fault.nics)}: {fault.evidence}")
         )
     fix = "leave out NICs with --nics, or allow more time with --within"
-    found += [
+    findings += [
         Finding("not-checked", Severity.WARNING, "the bandwidth test is not complete", note, fix)
         for note in report.notes
     ]
     for network, paths in comparison.paths.items():
-        good = [comparison.results[path].rate for path in paths if path not in comparison.bad]
-        if good:
-            rates = f"usually {rate_text(comparison.usual[network])}, at least {rate_text(min(good))}"
-            what = f"{len(good)} of {len(paths)} paths of {network} are alike: {rates}"
-            found.append(Finding("bandwidth", Severity.OK, what))
-    return merge_similar(found)
+        good_rates = [comparison.results[path].rate for path in paths if path not in comparison.bad]
+        if good_rates:
+            rates = f"usually {rate_text(comparison.usual[network])}, at least {rate_text(min(good_rates))}"
+            what = f"{len(good_rates)} of {len(paths)} paths of {network} are alike: {rates}"
+            findings.append(Finding("bandwidth", Severity.OK, what))
+    return merge_similar(findings)

@@ -50,20 +50,21 @@ class OneWayDelays(NamedTuple):
 
 def pair_lines(flows: FlowReadings) -> PairDelays:
     lines = flows.lines
-    count = len(flows.nics)
+    nic_count = len(flows.nics)
     # The line of a pair that has gone silent is old, and its clocks have drifted since.
-    newest = np.zeros(count, np.int64)
+    newest = np.zeros(nic_count, np.int64)
     np.maximum.at(newest, lines.target, lines.time)
     fresh = lines.time > newest[lines.target] - _STALE_NANOSECONDS
-    keys = lines.source * count + lines.target
-    reverse = lines.target * count + lines.source
-    kept = fresh & (positions(keys[fresh], reverse) >= 0)
-    lines = DelayEnvelopes._make(column[kept] for column in lines)
-    opposite = positions(keys[kept], reverse[kept])
+    keys = lines.source * nic_count + lines.target
+    reverse_keys = lines.target * nic_count + lines.source
+    has_opposite = fresh & (positions(keys[fresh], reverse_keys) >= 0)
+    lines = DelayEnvelopes._make(column[has_opposite] for column in lines)
+    opposite = positions(keys[has_opposite], reverse_keys[has_opposite])
     round_trips = lines.delay + _delays_at(lines, opposite, lines.time - lines.delay)
     networks = np.unique([nic.network for nic in flows.nics], return_inverse=True)[1]
     alike = (
-        networks[lines.source] * 1000 + flows.hops[positions(flows.source * count + flows.target, keys[kept])]
+        networks[lines.source] * 1000
+        + flows.hops[positions(flows.source * nic_count + flows.target, keys[has_opposite])]
     )
     slow = np.zeros(len(alike), np.bool_)
     for kind in np.unique(alike):
@@ -92,11 +93,11 @@ def one_way_delays(flows: FlowReadings, pairs: PairDelays) -> OneWayDelays:
         clocks += np.rint(_least_squares(source, target, weights, residual, len(nodes))).astype(np.int64)
     delay = _delays_at(lines, rows, clocks[target]) - (clocks[target] - clocks[source])
     squares = ((delay - delay[pairs.opposite]) / 2) ** 2 * ~pairs.slow
-    peers = np.bincount(target, ~pairs.slow, len(nodes))
-    variance = np.bincount(target, squares, len(nodes)) / np.maximum(peers, 1)
-    checked = (peers[source] > 1) & (peers[target] > 1)
+    peer_counts = np.bincount(target, ~pairs.slow, len(nodes))
+    variance = np.bincount(target, squares, len(nodes)) / np.maximum(peer_counts, 1)
+    cross_checked = (peer_counts[source] > 1) & (peer_counts[target] > 1)
     error = np.where(
-        checked, np.sqrt(variance[source] + variance[target]), (delay + delay[pairs.opposite]) / 2
+        cross_checked, np.sqrt(variance[source] + variance[target]), (delay + delay[pairs.opposite]) / 2
     )
     return OneWayDelays(delay, error, dict(zip(nodes.tolist(), clocks.tolist(), strict=True)))
 
@@ -107,25 +108,25 @@ def _delays_at(lines: DelayEnvelopes, rows: Integers, times: Integers) -> Intege
 
 
 def _least_squares(
-    source: Integers, target: Integers, weights: _Floats, wanted: _Floats, count: int
+    source: Integers, target: Integers, weights: _Floats, differences: _Floats, count: int
 ) -> _Floats:
-    """Return x for which x[target] - x[source] is closest to `wanted`, by conjugate gradients."""
+    """Return x for which x[target] - x[source] is closest to `differences`, by conjugate gradients."""
 
-    def sums(values: _Floats) -> _Floats:
+    def sum_by_target(values: _Floats) -> _Floats:
         return np.bincount(target, weights * values, count).astype(np.float64)
 
-    scale = np.maximum(sums(np.ones(len(target))), 1e-12)
-    x = np.zeros(count)
-    rest = sums(wanted)
-    direction = rest / scale
-    size = float(rest @ (rest / scale))
-    enough = max(size * 1e-20, 1e-9)
+    scale = np.maximum(sum_by_target(np.ones(len(target))), 1e-12)
+    offsets = np.zeros(count)
+    residual = sum_by_target(differences)
+    direction = residual / scale
+    residual_norm = float(residual @ (residual / scale))
+    tolerance = max(residual_norm * 1e-20, 1e-9)
     for _ in range(_ITERATIONS):
-        change = sums(direction[target] - direction[source])
-        if size < enough or (curvature := float(direction @ change)) <= 0:
+        change = sum_by_target(direction[target] - direction[source])
+        if residual_norm < tolerance or (curvature := float(direction @ change)) <= 0:
             break
-        x = x + size / curvature * direction
-        rest = rest - size / curvature * change
-        size, before = float(rest @ (rest / scale)), size
-        direction = rest / scale + size / before * direction
-    return x
+        offsets = offsets + residual_norm / curvature * direction
+        residual = residual - residual_norm / curvature * change
+        residual_norm, before = float(residual @ (residual / scale)), residual_norm
+        direction = residual / scale + residual_norm / before * direction
+    return offsets

@@ -70,28 +70,30 @@ def find_links(flows: FlowReadings, switches: Mapping[str, str], zones: Mapping[
     :param switches: the names of switches, by address.
     :param zones: the zones of nodes.
     """
-    prefix = np.cumprod(flows.routes >= 0, axis=1).sum(axis=1)
-    whole = (flows.hops >= 0) & (prefix >= flows.hops)
-    untraced, hidden, partly_traced = _untraced(flows, whole)
-    usable = hidden | (~flows.moved & ~flows.varying & (whole | _traced_to_their_end(flows, prefix)))
+    known_hops = np.cumprod(flows.routes >= 0, axis=1).sum(axis=1)
+    fully_traced = (flows.hops >= 0) & (known_hops >= flows.hops)
+    untraced, in_untraced_network, partly_traced = _untraced(flows, fully_traced)
+    usable = in_untraced_network | (
+        ~flows.moved & ~flows.varying & (fully_traced | _traced_to_their_end(flows, known_hops))
+    )
     carrier = np.array([nic.carrier for nic in flows.nics], np.bool_)
     connected = carrier[flows.source] & carrier[flows.target]
     pathless = connected & ~usable
     usable = connected & usable
-    length = np.where(whole, flows.hops, prefix) * (usable & ~hidden)
+    length = np.where(fully_traced, flows.hops, known_hops) * (usable & ~in_untraced_network)
     routes = np.where(np.arange(MAX_HOPS) < length[:, None], flows.routes, -1)
-    built = _Builder(flows, switches, routes, length)
-    built.add_switch_links(np.array([address in switches for address in flows.addresses], np.bool_))
-    built.add_ends_of_traces()
-    built.add_groups(hidden, zones)
-    paths = np.where(usable[:, None], np.column_stack(built.columns), -1)
-    ends, kinds, ports = (np.concatenate(parts) for parts in zip(*built.links, strict=True))
+    builder = _Builder(flows, switches, routes, length)
+    builder.add_switch_links(np.array([address in switches for address in flows.addresses], np.bool_))
+    builder.add_ends_of_traces()
+    builder.add_groups(in_untraced_network, zones)
+    paths = np.where(usable[:, None], np.column_stack(builder.columns), -1)
+    ends, kinds, ports = (np.concatenate(parts) for parts in zip(*builder.links, strict=True))
     crossed = {flows.addresses[port] for port in np.unique(routes[routes >= 0]).tolist()}
-    unused = [one for one in switches if one not in crossed]
+    unused = [address for address in switches if address not in crossed]
     paths = paths[:, (paths >= 0).any(axis=0)]
     return LinkTable(
-        built.names,
-        built.tiers(),
+        builder.names,
+        builder.tiers(),
         ends,
         kinds,
         ports,
@@ -103,14 +105,14 @@ def find_links(flows: FlowReadings, switches: Mapping[str, str], zones: Mapping[
     )
 
 
-def _traced_to_their_end(flows: FlowReadings, prefix: Integers) -> Flags:
+def _traced_to_their_end(flows: FlowReadings, known_hops: Integers) -> Flags:
     """Return the dead flows whose traces end at the fault, and not at a router that has yet to answer.
 
-    :param prefix: for each flow, how many hops are known before the first gap.
+    :param known_hops: for each flow, how many hops are known before the first gap.
     """
     unanswered = np.zeros((len(flows.nics), MAX_HOPS + 1), np.bool_)
-    short = (prefix < flows.hops) & ~flows.moved & ~flows.varying
-    unanswered[flows.source[short], prefix[short]] = True
+    trace_is_short = (known_hops < flows.hops) & ~flows.moved & ~flows.varying
+    unanswered[flows.source[trace_is_short], known_hops[trace_is_short]] = True
     # Dead flows from one NIC to one leaf port most likely end at the same fault, so the longest trace counts.
     dead = np.flatnonzero(flows.hops < 0)
     leaf = np.full(len(flows.nics), -1)
@@ -118,23 +120,25 @@ def _traced_to_their_end(flows: FlowReadings, prefix: Integers) -> Flags:
     keys = flows.source[dead] * (len(flows.addresses) + 1) + leaf[flows.target[dead]] + 1
     group = np.unique(keys, return_inverse=True)[1]
     longest = np.zeros(len(dead), np.int64)
-    np.maximum.at(longest, group, prefix[dead])
-    ended = np.zeros(len(prefix), np.bool_)
-    ended[dead] = (prefix[dead] == longest[group]) & ~unanswered[flows.source[dead], prefix[dead]]
-    return ended
+    np.maximum.at(longest, group, known_hops[dead])
+    ends_at_fault = np.zeros(len(known_hops), np.bool_)
+    ends_at_fault[dead] = (known_hops[dead] == longest[group]) & ~unanswered[
+        flows.source[dead], known_hops[dead]
+    ]
+    return ends_at_fault
 
 
-def _untraced(flows: FlowReadings, whole: Flags) -> tuple[dict[str, str], Flags, Flags]:
+def _untraced(flows: FlowReadings, fully_traced: Flags) -> tuple[dict[str, str], Flags, Flags]:
     """Return why networks have no routes, which flows are in those, and which NICs are partly traced."""
-    names, of_nic = np.unique([nic.network for nic in flows.nics], return_inverse=True)
-    of_flow = of_nic[flows.source]
+    names, network_of_nic = np.unique([nic.network for nic in flows.nics], return_inverse=True)
+    network_of_flow = network_of_nic[flows.source]
     reasons = {}
-    hidden = np.zeros(len(whole), np.bool_)
-    partly = np.zeros(len(flows.nics), np.bool_)
+    in_untraced_network = np.zeros(len(fully_traced), np.bool_)
+    partly_traced = np.zeros(len(flows.nics), np.bool_)
     for number, name in enumerate(names.tolist()):
-        own = of_flow == number
-        routed = own & (flows.hops > 0)
-        if not (own & (flows.hops >= 0)).any():
+        in_network = network_of_flow == number
+        routed = in_network & (flows.hops > 0)
+        if not (in_network & (flows.hops >= 0)).any():
             continue
         if not routed.any():
             reasons[name] = (
@@ -144,13 +148,13 @@ def _untraced(flows: FlowReadings, whole: Flags) -> tuple[dict[str, str], Flags,
             reasons[name] = (
                 "the probes have no fixed routes: the network sprays packets, or routes adaptively"
             )
-        elif (whole | flows.moved)[routed].mean() < 0.5:
-            if (whole & routed & (flows.hops > 1)).any():
-                partly |= of_nic == number
+        elif (fully_traced | flows.moved)[routed].mean() < 0.5:
+            if (fully_traced & routed & (flows.hops > 1)).any():
+                partly_traced |= network_of_nic == number
             else:
                 reasons[name] = "the network's routers do not answer traces, or not yet"
-        hidden |= own & (name in reasons)
-    return reasons, hidden, partly
+        in_untraced_network |= in_network & (name in reasons)
+    return reasons, in_untraced_network, partly_traced
 
 
 class _Builder:
@@ -159,87 +163,89 @@ class _Builder:
     ) -> None:
         self._flows = flows
         self._routes = routes
-        self._length = length
+        self._route_lengths = length
         self.names = [*map(str, flows.nics), UNSEEN]
         self._unseen = count = len(flows.nics)
         # The last element makes the address -1 unseen.
-        self._owner = np.append(
-            self._named([switches.get(one, one) for one in flows.addresses]), self._unseen
+        self._switch_of = np.append(
+            self._add_names([switches.get(address, address) for address in flows.addresses]), self._unseen
         )
-        first = np.full(count, -1)
-        np.maximum.at(first, flows.source, routes[:, 0])
-        self._leaf = self._owner[first]
+        first_hop = np.full(count, -1)
+        np.maximum.at(first_hop, flows.source, routes[:, 0])
+        self._leaf = self._switch_of[first_hop]
         nics = np.arange(count)
         self.links: list[tuple[Integers, Integers, Integers]] = []
         self.columns: list[Integers] = [flows.source, count + flows.target]
         # A bonded NIC has one link for both of its leaves, so neither leaf may be named as that link's end.
-        entered = self._owner[flows.routes[:, 0]]
+        entered = self._switch_of[flows.routes[:, 0]]
         bonded = np.isin(
             nics, flows.source[(entered != self._unseen) & (entered != self._leaf[flows.source])]
         )
         self._only_leaf = np.where(bonded, self._unseen, self._leaf)
-        self._add(LinkKind.NIC, nics, self._only_leaf, np.where(bonded, -1, first))
+        self._add(LinkKind.NIC, nics, self._only_leaf, np.where(bonded, -1, first_hop))
         self._add(LinkKind.NIC, self._only_leaf, nics)
 
-    def add_switch_links(self, named: Flags) -> None:
-        before = self._routes[:, :-1]
-        after = self._routes[:, 1:]
-        crossed = after >= 0
-        before = before[crossed]
-        after = after[crossed]
-        shared = self._shared_addresses(before, after, named)
-        keys = after * len(self.names) + np.where(shared[after], self._owner[before], 0)
+    def add_switch_links(self, is_named: Flags) -> None:
+        from_address = self._routes[:, :-1]
+        to_address = self._routes[:, 1:]
+        crossed = to_address >= 0
+        from_address = from_address[crossed]
+        to_address = to_address[crossed]
+        shared = self._shared_addresses(from_address, to_address, is_named)
+        keys = to_address * len(self.names) + np.where(shared[to_address], self._switch_of[from_address], 0)
         _, sample, link = np.unique(keys, return_index=True, return_inverse=True)
         # A link's source is named after a flow that has answered for its own first hop, if there is any.
         answered = np.flatnonzero(~self._flows.assumed[np.nonzero(crossed)[0]])
         links, firsts = np.unique(link[answered], return_index=True)
         sample[links] = answered[firsts]
         columns = np.full(crossed.shape, -1)
-        port = after[sample]
+        port = to_address[sample]
         columns[crossed] = link + self._add(
-            LinkKind.SWITCHES, self._owner[before[sample]], self._owner[port], port
+            LinkKind.SWITCHES, self._switch_of[from_address[sample]], self._switch_of[port], port
         )
         self.columns += list(columns.T)
 
-    def _shared_addresses(self, before: Integers, after: Integers, named: Flags) -> Flags:
+    def _shared_addresses(self, from_address: Integers, to_address: Integers, is_named: Flags) -> Flags:
         """Return which addresses answer for several ports: those reached from a NIC and from a switch, or
         from two switches that are known to differ.
         """
-        shared = np.zeros(len(named), np.bool_)
-        shared[after[np.isin(after, self._routes[:, 0])]] = True
+        shared = np.zeros(len(is_named), np.bool_)
+        shared[to_address[np.isin(to_address, self._routes[:, 0])]] = True
         while True:
-            known = (named | shared)[before]
-            some = np.zeros(len(named), np.int64)
-            some[after[known]] = self._owner[before[known]]
-            found = after[known & (self._owner[before] != some[after])]
-            if shared[found].all():
+            from_known_switch = (is_named | shared)[from_address]
+            any_predecessor = np.zeros(len(is_named), np.int64)
+            any_predecessor[to_address[from_known_switch]] = self._switch_of[from_address[from_known_switch]]
+            with_two_predecessors = to_address[
+                from_known_switch & (self._switch_of[from_address] != any_predecessor[to_address])
+            ]
+            if shared[with_two_predecessors].all():
                 return shared
-            shared[found] = True
+            shared[with_two_predecessors] = True
 
     def add_ends_of_traces(self) -> None:
         flows = self._flows
-        length = self._length
-        last = self._owner[self._routes[np.arange(len(length)), length - 1]]
+        length = self._route_lengths
+        last_switch = self._switch_of[self._routes[np.arange(len(length)), length - 1]]
         leaf = self._leaf[flows.target]
         # A NIC that does not even reach its own leaf explains these flows by itself.
-        cut = (flows.hops < 0) & (length > 0) & (last != leaf) & (leaf != self._unseen)
-        sources, link = np.unique(last[cut], return_inverse=True)
+        cut_off = (flows.hops < 0) & (length > 0) & (last_switch != leaf) & (leaf != self._unseen)
+        sources, link = np.unique(last_switch[cut_off], return_inverse=True)
         # The next switch is known if it must be the same leaf for all these flows.
         before_leaf = length + 1 == flows.hops.max(initial=0)
-        following = np.where(before_leaf, self._only_leaf[flows.target], self._unseen)[cut]
+        next_switch = np.where(before_leaf, self._only_leaf[flows.target], self._unseen)[cut_off]
         targets = np.zeros(len(sources), np.int64)
-        targets[link] = following
-        targets[link[following != targets[link]]] = self._unseen
-        column = np.full(len(cut), -1)
-        column[cut] = link + self._add(LinkKind.TRACES_END, sources, targets)
+        targets[link] = next_switch
+        targets[link[next_switch != targets[link]]] = self._unseen
+        column = np.full(len(cut_off), -1)
+        column[cut_off] = link + self._add(LinkKind.TRACES_END, sources, targets)
         self.columns.append(column)
 
-    def add_groups(self, hidden: Flags, zones: Mapping[str, str]) -> None:
-        if not hidden.any():
+    def add_groups(self, in_untraced_network: Flags, zones: Mapping[str, str]) -> None:
+        if not in_untraced_network.any():
             return
         flows = self._flows
         start = len(self.names)
-        group = self._named(
+        group = self._add_names(
             [
                 f"zone {zones[nic.node]} in {nic.network}"
                 if nic.node in zones
@@ -249,28 +255,28 @@ class _Builder:
         )
         groups = np.arange(start, len(self.names))
         unseen = np.full(len(groups), self._unseen)
-        several = np.bincount(group)[group] > 1
-        crossing = hidden & (group[flows.source] != group[flows.target])
+        shares_group = np.bincount(group)[group] > 1
+        crossing = in_untraced_network & (group[flows.source] != group[flows.target])
         for nics, ends in ((flows.source, (groups, unseen)), (flows.target, (unseen, groups))):
-            first = self._add(LinkKind.GROUP, *ends)
-            self.columns.append(np.where(crossing & several[nics], first + group[nics] - start, -1))
+            first_link = self._add(LinkKind.GROUP, *ends)
+            self.columns.append(np.where(crossing & shares_group[nics], first_link + group[nics] - start, -1))
 
     def tiers(self) -> Integers:
         ttl = np.arange(1, MAX_HOPS + 1)
         passed = self._routes >= 0
         height = np.where(
-            self._flows.hops[:, None] > 0, np.minimum(ttl, self._length[:, None] + 1 - ttl), ttl
+            self._flows.hops[:, None] > 0, np.minimum(ttl, self._route_lengths[:, None] + 1 - ttl), ttl
         )
         tiers = np.full(len(self.names), -1)
         tiers[: self._unseen] = 0
-        tiers[self._owner[self._routes[passed]]] = height[passed]
+        tiers[self._switch_of[self._routes[passed]]] = height[passed]
         return tiers
 
-    def _named(self, names: list[str]) -> Integers:
+    def _add_names(self, names: list[str]) -> Integers:
         """Append the distinct names, and return the position of each."""
-        found: dict[str, int] = {}
-        numbers = [found.setdefault(name, len(self.names) + len(found)) for name in names]
-        self.names += found
+        positions: dict[str, int] = {}
+        numbers = [positions.setdefault(name, len(self.names) + len(positions)) for name in names]
+        self.names += positions
         return np.array(numbers, np.int64)
 
     def _add(

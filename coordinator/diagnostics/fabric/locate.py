@@ -69,29 +69,31 @@ class _Remainder(NamedTuple):
         return cls(paths, probes, bad, np.ones(len(paths), np.bool_), *totals)
 
     def without(self, link: int) -> _Remainder:
-        gone = np.flatnonzero(self.paths.ravel() == link) // self.paths.shape[1]
-        gone = gone[self.flows[gone]]
+        crossing = np.flatnonzero(self.paths.ravel() == link) // self.paths.shape[1]
+        crossing = crossing[self.flows[crossing]]
         flows = self.flows.copy()
-        flows[gone] = False
-        part = self.of(self.paths[gone], self.probes[gone], self.bad[gone], len(self.tried))
+        flows[crossing] = False
+        part = self.of(self.paths[crossing], self.probes[crossing], self.bad[crossing], len(self.tried))
         return self._replace(flows=flows, tried=self.tried - part.tried, failed=self.failed - part.failed)
 
     def only(self, links: Integers) -> _Remainder:
         """Return the part that concerns these links, which are numbered anew. It is quick to search."""
-        number = np.full(len(self.tried) + 1, -1)
-        number[links] = np.arange(len(links))
-        paths = number[self.paths]
-        own = self.flows & (paths >= 0).any(axis=1)
-        return self.of(paths[own], self.probes[own], self.bad[own], len(links))
+        new_number = np.full(len(self.tried) + 1, -1)
+        new_number[links] = np.arange(len(links))
+        paths = new_number[self.paths]
+        crossing = self.flows & (paths >= 0).any(axis=1)
+        return self.of(paths[crossing], self.probes[crossing], self.bad[crossing], len(links))
 
-    def scores(self, usual: float) -> _Floats:
+    def scores(self, usual_rate: float) -> _Floats:
         """Return how much likelier each link's count is at a rate of its own than at the usual one."""
         scores = np.zeros(len(self.tried))
-        some = self.failed > usual * self.tried
-        tried = self.tried[some]
-        failed = self.failed[some]
-        own = np.minimum(failed / tried, 1 - 1e-9)
-        scores[some] = failed * np.log(own / usual) + (tried - failed) * np.log((1 - own) / (1 - usual))
+        above_usual = self.failed > usual_rate * self.tried
+        tried = self.tried[above_usual]
+        failed = self.failed[above_usual]
+        own_rate = np.minimum(failed / tried, 1 - 1e-9)
+        scores[above_usual] = failed * np.log(own_rate / usual_rate) + (tried - failed) * np.log(
+            (1 - own_rate) / (1 - usual_rate)
+        )
         return scores
 
 
@@ -103,9 +105,9 @@ class _Explanation(NamedTuple):
 
 def link_totals(paths: Integers, values: Integers, links: int) -> _Floats:
     """Return for each link the sum of the values of the flows that cross it."""
-    some = values > 0
-    weights = np.repeat(values[some], paths.shape[1])
-    return np.bincount(paths[some].ravel() + 1, weights, links + 1)[1:].astype(np.float64)
+    nonzero = values > 0
+    weights = np.repeat(values[nonzero], paths.shape[1])
+    return np.bincount(paths[nonzero].ravel() + 1, weights, links + 1)[1:].astype(np.float64)
 
 
 def find_suspects(
@@ -116,84 +118,87 @@ def find_suspects(
 
     :param floor: the share of bad probes that even a healthy link may have.
     """
-    left = _Remainder.of(paths, probes, bad, links)
-    doubtful = max(8.0, math.log(links + 1) + 3)
+    remainder = _Remainder.of(paths, probes, bad, links)
+    least_score = max(8.0, math.log(links + 1) + 3)
     for found in count():
-        if left.scores(floor).max(initial=0) < doubtful:
+        if remainder.scores(floor).max(initial=0) < least_score:
             return
         # The usual rate is that of the rest of the fabric: one that is bad all over has no link to name.
-        rest = left
+        rest = remainder
         for _ in range(_WORST):
             scores = rest.scores(floor)
-            if scores.max() >= doubtful:
+            if scores.max() >= least_score:
                 rest = rest.without(int(scores.argmax()))
-        others = rest if rest.tried.any() else left
+        others = rest if rest.tried.any() else remainder
         share = others.failed.sum() / others.tried.sum()
-        usual = min(0.5, max(floor, 2 * share))
-        strong = found < MAX_SUSPECTS and bool(share < 0.5 and left.scores(usual).max() >= _ENOUGH)
-        before = left.scores(rate := usual if strong else floor)
-        best, together, instead = _best_link(left, rate) if strong else (int(before.argmax()), [], [])
-        rest = left.without(best)
+        usual_rate = min(0.5, max(floor, 2 * share))
+        strong = found < MAX_SUSPECTS and bool(share < 0.5 and remainder.scores(usual_rate).max() >= _ENOUGH)
+        before = remainder.scores(rate := usual_rate if strong else floor)
+        best, together, instead = _best_link(remainder, rate) if strong else (int(before.argmax()), [], [])
+        rest = remainder.without(best)
         explained = before - rest.scores(rate)
         rivals = np.flatnonzero(explained > before[best] - _MARGIN)
         alone = rivals[np.argsort(-explained[rivals], kind="stable")].tolist()
         ranked = [*dict.fromkeys([best, *alone, *together, *instead])]
         certain = strong and len(ranked) == 1 and not together and bool(before[best] >= _ENOUGH)
         rest = reduce(_Remainder.without, together, rest)
-        flows = left.flows & ~rest.flows
-        left = rest
+        flows = remainder.flows & ~rest.flows
+        remainder = rest
         yield SuspectLinks(ranked, strong, certain, flows, int(probes[flows].sum()), int(bad[flows].sum()))
         if not strong:
             return
 
 
-def _best_link(left: _Remainder, usual: float) -> tuple[int, list[int], list[int]]:
+def _best_link(remainder: _Remainder, usual_rate: float) -> tuple[int, list[int], list[int]]:
     """Return the first link of the best explanation. If one without that link is about as good, return also
     the links that only the best has, and those that only the other has.
 
     The link with the highest score may be healthy, and only share flows with several faulty ones. So it is
     left out for as long as that gives a better explanation.
     """
-    numbers = np.flatnonzero(left.scores(usual) > _COST)
-    part = left.only(numbers)
+    candidates = np.flatnonzero(remainder.scores(usual_rate) > _COST)
+    part = remainder.only(candidates)
     barred = list[int]()
-    tried = [best := _explain(part, usual)]
+    explanations = [best := _explain(part, usual_rate)]
     while len(barred) < MAX_SUSPECTS and best.links[0] not in barred:
         barred.append(best.links[0])
         for left_out in {tuple(barred), tuple(barred[-1:])}:
-            tried.append(_explain(part, usual, left_out))
+            explanations.append(_explain(part, usual_rate, left_out))
             # What has replaced it may make others needless, as the links into a spine do those out of it.
-            tried.append(_explain(part, usual, left_out, _lacking(tried[-1], best)))
-        best = max(tried, key=lambda one: one.score)
+            explanations.append(_explain(part, usual_rate, left_out, _lacking(explanations[-1], best)))
+        best = max(explanations, key=lambda one: one.score)
     first = best.links[0]
     close = (
         one
-        for one in tried
+        for one in explanations
         if first not in one.links
         and one.score > best.score - _MARGIN - _CHANCE * (len(_lacking(best, one)) - 1)
         # No probe tells these apart, as a leaf's only NIC from all its links up. Fewer links win.
         and not (len(one.links) > len(best.links) and np.array_equal(one.unexplained, best.unexplained))
     )
     other = max(close, key=lambda one: one.score, default=best)
-    ours, theirs = (numbers[_lacking(*pair)].tolist() for pair in ((best, other), (other, best)))
-    return int(numbers[first]), ours, theirs
+    ours, theirs = (candidates[_lacking(*pair)].tolist() for pair in ((best, other), (other, best)))
+    return int(candidates[first]), ours, theirs
 
 
 def _explain(
-    left: _Remainder, usual: float, barred: Sequence[int] = (), begin: Sequence[int] = ()
+    remainder: _Remainder, usual_rate: float, barred: Sequence[int] = (), preferred: Sequence[int] = ()
 ) -> _Explanation:
     """Take the best link and set its flows aside, for as long as one is worth its cost.
 
-    :param begin: the links to choose from first.
+    :param preferred: the links to choose from first.
     """
     total = 0.0
     links = list[int]()
-    for allowed in (np.array(begin, np.int64), np.delete(np.arange(len(left.tried)), [*barred])):
-        while len(links) < MAX_SUSPECTS and (scores := left.scores(usual)[allowed]).max(initial=0) > _COST:
+    for allowed in (np.array(preferred, np.int64), np.delete(np.arange(len(remainder.tried)), [*barred])):
+        while (
+            len(links) < MAX_SUSPECTS
+            and (scores := remainder.scores(usual_rate)[allowed]).max(initial=0) > _COST
+        ):
             links.append(int(allowed[scores.argmax()]))
             total = total + scores.max() - _COST
-            left = left.without(links[-1])
-    return _Explanation(total, links, left.flows)
+            remainder = remainder.without(links[-1])
+    return _Explanation(total, links, remainder.flows)
 
 
 def _lacking(one: _Explanation, other: _Explanation) -> list[int]:

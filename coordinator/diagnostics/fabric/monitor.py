@@ -64,8 +64,8 @@ class FabricMonitor:
     ) -> None:
         self._read = read
         self._log = log
-        self._reading = threading.Lock()
-        self._begun: float | None = None
+        self._read_lock = threading.Lock()
+        self._read_at: float | None = None
         """When the newest reading began, on the monotonic clock."""
         self._follower: threading.Thread | None = None
         self.newest = LatestVerdict()
@@ -75,11 +75,11 @@ class FabricMonitor:
         share it. Never raises.
         """
         oldest = time.monotonic() - age.total_seconds()
-        with self._reading:
-            if self._begun is None or self._begun < oldest:
-                self._begun, before = time.monotonic(), self.newest
-                self.newest = self._try(were_on=bool(before.verdict or before.problem))
-                if self.newest.problem not in ("", before.problem):
+        with self._read_lock:
+            if self._read_at is None or self._read_at < oldest:
+                self._read_at, previous = time.monotonic(), self.newest
+                self.newest = self._try_to_read(were_on=bool(previous.verdict or previous.problem))
+                if self.newest.problem not in ("", previous.problem):
                     self._log(self.newest.problem)
             return self.newest
 
@@ -97,10 +97,10 @@ class FabricMonitor:
 
     def cpu_seconds(self) -> float:
         """Return the CPU time that the thread of `follow` has used."""
-        thread = self._follower and self._follower.ident
-        return time.clock_gettime(time.pthread_getcpuclockid(thread)) if thread else 0.0
+        thread_id = self._follower and self._follower.ident
+        return time.clock_gettime(time.pthread_getcpuclockid(thread_id)) if thread_id else 0.0
 
-    def _try(self, *, were_on: bool) -> LatestVerdict:
+    def _try_to_read(self, *, were_on: bool) -> LatestVerdict:
         try:
             return LatestVerdict(self._read(), at=time.time())
         except Exception as error:  # its callers have other work, which must go on

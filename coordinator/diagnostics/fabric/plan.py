@@ -35,14 +35,14 @@ def routed_networks(nics: Sequence[NicUnderTest]) -> Networks:
     for nic in sorted(nics):
         if holders[nic.ip] == 1:
             subnets[str(ip_interface(nic.address).network)].append(nic)
-    everybody = len({nic.node for nic in nics})
-    found = defaultdict(list)
+    node_count = len({nic.node for nic in nics})
+    networks = defaultdict(list)
     for subnet, members in subnets.items():
-        whole = len({nic.node for nic in members}) == everybody
+        has_all_nodes = len({nic.node for nic in members}) == node_count
         for nic in members:
-            found[subnet if whole else nic.name + " (IPv6)" * (":" in subnet)].append(nic)
+            networks[subnet if has_all_nodes else nic.name + " (IPv6)" * (":" in subnet)].append(nic)
     return {
-        name: sorted(members) for name, members in found.items() if len({nic.node for nic in members}) > 1
+        name: sorted(members) for name, members in networks.items() if len({nic.node for nic in members}) > 1
     }
 
 
@@ -57,7 +57,7 @@ def plan_flows(
     shuffler, nic_count, flow_count = random.Random(seed), 0, 0  # noqa: S311
     for network, members in networks.items():
         nics = [nic for nic in members if nic in ports]
-        own = [
+        nic_plans = [
             ProbeNicJson(number=number, name=nic.name, address=nic.address, network=network, flows=[])
             for number, nic in enumerate(nics, nic_count)
         ]
@@ -65,20 +65,20 @@ def plan_flows(
         for lonely in sorted(set(range(len(nics))).difference(*pairs)):  # its neighbours are on its own node
             others = [at for at, nic in enumerate(nics) if nic.node != nics[lonely].node]
             pairs += [(lonely, other) for other in shuffler.sample(others, min(2, len(others)))]
-        peers = Counter(end for pair in pairs for end in pair)
-        wanted = max(_LEAST_FLOWS, min(_MOST_FLOWS, _FLOWS_OF_SMALL_NETWORKS // max(len(nics), 1)))
+        peer_counts = Counter(end for pair in pairs for end in pair)
+        flows_per_nic = max(_LEAST_FLOWS, min(_MOST_FLOWS, _FLOWS_OF_SMALL_NETWORKS // max(len(nics), 1)))
         for pair in pairs:
             mtu = min(mtus[nics[end]] for end in pair)
-            for _ in range(-(-wanted // min(peers[end] for end in pair))):
+            for _ in range(-(-flows_per_nic // min(peer_counts[end] for end in pair))):
                 for source, target in (pair, pair[::-1]):
                     peer = nics[target]
                     number = nic_count + target
                     flow = FlowJson(
                         id=flow_count, peer=number, node=peer.node, address=peer.ip, port=ports[peer], mtu=mtu
                     )
-                    own[source]["flows"].append(flow)
+                    nic_plans[source]["flows"].append(flow)
                     flow_count += 1
-        for nic, planned in zip(nics, own, strict=True):
+        for nic, planned in zip(nics, nic_plans, strict=True):
             if planned["flows"]:
                 # The probes of one tick then go to different peers.
                 shuffler.shuffle(planned["flows"])

@@ -79,51 +79,51 @@ def join_readings(
         has not arrived is lost. That tells a dead link from a stopped sender, without clocks.
     """
     nics = [(node, nic) for node, answer in answers.items() for nic in answer["nics"]]
-    numbers = np.array([nic["number"] for _, nic in nics], np.int64)
+    nic_numbers = np.array([nic["number"] for _, nic in nics], np.int64)
 
-    def column(name: str, of: Mapping[str, ProbeReadAnswer] = answers) -> Integers:
-        return np.fromiter(chain.from_iterable(of[node]["flows"][name] for node in answers), np.int64)
+    def column(name: str, reading: Mapping[str, ProbeReadAnswer] = answers) -> Integers:
+        return np.fromiter(chain.from_iterable(reading[node]["flows"][name] for node in answers), np.int64)
 
     ids = column("id")
     opposite = positions(ids, ids ^ 1)
-    kept = opposite >= 0
+    has_both_ends = opposite >= 0
 
-    def own(name: str, of: Mapping[str, ProbeReadAnswer] = answers) -> Integers:
-        return column(name, of)[kept]
+    def at_sender(name: str, reading: Mapping[str, ProbeReadAnswer] = answers) -> Integers:
+        return column(name, reading)[has_both_ends]
 
-    def theirs(name: str) -> Integers:
-        return column(name)[opposite[kept]]
+    def at_receiver(name: str) -> Integers:
+        return column(name)[opposite[has_both_ends]]
 
-    source = positions(numbers, own("nic"))
-    target = positions(numbers, own("peer"))
-    epoch = own("epoch")
-    sent_before = own("sent", earlier) * (own("epoch", earlier) == epoch)
-    highest = theirs("highest") * (theirs("their_epoch") == epoch)
+    source = positions(nic_numbers, at_sender("nic"))
+    target = positions(nic_numbers, at_sender("peer"))
+    epoch = at_sender("epoch")
+    sent_before = at_sender("sent", earlier) * (at_sender("epoch", earlier) == epoch)
+    highest_arrived = at_receiver("highest") * (at_receiver("their_epoch") == epoch)
     steady = np.array([nic["steady"] for _, nic in nics], np.bool_)
-    missing = np.clip(sent_before - highest, 0, own("recent")) * steady[target]
+    missing = np.clip(sent_before - highest_arrived, 0, at_sender("recent")) * steady[target]
     addresses, routes = _routes(answers)
-    lost = theirs("lost")
+    lost = at_receiver("lost")
     columns = (answer["flows"] for answer in answers.values())
-    assumed = chain.from_iterable(one.get("assumed", [0] * len(one["id"])) for one in columns)
+    assumed = chain.from_iterable(flows.get("assumed", [0] * len(flows["id"])) for flows in columns)
     return FlowReadings(
         nics=[
             ProbedNic(node, nic["name"], nic["address"], nic["network"], nic["carrier"]) for node, nic in nics
         ],
         addresses=addresses,
-        ids=ids[kept],
+        ids=ids[has_both_ends],
         source=source,
         target=target,
-        routes=routes[kept],
-        hops=theirs("hops"),
-        moved=own("revision") != own("revision", earlier),
-        varying=own("varying") > 0,
-        assumed=np.fromiter(assumed, np.bool_)[kept],
-        sent=theirs("expected") + missing,
+        routes=routes[has_both_ends],
+        hops=at_receiver("hops"),
+        moved=at_sender("revision") != at_sender("revision", earlier),
+        varying=at_sender("varying") > 0,
+        assumed=np.fromiter(assumed, np.bool_)[has_both_ends],
+        sent=at_receiver("expected") + missing,
         lost=lost + missing,
-        lost_small=lost - theirs("lost_full"),
-        timed=theirs("timed"),
-        late=theirs("late"),
-        lines=_lines(answers, numbers),
+        lost_small=lost - at_receiver("lost_full"),
+        timed=at_receiver("timed"),
+        late=at_receiver("late"),
+        lines=_lines(answers, nic_numbers),
         seconds=float(np.median([answer["seconds"] for answer in answers.values()] or [0])),
     )
 
@@ -136,7 +136,8 @@ def opposite_ages(answers: Mapping[str, ProbeReadAnswer]) -> dict[str, list[int]
         for one, age in zip(answer["flows"]["id"], answer["flows"]["age"], strict=True)
     }
     return {
-        node: [ages.get(one ^ 1, ABSENT) for one in answer["flows"]["id"]] for node, answer in answers.items()
+        node: [ages.get(flow_id ^ 1, ABSENT) for flow_id in answer["flows"]["id"]]
+        for node, answer in answers.items()
     }
 
 
@@ -145,8 +146,8 @@ def positions(keys: Integers, wanted: Integers) -> Integers:
     if not len(keys):
         return np.full(len(wanted), -1, np.int64)
     order = keys.argsort()
-    found = order[np.minimum(keys.searchsorted(wanted, sorter=order), len(keys) - 1)]
-    return np.where(keys[found] == wanted, found, -1)
+    nearest = order[np.minimum(keys.searchsorted(wanted, sorter=order), len(keys) - 1)]
+    return np.where(keys[nearest] == wanted, nearest, -1)
 
 
 def _routes(answers: Mapping[str, ProbeReadAnswer]) -> tuple[list[str], Integers]:
@@ -159,11 +160,13 @@ def _routes(answers: Mapping[str, ProbeReadAnswer]) -> tuple[list[str], Integers
     return list(known), np.concatenate(parts)
 
 
-def _lines(answers: Mapping[str, ProbeReadAnswer], numbers: Integers) -> DelayEnvelopes:
+def _lines(answers: Mapping[str, ProbeReadAnswer], nic_numbers: Integers) -> DelayEnvelopes:
     rows = [line for answer in answers.values() for line in answer["lines"]]
     source, target, time, delay = np.array([line[:4] for line in rows], np.int64).reshape(-1, 4).T
-    source = positions(numbers, source)
-    target = positions(numbers, target)
-    kept = source >= 0
+    source = positions(nic_numbers, source)
+    target = positions(nic_numbers, target)
+    has_source = source >= 0
     slopes = np.array([line[4] for line in rows], np.float64)
-    return DelayEnvelopes(source[kept], target[kept], time[kept], delay[kept], slopes[kept])
+    return DelayEnvelopes(
+        source[has_source], target[has_source], time[has_source], delay[has_source], slopes[has_source]
+    )

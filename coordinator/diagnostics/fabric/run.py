@@ -87,22 +87,25 @@ class ProbeRun:
 
     def _open_ports(self, networks: Networks, nodes: list[str], seconds: float) -> dict[NicUnderTest, int]:
         """Have the nodes open a port on each NIC of these networks, and note who is left out."""
-        own: dict[str, dict[str, NicUnderTest]] = defaultdict(dict)
+        nics_by_node: dict[str, dict[str, NicUnderTest]] = defaultdict(dict)
         for nic in (nic for members in networks.values() for nic in members):
-            own[nic.node][nic.name] = nic
+            nics_by_node[nic.node][nic.name] = nic
         self.left_out |= {fault.nics[0]: fault.evidence for fault in missing_nics(networks, nodes)}
         self.left_out |= dict.fromkeys(
-            set(nodes) - own.keys(), "none of its chosen NICs shares a name or subnet with another node's NIC"
+            set(nodes) - nics_by_node.keys(),
+            "none of its chosen NICs shares a name or subnet with another node's NIC",
         )
         questions = {
             node: ProbeOpenQuestion(
-                run=self.id, nics={n.name: n.ip for n in nics.values()}, seconds=seconds + _GRACE_SECONDS
+                run=self.id,
+                nics={nic.name: nic.ip for nic in nics.values()},
+                seconds=seconds + _GRACE_SECONDS,
             )
-            for node, nics in own.items()
+            for node, nics in nics_by_node.items()
         }
         ports: dict[NicUnderTest, int] = {}
         for node, opened in self._set_up(probes.PROBE_OPEN, questions).items():
-            ports |= {own[node][name]: port for name, port in opened["ports"].items()}
+            ports |= {nics_by_node[node][name]: port for name, port in opened["ports"].items()}
             self.left_out |= {f"{node}:{name}": why for name, why in opened["errors"].items()}
         return ports
 
@@ -131,11 +134,13 @@ class ProbeRun:
             for node, nics in plans.items()
         }
         nics = [nic for node in self._set_up(probes.PROBE_START, starts) for nic in plans[node]]
-        odd = [name for name, members in networks.items() if len({mtus[nic] for nic in members}) > 1]
+        with_mixed_mtus = [
+            name for name, members in networks.items() if len({mtus[nic] for nic in members}) > 1
+        ]
         self.notes += [
             f"the MTUs in {name} differ, so each pair of NICs probes with the smaller MTU: "
             "see `network audit`"
-            for name in odd
+            for name in with_mixed_mtus
         ]
         return f"{len(nics)} NICs probe over {sum(len(nic['flows']) for nic in nics):,} flows"
 
@@ -151,25 +156,26 @@ class ProbeRun:
         :param required: the nodes without which the network is not clear.
         """
         silent = dict(self.left_out)
-        first = ProbeReadQuestion(run=self.id, seconds=seconds, retrace=[], ages=None)
-        earlier = self._read({node: first for node in self.clients if node not in silent}, silent)
+        first_question = ProbeReadQuestion(run=self.id, seconds=seconds, retrace=[], ages=None)
+        earlier = self._read({node: first_question for node in self.clients if node not in silent}, silent)
         retrace = set[int]()
         traced = set[int]()
         for _ in range(_READINGS):
             time.sleep(_IN_FLIGHT_SECONDS)
             questions = {
-                node: first | {"ages": ages, "retrace": [*retrace.intersection(earlier[node]["flows"]["id"])]}
+                node: first_question
+                | {"ages": ages, "retrace": [*retrace.intersection(earlier[node]["flows"]["id"])]}
                 for node, ages in opposite_ages(earlier).items()
             }
             answers = self._read(questions, silent)
             flows = join_readings(earlier, answers)
             table = find_links(flows, self.file.switches, self.file.zones)
             pairs = pair_lines(flows)
-            judge = FabricAnalysis(
+            analysis = FabricAnalysis(
                 flows, table, pairs, self.file.switches, silent, required, cache(_name_in_dns)
             )
-            found = judge.verdict(symptoms)
-            retrace = set(found.suspect_flows) - traced
+            verdict = analysis.verdict(symptoms)
+            retrace = set(verdict.suspect_flows) - traced
             if not retrace:
                 break
             earlier = answers
@@ -184,13 +190,13 @@ class ProbeRun:
             strict=True,
         )
         delays = [
-            OneWayDelay(names[a], names[b], round(ns / 1e3, 1), round(error / 1e3, 1))
-            for a, b, ns, error in rows
+            OneWayDelay(names[source], names[target], round(delay_ns / 1e3, 1), round(error_ns / 1e3, 1))
+            for source, target, delay_ns, error_ns in rows
         ]
         # Older agents do not say. The shipped manifests give them this store, and no `hostNetwork`.
-        assumed = isinstance(self.file.store, KubernetesConfig)
-        pod_network = any(answer.get("pod_network", assumed) for answer in answers.values())
-        return replace(found, delays=delays, pod_network=pod_network)
+        in_kubernetes = isinstance(self.file.store, KubernetesConfig)
+        pod_network = any(answer.get("pod_network", in_kubernetes) for answer in answers.values())
+        return replace(verdict, delays=delays, pod_network=pod_network)
 
     def stop(self) -> dict[str, CwError]:
         """End the run, and return the errors of the nodes that could not be told."""
@@ -230,7 +236,10 @@ class ProbeRun:
     ) -> dict[str, AnswerT | CwError]:
         limit += len(questions) * _PER_NODE
         return ask_at_once(
-            {node: self.clients[node].ask_async(topic, one, limit) for node, one in questions.items()}
+            {
+                node: self.clients[node].ask_async(topic, question, limit)
+                for node, question in questions.items()
+            }
         )
 
 
@@ -276,19 +285,19 @@ def probing(
 
 def turn_on(settings: Settings, nodes: Sequence[str], choice: str, dscp: int) -> tuple[str, dict[str, str]]:
     """Replace the run that is always on. Return what runs, and why nodes and NICs are left out."""
-    before = _always_on(settings)[0]
+    old_nodes = _always_on(settings)[0]
     with _connected(settings, ALWAYS_ON, nodes) as run:
         # First, so that `turn_off` finds the nodes of a command that is killed.
-        _record(settings, [*dict.fromkeys([*before, *nodes])], {})
+        _record(settings, [*dict.fromkeys([*old_nodes, *nodes])], {})
         try:
-            started = run.start(choice, dscp, 0)
+            summary = run.start(choice, dscp, 0)
         except CwError:
-            _record(settings, before, {})
+            _record(settings, old_nodes, {})
             raise
-    with _connected(settings, ALWAYS_ON, [node for node in before if node not in nodes]) as former:
+    with _connected(settings, ALWAYS_ON, [node for node in old_nodes if node not in nodes]) as former:
         former.stop()
     _record(settings, nodes, run.left_out)
-    return started, run.left_out
+    return summary, run.left_out
 
 
 def turn_off(settings: Settings, nodes: Sequence[str]) -> dict[str, CwError]:

@@ -214,16 +214,16 @@ class FabricAnalysis:
     def verdict(self, symptoms: Collection[Symptom] = _SYMPTOMS) -> NetworkVerdict:
         flows = self.flows
         table = self.table
-        count = len(self.table.kinds)
-        found = _Suspicions()
+        link_count = len(self.table.kinds)
+        suspicions = _Suspicions()
         for nic in (at for at, nic in enumerate(flows.nics) if not nic.carrier):
             link = self._link(nic, self.look_up)
-            found.faults.append(FabricFault(link, "loss", 1.0, "the NIC is down, or has no carrier"))
-            found.marks |= {nic: True, len(flows.nics) + nic: True}
+            suspicions.faults.append(FabricFault(link, "loss", 1.0, "the NIC is down, or has no carrier"))
+            suspicions.marks |= {nic: True, len(flows.nics) + nic: True}
         for symptom in symptoms:
-            self._examine(symptom, found)
-        doubts = found.doubts
-        marks = found.marks
+            self._examine(symptom, suspicions)
+        doubts = suspicions.doubts
+        marks = suspicions.marks
         if flows.sent.any() and (flows.hops < 0).all():
             doubts = [
                 InconclusiveFinding(
@@ -232,28 +232,30 @@ class FabricAnalysis:
             ]
         if "queue" in symptoms:
             doubts += self._standing_queues(marks)
-        probes_of, lost = (link_totals(table.paths, values, count) for values in (flows.sent, flows.lost))
+        probes_of, lost = (
+            link_totals(table.paths, values, link_count) for values in (flows.sent, flows.lost)
+        )
         seen = probes_of >= LEAST_PROBES
         unseen = np.setdiff1d(
             np.flatnonzero(~seen & (table.kinds != LinkKind.GROUP)), np.array([*marks], np.int64)
         )
-        of_nics = {
+        node_of_unseen_link = {
             one: flows.nics[one % len(flows.nics)].node
             for one in unseen[unseen < 2 * len(flows.nics)].tolist()
         }
         doubts += self._gaps(
-            of_nics,
+            node_of_unseen_link,
             enough=bool(seen.sum() > _SEEN_SHARE * (seen.sum() + len(unseen))),
             queues="queue" in symptoms,
         )
-        unknown = [self._link(one) for one in unseen[:MAX_UNKNOWN].tolist()]
+        unknown = [self._link(number) for number in unseen[:MAX_UNKNOWN].tolist()]
         unknown += [
-            FabricLink(UNSEEN, self.switches[one], "switches", one)
-            for one in table.unused[: MAX_UNKNOWN - len(unknown)]
+            FabricLink(UNSEEN, self.switches[address], "switches", address)
+            for address in table.unused[: MAX_UNKNOWN - len(unknown)]
         ]
         bounds = (lost + 3 + 1.7 * np.sqrt(lost))[seen] / probes_of[seen]
         return NetworkVerdict(
-            faults=found.faults,
+            faults=suspicions.faults,
             doubts=doubts,
             seconds=flows.seconds,
             seen=int(seen.sum()),
@@ -261,17 +263,17 @@ class FabricAnalysis:
             loss_bound=min(1.0, float(bounds.max())) if seen.any() else 1.0,
             unknown=unknown,
             unknown_count=len(unseen) + len(table.unused),
-            unseen_nodes=set(of_nics.values()),
+            unseen_nodes=set(node_of_unseen_link.values()),
             untraced=table.untraced,
             silent=self.silent,
             drawn=list(self._drawn(marks, seen.tolist())),
-            suspect_flows=found.flows,
+            suspect_flows=suspicions.flows,
             nodes=frozenset(nic.node for nic in flows.nics),
-            affected=found.affected,
-            unnamed=found.unnamed,
+            affected=suspicions.affected,
+            unnamed=suspicions.unnamed,
         )
 
-    def _examine(self, symptom: Symptom, found: _Suspicions) -> None:
+    def _examine(self, symptom: Symptom, suspicions: _Suspicions) -> None:
         """Add the links that lose probes, or else those that delay them."""
         flows = self.flows
         table = self.table
@@ -291,25 +293,25 @@ class FabricAnalysis:
             if premature:
                 evidence += "; routers have answered only some traces, so probe for longer"
             if certain:
-                found.faults.append(fault)
+                suspicions.faults.append(fault)
             else:
-                found.doubts.append(InconclusiveFinding(evidence, links))
+                suspicions.doubts.append(InconclusiveFinding(evidence, links))
                 if suspect.strong and (table.kinds[suspect.links] == LinkKind.SWITCHES).all():
-                    found.unnamed.append(
+                    suspicions.unnamed.append(
                         replace(
                             fault, evidence=f"{evidence}; the fault may be on another link between switches"
                         )
                     )
-            found.affected |= self._affected(links[0], suspect)
-            found.marks |= {number: found.marks.get(number) or certain for number in numbers}
-            found.flows += flows.ids[suspect.flows].tolist()
+            suspicions.affected |= self._affected(links[0], suspect)
+            suspicions.marks |= {number: suspicions.marks.get(number) or certain for number in numbers}
+            suspicions.flows += flows.ids[suspect.flows].tolist()
         # Flows whose route is not known can name no link, but do not clear any either.
         tried = int(probes[table.pathless].sum())
         failed = int(bad[table.pathless].sum())
         if failed >= 3 + 3 * floor * tried:
             what = "lost" if symptom == "loss" else "late"
             where = "on flows whose route is changing, or has a switch that does not answer traces"
-            found.doubts.append(InconclusiveFinding(f"{failed:,} probes {what} {where}"))
+            suspicions.doubts.append(InconclusiveFinding(f"{failed:,} probes {what} {where}"))
 
     def _unproven(
         self, suspects: list[SuspectLinks], probes: Integers, bad: Integers, floor: float
@@ -321,11 +323,15 @@ class FabricAnalysis:
         assumed = self.flows.assumed
         source, target = table.tiers[table.ends].T
         at_first_hop = np.where(table.kinds == LinkKind.NIC, target, source) == 1
-        links = {int(one.links[0]) for one in suspects if one.certain and at_first_hop[one.links[0]]}
+        links = {
+            int(suspect.links[0])
+            for suspect in suspects
+            if suspect.certain and at_first_hop[suspect.links[0]]
+        }
         if not links or not assumed.any():
             return set()
         proven = find_suspects(table.paths, probes * ~assumed, bad * ~assumed, len(table.kinds), floor)
-        return links - {int(one.links[0]) for one in proven if one.certain}
+        return links - {int(suspect.links[0]) for suspect in proven if suspect.certain}
 
     def _affected(self, link: FabricLink, suspect: SuspectLinks) -> dict[FabricLink, set[str]]:
         """A link of a leaf may slow the nodes on that leaf, and those whose flows cross it."""
@@ -377,18 +383,20 @@ class FabricAnalysis:
         round trips, which have no direction.
         """
         targets = self.pairs.lines.target
-        count = len(self.flows.nics)
-        slow = np.bincount(targets, self.pairs.slow, count)
-        peers = np.bincount(targets, minlength=count)
-        for nic in np.flatnonzero((slow > 1) & (slow >= _SLOW_SHARE * peers)).tolist()[:MAX_CANDIDATES]:
-            if marks.keys().isdisjoint(links := (nic, count + nic)):
+        nic_count = len(self.flows.nics)
+        slow_peers = np.bincount(targets, self.pairs.slow, nic_count)
+        peers = np.bincount(targets, minlength=nic_count)
+        for nic in np.flatnonzero((slow_peers > 1) & (slow_peers >= _SLOW_SHARE * peers)).tolist()[
+            :MAX_CANDIDATES
+        ]:
+            if marks.keys().isdisjoint(links := (nic, nic_count + nic)):
                 marks |= dict.fromkeys(links, False)
                 what = (
                     f"even the fastest round trips of {self.flows.nics[nic]} are {_LATE} longer than others"
                 )
                 yield InconclusiveFinding(
                     f"{what}: a standing queue, or a long cable",
-                    [self._link(one, self.look_up) for one in links],
+                    [self._link(number, self.look_up) for number in links],
                 )
 
     def _gaps(
@@ -403,37 +411,37 @@ class FabricAnalysis:
             yield InconclusiveFinding(
                 f"{absent[0]} is left out{more}: {self.silent[absent[0]]}", left_out=absent[0]
             )
-        few = [link for link, node in unseen.items() if node in required or not required]
-        if few or not enough:
+        unseen_links = [link for link, node in unseen.items() if node in required or not required]
+        if unseen_links or not enough:
             yield InconclusiveFinding(
                 f"too few probes have been counted: a link needs {LEAST_PROBES}",
-                list(map(self._link, few[:MAX_CANDIDATES])),
+                list(map(self._link, unseen_links[:MAX_CANDIDATES])),
             )
         elif queues:
             arrived = np.bincount(flows.source, flows.sent - flows.lost, len(flows.nics))
             untimed = (arrived >= LEAST_PROBES) & (
                 np.bincount(flows.source, flows.timed, len(flows.nics)) == 0
             )
-            nodes = Counter(
+            nic_names = Counter(
                 flows.nics[nic].name for nic in np.flatnonzero(untimed) if flows.nics[nic].node in required
             )
-            if nodes:
+            if nic_names:
                 yield InconclusiveFinding(
-                    f"queues can't be seen: probes from {nodes_text(nodes)} have no timestamps yet, "
+                    f"queues can't be seen: probes from {nodes_text(nic_names)} have no timestamps yet, "
                     "or the NIC's driver gives none"
                 )
 
     def _drawn(self, marks: Mapping[int, bool], seen: list[bool]) -> Iterator[DrawnLink]:
         ends = self.table.ends
         tiers = self.table.tiers[self.table.ends]
-        chosen = (tiers >= 0).all(axis=1)
-        if chosen.sum() > MAX_DRAWN:
-            chosen &= np.isin(ends, ends[list(marks)]).any(axis=1)
-        numbers = sorted(np.flatnonzero(chosen).tolist(), key=lambda one: one not in marks)[:MAX_DRAWN]
-        for one in numbers:
-            link = self._link(one)
-            heights = (int(tiers[one, 0]), int(tiers[one, 1]))
-            if one in marks:
-                yield DrawnLink(link, heights, "faulty" if marks[one] else "candidate")
+        is_drawn = (tiers >= 0).all(axis=1)
+        if is_drawn.sum() > MAX_DRAWN:
+            is_drawn &= np.isin(ends, ends[list(marks)]).any(axis=1)
+        numbers = sorted(np.flatnonzero(is_drawn).tolist(), key=lambda one: one not in marks)[:MAX_DRAWN]
+        for number in numbers:
+            link = self._link(number)
+            heights = (int(tiers[number, 0]), int(tiers[number, 1]))
+            if number in marks:
+                yield DrawnLink(link, heights, "faulty" if marks[number] else "candidate")
             else:
-                yield DrawnLink(link, heights, "clear" if seen[one] else "unknown")
+                yield DrawnLink(link, heights, "clear" if seen[number] else "unknown")

@@ -52,21 +52,21 @@ class PathComparison:
     def __init__(self, networks: Networks, results: Mapping[NicPath, PathResult], factor: float) -> None:
         self.networks = networks
         self.results = results
-        home = {nic: name for name, nics in networks.items() for nic in nics}
+        network_of = {nic: name for name, nics in networks.items() for nic in nics}
         self.paths: dict[str, list[NicPath]] = {name: [] for name in networks}
         for path in results:
-            self.paths[home[path[0]]].append(path)
+            self.paths[network_of[path[0]]].append(path)
         self.usual = {name: self._usual(paths) for name, paths in self.paths.items()}
         # A network that is slow as a whole shows only beside another one of the same nominal speed.
         speed = {name: median_high(nic.speed for nic in nics) for name, nics in networks.items()}
         self._expected = {}
-        for name, own in self.usual.items():
+        for name, usual_rate in self.usual.items():
             best = max(rate for other, rate in self.usual.items() if speed[other] == speed[name])
-            self._expected[name] = best if own * factor < best else own
+            self._expected[name] = best if usual_rate * factor < best else usual_rate
         self.bad = {
             path
             for path, result in results.items()
-            if not result.rate or result.rate * factor < self._expected[home[path[0]]]
+            if not result.rate or result.rate * factor < self._expected[network_of[path[0]]]
         }
 
     def _usual(self, paths: Sequence[NicPath]) -> float:
@@ -81,13 +81,13 @@ class PathComparison:
         """Return the faulty NICs, switches and pairs of NICs that explain the bad paths, dead ones before
         slow ones.
         """
-        found = []
+        faults = []
         for name, paths in self.paths.items():
             dead = {path for path in paths if not self.results[path].rate}
             alive = [path for path in paths if path not in dead]
             for among, bad in ((paths, dead), (alive, self.bad.intersection(alive))):
-                found += [self._fault(name, *cause) for cause in _causes(among, bad)]
-        return sorted(found, key=lambda fault: fault.state)
+                faults += [self._fault(name, *cause) for cause in _causes(among, bad)]
+        return sorted(faults, key=lambda fault: fault.state)
 
     def _fault(
         self, network: str, kind: LinkFaultKind, nics: Sequence[NicUnderTest], paths: Sequence[NicPath]
@@ -102,8 +102,12 @@ class PathComparison:
         elif kind == "pair":
             where = "both ways"
         elif kind == "switch":
-            whole = {nic for path in paths for nic in path} == set(nics)
-            where = "between all of them" if whole else "between these NICs and the rest of the network"
+            is_whole_network = {nic for path in paths for nic in path} == set(nics)
+            where = (
+                "between all of them"
+                if is_whole_network
+                else "between these NICs and the rest of the network"
+            )
         else:
             ways = sorted({"sending" if sender in nics else "receiving" for sender, _ in paths}, reverse=True)
             where = f"{' and '.join(ways)}, on {len(paths)} paths"
@@ -118,16 +122,16 @@ def _causes(
     """
     if not bad:
         return
-    left = set(bad)
+    unexplained = set(bad)
     for kind, nics in _suspects(paths, bad):
-        explained = [path for path in left if (path[0] in nics) != (path[1] in nics)]
+        explained = [path for path in unexplained if (path[0] in nics) != (path[1] in nics)]
         if kind == "switch" and not explained:  # the whole network
-            explained = [path for path in left if nics.issuperset(path)]
+            explained = [path for path in unexplained if nics.issuperset(path)]
         if explained:
-            left.difference_update(explained)
+            unexplained.difference_update(explained)
             yield kind, sorted(nics), sorted(explained)
     pairs = defaultdict(list)
-    for path in sorted(left):
+    for path in sorted(unexplained):
         pairs[min(path), max(path)].append(path)
     for pair, explained in pairs.items():
         yield "pair", list(pair), explained
@@ -172,9 +176,9 @@ def _sides(nics: set[NicUnderTest], good: Iterable[NicPath]) -> list[set[NicUnde
     """Split the NICs into groups whose members reach each other over paths that tested good, smallest group
     first.
     """
-    side = {nic: {nic} for nic in nics}
-    for one, other in good:
-        if side[one] is not side[other]:
-            joined = side[one] | side[other]
-            side.update(dict.fromkeys(joined, joined))
-    return sorted((side[nic] for nic in sorted(nics) if nic == min(side[nic])), key=len)
+    side_of = {nic: {nic} for nic in nics}
+    for sender, receiver in good:
+        if side_of[sender] is not side_of[receiver]:
+            joined = side_of[sender] | side_of[receiver]
+            side_of.update(dict.fromkeys(joined, joined))
+    return sorted((side_of[nic] for nic in sorted(nics) if nic == min(side_of[nic])), key=len)

@@ -42,11 +42,11 @@ def networks_of(nics: Sequence[NicUnderTest]) -> Networks:
     An address that several NICs have is left out: as a rule, it is that of a bridge inside each node.
     """
     holders = Counter(nic.ip for nic in nics)
-    found = defaultdict(list)
+    subnets = defaultdict(list)
     for nic in sorted(nics):
         if holders[nic.ip] == 1:
-            found[str(ip_interface(nic.address).network)].append(nic)
-    return {name: members for name, members in found.items() if len({nic.node for nic in members}) > 1}
+            subnets[str(ip_interface(nic.address).network)].append(nic)
+    return {name: members for name, members in subnets.items() if len({nic.node for nic in members}) > 1}
 
 
 def max_rounds(networks: Networks) -> int:

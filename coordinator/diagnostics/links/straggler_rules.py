@@ -147,14 +147,14 @@ def find_straggler(groups: Sequence[CommunicatorTimes], lanes: Sequence[LaneStat
     """
     groups = [group for group in groups if group.size > 1]
     timed = [group for group in groups if group.timed]
-    ranks = _find_slow_ranks(timed)
-    if ranks.node is not None:
-        return ranks
+    rank_verdict = _find_slow_ranks(timed)
+    if rank_verdict.node is not None:
+        return rank_verdict
     if len(timed) < len(groups):
         # Ranks that wait for a late one in an untimed communicator look equal in all others.
         why = "NCCL gives no true times for a communicator that has done an all-to-all, or sent to itself"
-        ranks = unknown(why, *(ranks.evidence if timed else ()))
-    return _find_slow_link(lanes, ranks_equal=ranks.kind == "none") or ranks
+        rank_verdict = unknown(why, *(rank_verdict.evidence if timed else ()))
+    return _find_slow_link(lanes, ranks_equal=rank_verdict.kind == "none") or rank_verdict
 
 
 def _find_slow_ranks(groups: Sequence[CommunicatorTimes]) -> Straggler:
@@ -183,8 +183,8 @@ def _clear_all_ranks(splits: Sequence[_RankSplit], everyone: set[RankId]) -> Str
         return unknown(
             "there was one long wait: the job was paused, or made too few steps in the measured period"
         )
-    most = max(split.share for split in splits)
-    why = f"the slowest ranks cost the others {most:.0%} of the time; {_LATE:.0%} counts as slow"
+    largest_share = max(split.share for split in splits)
+    why = f"the slowest ranks cost the others {largest_share:.0%} of the time; {_LATE:.0%} counts as slow"
     return Straggler("none", evidence=[why])
 
 
@@ -213,14 +213,14 @@ def _compared_with(rank: RankId, splits: Sequence[_RankSplit]) -> set[RankId]:
     A job is reported as having no slow rank only if this covers all its ranks, because the ranks of a slow
     node look equally fast when compared only with each other.
     """
-    found = {rank}
-    before = 0
-    while len(found) > before:
-        before = len(found)
+    compared = {rank}
+    previous_count = 0
+    while len(compared) > previous_count:
+        previous_count = len(compared)
         for split in splits:
-            if not found.isdisjoint(ranks := split.late + split.waiting):
-                found.update(ranks)
-    return found
+            if not compared.isdisjoint(ranks := split.late + split.waiting):
+                compared.update(ranks)
+    return compared
 
 
 def _best_split(group: CommunicatorTimes) -> _RankSplit | None:
@@ -234,13 +234,13 @@ def _best_split(group: CommunicatorTimes) -> _RankSplit | None:
 
 
 def _split(group: CommunicatorTimes, numbers: Sequence[int]) -> _RankSplit | None:
-    def passed(start: int, end: int) -> float:
+    def seconds_between(start: int, end: int) -> float:
         return max(1e-6, median(marks[end].at - marks[start].at for marks in group.marks.values()))
 
-    if len(numbers) <= SLICES or (seconds := passed(numbers[0], numbers[-1])) < MIN_SECONDS:
+    if len(numbers) <= SLICES or (seconds := seconds_between(numbers[0], numbers[-1])) < MIN_SECONDS:
         return None
     slices = list(pairwise(numbers[i * (len(numbers) - 1) // SLICES] for i in range(SLICES + 1)))
-    lengths = [passed(*one) for one in slices]
+    lengths = [seconds_between(*one) for one in slices]
     inside = {
         rank: [marks[end].inside - marks[start].inside for start, end in slices]
         for rank, marks in group.marks.items()
@@ -275,7 +275,7 @@ def _find_slow_link(lanes: Sequence[LaneStats], *, ranks_equal: bool) -> Straggl
         if lane.samples >= MIN_SECONDS and lane.source.node != lane.target.node:
             by_link[lane.source, lane.target].append(lane)
     # A link is as good as its best connection.
-    links = [max(found, key=lambda lane: lane.rate) for found in by_link.values()]
+    links = [max(link_lanes, key=lambda lane: lane.rate) for link_lanes in by_link.values()]
     links.sort(key=lambda link: link.rate)
     if not links:
         return None
@@ -292,9 +292,9 @@ def _find_slow_link(lanes: Sequence[LaneStats], *, ranks_equal: bool) -> Straggl
             evidence.append(f"{_rate_text(link)} and is busy {busy:.0%} of the time; {_rate_text(better)}")
     if not slow:
         return None
-    shared = set.intersection(*({link.source, link.target} for link in slow))
-    if len(shared) == 1:
-        (end,) = shared
+    shared_ends = set.intersection(*({link.source, link.target} for link in slow))
+    if len(shared_ends) == 1:
+        (end,) = shared_ends
         return Straggler("link", end.node, link=str(end), evidence=evidence[:_SHOWN])
     return Straggler("link", link=f"{slow[0].source} -> {slow[0].target}", evidence=evidence[:_SHOWN])
 

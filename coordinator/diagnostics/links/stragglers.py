@@ -37,7 +37,7 @@ class StragglerMonitor:
         self._job = job
         self._cluster = cluster
         self._since = time.monotonic()
-        self._to_clear = 0.0
+        self._seconds_to_clear = 0.0
 
     def check(self) -> Straggler:
         """Look for the rank, node or link that slows the job, in the time since the last check that reached a
@@ -47,11 +47,11 @@ class StragglerMonitor:
         seconds = min(now - self._since, _LONGEST_SECONDS)
         straggler = recent_straggler(self._job, self._cluster, seconds)
         # Within a part of one long step, even a late rank may look equal.
-        if straggler.kind == "none" and seconds < self._to_clear:
+        if straggler.kind == "none" and seconds < self._seconds_to_clear:
             return unknown("too little time has passed since the last result")
         if straggler.kind != "unknown":
             self._since = now
-            self._to_clear = 0 if straggler.kind == "none" else seconds / 2
+            self._seconds_to_clear = 0 if straggler.kind == "none" else seconds / 2
         return straggler
 
 
@@ -84,22 +84,25 @@ def straggler_of(trees: Sequence[tuple[str, WaitsAnswer]]) -> Straggler:
 
 
 def _groups(processes: Sequence[tuple[str, ProcessWaits]]) -> list[CommunicatorTimes]:
-    found: dict[tuple[str, int], dict[RankId, dict[int, CollectiveMark]]] = defaultdict(dict)
+    marks_by_communicator: dict[tuple[str, int], dict[RankId, dict[int, CollectiveMark]]] = defaultdict(dict)
     untimed = set()
     for node, process in processes:
         comms = process.get("communicators", [])
-        number = process["rank"]
+        rank_number = process["rank"]
         if not comms:
             continue
-        if number is None:
-            number = max(comms, key=lambda comm: comm["ranks"])["rank"]
+        if rank_number is None:
+            rank_number = max(comms, key=lambda comm: comm["ranks"])["rank"]
         untimed |= {comm["id"] for comm in comms if comm.get("sent_to_itself")}
         for comm in comms:
-            found[comm["id"], comm["ranks"]][RankId(number, node, process["pid"])] = {
+            marks_by_communicator[comm["id"], comm["ranks"]][RankId(rank_number, node, process["pid"])] = {
                 mark["before"]: CollectiveMark(mark["at_us"] / 1e6, mark["inside_us"] / 1e6)
                 for mark in comm["marks"]
             }
-    return [CommunicatorTimes(size, marks, name not in untimed) for (name, size), marks in found.items()]
+    return [
+        CommunicatorTimes(size, marks, name not in untimed)
+        for (name, size), marks in marks_by_communicator.items()
+    ]
 
 
 def _lanes(processes: Sequence[tuple[str, ProcessWaits]]) -> Iterator[LaneStats]:
