@@ -18,7 +18,7 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.storage.format.commit import Commit
 
 _SHARES = 4
-"""A cache holds its own node's share and another node's, each of two snapshots."""
+"""A share is one node's part of a snapshot. A cache holds its own and another node's, of two snapshots."""
 
 
 def cache_findings(settings: Settings) -> list[Finding]:
@@ -45,16 +45,18 @@ def cache_findings(settings: Settings) -> list[Finding]:
 def advise(has_cache: Mapping[str, bool], snapshots: Iterable[Commit], *, encrypted: bool) -> list[Finding]:
     """Return the advice for these nodes, and the jobs of these snapshots. Pure.
 
-    :param encrypted: whether the repository is known to be.
+    :param encrypted: whether the repository is known to be encrypted.
     """
     uncached_nodes = [node for node, cached in has_cache.items() if not cached]
     state = f"{len(has_cache)} nodes have caches"
     if uncached_nodes:
         state = f"caches are off on {nodes_text(uncached_nodes)}, so recoveries there read the repository"
+
     size = f"{_SHARES} times what a job has in one node's memory and GPUs"
     largest_share, job = max(((_bytes_per_node(commit), commit.job) for commit in snapshots), default=(0, ""))
     if largest_share:
         size = f"{math.ceil(_SHARES * largest_share / (1 << 30))}G, for job {job}"
+
     lines = [state, f"recommended `cache_size`: {size} (docs/guides/failures.md)"]
     if not encrypted:
         lines.append(
@@ -64,7 +66,10 @@ def advise(has_cache: Mapping[str, bool], snapshots: Iterable[Commit], *, encryp
 
 
 def _bytes_per_node(commit: Commit) -> int:
-    """Return a node's mean share before compression. What a take has stored lacks all unchanged data."""
+    """Return the mean bytes of data on one node, before compression.
+
+    The bytes that the take has stored would be too few, since they leave out all unchanged data.
+    """
     pages = summary_of(commit).get("take", {}).get("pages")
     if not pages:
         return 0

@@ -24,7 +24,7 @@ class CertificateExpiry:
     def __init__(self, cluster_file: Path) -> None:
         self._cluster_file = cluster_file
         self._nodes: dict[str, CertificatesJson] = {}
-        """What each node last said. One whose certificate has expired can say nothing more."""
+        """Each node's last answer. It is kept, since a node whose certificate has expired can't answer."""
         self._earliest: dict[tuple[str, str], float] = {}
 
     def start(self) -> None:
@@ -37,7 +37,8 @@ class CertificateExpiry:
     def refresh(self) -> None:
         cluster = Cluster.load(self._cluster_file)
         our_certificates = certificates_json(cluster.identity)
-        # In Kubernetes every node has a runner, and all certificates expire with the authority.
+        # In Kubernetes the nodes are not asked: each has its own runner, and all certificates expire with
+        # the authority.
         if "KUBERNETES_SERVICE_HOST" not in os.environ:
             last_answers = self._nodes | certificates_of(cluster)
             self._nodes = {node: last_answers[node] for node in cluster.nodes if node in last_answers}

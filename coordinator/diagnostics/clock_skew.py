@@ -24,9 +24,10 @@ def notes_of_take(repository: Repository, job: str, snapshot: str) -> list[str]:
     durable.
     """
     with suppress(CwError):
-        # Compare ids first, which costs one request. The predecessor matters only if they are out of order.
-        if snapshot_time(snapshot) < max(
-            snapshot_time(ref.snapshot) for ref in repository.list_snapshots(job)
-        ):
+        # An id holds its take's time, and listing ids costs one request. Read the commits only if an earlier
+        # snapshot seems newer than this one.
+        own_time = snapshot_time(snapshot)
+        latest_time = max(snapshot_time(ref.snapshot) for ref in repository.list_snapshots(job))
+        if own_time < latest_time:
             return [note for note in notes_of_job(repository, job) if note.startswith(f"{job}/{snapshot}")]
     return []

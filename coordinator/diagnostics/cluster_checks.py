@@ -76,6 +76,8 @@ def check_nodes(
             ]
     except CwError as error:
         return [refusal("certificates", error.message, "", error.fix)]
+
+    # Each round asks only the nodes that have answered so far.
     with cluster.connect(list(cluster.nodes)) as clients:
         descriptions = node_checkups.describe(clients, limit)
         facts = answered(descriptions)
@@ -86,6 +88,7 @@ def check_nodes(
         port_answers = node_checkups.probe_ports(checked_clients, ports, cluster.witnesses, limit)
         repository_refusals = repository_findings(checked_clients, repository, limit) if repository else None
         relays = relay_findings(checked_clients)
+
     certificates = {_OURS: our_certificates} | {
         node: checkup.answer["certificates"] for node, checkup in checkups.items()
     }
@@ -115,16 +118,26 @@ def check_nodes(
 
 
 def summarize(code: str, all_well: str, node_findings: Iterable[tuple[str, Finding]]) -> list[Finding]:
-    """Merge the findings that differ only in node and evidence. Without any, return one that says so."""
-    alike: dict[Finding, dict[str, list[str]]] = {}
+    """Merge the findings that differ only in node and evidence.
+
+    :param all_well: the text of the one OK finding that is returned if there are none.
+    """
+    groups: dict[Finding, dict[str, list[str]]] = {}
     for node, finding in node_findings:
-        alike.setdefault(replace(finding, evidence=""), {}).setdefault(finding.evidence, []).append(node)
+        nodes_by_evidence = groups.setdefault(replace(finding, evidence=""), {})
+        nodes_by_evidence.setdefault(finding.evidence, []).append(node)
+
     merged = []
-    for finding, details in alike.items():
-        lines = [compress(nodes) + (f": {detail}" if detail else "") for detail, nodes in details.items()]
-        rest = [node for nodes in list(details.values())[_MOST_SHOWN:] for node in nodes]
-        if rest:
-            lines[_MOST_SHOWN:] = [f"also {compress(rest)}"]
+    for finding, nodes_by_evidence in groups.items():
+        lines: list[str] = []
+        further_nodes = []
+        for evidence, nodes in nodes_by_evidence.items():
+            if len(lines) < _MOST_SHOWN:
+                lines.append(f"{compress(nodes)}: {evidence}" if evidence else compress(nodes))
+            else:
+                further_nodes += nodes
+        if further_nodes:
+            lines.append(f"also {compress(further_nodes)}")
         merged.append(replace(finding, evidence="; ".join(lines)))
     return merged or [Finding(code, Severity.OK, all_well)]
 
@@ -235,9 +248,8 @@ def repository_findings(
     with suppress(CwError, OSError):
         our_fingerprint = repository_fingerprint(url)
         answers = node_checkups.repositories(clients, url, limit)
-        return {
-            node: found for node, answer in answers.items() if (found := _repository(answer, our_fingerprint))
-        }
+        findings = {node: _repository(answer, our_fingerprint) for node, answer in answers.items()}
+        return {node: finding for node, finding in findings.items() if finding}
     return None
 
 

@@ -29,7 +29,9 @@ def check_cluster_file(path: Path) -> ClusterFile:
         check_file(path)
     except UntrustedPathError as error:
         mistakes.append(error.message)
-    if file.node_states and file.node_states.exists() and not file.node_states.is_dir():
+    node_states = file.node_states
+    is_no_folder = node_states and node_states.exists() and not node_states.is_dir()
+    if is_no_folder:
         mistakes.append(f"node_states: {file.node_states} is not a folder")
     unreadable = list(_unreadable(parser.tls_files))
     mistakes += unreadable or _unusable(file, set(parser.tls_files.values()))
@@ -47,8 +49,10 @@ def _unreadable(files: Mapping[str, Path]) -> Iterator[str]:
 
 
 def _unusable(file: ClusterFile, readable: set[Path]) -> Iterator[str]:
-    """Yield why the certificates can't be used, such as an expired one, or a key that is another's."""
-    for owner in (file, file.store) if isinstance(file.store, EtcdConfig) else (file,):
+    """Yield why the certificates can't be used, such as an expired one, or a key that does not match."""
+    # The connections to the agents and to etcd each have their own TLS files.
+    owners = (file, file.store) if isinstance(file.store, EtcdConfig) else (file,)
+    for owner in owners:
         paths = (owner.authority, owner.certificate, owner.key)
         try:
             if readable.issuperset(paths):

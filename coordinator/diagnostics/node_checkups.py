@@ -50,8 +50,9 @@ class NodeCheckup:
         """The seconds by which the node's clock is certainly ahead of ours; negative if it is behind. A slow
         answer makes this smaller, never larger.
         """
-        theirs = self.answer["time"]
-        return theirs - min(max(theirs, self.asked), self.answered)
+        node_time = self.answer["time"]
+        nearest_time_in_call = min(max(node_time, self.asked), self.answered)
+        return node_time - nearest_time_in_call
 
 
 def answered(answers: Mapping[str, _T | CwError]) -> dict[str, _T]:
@@ -110,7 +111,7 @@ def checkups(clients: Clients, limit: timedelta, *, listen: bool) -> dict[str, N
 
 
 def certificates_of(cluster: Cluster) -> dict[str, CertificatesJson]:
-    """Return the certificates of those nodes that answer, and are new enough to."""
+    """Return the certificates of the nodes that answer. Agents that are too old to tell are left out."""
     with cluster.connect(list(cluster.nodes)) as clients:
         answers = answered(checkups(clients, CALL_TIMEOUT, listen=False))
     return {node: checkup.answer["certificates"] for node, checkup in answers.items()}
@@ -125,8 +126,10 @@ def probe_ports(
     nodes = list(ports)
     calls = {}
     for index, node in enumerate(nodes):
+        # The port 0 means that only UDP is tried.
         tcp_ports = {other: 0 for other in witnesses if other in ports}
-        for other in (nodes[(index + step) % len(nodes)] for step in (1, len(nodes) // 2)):
+        for distance in (1, len(nodes) // 2):
+            other = nodes[(index + distance) % len(nodes)]
             tcp_ports[other] = ports[other]
         peers = [
             PeerJson(node=other, address=clients[other].address, port=port)

@@ -1,5 +1,7 @@
-"""`doctor`'s check that a large cluster's agents can relay. Without relays a large job is only slower, and a
-site may keep the key off its nodes on purpose. So this gives advice, and no warning.
+"""`doctor`'s check that a large cluster's agents can relay: pass the coordinator's calls on to other agents.
+
+Without relays a large job is only slower, and a site may on purpose keep the key that they need off its
+nodes. So this gives advice, and no warning.
 """
 
 from __future__ import annotations
@@ -18,11 +20,11 @@ def relay_findings(clients: Mapping[str, agents.AgentClient]) -> list[Finding]:
     if routes is None:
         return []
     links = runtime.wait_for(routes.links_of({node: node for node in clients}))
-    direct = [node for node in clients if node not in links]
+    unrelayed = [node for node in clients if node not in links]
     what = f"{len(set(links.values()))} agents relay for {len(links)} nodes"
-    if direct:
+    if unrelayed:
         what = (
-            f"no agent relays for {nodes_text(direct)}, so jobs of more than {agents.DIRECT_NODES} nodes "
+            f"no agent relays for {nodes_text(unrelayed)}, so jobs of more than {agents.DIRECT_NODES} nodes "
             "pause and recover more slowly (docs/guides/cluster.md#large-jobs)"
         )
     return [Finding("relays", Severity.OK, what)]

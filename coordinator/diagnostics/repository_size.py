@@ -1,4 +1,4 @@
-"""Whether a site has outgrown its ordinary repository, or has left its upgrade unfinished."""
+"""`doctor`'s checks of whether an ordinary repository needs `repo upgrade`, which makes it a large one."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ MOST_NODES = 30
 """Beyond this many nodes of 640 GB, one process can't delete as fast as they store."""
 _DAY = 86400
 _JOBS_READ = 256
-"""So that the check's cost does not grow with the repository. The newest jobs suffice."""
+"""How many of the newest jobs are read, so that the check's cost does not grow with the repository."""
 
 
 def outgrown_findings(settings: Settings) -> list[Finding]:
@@ -29,9 +29,15 @@ def outgrown_findings(settings: Settings) -> list[Finding]:
 
 
 def check_unfinished_upgrade(repository: Repository) -> Finding | None:
-    """Warn if an ordinary repository has a fence. That names no pack, so it is the smallest index object."""
-    sizes = {} if repository.config.large else repository.list_indexes()
-    if not sizes or repository.read_index(min(sizes, key=sizes.__getitem__)):
+    """Warn if an ordinary repository has a fence: the index object with which an upgrade keeps prunes out."""
+    if repository.config.large:
+        return None
+    sizes = repository.list_indexes()
+    if not sizes:
+        return None
+    # A fence names no pack, so only the smallest index object can be one.
+    smallest = min(sizes, key=lambda name: sizes[name])
+    if repository.read_index(smallest):
         return None
     what = "`repo upgrade` was interrupted, so the repository can't be pruned"
     return Finding("repository-upgrading", Severity.WARNING, what, fix="run `cw-snapshot repo upgrade` again")

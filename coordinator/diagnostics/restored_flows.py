@@ -47,10 +47,15 @@ def check_flows(
             answers = ask_all(probes, only_reads=True)
     except CwError as error:
         return [_not_checked(error.message)]
-    found = [
-        _not_checked(one.message) if isinstance(one, CwError) else one for one in answers.values() if one
-    ]
-    return [one for one in found if one.severity is not Severity.OK] or found
+
+    findings = []
+    for answer in answers.values():
+        if isinstance(answer, CwError):
+            findings.append(_not_checked(answer.message))
+        elif answer:
+            findings.append(answer)
+    problems = [finding for finding in findings if finding.severity is not Severity.OK]
+    return problems or findings
 
 
 def _not_checked(why: str) -> Finding:
@@ -59,14 +64,18 @@ def _not_checked(why: str) -> Finding:
 
 
 def _probe(client: AgentClient, limit: timedelta) -> Finding | None:
+    """Test a connection without a SYN to one agent. Return None if that agent is on this machine."""
     host, _, port = client.address.rpartition(":")
     try:
         family, *_, agent_address = socket.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)[0]
         with socket.socket(family, socket.SOCK_DGRAM) as route, socket.socket(family) as connection:
-            route.connect(agent_address)  # sends nothing
+            # Connecting a UDP socket sends nothing, but makes the kernel choose our address for that peer.
+            route.connect(agent_address)
             our_ip = route.getsockname()[0]
             if our_ip == agent_address[0]:
                 return None
+
+            # Each side makes its end in TCP repair mode, as a restore does. `own` is the agent's end.
             connection.bind((our_ip, 0))
             establish(connection, (), agent_address)
             seconds = (CALL_TIMEOUT + limit).total_seconds()

@@ -54,7 +54,8 @@ def check_cluster(
     from cw_snapshot.coordinator.schedulers.membership import Membership
 
     try:
-        cluster, membership = Cluster.load(settings.cluster), Membership.of(settings)
+        cluster = Cluster.load(settings.cluster)
+        membership = Membership.of(settings)
     except CwError as error:
         return [_finding("cluster-file", Severity.REFUSAL, error)]
     what = f"cluster file {settings.cluster} lists {len(cluster.nodes)} node(s)"
@@ -65,10 +66,13 @@ def check_cluster(
         findings.append(
             Finding("cluster-file", Severity.WARNING, "the cluster file has mistakes", evidence, fix)
         )
+
     if os.geteuid() == 0:
-        findings += (store := check_store(settings))
+        store_findings = check_store(settings)
+        findings += store_findings
         listing = membership.listing()
-        if all(one.severity is not Severity.REFUSAL for one in store):  # or they would repeat it
+        # If the store has failed, the listing's problems would only repeat that.
+        if all(finding.severity is not Severity.REFUSAL for finding in store_findings):
             findings += [Finding("cluster-nodes", Severity.WARNING, problem) for problem in listing.problems]
         out_of_service = [node.node for node in listing.nodes if node.off or node.drained]
         chosen_nodes = cluster.only(nodes or cluster.nodes)
@@ -105,16 +109,18 @@ def check_store(settings: Settings) -> list[Finding]:
     if not store.shared:
         return []
     health = store.health()
-    state = Finding("cluster-store", Severity.OK, f"the cluster store, {store.name}: {health.summary}")
-    if not health.usable:
+    findings = []
+    if health.usable:
+        findings.append(
+            Finding("cluster-store", Severity.OK, f"the cluster store, {store.name}: {health.summary}")
+        )
+    elif not health.failures:  # otherwise the failures below say why
         what = f"the cluster store, {store.name}, can't be used"
         fix = "see docs/guides/cluster-store.md. Running jobs go on without the cluster store."
-        state = Finding("cluster-store", Severity.REFUSAL, what, health.summary, fix)
-    return [
-        *([state] if health.usable or not health.failures else []),
-        *(Finding("cluster-store", Severity.REFUSAL, what) for what in health.failures),
-        *(Finding("cluster-store", Severity.WARNING, what) for what in health.warnings),
-    ]
+        findings.append(Finding("cluster-store", Severity.REFUSAL, what, health.summary, fix))
+    findings += [Finding("cluster-store", Severity.REFUSAL, failure) for failure in health.failures]
+    findings += [Finding("cluster-store", Severity.WARNING, warning) for warning in health.warnings]
+    return findings
 
 
 def _finding(code: str, severity: Severity, error: CwError | OSError) -> Finding:

@@ -1,6 +1,7 @@
 """Warn before dead witnesses end healthy jobs, and explain it when they have (docs/internals/leases.md).
 
-A witness counts only if it renews the lease. That its agent answers is not enough.
+A job with a lease is killed unless a majority of its witnesses, which are agents, keep renewing the lease.
+A witness counts only if it does so. That its agent answers is not enough.
 """
 
 from __future__ import annotations
@@ -107,7 +108,7 @@ def witnesses_of(job: ClusterJob, cluster: Cluster) -> tuple[str, ...]:
 
 
 def _own_leases(job: ClusterJob, answers: Mapping[str, Renewals | None]) -> dict[str, RenewalsJson]:
-    """Return what each witness says that has the lease of this incarnation."""
+    """Return the lease of the job's current incarnation as each witness has it. Some may lack it."""
     leases = {node: (renewals or {}).get(job.id) for node, renewals in answers.items()}
     return {
         node: lease
@@ -118,8 +119,9 @@ def _own_leases(job: ClusterJob, answers: Mapping[str, Renewals | None]) -> dict
 
 def _actual_witnesses(job: ClusterJob, cluster: Cluster, answers: Mapping[str, Renewals | None]) -> list[str]:
     """Return the witnesses that the lease itself names. The cluster file may have changed since."""
-    for lease in _own_leases(job, answers).values():
-        return lease["witnesses"]
+    leases = list(_own_leases(job, answers).values())
+    if leases:
+        return leases[0]["witnesses"]
     return list(witnesses_of(job, cluster))
 
 
@@ -133,22 +135,21 @@ def judge(job: ClusterJob, witnesses: Sequence[str], answers: Mapping[str, Renew
     """
     at_best = WitnessHealth.of(witnesses, answers)
     leases = _own_leases(job, answers)
+    # By witness and tree: the seconds since the last renewal.
     silences = {node: leases[node]["silence"] for node in witnesses if node in leases}
     lag = min(job.lease / 2, _LONGEST_LAG)
+
     lagging_by_tree: list[tuple[str, ...]] = []
     for tree in dict.fromkeys(tree for silence in silences.values() for tree in silence):
         tree_silences = {node: silence[tree] for node, silence in silences.items() if tree in silence}
         shortest = min(tree_silences.values())
-        if shortest <= lag:
-            lagging_by_tree.append(
-                tuple(
-                    node
-                    for node in silences
-                    if node not in tree_silences or tree_silences[node] > shortest + lag
-                )
-            )
+        if shortest > lag:  # no witness hears from this tree
+            continue
+        renewing = {node for node, seconds in tree_silences.items() if seconds <= shortest + lag}
+        lagging_by_tree.append(tuple(node for node in silences if node not in renewing))
     if not lagging_by_tree:
         return at_best
+
     without_lease = tuple(node for node in witnesses if answers.get(node) is not None and node not in leases)
     return WitnessHealth(at_best.witnesses, at_best.silent, without_lease, max(lagging_by_tree, key=len))
 
@@ -162,7 +163,9 @@ def check_witnesses(jobs: Iterable[ClusterJob], cluster: Cluster) -> dict[str, W
     expected = {node for job in leased for node in witnesses_of(job, cluster)}
     answers = ask_renewals(names, expected, cluster)
     actual = {job.id: _actual_witnesses(job, cluster, answers) for job in leased}
-    answers |= ask_renewals(names, {node for nodes in actual.values() for node in nodes} - expected, cluster)
+    # The leases may name witnesses that we have not asked yet.
+    unasked = set[str]().union(*actual.values()) - expected
+    answers |= ask_renewals(names, unasked, cluster)
     return {job.id: judge(job, actual[job.id], answers) for job in leased}
 
 

@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, wait
 from dataclasses import dataclass, field
 from datetime import timedelta
+from itertools import chain
 from typing import Any, TypeVar
 
 from cw_snapshot._system.threads import in_daemon_thread
@@ -38,13 +39,19 @@ from cw_snapshot.snapshot.network.netns import matches_ifname
 PARTS = ("cluster", "machines", "nics", "idle", "bandwidth", "loaded")
 _LEAST_SECONDS = 30
 _REPORT_SECONDS = 2
-_UNITS, _MACHINE_UNITS, _PROBE_UNITS, _CLOSING_UNITS, _UNITS_BESIDE_BANDWIDTH = 25, 5, 3, 3, 15
-"""An audit's time has 25 units, of at most `CALL_TIMEOUT`, and an agent has one to answer. These many are for
-the machines' checks, for the idle probes, for the last verdict, and for all but the bandwidth test.
-"""
+_UNITS = 25
+"""An audit's time is divided into so many units, of at most `CALL_TIMEOUT`. An agent has one to answer."""
+_MACHINE_UNITS = 5
+"""For the machines' checks."""
+_PROBE_UNITS = 3
+"""For probing the idle network."""
+_CLOSING_UNITS = 3
+"""For the last verdict."""
+_UNITS_BESIDE_BANDWIDTH = 15
+"""For all steps but the bandwidth test."""
 _SLOW_FACTOR = 2.0
 _UNDER_LOAD: tuple[Symptom, ...] = ("loss",)
-"""Saturated links have queues."""
+"""The symptoms that count under load. Queues don't, since even healthy links have them when saturated."""
 _T = TypeVar("_T")
 
 
@@ -73,25 +80,33 @@ class NetworkAudit:
 
     @property
     def all_findings(self) -> list[Finding]:
-        return [one for own in self.findings.values() for one in own]
+        return list(chain.from_iterable(self.findings.values()))
 
     def to_json(self) -> dict[str, Any]:
         steps = {"idle": self.idle, "bandwidth": self.bandwidth, "loaded": self.loaded}
+        findings = []
+        for part, part_findings in self.findings.items():
+            findings += [{"part": part, **finding.to_json()} for finding in part_findings]
         return {
             "nodes": list(self.nodes),
-            "findings": [{"part": part, **f.to_json()} for part, own in self.findings.items() for f in own],
+            "findings": findings,
             "nics": [{"node": nic.node, **facts} for nic, facts in self.nics.items()],
-            **{name: step and step.to_json() for name, step in steps.items()},
+            **{name: step.to_json() if step else None for name, step in steps.items()},
             "seconds": round(self.seconds, 1),
         }
 
 
 def require_time(seconds: float, nodes: int, rounds: int) -> None:
-    """:raises AuditTooShortError: the other steps may leave too little for so many rounds of bandwidth."""
-    test = least_seconds(rounds)
-    in_proportion = test * _UNITS / (_UNITS - _UNITS_BESIDE_BANDWIDTH)
-    needed = math.ceil(min(in_proportion, test + _UNITS_BESIDE_BANDWIDTH * CALL_TIMEOUT.total_seconds()))
-    if seconds < (needed := max(needed, _LEAST_SECONDS)):
+    """Check that an audit of `seconds` has room for so many rounds of the bandwidth test.
+
+    :raises AuditTooShortError: the other steps may leave too little time.
+    """
+    bandwidth_seconds = least_seconds(rounds)
+    # The other steps take a fixed share of the audit, until a unit reaches its cap.
+    in_proportion = bandwidth_seconds * _UNITS / (_UNITS - _UNITS_BESIDE_BANDWIDTH)
+    with_capped_units = bandwidth_seconds + _UNITS_BESIDE_BANDWIDTH * CALL_TIMEOUT.total_seconds()
+    needed = max(math.ceil(min(in_proportion, with_capped_units)), _LEAST_SECONDS)
+    if seconds < needed:
         raise AuditTooShortError(nodes=nodes, seconds=seconds, needed=needed)
 
 
@@ -122,16 +137,23 @@ class NetworkAuditor:
         self._seconds = seconds
         self._began = began
         self._unit_seconds = min(seconds / _UNITS, CALL_TIMEOUT.total_seconds())
-        self._found = NetworkAudit(nodes, time.time())
+        self._audit = NetworkAudit(nodes, time.time())
 
     def run(self) -> NetworkAudit:
-        """:raises CwError: before any traffic, if the time can't suffice or no chosen NICs are connected."""
-        audit = self._found
-        nodes = self._found.nodes
+        """Run all steps, and return what they have found.
+
+        :raises CwError: before any traffic, if the time can't suffice or no chosen NICs are connected.
+        """
+        audit = self._audit
+        nodes = self._audit.nodes
         patience = timedelta(seconds=self._unit_seconds)
         with self._cluster.connect(nodes) as clients:
-            require_time(self._seconds, len(nodes), 2 * (len(nodes) - 1 + len(nodes) % 2))  # one NIC each
-            networks, live_clients = self._survey(clients, 2 * patience)  # also for the TLS handshake
+            # With one NIC on each node: a round-robin tournament, once in each direction.
+            fewest_rounds = 2 * (len(nodes) - 1 + len(nodes) % 2)
+            require_time(self._seconds, len(nodes), fewest_rounds)
+            # The first call gets twice the time, since it includes the TLS handshake.
+            networks, live_clients = self._survey(clients, 2 * patience)
+
             self._tell(f"checking {len(nodes)} nodes; the audit takes at most {self._seconds:g} s")
             cluster_check = in_daemon_thread(lambda: self._check_cluster(patience))
             question = MachineChecksQuestion(seconds=(_MACHINE_UNITS - 1) * self._unit_seconds)
@@ -139,11 +161,11 @@ class NetworkAuditor:
             audit.findings["machines"] += judge.machines(answers)
             if networks:
                 self._test_network(live_clients, networks)
+
         audit.findings["cluster"] += judge.cluster(self._result(cluster_check, "cluster") or [])
         for part in PARTS:
-            audit.findings[part] = audit.findings[part] or [
-                judge.not_checked("too few nodes are left to test the network")
-            ]
+            if not audit.findings[part]:
+                audit.findings[part] = [judge.not_checked("too few nodes are left to test the network")]
         audit.seconds = time.monotonic() - self._began
         return audit
 
@@ -161,43 +183,44 @@ class NetworkAuditor:
             why = error.message
             fix = error.fix
         for part in parts:
-            self._found.findings[part].append(judge.not_checked(why, fix))
+            self._audit.findings[part].append(judge.not_checked(why, fix))
         return None
 
     def _check_cluster(self, patience: timedelta) -> list[Finding]:
         findings = [
             check_repository(self._settings),
-            *check_cluster(self._settings, self._found.nodes, patience),
+            *check_cluster(self._settings, self._audit.nodes, patience),
         ]
-        return findings + [judge.not_checked("only root checks the agents", "use sudo")] * (os.geteuid() != 0)
+        if os.geteuid() != 0:
+            findings.append(judge.not_checked("only root checks the agents", "use sudo"))
+        return findings
 
     def _survey(
         self, clients: Mapping[str, AgentClient], patience: timedelta
     ) -> tuple[Networks, dict[str, AgentClient]]:
         """Compare the chosen NICs. Return their networks, and the agents that can take part."""
-        audit = self._found
+        audit = self._audit
         answers = ask_nodes(clients, NIC_FACTS, NoAnswer(), patience)
         nic_facts = answered(answers)
-        audit.nics = {
-            NicUnderTest(node, nic["name"], nic["address"]): nic
-            for node, answer in nic_facts.items()
-            for nic in answer["nics"]
-            if matches_ifname(self._choice, nic["name"])
-        }
+        for node, answer in nic_facts.items():
+            for nic in answer["nics"]:
+                if matches_ifname(self._choice, nic["name"]):
+                    audit.nics[NicUnderTest(node, nic["name"], nic["address"])] = nic
+
         networks = routed_networks(list(audit.nics))
         if networks:
             require_time(self._seconds, len(clients), max_rounds(networks))
-        elif len(nic_facts) == len(clients):
+        elif len(nic_facts) == len(clients):  # all nodes have answered, so silent ones are not the cause
             raise NothingToProbeError()
         audit.findings["machines"] += judge.left_out(answers, "some nodes are left out of the audit")
         audit.findings["nics"] += judge.differences(networks, audit.nics)
         return networks, {node: clients[node] for node in nic_facts}
 
     def _test_network(self, clients: Mapping[str, AgentClient], networks: Networks) -> None:
-        audit = self._found
+        audit = self._audit
         seconds = _PROBE_UNITS * self._unit_seconds
         run = ProbeRun(secrets.token_hex(8), clients, self._file)
-        nodes = list(dict.fromkeys(nic.node for nics in networks.values() for nic in nics))
+        nodes = list(dict.fromkeys(nic.node for nic in chain.from_iterable(networks.values())))
         try:
             starting = in_daemon_thread(lambda: run.start(self._choice, self._dscp, self._seconds_left()))
             started = self._result(starting, "idle", "loaded")
@@ -219,9 +242,8 @@ class NetworkAuditor:
     def _test_under_load(self, nodes: Sequence[str], run: ProbeRun | None) -> None:
         def measure() -> LinkTestReport:
             seconds = round(max(0, self._seconds_left() - _CLOSING_UNITS * self._unit_seconds), 1)
-            min_seconds = (
-                _PROBE_UNITS * self._unit_seconds
-            )  # a few nodes would be measured before enough probes are sent
+            # With few nodes, the test would otherwise end before enough probes are sent under its load.
+            min_seconds = _PROBE_UNITS * self._unit_seconds
             return run_link_test(
                 self._cluster,
                 nodes,
@@ -233,8 +255,9 @@ class NetworkAuditor:
                 min_seconds,
             )
 
-        audit = self._found
-        audit.bandwidth = self._result(in_daemon_thread(measure), "bandwidth", *["loaded"] * bool(run))
+        audit = self._audit
+        dependent_parts = ["bandwidth", "loaded"] if run else ["bandwidth"]
+        audit.bandwidth = self._result(in_daemon_thread(measure), *dependent_parts)
         if audit.bandwidth:
             audit.findings["bandwidth"] += judge.bandwidth(audit.bandwidth)
         if audit.bandwidth and run:
@@ -242,4 +265,5 @@ class NetworkAuditor:
             seconds = audit.bandwidth.seconds if audit.bandwidth.seconds < HISTORY_SECONDS else None
             verdict = in_daemon_thread(lambda: run.verdict(seconds, nodes, _UNDER_LOAD))
             audit.loaded = self._result(verdict, "loaded")
-            audit.findings["loaded"] += judge.loaded(audit.loaded) if audit.loaded else []
+            if audit.loaded:
+                audit.findings["loaded"] += judge.loaded(audit.loaded)

@@ -22,12 +22,14 @@ from cw_snapshot.coordinator.schedulers.host_lists import compress
 from cw_snapshot.errors import CwError
 from cw_snapshot.snapshot.findings import Finding, Severity, merge_similar
 
+_BYTES_PER_MEGABIT = 125e3
 _NIC_PROPERTIES: dict[str, Callable[[NicFactsJson], str]] = {
     "MTU": lambda nic: str(nic["mtu"]),
-    "speed": lambda nic: rate_text(nic["speed"] * 125e3) if nic["speed"] else "",
+    "speed": lambda nic: rate_text(nic["speed"] * _BYTES_PER_MEGABIT) if nic["speed"] else "",
     "driver": lambda nic: nic["driver"],
     "firmware": lambda nic: nic["firmware"],
 }
+"""What all NICs of one network should have in common. Each function returns "" if it is unknown."""
 _SHOWN = 5
 
 
@@ -58,10 +60,14 @@ def cluster(findings: Sequence[Finding]) -> list[Finding]:
 def machines(answers: Mapping[str, MachineChecksAnswer | CwError]) -> list[Finding]:
     """Return each problem once, with the nodes that have it, and which nodes have none."""
     checked = answered(answers)
-    every = ((node, Finding.from_json(one)) for node in checked for one in checked[node]["findings"])
-    problems = [(node, finding) for node, finding in every if finding.severity is not Severity.OK]
+    problems = []
+    for node, answer in checked.items():
+        node_findings = map(Finding.from_json, answer["findings"])
+        problems += [(node, finding) for finding in node_findings if finding.severity is not Severity.OK]
+
     findings = left_out(answers, "doctor's checks have not run on some nodes")
-    findings += summarize("machines", "", problems) if problems else []
+    if problems:
+        findings += summarize("machines", "", problems)
     healthy = sorted(checked.keys() - {node for node, _ in problems})
     if healthy:
         findings.append(Finding("machines", Severity.OK, f"doctor's checks pass on {compress(healthy)}"))
@@ -69,27 +75,35 @@ def machines(answers: Mapping[str, MachineChecksAnswer | CwError]) -> list[Findi
 
 
 def differences(networks: Networks, facts: Mapping[NicUnderTest, NicFactsJson]) -> Iterator[Finding]:
-    """Compare the NICs of each network. Without a majority, none of them counts as the usual one."""
+    """Warn of each property in which the NICs of a network differ, and list those in which they are alike."""
     for network, nics in networks.items():
         alike = []
         for name, read in _NIC_PROPERTIES.items():
-            having: dict[str, list[NicUnderTest]] = defaultdict(list)
+            nics_by_setting: dict[str, list[NicUnderTest]] = defaultdict(list)
             for nic in nics:
-                having[read(facts[nic])].append(nic)
-            (usual, most), *others = groups = sorted(having.items(), key=lambda group: -len(group[1]))
-            if not others:
-                alike += [f"{name} {usual}"] * bool(usual)
+                nics_by_setting[read(facts[nic])].append(nic)
+            if len(nics_by_setting) == 1:
+                (setting,) = nics_by_setting
+                if setting:
+                    alike.append(f"{name} {setting}")
                 continue
-            majority = 2 * len(most) > len(nics)
-            odd = [
-                f"{_nics_text(own)}: {value or 'unknown'}" for value, own in (others if majority else groups)
-            ]
-            evidence = _listed(odd, "; ") + f"; the other {len(most)}: {usual or 'unknown'}" * majority
+            evidence = _difference_text(nics_by_setting, len(nics))
             what = f"the NICs of {network} differ in {name}"
             fix = "configure these NICs alike, or leave some out with --nics"
             yield Finding(f"nic-{name.lower()}", Severity.WARNING, what, evidence, fix)
         if alike:
             yield Finding("nics", Severity.OK, f"the {len(nics)} NICs of {network} have {', '.join(alike)}")
+
+
+def _difference_text(nics_by_setting: Mapping[str, Sequence[NicUnderTest]], nic_count: int) -> str:
+    """Say which NICs have which setting. If a majority agrees, its NICs are only counted."""
+    largest_first = sorted(nics_by_setting, key=lambda setting: -len(nics_by_setting[setting]))
+    texts = [f"{_nics_text(nics_by_setting[setting])}: {setting or 'unknown'}" for setting in largest_first]
+    usual = largest_first[0]
+    usual_count = len(nics_by_setting[usual])
+    if 2 * usual_count > nic_count:
+        return _listed(texts[1:], "; ") + f"; the other {usual_count}: {usual or 'unknown'}"
+    return _listed(texts, "; ")
 
 
 def _nics_text(nics: Sequence[NicUnderTest]) -> str:
@@ -108,7 +122,10 @@ def _links_text(links: Sequence[FabricLink]) -> str:
 
 
 def idle(verdict: NetworkVerdict, *, whole_cluster: bool) -> Iterator[Finding]:
-    """:param whole_cluster: else it is expected that no flow crosses some links."""
+    """Yield the findings about the idle network.
+
+    :param whole_cluster: whether all nodes took part. If not, it is normal that no flow crosses some links.
+    """
     for fault in verdict.faults:
         what = f"faulty link {_links_text([fault.link])}"
         fix = (
@@ -133,7 +150,7 @@ def idle(verdict: NetworkVerdict, *, whole_cluster: bool) -> Iterator[Finding]:
 
 
 def loaded(verdict: NetworkVerdict) -> Iterator[Finding]:
-    """Loss is only a warning here: a healthy link that is full may drop packets too."""
+    """Yield the findings under load. Loss is only a warning: a full link may drop packets though healthy."""
     for fault in verdict.faults:
         what = f"link {_links_text([fault.link])} loses probes under load"
         fix = "if the link loses no probes when idle, check its capacity, buffers and flow control"

@@ -1,5 +1,8 @@
 """One-way delays, from the lower envelopes of delays by unsynchronized clocks. No clock is set.
 
+A "line" is such an envelope for one direction of a pair of NICs: the lowest delay as a linear function of
+time. Its slope is the drift between the two clocks.
+
 Half the difference of a pair's two directions is the offset of their clocks, if both directions take equally
 long. Least squares over all pairs makes the offsets around each loop add up to zero, so that a pair whose
 directions differ stands out.
@@ -30,12 +33,14 @@ _ITERATIONS = 500
 
 
 class PairDelays(NamedTuple):
-    """The lines whose opposite is known too."""
+    """The lines of those pairs of NICs that have one in each direction."""
 
     lines: DelayEnvelopes
     opposite: Integers
+    """For each line, the row of the line in the other direction."""
     slow: Flags
-    """Whether even its fastest round trip took much longer than that of like pairs. No clock's offset enters.
+    """Whether even the pair's fastest round trip took much longer than that of comparable pairs. The clocks'
+    offset cancels out in a round trip.
     """
 
 
@@ -49,27 +54,30 @@ class OneWayDelays(NamedTuple):
 
 
 def pair_lines(flows: FlowReadings) -> PairDelays:
+    """Match each line with that of the opposite direction, and mark the slow pairs."""
     lines = flows.lines
     nic_count = len(flows.nics)
     # The line of a pair that has gone silent is old, and its clocks have drifted since.
     newest = np.zeros(nic_count, np.int64)
     np.maximum.at(newest, lines.target, lines.time)
     fresh = lines.time > newest[lines.target] - _STALE_NANOSECONDS
+
+    # A key packs (source, target) into one integer, for looking it up.
     keys = lines.source * nic_count + lines.target
     reverse_keys = lines.target * nic_count + lines.source
     has_opposite = fresh & (positions(keys[fresh], reverse_keys) >= 0)
     lines = DelayEnvelopes._make(column[has_opposite] for column in lines)
     opposite = positions(keys[has_opposite], reverse_keys[has_opposite])
     round_trips = lines.delay + _delays_at(lines, opposite, lines.time - lines.delay)
-    networks = np.unique([nic.network for nic in flows.nics], return_inverse=True)[1]
-    alike = (
-        networks[lines.source] * 1000
-        + flows.hops[positions(flows.source * nic_count + flows.target, keys[has_opposite])]
-    )
-    slow = np.zeros(len(alike), np.bool_)
-    for kind in np.unique(alike):
-        own = round_trips[alike == kind]
-        slow[alike == kind] = own > np.median(own) + LATE_NANOSECONDS
+
+    # Pairs are comparable if they are in the same network, and as many hops apart.
+    _, network_of_nic = np.unique([nic.network for nic in flows.nics], return_inverse=True)
+    flow_of_line = positions(flows.source * nic_count + flows.target, keys[has_opposite])
+    groups = network_of_nic[lines.source] * 1000 + flows.hops[flow_of_line]
+    slow = np.zeros(len(groups), np.bool_)
+    for group in np.unique(groups):
+        in_group = groups == group
+        slow[in_group] = round_trips[in_group] > np.median(round_trips[in_group]) + LATE_NANOSECONDS
     return PairDelays(lines, opposite, slow | slow[opposite])
 
 
@@ -85,13 +93,17 @@ def one_way_delays(flows: FlowReadings, pairs: PairDelays) -> OneWayDelays:
     source = node_of[lines.source]
     target = node_of[lines.target]
     weights = np.where(pairs.slow, 1e-6, 1.0)
+
+    # Start from each node's newest time. Those instants are seconds apart, so the first pass leaves an error
+    # of the clocks' drift in that time, which the later passes remove.
     clocks = np.zeros(len(nodes), np.int64)
     np.maximum.at(clocks, target, lines.time)
-    for _ in range(3):  # the first brings them within seconds of each other to within the drift of that time
+    for _ in range(3):
         delay = _delays_at(lines, rows, clocks[target]) - (clocks[target] - clocks[source])
         residual = (delay - delay[pairs.opposite]) / 2
         clocks += np.rint(_least_squares(source, target, weights, residual, len(nodes))).astype(np.int64)
     delay = _delays_at(lines, rows, clocks[target]) - (clocks[target] - clocks[source])
+
     squares = ((delay - delay[pairs.opposite]) / 2) ** 2 * ~pairs.slow
     peer_counts = np.bincount(target, ~pairs.slow, len(nodes))
     variance = np.bincount(target, squares, len(nodes)) / np.maximum(peer_counts, 1)
@@ -103,14 +115,20 @@ def one_way_delays(flows: FlowReadings, pairs: PairDelays) -> OneWayDelays:
 
 
 def _delays_at(lines: DelayEnvelopes, rows: Integers, times: Integers) -> Integers:
-    """In integers, since clocks that count from the boot differ by more than a float holds exactly."""
+    """Return the delays that these rows' lines give at these times.
+
+    They are integers, since clocks that count from the boot differ by more than a float holds exactly.
+    """
     return lines.delay[rows] + np.rint(lines.slope[rows] * (times - lines.time[rows])).astype(np.int64)
 
 
 def _least_squares(
     source: Integers, target: Integers, weights: _Floats, differences: _Floats, count: int
 ) -> _Floats:
-    """Return x for which x[target] - x[source] is closest to `differences`, by conjugate gradients."""
+    """Return `count` offsets for which offsets[target] - offsets[source] is closest to `differences`.
+
+    The method is conjugate gradients, with the diagonal as the preconditioner.
+    """
 
     def sum_by_target(values: _Floats) -> _Floats:
         return np.bincount(target, weights * values, count).astype(np.float64)
@@ -123,10 +141,14 @@ def _least_squares(
     tolerance = max(residual_norm * 1e-20, 1e-9)
     for _ in range(_ITERATIONS):
         change = sum_by_target(direction[target] - direction[source])
-        if residual_norm < tolerance or (curvature := float(direction @ change)) <= 0:
+        if residual_norm < tolerance:
+            break
+        curvature = float(direction @ change)
+        if curvature <= 0:
             break
         offsets = offsets + residual_norm / curvature * direction
         residual = residual - residual_norm / curvature * change
-        residual_norm, before = float(residual @ (residual / scale)), residual_norm
-        direction = residual / scale + residual_norm / before * direction
+        previous_norm = residual_norm
+        residual_norm = float(residual @ (residual / scale))
+        direction = residual / scale + residual_norm / previous_norm * direction
     return offsets

@@ -1,5 +1,7 @@
-"""Finding the fewest links that explain the bad probes, by a likelihood ratio. The same for lost and for
-late.
+"""Finding the fewest links that explain the bad probes, by a likelihood ratio.
+
+"Bad" means lost in one search, and late in another. The arrays `paths`, `probes` and `bad` have a row for
+each flow: the links that it crosses, padded with -1, and its counts.
 
 Each link gets the log-likelihood ratio of "it has its own rate of bad probes" against the usual rate: twice
 that of the flows which avoid the three worst links, and at least 0.001 % lost or 2 % late. The best link is
@@ -46,9 +48,9 @@ class SuspectLinks(NamedTuple):
     strong: bool
     """Whether there is enough evidence of a fault."""
     certain: bool
-    """Whether it is on the first link."""
+    """Whether the fault is surely on the first of `links`."""
     flows: Flags
-    """Those that it explains, and no earlier suspect."""
+    """The flows that this suspect explains, and no earlier suspect does."""
     probes: int
     bad: int
 
@@ -60,8 +62,11 @@ class _Remainder(NamedTuple):
     probes: Integers
     bad: Integers
     flows: Flags
+    """For each flow, whether it is still counted."""
     tried: _Floats
+    """For each link, the probes of those flows that cross it."""
     failed: _Floats
+    """For each link, how many of these probes are bad."""
 
     @classmethod
     def of(cls, paths: Integers, probes: Integers, bad: Integers, links: int) -> _Remainder:
@@ -69,6 +74,7 @@ class _Remainder(NamedTuple):
         return cls(paths, probes, bad, np.ones(len(paths), np.bool_), *totals)
 
     def without(self, link: int) -> _Remainder:
+        """Return what remains when the flows that cross this link are set aside."""
         crossing = np.flatnonzero(self.paths.ravel() == link) // self.paths.shape[1]
         crossing = crossing[self.flows[crossing]]
         flows = self.flows.copy()
@@ -78,6 +84,7 @@ class _Remainder(NamedTuple):
 
     def only(self, links: Integers) -> _Remainder:
         """Return the part that concerns these links, which are numbered anew. It is quick to search."""
+        # The extra last element maps the padding -1 to itself.
         new_number = np.full(len(self.tried) + 1, -1)
         new_number[links] = np.arange(len(links))
         paths = new_number[self.paths]
@@ -98,6 +105,8 @@ class _Remainder(NamedTuple):
 
 
 class _Explanation(NamedTuple):
+    """A set of links that are taken to be faulty, and the flows that cross none of them."""
+
     score: float
     links: list[int]
     unexplained: Flags
@@ -107,6 +116,7 @@ def link_totals(paths: Integers, values: Integers, links: int) -> _Floats:
     """Return for each link the sum of the values of the flows that cross it."""
     nonzero = values > 0
     weights = np.repeat(values[nonzero], paths.shape[1])
+    # Shifted by one, so that the padding -1 falls into bin 0, which is dropped.
     return np.bincount(paths[nonzero].ravel() + 1, weights, links + 1)[1:].astype(np.float64)
 
 
@@ -119,34 +129,53 @@ def find_suspects(
     :param floor: the share of bad probes that even a healthy link may have.
     """
     remainder = _Remainder.of(paths, probes, bad, links)
+    # Below this score a link is not even doubted. With more links, chance gives higher scores.
     least_score = max(8.0, math.log(links + 1) + 3)
-    for found in count():
+    for suspects_so_far in count():
         if remainder.scores(floor).max(initial=0) < least_score:
             return
+
         # The usual rate is that of the rest of the fabric: one that is bad all over has no link to name.
-        rest = remainder
-        for _ in range(_WORST):
-            scores = rest.scores(floor)
-            if scores.max() >= least_score:
-                rest = rest.without(int(scores.argmax()))
-        others = rest if rest.tried.any() else remainder
-        share = others.failed.sum() / others.tried.sum()
+        share = _bad_share_without_worst(remainder, floor, least_score)
         usual_rate = min(0.5, max(floor, 2 * share))
-        strong = found < MAX_SUSPECTS and bool(share < 0.5 and remainder.scores(usual_rate).max() >= _ENOUGH)
-        before = remainder.scores(rate := usual_rate if strong else floor)
-        best, together, instead = _best_link(remainder, rate) if strong else (int(before.argmax()), [], [])
+        may_name_link = suspects_so_far < MAX_SUSPECTS and share < 0.5
+        strong = may_name_link and bool(remainder.scores(usual_rate).max() >= _ENOUGH)
+        rate = usual_rate if strong else floor
+        scores = remainder.scores(rate)
+        if strong:
+            best, together, instead = _best_link(remainder, rate)
+        else:
+            best = int(scores.argmax())
+            together = []
+            instead = []
+
+        # A rival gets nearly as high a score as the best link from that link's own flows.
         rest = remainder.without(best)
-        explained = before - rest.scores(rate)
-        rivals = np.flatnonzero(explained > before[best] - _MARGIN)
-        alone = rivals[np.argsort(-explained[rivals], kind="stable")].tolist()
-        ranked = [*dict.fromkeys([best, *alone, *together, *instead])]
-        certain = strong and len(ranked) == 1 and not together and bool(before[best] >= _ENOUGH)
+        explained = scores - rest.scores(rate)
+        rivals = np.flatnonzero(explained > scores[best] - _MARGIN)
+        rivals_by_score = rivals[np.argsort(-explained[rivals], kind="stable")].tolist()
+        ranked = [*dict.fromkeys([best, *rivals_by_score, *together, *instead])]
+        is_unrivalled = len(ranked) == 1 and not together
+        certain = strong and is_unrivalled and bool(scores[best] >= _ENOUGH)
+
         rest = reduce(_Remainder.without, together, rest)
         flows = remainder.flows & ~rest.flows
         remainder = rest
         yield SuspectLinks(ranked, strong, certain, flows, int(probes[flows].sum()), int(bad[flows].sum()))
         if not strong:
             return
+
+
+def _bad_share_without_worst(remainder: _Remainder, floor: float, least_score: float) -> float:
+    """Return the share of bad probes on the flows that avoid the worst links; on all, if none avoids them."""
+    rest = remainder
+    for _ in range(_WORST):
+        scores = rest.scores(floor)
+        if scores.max() >= least_score:
+            rest = rest.without(int(scores.argmax()))
+    if not rest.tried.any():
+        rest = remainder
+    return float(rest.failed.sum() / rest.tried.sum())
 
 
 def _best_link(remainder: _Remainder, usual_rate: float) -> tuple[int, list[int], list[int]]:
@@ -159,26 +188,36 @@ def _best_link(remainder: _Remainder, usual_rate: float) -> tuple[int, list[int]
     candidates = np.flatnonzero(remainder.scores(usual_rate) > _COST)
     part = remainder.only(candidates)
     barred = list[int]()
-    explanations = [best := _explain(part, usual_rate)]
+    best = _explain(part, usual_rate)
+    explanations = [best]
     while len(barred) < MAX_SUSPECTS and best.links[0] not in barred:
         barred.append(best.links[0])
         for left_out in {tuple(barred), tuple(barred[-1:])}:
             explanations.append(_explain(part, usual_rate, left_out))
-            # What has replaced it may make others needless, as the links into a spine do those out of it.
-            explanations.append(_explain(part, usual_rate, left_out, _lacking(explanations[-1], best)))
-        best = max(explanations, key=lambda one: one.score)
-    first = best.links[0]
-    close = (
-        one
-        for one in explanations
-        if first not in one.links
-        and one.score > best.score - _MARGIN - _CHANCE * (len(_lacking(best, one)) - 1)
-        # No probe tells these apart, as a leaf's only NIC from all its links up. Fewer links win.
-        and not (len(one.links) > len(best.links) and np.array_equal(one.unexplained, best.unexplained))
-    )
-    other = max(close, key=lambda one: one.score, default=best)
-    ours, theirs = (candidates[_lacking(*pair)].tolist() for pair in ((best, other), (other, best)))
-    return int(candidates[first]), ours, theirs
+            # The links that have replaced a barred one may make others needless, as the links into a spine do
+            # those out of it. So try again, and begin with them.
+            replacements = _links_only_in(explanations[-1], best)
+            explanations.append(_explain(part, usual_rate, left_out, replacements))
+        best = max(explanations, key=lambda explanation: explanation.score)
+
+    rivals = (explanation for explanation in explanations if _is_about_as_good(explanation, best))
+    rival = max(rivals, key=lambda explanation: explanation.score, default=best)
+    only_in_best = candidates[_links_only_in(best, rival)].tolist()
+    only_in_rival = candidates[_links_only_in(rival, best)].tolist()
+    return int(candidates[best.links[0]]), only_in_best, only_in_rival
+
+
+def _is_about_as_good(other: _Explanation, best: _Explanation) -> bool:
+    """Return whether `other` explains the probes about as well as `best`, without the latter's first link."""
+    if best.links[0] in other.links:
+        return False
+    further_links = len(_links_only_in(best, other)) - 1
+    if other.score <= best.score - _MARGIN - _CHANCE * further_links:
+        return False
+    # No probe can tell apart two sets that carry the same flows, such as a leaf's only NIC and all of that
+    # leaf's uplinks. The set with fewer links wins.
+    has_more_links = len(other.links) > len(best.links)
+    return not (has_more_links and np.array_equal(other.unexplained, best.unexplained))
 
 
 def _explain(
@@ -186,21 +225,22 @@ def _explain(
 ) -> _Explanation:
     """Take the best link and set its flows aside, for as long as one is worth its cost.
 
+    :param barred: the links that must not be chosen.
     :param preferred: the links to choose from first.
     """
     total = 0.0
     links = list[int]()
-    for allowed in (np.array(preferred, np.int64), np.delete(np.arange(len(remainder.tried)), [*barred])):
-        while (
-            len(links) < MAX_SUSPECTS
-            and (scores := remainder.scores(usual_rate)[allowed]).max(initial=0) > _COST
-        ):
+    not_barred = np.delete(np.arange(len(remainder.tried)), [*barred])
+    for allowed in (np.array(preferred, np.int64), not_barred):
+        while len(links) < MAX_SUSPECTS:
+            scores = remainder.scores(usual_rate)[allowed]
+            if scores.max(initial=0) <= _COST:
+                break
             links.append(int(allowed[scores.argmax()]))
             total = total + scores.max() - _COST
             remainder = remainder.without(links[-1])
     return _Explanation(total, links, remainder.flows)
 
 
-def _lacking(one: _Explanation, other: _Explanation) -> list[int]:
-    """Return the links of `one` that the other lacks."""
-    return [link for link in one.links if link not in other.links]
+def _links_only_in(explanation: _Explanation, other: _Explanation) -> list[int]:
+    return [link for link in explanation.links if link not in other.links]

@@ -35,7 +35,7 @@ def is_always_on(settings: Settings) -> bool:
 def read_verdict(
     settings: Settings, seconds: float = WINDOW_SECONDS, required: Collection[str] = ()
 ) -> NetworkVerdict | None:
-    """As `run.always_on_verdict`."""
+    """Judge the last `seconds` of the probes; None if they are off. See `run.always_on_verdict`."""
     if not is_always_on(settings):
         return None
     from cw_snapshot.coordinator.diagnostics.fabric.run import always_on_verdict
@@ -77,7 +77,8 @@ class FabricMonitor:
         oldest = time.monotonic() - age.total_seconds()
         with self._read_lock:
             if self._read_at is None or self._read_at < oldest:
-                self._read_at, previous = time.monotonic(), self.newest
+                self._read_at = time.monotonic()
+                previous = self.newest
                 self.newest = self._try_to_read(were_on=bool(previous.verdict or previous.problem))
                 if self.newest.problem not in ("", previous.problem):
                     self._log(self.newest.problem)
@@ -97,7 +98,7 @@ class FabricMonitor:
 
     def cpu_seconds(self) -> float:
         """Return the CPU time that the thread of `follow` has used."""
-        thread_id = self._follower and self._follower.ident
+        thread_id = self._follower.ident if self._follower else None
         return time.clock_gettime(time.pthread_getcpuclockid(thread_id)) if thread_id else 0.0
 
     def _try_to_read(self, *, were_on: bool) -> LatestVerdict:

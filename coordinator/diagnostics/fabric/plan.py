@@ -8,11 +8,12 @@ Up to 9 NICs probe all others. Beyond that, each NIC probes its 8 neighbours in 
 
 from __future__ import annotations
 
+import math
 import random
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from ipaddress import ip_interface
-from itertools import combinations
+from itertools import chain, combinations
 
 from cw_snapshot.coordinator.diagnostics.links.rounds import Networks, NicUnderTest
 from cw_snapshot.coordinator.protocol.messages.probes import FlowJson, ProbeNicJson
@@ -35,12 +36,14 @@ def routed_networks(nics: Sequence[NicUnderTest]) -> Networks:
     for nic in sorted(nics):
         if holders[nic.ip] == 1:
             subnets[str(ip_interface(nic.address).network)].append(nic)
+
     node_count = len({nic.node for nic in nics})
     networks = defaultdict(list)
     for subnet, members in subnets.items():
         has_all_nodes = len({nic.node for nic in members}) == node_count
+        suffix = " (IPv6)" if ":" in subnet else ""
         for nic in members:
-            networks[subnet if has_all_nodes else nic.name + " (IPv6)" * (":" in subnet)].append(nic)
+            networks[subnet if has_all_nodes else nic.name + suffix].append(nic)
     return {
         name: sorted(members) for name, members in networks.items() if len({nic.node for nic in members}) > 1
     }
@@ -54,22 +57,24 @@ def plan_flows(
     :param ports: where each NIC receives probes. NICs without one get no flows.
     """
     plans: dict[str, list[ProbeNicJson]] = defaultdict(list)
-    shuffler, nic_count, flow_count = random.Random(seed), 0, 0  # noqa: S311
+    shuffler = random.Random(seed)  # noqa: S311
+    nic_count = 0
+    flow_count = 0
     for network, members in networks.items():
         nics = [nic for nic in members if nic in ports]
         nic_plans = [
             ProbeNicJson(number=number, name=nic.name, address=nic.address, network=network, flows=[])
             for number, nic in enumerate(nics, nic_count)
         ]
-        pairs = [pair for pair in _pairs(len(nics), shuffler) if nics[pair[0]].node != nics[pair[1]].node]
-        for lonely in sorted(set(range(len(nics))).difference(*pairs)):  # its neighbours are on its own node
-            others = [at for at, nic in enumerate(nics) if nic.node != nics[lonely].node]
-            pairs += [(lonely, other) for other in shuffler.sample(others, min(2, len(others)))]
-        peer_counts = Counter(end for pair in pairs for end in pair)
+        pairs = _pairs_across_nodes(nics, shuffler)
+        peer_counts = Counter(chain.from_iterable(pairs))
         flows_per_nic = max(_LEAST_FLOWS, min(_MOST_FLOWS, _FLOWS_OF_SMALL_NETWORKS // max(len(nics), 1)))
+
         for pair in pairs:
             mtu = min(mtus[nics[end]] for end in pair)
-            for _ in range(-(-flows_per_nic // min(peer_counts[end] for end in pair))):
+            flows_per_direction = math.ceil(flows_per_nic / min(peer_counts[end] for end in pair))
+            for _ in range(flows_per_direction):
+                # Opposite flows get the ids 2n and 2n + 1, by which readings.py matches them.
                 for source, target in (pair, pair[::-1]):
                     peer = nics[target]
                     number = nic_count + target
@@ -78,6 +83,7 @@ def plan_flows(
                     )
                     nic_plans[source]["flows"].append(flow)
                     flow_count += 1
+
         for nic, planned in zip(nics, nic_plans, strict=True):
             if planned["flows"]:
                 # The probes of one tick then go to different peers.
@@ -85,6 +91,21 @@ def plan_flows(
                 plans[nic.node].append(planned)
         nic_count += len(nics)
     return plans
+
+
+def _pairs_across_nodes(nics: Sequence[NicUnderTest], shuffler: random.Random) -> list[tuple[int, int]]:
+    """Return the pairs that probe each other, as positions in `nics`. No pair is within one node."""
+    pairs = [
+        (first, second)
+        for first, second in _pairs(len(nics), shuffler)
+        if nics[first].node != nics[second].node
+    ]
+    # A NIC whose neighbours are all on its own node gets two random peers instead.
+    for unpaired in sorted(set(range(len(nics))).difference(*pairs)):
+        on_other_nodes = [index for index, nic in enumerate(nics) if nic.node != nics[unpaired].node]
+        peers = shuffler.sample(on_other_nodes, min(2, len(on_other_nodes)))
+        pairs += [(unpaired, peer) for peer in peers]
+    return pairs
 
 
 def _pairs(count: int, shuffler: random.Random) -> Iterator[tuple[int, int]]:

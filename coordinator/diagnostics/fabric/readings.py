@@ -1,5 +1,8 @@
-"""Joining the nodes' answers into one table of flows. A flow counts only if both of its ends have
-answered.
+"""Joining the nodes' answers into one table of flows.
+
+A flow is a series of probes from one NIC to another. Flows come in opposite pairs, whose ids differ only in
+the lowest bit. A row of a node's answer has what the node has sent on one flow, and what it has received on
+the opposite flow (see `ProbeReadAnswer`). So a flow counts only if both of its ends have answered.
 """
 
 from __future__ import annotations
@@ -46,7 +49,7 @@ class FlowReadings:
 
     nics: list[ProbedNic]
     addresses: list[str]
-    """Of the routers that have answered traces."""
+    """The addresses of the routers that have answered traces."""
     ids: Integers
     source: Integers
     """A position in `nics`, as is `target`."""
@@ -96,14 +99,20 @@ def join_readings(
 
     source = positions(nic_numbers, at_sender("nic"))
     target = positions(nic_numbers, at_sender("peer"))
+
+    # A dead link leaves no gap in the probes' numbers, so count those behind the last one that has arrived.
+    # The numbers begin anew with each start of the prober, which is its epoch. Other epochs count as 0.
     epoch = at_sender("epoch")
     sent_before = at_sender("sent", earlier) * (at_sender("epoch", earlier) == epoch)
     highest_arrived = at_receiver("highest") * (at_receiver("their_epoch") == epoch)
+    # A receiver that is not steady has dropped packets in its own socket, which is not the network's fault.
     steady = np.array([nic["steady"] for _, nic in nics], np.bool_)
     missing = np.clip(sent_before - highest_arrived, 0, at_sender("recent")) * steady[target]
+
     addresses, routes = _routes(answers)
     lost = at_receiver("lost")
     columns = (answer["flows"] for answer in answers.values())
+    # Older agents omit this column.
     assumed = chain.from_iterable(flows.get("assumed", [0] * len(flows["id"])) for flows in columns)
     return FlowReadings(
         nics=[
@@ -129,12 +138,10 @@ def join_readings(
 
 
 def opposite_ages(answers: Mapping[str, ProbeReadAnswer]) -> dict[str, list[int]]:
-    """Return what each node is to be asked with as `ages`."""
-    ages = {
-        one: age
-        for answer in answers.values()
-        for one, age in zip(answer["flows"]["id"], answer["flows"]["age"], strict=True)
-    }
+    """Return for each node the `ages` of its next question: how long each flow to it has had its route."""
+    ages: dict[int, int] = {}
+    for answer in answers.values():
+        ages.update(zip(answer["flows"]["id"], answer["flows"]["age"], strict=True))
     return {
         node: [ages.get(flow_id ^ 1, ABSENT) for flow_id in answer["flows"]["id"]]
         for node, answer in answers.items()
@@ -151,17 +158,22 @@ def positions(keys: Integers, wanted: Integers) -> Integers:
 
 
 def _routes(answers: Mapping[str, ProbeReadAnswer]) -> tuple[list[str], Integers]:
-    known: dict[str, int] = {}
+    """Return all routers' addresses, and the routes as positions in that list instead of each node's own."""
+    position_of: dict[str, int] = {}
     parts = [np.empty((0, MAX_HOPS), np.int64)]
     for answer in answers.values():
-        numbers = np.array([*(known.setdefault(one, len(known)) for one in answer["addresses"]), -1])
+        for address in answer["addresses"]:
+            position_of.setdefault(address, len(position_of))
+        # The extra last element maps -1, a hop without an answer, to itself.
+        numbers = np.array([*(position_of[address] for address in answer["addresses"]), -1])
         rows = [route + [-1] * (MAX_HOPS - len(route)) for route in answer["routes"]]
         parts.append(numbers[np.array(rows, np.int64).reshape(-1, MAX_HOPS)])
-    return list(known), np.concatenate(parts)
+    return list(position_of), np.concatenate(parts)
 
 
 def _lines(answers: Mapping[str, ProbeReadAnswer], nic_numbers: Integers) -> DelayEnvelopes:
-    rows = [line for answer in answers.values() for line in answer["lines"]]
+    # A row is four integers and the slope. The integers are too large to share an array with a float.
+    rows = list(chain.from_iterable(answer["lines"] for answer in answers.values()))
     source, target, time, delay = np.array([line[:4] for line in rows], np.int64).reshape(-1, 4).T
     source = positions(nic_numbers, source)
     target = positions(nic_numbers, target)

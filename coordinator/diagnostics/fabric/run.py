@@ -16,6 +16,7 @@ from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import cache
 from ipaddress import ip_address
+from itertools import chain
 
 from cw_snapshot._system.threads import in_daemon_thread
 from cw_snapshot.coordinator.cluster.agents import CALL_TIMEOUT, AgentClient, Cluster
@@ -51,9 +52,10 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.snapshot.network.netns import matches_ifname
 
 _SCHEMA = "cw-snapshot/probes/1"
-_PER_TICK_IN_TEST, _PER_TICK_ALWAYS_ON = 4, 1
-"""Probes of each NIC in 10 ms. With one, a test of a small cluster would need half a minute to see 1 % loss.
-"""
+# How many probes each NIC sends in a tick of 10 ms. With only one, a test of a small cluster would need half
+# a minute to see 1 % loss.
+_PER_TICK_IN_TEST = 4
+_PER_TICK_ALWAYS_ON = 1
 _IN_FLIGHT_SECONDS = 0.2
 _READINGS = 3
 _GRACE_SECONDS = 60
@@ -88,13 +90,14 @@ class ProbeRun:
     def _open_ports(self, networks: Networks, nodes: list[str], seconds: float) -> dict[NicUnderTest, int]:
         """Have the nodes open a port on each NIC of these networks, and note who is left out."""
         nics_by_node: dict[str, dict[str, NicUnderTest]] = defaultdict(dict)
-        for nic in (nic for members in networks.values() for nic in members):
+        for nic in chain.from_iterable(networks.values()):
             nics_by_node[nic.node][nic.name] = nic
         self.left_out |= {fault.nics[0]: fault.evidence for fault in missing_nics(networks, nodes)}
         self.left_out |= dict.fromkeys(
             set(nodes) - nics_by_node.keys(),
             "none of its chosen NICs shares a name or subnet with another node's NIC",
         )
+
         questions = {
             node: ProbeOpenQuestion(
                 run=self.id,
@@ -115,16 +118,16 @@ class ProbeRun:
         :raises CwError: fewer than two nodes can probe.
         """
         facts = self._set_up(probes.NIC_FACTS, dict.fromkeys(self.clients, NoAnswer()))
-        mtus = {
-            NicUnderTest(node, nic["name"], nic["address"]): nic["mtu"]
-            for node, answer in facts.items()
-            for nic in answer["nics"]
-            if matches_ifname(choice, nic["name"])
-        }
+        mtus = {}
+        for node, answer in facts.items():
+            for nic in answer["nics"]:
+                if matches_ifname(choice, nic["name"]):
+                    mtus[NicUnderTest(node, nic["name"], nic["address"])] = nic["mtu"]
         networks = routed_networks(list(mtus))
         if not networks:
             names = sorted({nic["name"] for answer in facts.values() for nic in answer["nics"]})
             raise NothingToProbeError(evidence=[f"the nodes have {', '.join(names[:20])}"])
+
         ports = self._open_ports(networks, list(facts), seconds)
         plans = plan_flows(networks, ports, mtus, secrets.randbits(32))
         key = secrets.token_hex(16)
@@ -133,7 +136,9 @@ class ProbeRun:
             node: ProbeStartQuestion(run=self.id, key=key, per_tick=per_tick, dscp=dscp, nics=nics)
             for node, nics in plans.items()
         }
-        nics = [nic for node in self._set_up(probes.PROBE_START, starts) for nic in plans[node]]
+        started_nodes = self._set_up(probes.PROBE_START, starts)
+        nics = list(chain.from_iterable(plans[node] for node in started_nodes))
+
         with_mixed_mtus = [
             name for name, members in networks.items() if len({mtus[nic] for nic in members}) > 1
         ]
@@ -161,12 +166,12 @@ class ProbeRun:
         retrace = set[int]()
         traced = set[int]()
         for _ in range(_READINGS):
+            # What was sent before the earlier reading, and has not arrived by the next one, counts as lost.
             time.sleep(_IN_FLIGHT_SECONDS)
-            questions = {
-                node: first_question
-                | {"ages": ages, "retrace": [*retrace.intersection(earlier[node]["flows"]["id"])]}
-                for node, ages in opposite_ages(earlier).items()
-            }
+            questions = {}
+            for node, ages in opposite_ages(earlier).items():
+                own_suspects = retrace.intersection(earlier[node]["flows"]["id"])
+                questions[node] = first_question | {"ages": ages, "retrace": list(own_suspects)}
             answers = self._read(questions, silent)
             flows = join_readings(earlier, answers)
             table = find_links(flows, self.file.switches, self.file.zones)
@@ -180,6 +185,7 @@ class ProbeRun:
                 break
             earlier = answers
             traced = traced | retrace
+
         estimate = one_way_delays(flows, pairs)
         names = table.names
         rows = zip(
@@ -193,7 +199,8 @@ class ProbeRun:
             OneWayDelay(names[source], names[target], round(delay_ns / 1e3, 1), round(error_ns / 1e3, 1))
             for source, target, delay_ns, error_ns in rows
         ]
-        # Older agents do not say. The shipped manifests give them this store, and no `hostNetwork`.
+        # Older agents do not say whether they are in a pod's network. With a store in Kubernetes they are
+        # taken to be, since the shipped manifests give them no `hostNetwork`.
         in_kubernetes = isinstance(self.file.store, KubernetesConfig)
         pod_network = any(answer.get("pod_network", in_kubernetes) for answer in answers.values())
         return replace(verdict, delays=delays, pod_network=pod_network)
@@ -208,12 +215,14 @@ class ProbeRun:
     def _read(
         self, questions: Mapping[str, ProbeReadQuestion], silent: dict[str, str]
     ) -> dict[str, ProbeReadAnswer]:
+        """Return the answers of the nodes that take part in the run. Add the others to `silent`."""
         answers = _answered(self._ask(probes.PROBE_READ, questions, _READ_TIMEOUT), silent)
-        # A node that was away when the run was replaced has flows of the same ids.
-        plans = Counter(answer["plan"] for answer in answers.values())
-        for node in [
-            node for node, answer in answers.items() if answer["plan"] != plans.most_common(1)[0][0]
-        ]:
+        if not answers:
+            return answers
+        # A node that was away when the run was replaced has other flows under the same ids.
+        current_plan, _ = Counter(answer["plan"] for answer in answers.values()).most_common(1)[0]
+        outdated_nodes = [node for node, answer in answers.items() if answer["plan"] != current_plan]
+        for node in outdated_nodes:
             silent[node] = (
                 "the node still probes with an earlier configuration; "
                 "run `cw-snapshot network probe --always` again"
@@ -227,7 +236,7 @@ class ProbeRun:
         outcomes = self._ask(topic, questions, CALL_TIMEOUT)
         answers = _answered(outcomes, self.left_out)
         if len(answers) < 2:
-            answers_of(outcomes)
+            answers_of(outcomes)  # raises if a node has failed, which says more than the error below
             raise NothingToProbeError()
         return answers
 
@@ -244,6 +253,7 @@ class ProbeRun:
 
 
 def _answered(outcomes: Mapping[str, AnswerT | CwError], silent: dict[str, str]) -> dict[str, AnswerT]:
+    """Return the outcomes that are answers. Add the errors' messages to `silent`."""
     silent |= {node: outcome.message for node, outcome in outcomes.items() if isinstance(outcome, CwError)}
     return {node: outcome for node, outcome in outcomes.items() if not isinstance(outcome, CwError)}
 
@@ -285,9 +295,9 @@ def probing(
 
 def turn_on(settings: Settings, nodes: Sequence[str], choice: str, dscp: int) -> tuple[str, dict[str, str]]:
     """Replace the run that is always on. Return what runs, and why nodes and NICs are left out."""
-    old_nodes = _always_on(settings)[0]
+    old_nodes, _ = _always_on(settings)
     with _connected(settings, ALWAYS_ON, nodes) as run:
-        # First, so that `turn_off` finds the nodes of a command that is killed.
+        # Record the nodes before they start, so that `turn_off` finds them if this command is killed.
         _record(settings, [*dict.fromkeys([*old_nodes, *nodes])], {})
         try:
             summary = run.start(choice, dscp, 0)
@@ -327,12 +337,14 @@ def always_on_verdict(
 
 def _always_on(settings: Settings) -> tuple[list[str], dict[str, str]]:
     """Return the run's nodes that the cluster still has, and what was left out at its start."""
-    if settings.cluster is None or (found := open_store(settings).get(ALWAYS_ON_KEY)) is None:
+    if settings.cluster is None:
         return [], {}
-    known = ClusterFile.load(settings.cluster).nodes
-    return [node for node in found.document.get("nodes", ()) if node in known], found.document.get(
-        "left_out", {}
-    )
+    entry = open_store(settings).get(ALWAYS_ON_KEY)
+    if entry is None:
+        return [], {}
+    cluster_nodes = ClusterFile.load(settings.cluster).nodes
+    nodes = [node for node in entry.document.get("nodes", ()) if node in cluster_nodes]
+    return nodes, entry.document.get("left_out", {})
 
 
 def _record(settings: Settings, nodes: Sequence[str], left_out: Mapping[str, str]) -> None:

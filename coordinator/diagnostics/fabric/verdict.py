@@ -2,10 +2,12 @@
 
 A link is named only if no other explains its probes as well. "Clear" holds only for links that were seen.
 
-"Clear" needs more than that no link is named: no link may score 8 against the least usual rate (more in a
-large fabric, where chance gives higher scores), and 300 probes must have crossed each NIC's links, and 99 %
-of all links on the routes. The bound on loss is 3/n for a link that has lost none of n probes, and rises with
-each loss (95 %).
+"Clear" needs more than that no link is named:
+
+- No link may even be doubted, as it is from a score of about 8 (see locate.py).
+- Each NIC's links, and 99 % of all links on the routes, must be seen: 300 probes must have crossed them.
+
+Links are numbered as in `LinkTable`: of N NICs, NIC n sends over link n, and receives over link N + n.
 """
 
 from __future__ import annotations
@@ -30,12 +32,16 @@ LEAST_PROBES = 300
 MAX_CANDIDATES = 8
 MAX_DRAWN = 600
 MAX_UNKNOWN = 1000
-_USUAL_LOSS, _USUAL_LATE = 1e-5, 0.02
-"""What a healthy link may have. A host that is busy stamps some probes late."""
+_USUAL_LOSS = 1e-5
+"""The share of probes that a healthy link may lose."""
+_USUAL_LATE = 0.02
+"""The share of probes that may be late on a healthy link. A host that is busy stamps some probes late."""
 _SEEN_SHARE = 0.99
-"""Of the links that flows cross, for "clear". In a large fabric, some route has always just changed."""
+"""The share of links that must be seen for "clear". In a large fabric, some route has always just changed."""
 _SLOW_SHARE = 0.75
+"""A NIC is suspected of a standing queue if its round trips to this share of its peers are slow."""
 _LATE = f"over {LATE_NANOSECONDS / 1e6:g} ms"
+_LEAF_TIER = 1
 
 Symptom = Literal["loss", "queue"]
 _SYMPTOMS: tuple[Symptom, ...] = ("loss", "queue")
@@ -53,7 +59,7 @@ class FabricLink:
     port: str | None = None
     """The address at which it enters a switch. It tells parallel links apart."""
     node: str | None = None
-    """Whose NIC's link it is."""
+    """For a NIC's link, the node of that NIC."""
 
     def __str__(self) -> str:
         return f"{self.source} -> {self.target}"
@@ -68,7 +74,7 @@ class FabricFault:
     link: FabricLink
     symptom: Symptom
     share: float
-    """Of its probes, those lost or late."""
+    """The share of the link's probes that are lost or late."""
     evidence: str
 
 
@@ -135,14 +141,14 @@ class NetworkVerdict:
     """The flows that cross a faulty link or a candidate. They are traced again before that is reported."""
     unknown_count: int = 0
     unseen_nodes: Collection[str] = ()
-    """Those with a link that is unknown."""
+    """The nodes with a link that is unknown."""
     affected: Mapping[FabricLink, Collection[str]] = field(default_factory=dict)
     """For a faulty link of a leaf, the nodes that it may slow. One higher up may slow any."""
     unnamed: list[FabricFault] = field(default_factory=list)
     """For each doubt that is surely a fault between switches, as of a whole spine, its first candidate."""
     delays: list[OneWayDelay] = field(default_factory=list)
     nodes: frozenset[str] = frozenset()
-    """Those whose probes were read."""
+    """The nodes whose probes were read."""
     pod_network: bool = False
     """Whether agents have probed from inside Kubernetes pods, which lack their nodes' NICs."""
 
@@ -160,7 +166,9 @@ class NetworkVerdict:
 
     @property
     def state(self) -> Literal["faulty", "unsure", "clear"]:
-        return "faulty" if self.faults else "unsure" if self.doubts else "clear"
+        if self.faults:
+            return "faulty"
+        return "unsure" if self.doubts else "clear"
 
     @property
     def exit_code(self) -> ExitCode:
@@ -170,13 +178,20 @@ class NetworkVerdict:
         """Return a fault between switches, if there is one and nothing speaks against this node's
         own links.
         """
-        doubted = (link for doubt in self.doubts for link in doubt.candidates)
-        suspects = [*(fault.link for fault in self.faults), *doubted]
         left_out = node not in self.nodes or any(name.partition(":")[0] == node for name in self.silent)
-        if left_out or node in self.unseen_nodes or any(link.node == node for link in suspects):
+        if left_out or node in self.unseen_nodes:  # the probes can't clear its own links
             return None
-        between = (fault for fault in (*self.faults, *self.unnamed) if fault.link.kind == "switches")
-        return next((fault for fault in between if node in self.affected.get(fault.link, [node])), None)
+        suspects = [fault.link for fault in self.faults]
+        for doubt in self.doubts:
+            suspects += doubt.candidates
+        if any(link.node == node for link in suspects):
+            return None
+
+        for fault in (*self.faults, *self.unnamed):
+            may_slow_node = fault.link not in self.affected or node in self.affected[fault.link]
+            if fault.link.kind == "switches" and may_slow_node:
+                return fault
+        return None
 
     def to_json(self) -> dict[str, Any]:
         return {
@@ -216,10 +231,7 @@ class FabricAnalysis:
         table = self.table
         link_count = len(self.table.kinds)
         suspicions = _Suspicions()
-        for nic in (at for at, nic in enumerate(flows.nics) if not nic.carrier):
-            link = self._link(nic, self.look_up)
-            suspicions.faults.append(FabricFault(link, "loss", 1.0, "the NIC is down, or has no carrier"))
-            suspicions.marks |= {nic: True, len(flows.nics) + nic: True}
+        self._add_nics_without_carrier(suspicions)
         for symptom in symptoms:
             self._examine(symptom, suspicions)
         doubts = suspicions.doubts
@@ -232,16 +244,16 @@ class FabricAnalysis:
             ]
         if "queue" in symptoms:
             doubts += self._standing_queues(marks)
-        probes_of, lost = (
-            link_totals(table.paths, values, link_count) for values in (flows.sent, flows.lost)
-        )
+
+        probes_of = link_totals(table.paths, flows.sent, link_count)
+        lost = link_totals(table.paths, flows.lost, link_count)
         seen = probes_of >= LEAST_PROBES
         unseen = np.setdiff1d(
             np.flatnonzero(~seen & (table.kinds != LinkKind.GROUP)), np.array([*marks], np.int64)
         )
+        unseen_nic_links = unseen[unseen < 2 * len(flows.nics)].tolist()
         node_of_unseen_link = {
-            one: flows.nics[one % len(flows.nics)].node
-            for one in unseen[unseen < 2 * len(flows.nics)].tolist()
+            number: flows.nics[number % len(flows.nics)].node for number in unseen_nic_links
         }
         doubts += self._gaps(
             node_of_unseen_link,
@@ -253,6 +265,8 @@ class FabricAnalysis:
             FabricLink(UNSEEN, self.switches[address], "switches", address)
             for address in table.unused[: MAX_UNKNOWN - len(unknown)]
         ]
+
+        # The 95 % upper bound on each link's loss: 3/n if none of n probes is lost, and more with each loss.
         bounds = (lost + 3 + 1.7 * np.sqrt(lost))[seen] / probes_of[seen]
         return NetworkVerdict(
             faults=suspicions.faults,
@@ -273,14 +287,28 @@ class FabricAnalysis:
             unnamed=suspicions.unnamed,
         )
 
+    def _add_nics_without_carrier(self, suspicions: _Suspicions) -> None:
+        for number, nic in enumerate(self.flows.nics):
+            if not nic.carrier:
+                link = self._link(number, self.look_up)
+                suspicions.faults.append(FabricFault(link, "loss", 1.0, "the NIC is down, or has no carrier"))
+                suspicions.marks |= {number: True, len(self.flows.nics) + number: True}
+
     def _examine(self, symptom: Symptom, suspicions: _Suspicions) -> None:
-        """Add the links that lose probes, or else those that delay them."""
+        """Add the links that show this symptom: those that lose probes, or those that delay them."""
         flows = self.flows
         table = self.table
-        probes, bad = (flows.sent, flows.lost) if symptom == "loss" else (flows.timed, flows.late)
-        floor = _USUAL_LOSS if symptom == "loss" else _USUAL_LATE
+        if symptom == "loss":
+            probes = flows.sent
+            bad = flows.lost
+            floor = _USUAL_LOSS
+        else:
+            probes = flows.timed
+            bad = flows.late
+            floor = _USUAL_LATE
         suspects = list(find_suspects(table.paths, probes, bad, len(table.kinds), floor))
         unproven = self._unproven(suspects, probes, bad, floor)
+
         for suspect in suspects:
             numbers = suspect.links[:MAX_CANDIDATES]
             links = [self._link(number, self.look_up) for number in numbers]
@@ -305,6 +333,7 @@ class FabricAnalysis:
             suspicions.affected |= self._affected(links[0], suspect)
             suspicions.marks |= {number: suspicions.marks.get(number) or certain for number in numbers}
             suspicions.flows += flows.ids[suspect.flows].tolist()
+
         # Flows whose route is not known can name no link, but do not clear any either.
         tried = int(probes[table.pathless].sum())
         failed = int(bad[table.pathless].sum())
@@ -321,8 +350,8 @@ class FabricAnalysis:
         """
         table = self.table
         assumed = self.flows.assumed
-        source, target = table.tiers[table.ends].T
-        at_first_hop = np.where(table.kinds == LinkKind.NIC, target, source) == 1
+        source_tier, target_tier = table.tiers[table.ends].T
+        at_first_hop = np.where(table.kinds == LinkKind.NIC, target_tier, source_tier) == _LEAF_TIER
         links = {
             int(suspect.links[0])
             for suspect in suspects
@@ -334,12 +363,14 @@ class FabricAnalysis:
         return links - {int(suspect.links[0]) for suspect in proven if suspect.certain}
 
     def _affected(self, link: FabricLink, suspect: SuspectLinks) -> dict[FabricLink, set[str]]:
-        """A link of a leaf may slow the nodes on that leaf, and those whose flows cross it."""
+        """Return the nodes that a leaf's link may slow: the leaf's own, and those whose flows cross it."""
         flows = self.flows
         table = self.table
-        if 1 not in table.tiers[ends := table.ends[suspect.links[0]]]:
+        ends = table.ends[suspect.links[0]]
+        if _LEAF_TIER not in table.tiers[ends]:
             return {}
-        on_leaf = np.flatnonzero(np.isin(table.ends[: len(flows.nics), 1], ends))
+        leaf_of_nic = table.ends[: len(flows.nics), 1]
+        on_leaf = np.flatnonzero(np.isin(leaf_of_nic, ends))
         nics = np.concatenate([on_leaf, flows.source[suspect.flows], flows.target[suspect.flows]])
         return {link: {flows.nics[nic].node for nic in np.unique(nics).tolist()}}
 
@@ -356,20 +387,16 @@ class FabricAnalysis:
 
     def _evidence(self, symptom: Symptom, suspect: SuspectLinks) -> str:
         flows = self.flows
-        own = suspect.flows
-        bad = (flows.lost if symptom == "loss" else flows.late)[own]
+        bad = (flows.lost if symptom == "loss" else flows.late)[suspect.flows]
         what = "lost" if symptom == "loss" else f"{_LATE} late"
         share = f"{100 * suspect.bad / suspect.probes:.3g} %"
         parts = [
             f"{suspect.bad:,} of {suspect.probes:,} probes {what} ({share}), "
             f"on {np.count_nonzero(bad)} of {len(bad)} flows"
         ]
-        if (
-            symptom == "loss"
-            and suspect.bad >= 5
-            and suspect.probes > 4 * suspect.bad
-            and not flows.lost_small[own].any()
-        ):
+        # Every eighth probe is full-sized, so a wrong MTU loses well under a quarter of all.
+        could_be_mtu = symptom == "loss" and suspect.bad >= 5 and suspect.probes > 4 * suspect.bad
+        if could_be_mtu and not flows.lost_small[suspect.flows].any():
             parts.append("only full-sized probes are lost, so compare the MTUs")
         if self.table.kinds[suspect.links[0]] == LinkKind.TRACES_END:
             parts.append(
@@ -379,17 +406,19 @@ class FabricAnalysis:
         return "; ".join(parts)
 
     def _standing_queues(self, marks: dict[int, bool]) -> Iterator[InconclusiveFinding]:
-        """A queue of constant length on a NIC's link makes no probe later than the others. It shows only in
+        """Yield a doubt for each NIC whose round trips are slow, and add its two links to `marks`.
+
+        A queue of constant length on a NIC's link makes no probe later than the others. It shows only in
         round trips, which have no direction.
         """
         targets = self.pairs.lines.target
         nic_count = len(self.flows.nics)
         slow_peers = np.bincount(targets, self.pairs.slow, nic_count)
         peers = np.bincount(targets, minlength=nic_count)
-        for nic in np.flatnonzero((slow_peers > 1) & (slow_peers >= _SLOW_SHARE * peers)).tolist()[
-            :MAX_CANDIDATES
-        ]:
-            if marks.keys().isdisjoint(links := (nic, nic_count + nic)):
+        is_slow = (slow_peers > 1) & (slow_peers >= _SLOW_SHARE * peers)
+        for nic in np.flatnonzero(is_slow).tolist()[:MAX_CANDIDATES]:
+            links = (nic, nic_count + nic)
+            if marks.keys().isdisjoint(links):
                 marks |= dict.fromkeys(links, False)
                 what = (
                     f"even the fastest round trips of {self.flows.nics[nic]} are {_LATE} longer than others"
@@ -402,15 +431,21 @@ class FabricAnalysis:
     def _gaps(
         self, unseen: Mapping[int, str], *, enough: bool, queues: bool
     ) -> Iterator[InconclusiveFinding]:
-        """Yield what should have been seen, and was not."""
+        """Yield what should have been seen, and was not.
+
+        :param unseen: the NICs' links that have had too few probes, each with its node.
+        :param enough: whether a large enough share of all links was seen.
+        :param queues: whether the verdict is about queues too, which needs timestamps.
+        """
         required = set(self.required)
         flows = self.flows
         absent = [name for name in self.silent if name.partition(":")[0] in required]
         if absent:
-            more = f", and {len(absent) - 1} more" * (len(absent) > 1)
+            more = f", and {len(absent) - 1} more" if len(absent) > 1 else ""
             yield InconclusiveFinding(
                 f"{absent[0]} is left out{more}: {self.silent[absent[0]]}", left_out=absent[0]
             )
+
         unseen_links = [link for link, node in unseen.items() if node in required or not required]
         if unseen_links or not enough:
             yield InconclusiveFinding(
@@ -419,9 +454,8 @@ class FabricAnalysis:
             )
         elif queues:
             arrived = np.bincount(flows.source, flows.sent - flows.lost, len(flows.nics))
-            untimed = (arrived >= LEAST_PROBES) & (
-                np.bincount(flows.source, flows.timed, len(flows.nics)) == 0
-            )
+            timed = np.bincount(flows.source, flows.timed, len(flows.nics))
+            untimed = (arrived >= LEAST_PROBES) & (timed == 0)
             nic_names = Counter(
                 flows.nics[nic].name for nic in np.flatnonzero(untimed) if flows.nics[nic].node in required
             )
@@ -437,7 +471,10 @@ class FabricAnalysis:
         is_drawn = (tiers >= 0).all(axis=1)
         if is_drawn.sum() > MAX_DRAWN:
             is_drawn &= np.isin(ends, ends[list(marks)]).any(axis=1)
-        numbers = sorted(np.flatnonzero(is_drawn).tolist(), key=lambda one: one not in marks)[:MAX_DRAWN]
+        # Suspects come first, so that the limit drops other links.
+        numbers = sorted(np.flatnonzero(is_drawn).tolist(), key=lambda number: number not in marks)[
+            :MAX_DRAWN
+        ]
         for number in numbers:
             link = self._link(number)
             heights = (int(tiers[number, 0]), int(tiers[number, 1]))

@@ -43,19 +43,19 @@ from cw_snapshot.snapshot.network.netns import matches_ifname
 
 _SHORTEST_ROUND = 0.3
 _LONGEST_ROUND = 2.0
-_SENDING, _PATIENCE = 0.25, 0.9
-"""Two fractions of the time of one round of a link test: for how long data is sent, and how long a node may
-take for its whole measurement.
-"""
+_SENDING = 0.25
+"""The fraction of a round's time for which data is sent."""
+_PATIENCE = 0.9
+"""The fraction of a round's time that a node may take for its whole measurement."""
 _FIRST_PASS = 2 / 3
 """The fraction of a link test's time for measuring every pair of NICs once; the rest is for measuring the bad
 ones again.
 """
 _REPEATS = 3
-_OPENING, _CLOSING = 1.5, 0.5
-"""Seconds of a link test's time limit that are reserved for setting up before the first measurement, and for
-finishing after the last.
-"""
+_OPENING = 1.5
+"""Seconds of a link test's time that are reserved for setting up."""
+_CLOSING = 0.5
+"""Seconds that are reserved for finishing after the last measurement."""
 
 
 class NoSharedNetworkError(CwError):
@@ -103,21 +103,29 @@ class LinkTestReport:
         return ExitCode.WARNINGS if self.faults else ExitCode.OK
 
     def to_json(self) -> dict[str, Any]:
-        found = self.comparison
+        comparison = self.comparison
         return {
             "faults": list(map(asdict, self.faults)),
             "networks": [
-                {"network": name, "nics": list(map(str, nics)), "usual_rate": round(found.usual[name])}
-                for name, nics in found.networks.items()
+                {"network": name, "nics": list(map(str, nics)), "usual_rate": round(comparison.usual[name])}
+                for name, nics in comparison.networks.items()
             ],
-            "paths": [
-                {"from": str(path[0]), "to": str(path[1]), "rate": round(result.rate)}
-                | {"error": result.error or None, "bad": path in found.bad, "tries": self.tries[path]}
-                for path, result in sorted(found.results.items())
-            ],
+            "paths": [self._path_json(path) for path in sorted(comparison.results)],
             "notes": self.notes,
             "seconds": round(self.seconds, 3),
             "exit_code": int(self.exit_code),
+        }
+
+    def _path_json(self, path: NicPath) -> dict[str, Any]:
+        sender, receiver = path
+        measurement = self.comparison.results[path]
+        return {
+            "from": str(sender),
+            "to": str(receiver),
+            "rate": round(measurement.rate),
+            "error": measurement.error or None,
+            "bad": path in self.comparison.bad,
+            "tries": self.tries[path],
         }
 
 
@@ -132,7 +140,8 @@ def round_seconds(count: int, seconds: float) -> float:
 
     :raises LinkTestTooShortError: a round would be too short to measure anything.
     """
-    if seconds < (needed := least_seconds(count)):
+    needed = least_seconds(count)
+    if seconds < needed:
         raise LinkTestTooShortError(rounds=count, seconds=seconds, needed=needed)
     return min(_LONGEST_ROUND, (seconds - _OPENING - _CLOSING) * _FIRST_PASS / count)
 
@@ -155,49 +164,59 @@ def run_link_test(
     :raises CwError: the test can't be done as asked, or an agent does not answer.
     """
     began = time.monotonic()
-    round_seconds(2 * (len(nodes) - 1 + len(nodes) % 2), seconds)  # even with one NIC each
+    # Refuse at once if the time is too short even for one NIC on each node (see `max_rounds`).
+    fewest_rounds = 2 * (len(nodes) - 1 + len(nodes) % 2)
+    round_seconds(fewest_rounds, seconds)
+
     with cluster.connect(nodes) as clients:
         test = _LinkTest(clients, began + seconds - _CLOSING)
         answers = test.ask(topics.NICS, {node: LinkTestQuestion(key=test.key) for node in nodes})
-        every = (NicUnderTest(node, **nic) for node in nodes for nic in answers[node]["nics"])
-        nics = [nic for nic in every if matches_ifname(choice, nic.name)]
+        all_nics = []
+        for node in nodes:
+            all_nics += [NicUnderTest(node, **nic) for nic in answers[node]["nics"]]
+        nics = [nic for nic in all_nics if matches_ifname(choice, nic.name)]
         networks = group(nics)
         tested = {nic for members in networks.values() for nic in members}
         missing = list(missing_nics(networks, nodes))
         # A node without any address has a dead NIC; one in a subnet of its own may be behind a router.
         expected = {nic.node for nic in nics} if missing else set(nodes)
-        apart = sorted(expected - {nic.node for nic in tested})
-        if apart:
-            raise NoSharedNetworkError(nodes=nodes_text(apart))
-        length = round_seconds(max_rounds(networks), seconds)
+        isolated_nodes = sorted(expected - {nic.node for nic in tested})
+        if isolated_nodes:
+            raise NoSharedNetworkError(nodes=nodes_text(isolated_nodes))
+
+        round_length = round_seconds(max_rounds(networks), seconds)
         plan = list(rounds(networks))
         tell(f"testing {len(tested)} NICs in {len(plan)} rounds, for at most {seconds:g} s")
         try:
-            test.listen(sorted(tested), length)
-            if not all(test.measure(paths, length) for paths in plan):
+            test.listen(sorted(tested), round_length)
+            if not all(test.measure(paths, round_length) for paths in plan):
                 raise LinkTestTimeoutError(seconds=seconds)
             for paths in cycle(plan):
-                if time.monotonic() - began >= at_least or not test.measure(paths, length):
+                if time.monotonic() - began >= at_least or not test.measure(paths, round_length):
                     break
-            _repeat_bad_paths(test, networks, plan, length, factor)
+            _repeat_bad_paths(test, networks, plan, round_length, factor)
         finally:
             test.close()
-    found = PathComparison(networks, test.results, factor)
-    notes = _notes([nic for nic in nics if nic not in tested], found, test)
-    faults = [*missing, *found.faults()]
-    return LinkTestReport(found, faults, test.tries, notes, time.monotonic() - began)
+
+    comparison = PathComparison(networks, test.results, factor)
+    notes = _notes([nic for nic in nics if nic not in tested], comparison, test)
+    faults = [*missing, *comparison.faults()]
+    return LinkTestReport(comparison, faults, test.tries, notes, time.monotonic() - began)
 
 
 def missing_nics(networks: Networks, nodes: Sequence[str]) -> Iterator[LinkFault]:
     """Yield a fault for each node that has no NIC in a subnet in which most nodes have one. The measurements
     can't show this, because a NIC that is gone, or has lost its address, is not tested.
     """
-    known = {(nic.node, nic.name) for nics in networks.values() for nic in nics}
+    tested_nics = {(nic.node, nic.name) for nics in networks.values() for nic in nics}
     for network, nics in networks.items():
         present = {nic.node for nic in nics}
-        name = Counter(nic.name for nic in nics).most_common(1)[0][0]
+        name, _ = Counter(nic.name for nic in nics).most_common(1)[0]
+        if 2 * len(present) <= len(nodes):
+            continue
         for node in nodes:
-            if 2 * len(present) > len(nodes) and node not in present and (node, name) not in known:
+            # A node whose NIC of that name is tested in another subnet lacks nothing.
+            if node not in present and (node, name) not in tested_nics:
                 why = f"the NIC has no address of its own in this network, unlike {len(present)} other nodes"
                 yield LinkFault("nic", "dead", network, [f"{node}:{name}"], why)
 
@@ -218,19 +237,21 @@ class _LinkTest:
         return max(0.0, self._deadline - time.monotonic())
 
     def ask(self, topic: Topic[QuestionT, AnswerT], questions: Mapping[str, QuestionT]) -> dict[str, AnswerT]:
-        def one(node: str) -> AnswerT:
+        def ask_node(node: str) -> AnswerT:
             limit = min(CALL_TIMEOUT, timedelta(seconds=self._seconds_left()))
             return self._clients[node].ask(topic, questions[node], limit)
 
-        return answers_of(ask_all({node: partial(one, node) for node in questions}))
+        return answers_of(ask_all({node: partial(ask_node, node) for node in questions}))
 
-    def listen(self, nics: Sequence[NicUnderTest], length: float) -> None:
+    def listen(self, nics: Sequence[NicUnderTest], round_length: float) -> None:
         addresses: dict[str, dict[str, str]] = defaultdict(dict)
         for nic in nics:
             addresses[nic.node][nic.name] = nic.ip
         questions = {
-            node: LinkListenQuestion(nics=own, seconds=self._seconds_left(), patience=length, key=self.key)
-            for node, own in addresses.items()
+            node: LinkListenQuestion(
+                nics=node_addresses, seconds=self._seconds_left(), patience=round_length, key=self.key
+            )
+            for node, node_addresses in addresses.items()
         }
         answers = self.ask(topics.LINK_LISTEN, questions)
         for nic in nics:
@@ -240,39 +261,45 @@ class _LinkTest:
             else:
                 self._ports[nic] = answers[nic.node]["ports"][nic.name]
 
-    def measure(self, paths: Sequence[NicPath], length: float) -> bool:
-        """Measure the rates of these (sender, receiver) NICs at the same time, in at most `length` seconds.
+    def measure(self, paths: Sequence[NicPath], round_length: float) -> bool:
+        """Measure the rates of these (sender, receiver) NICs at the same time, within `round_length` seconds.
         Return False if the test's time is up.
         """
-        if self._seconds_left() < length:
+        if self._seconds_left() < round_length:
             return False
-        found = {}
+        round_results = {}
         by_node = defaultdict(list)
         for sender, receiver in paths:
             why = self._unusable.get(sender) or self._unusable.get(receiver)
             if why:
-                found[sender, receiver] = PathResult(0, why)
+                round_results[sender, receiver] = PathResult(0, why)
             else:
                 by_node[receiver.node].append((sender, receiver))
+
         questions = {
             node: LinkMeasureQuestion(
-                paths=[self._path_request(*path) for path in own],
-                seconds=length * _SENDING,
-                patience=length * _PATIENCE,
+                paths=[self._path_request(*path) for path in node_paths],
+                seconds=round_length * _SENDING,
+                patience=round_length * _PATIENCE,
                 key=self.key,
             )
-            for node, own in by_node.items()
+            for node, node_paths in by_node.items()
         }
         try:
             answers = self.ask(topics.LINK_MEASURE, questions)
         except CwError:
+            # So near the deadline, a call may have failed only for lack of time.
             if self._seconds_left() > _SHORTEST_ROUND:
                 raise
             return False
-        for node, own in by_node.items():
-            found.update(zip(own, (PathResult(**one) for one in answers[node]["results"]), strict=True))
-        for path, result in found.items():
-            self.results[path] = max(self.results.get(path, result), result, key=lambda one: one.rate)
+
+        for node, node_paths in by_node.items():
+            for path, fields in zip(node_paths, answers[node]["results"], strict=True):
+                round_results[path] = PathResult(**fields)
+        # Other load can only slow a path, so its best result counts.
+        for path, measurement in round_results.items():
+            if path not in self.results or measurement.rate > self.results[path].rate:
+                self.results[path] = measurement
         self.tries.update(paths)
         return True
 
@@ -286,19 +313,19 @@ class _LinkTest:
 
 
 def _repeat_bad_paths(
-    test: _LinkTest, networks: Networks, plan: Sequence[Sequence[NicPath]], length: float, factor: float
+    test: _LinkTest, networks: Networks, plan: Sequence[Sequence[NicPath]], round_length: float, factor: float
 ) -> None:
-    """Other load can only slow a path, so its best result counts."""
+    """Measure the bad paths again, in case other load has slowed them."""
     for _ in range(_REPEATS):
         bad = PathComparison(networks, test.results, factor).bad
         for paths in plan:
-            test.measure([path for path in paths if path in bad], length)
+            test.measure([path for path in paths if path in bad], round_length)
 
 
-def _notes(untested: Sequence[NicUnderTest], found: PathComparison, test: _LinkTest) -> list[str]:
+def _notes(untested: Sequence[NicUnderTest], comparison: PathComparison, test: _LinkTest) -> list[str]:
     why = "the NIC is alone in its subnet, or its address is not unique"
     notes = [f"{nic} ({nic.address}) was not tested: {why}" for nic in untested]
-    once = sum(test.tries[path] == 1 for path in found.bad)
-    if once:
-        notes.append(f"there was no time to measure {once} bad paths again")
+    measured_once = sum(test.tries[path] == 1 for path in comparison.bad)
+    if measured_once:
+        notes.append(f"there was no time to measure {measured_once} bad paths again")
     return notes

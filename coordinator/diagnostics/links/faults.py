@@ -1,9 +1,10 @@
 """Explain the slow and dead NIC-to-NIC paths of a link test by the fewest faulty NICs, switches and pairs of
 NICs.
 
-A NIC is named if it has no carrier or address, or if nearly all its paths are bad in one direction. A switch
-side is named if its NICs are fine only among themselves, or if a subnet is dead or slower than another of the
-same nominal speed. Unknown speeds count as the same. Otherwise a pair is named.
+- A NIC is named if it has no carrier or address, or if nearly all its paths are bad in one direction.
+- A switch is named, by the NICs behind it, if those are fine only among themselves. So is a whole subnet that
+  is dead, or slower than another of the same nominal speed. Unknown speeds count as the same.
+- For each bad path that is left, its pair of NICs is named.
 """
 
 from __future__ import annotations
@@ -17,6 +18,8 @@ from typing import Literal
 from cw_snapshot.coordinator.diagnostics.links.rounds import Networks, NicPath, NicUnderTest
 
 LinkFaultKind = Literal["pair", "nic", "switch"]
+_NEARLY_ALL = 0.8
+"""A NIC is named if more than this share of its paths in one direction are bad."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,28 +57,34 @@ class PathComparison:
         self.results = results
         network_of = {nic: name for name, nics in networks.items() for nic in nics}
         self.paths: dict[str, list[NicPath]] = {name: [] for name in networks}
-        for path in results:
-            self.paths[network_of[path[0]]].append(path)
+        for sender, receiver in results:
+            self.paths[network_of[sender]].append((sender, receiver))
         self.usual = {name: self._usual(paths) for name, paths in self.paths.items()}
+
         # A network that is slow as a whole shows only beside another one of the same nominal speed.
         speed = {name: median_high(nic.speed for nic in nics) for name, nics in networks.items()}
         self._expected = {}
         for name, usual_rate in self.usual.items():
             best = max(rate for other, rate in self.usual.items() if speed[other] == speed[name])
             self._expected[name] = best if usual_rate * factor < best else usual_rate
+
         self.bad = {
-            path
-            for path, result in results.items()
-            if not result.rate or result.rate * factor < self._expected[network_of[path[0]]]
+            (sender, receiver)
+            for (sender, receiver), measurement in results.items()
+            if not measurement.rate or measurement.rate * factor < self._expected[network_of[sender]]
         }
 
     def _usual(self, paths: Sequence[NicPath]) -> float:
         """Return the rate that counts as normal for these NIC-to-NIC paths: the one that the fastest sixth of
         them reach. Even if half of the NICs are slow, that many paths join two good ones.
         """
-        rates = sorted(rate for path in paths if (rate := self.results[path].rate))
-        # One lucky path sets no standard, unless there are only two.
-        return rates[-max(len(rates) // 6, 2) if len(rates) > 2 else -1] if rates else 0.0
+        all_rates = (self.results[path].rate for path in paths)
+        rates = sorted(rate for rate in all_rates if rate)
+        if len(rates) <= 2:
+            return max(rates, default=0.0)
+        # One lucky path sets no standard, so at least two must reach the rate.
+        fastest_count = max(len(rates) // 6, 2)
+        return rates[-fastest_count]
 
     def faults(self) -> list[LinkFault]:
         """Return the faulty NICs, switches and pairs of NICs that explain the bad paths, dead ones before
@@ -85,8 +94,9 @@ class PathComparison:
         for name, paths in self.paths.items():
             dead = {path for path in paths if not self.results[path].rate}
             alive = [path for path in paths if path not in dead]
-            for among, bad in ((paths, dead), (alive, self.bad.intersection(alive))):
-                faults += [self._fault(name, *cause) for cause in _causes(among, bad)]
+            slow = self.bad.intersection(alive)
+            for kind, nics, explained in (*_causes(paths, dead), *_causes(alive, slow)):
+                faults.append(self._fault(name, kind, nics, explained))
         return sorted(faults, key=lambda fault: fault.state)
 
     def _fault(
@@ -96,9 +106,11 @@ class PathComparison:
         if rate:
             what = f"{rate_text(rate)} instead of {rate_text(self._expected[network])}"
         else:
-            what = Counter(self.results[path].error for path in paths).most_common(1)[0][0]
+            what, _ = Counter(self.results[path].error for path in paths).most_common(1)[0]
+
         if len(paths) == 1:
-            where = f"from {paths[0][0]} to {paths[0][1]}"
+            sender, receiver = paths[0]
+            where = f"from {sender} to {receiver}"
         elif kind == "pair":
             where = "both ways"
         elif kind == "switch":
@@ -124,12 +136,16 @@ def _causes(
         return
     unexplained = set(bad)
     for kind, nics in _suspects(paths, bad):
-        explained = [path for path in unexplained if (path[0] in nics) != (path[1] in nics)]
+        # A suspect explains the paths that have exactly one end among its NICs.
+        explained = [
+            (sender, receiver) for sender, receiver in unexplained if (sender in nics) != (receiver in nics)
+        ]
         if kind == "switch" and not explained:  # the whole network
             explained = [path for path in unexplained if nics.issuperset(path)]
         if explained:
             unexplained.difference_update(explained)
             yield kind, sorted(nics), sorted(explained)
+
     pairs = defaultdict(list)
     for path in sorted(unexplained):
         pairs[min(path), max(path)].append(path)
@@ -151,6 +167,8 @@ def _suspects(
     if bad.issuperset(paths):
         yield "switch", nics
         return
+
+    # The largest group counts as the healthy network. Each other group of several NICs is cut off from it.
     sides = _sides(nics, (path for path in paths if path not in bad and path[::-1] not in bad))
     for side in sides[:-1]:
         if len(side) > 1:
@@ -165,11 +183,13 @@ def _mostly_failing(paths: Sequence[NicPath], bad: set[NicPath]) -> Iterator[Nic
     """Yield the NICs nearly all of whose paths are bad, as sender or as receiver. The worst comes first: it
     may explain the others.
     """
+    # An end is (0, NIC) for a sender, and (1, NIC) for a receiver.
     tried = Counter(end for path in paths for end in enumerate(path))
     failed = Counter(end for path in paths if path in bad for end in enumerate(path))
     for end in sorted(failed, key=lambda end: (-failed[end] / tried[end], end)):
-        if failed[end] > max(1, 0.8 * tried[end]):
-            yield end[1]
+        if failed[end] > max(1, _NEARLY_ALL * tried[end]):
+            _, nic = end
+            yield nic
 
 
 def _sides(nics: set[NicUnderTest], good: Iterable[NicPath]) -> list[set[NicUnderTest]]:
@@ -181,4 +201,5 @@ def _sides(nics: set[NicUnderTest], good: Iterable[NicPath]) -> list[set[NicUnde
         if side_of[sender] is not side_of[receiver]:
             joined = side_of[sender] | side_of[receiver]
             side_of.update(dict.fromkeys(joined, joined))
-    return sorted((side_of[nic] for nic in sorted(nics) if nic == min(side_of[nic])), key=len)
+    distinct_sides = [side_of[nic] for nic in sorted(nics) if nic == min(side_of[nic])]
+    return sorted(distinct_sides, key=len)

@@ -50,6 +50,7 @@ def networks_of(nics: Sequence[NicUnderTest]) -> Networks:
 
 
 def max_rounds(networks: Networks) -> int:
+    """Return the rounds for the largest subnet. N NICs need N - 1 in each direction, or N if N is odd."""
     largest = max(map(len, networks.values()))
     return 2 * (largest - 1 + largest % 2)
 
@@ -69,8 +70,17 @@ def _tournament(nics: Sequence[NicUnderTest]) -> Iterator[Sequence[NicPath]]:
     """Pair every NIC with every other by the circle method of round-robin tournaments: one stays, the others
     rotate.
     """
-    seats: list[NicUnderTest | None] = [*nics, *[None] * (len(nics) % 2)]
+    seats: list[NicUnderTest | None] = list(nics)
+    if len(seats) % 2:
+        seats.append(None)  # the NIC that faces this seat sits the round out
     for _ in range(len(seats) - 1):
-        facing = ((seats[i], seats[-1 - i]) for i in range(len(seats) // 2))
-        yield [(one, other) for one, other in facing if one and other and one.node != other.node]
+        paths = []
+        for index in range(len(seats) // 2):
+            sender = seats[index]
+            receiver = seats[-1 - index]
+            if sender is None or receiver is None:
+                continue
+            if sender.node != receiver.node:
+                paths.append((sender, receiver))
+        yield paths
         seats.insert(1, seats.pop())

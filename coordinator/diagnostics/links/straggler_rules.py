@@ -1,9 +1,12 @@
 """Find the rank, node or link that all others wait for. See docs/internals/stragglers.md.
 
-The marks that all ranks of a communicator have are divided into 20 slices. The ranks are split into late and
-waiting at the widest gap between their sums. The longest slice is left out: it may hold a pause. The gap must
-be 20 % of the time, 10 % in each of 19 slices, and steady. If that fails, the newer half of the time is
-tried.
+A slow rank reaches each NCCL collective last, so it spends the least time inside collectives. A mark is a
+rank's sample of that time, taken before a collective.
+
+The marks that all ranks of a communicator have are divided into 20 slices. The ranks are sorted by their time
+inside collectives, and split into late and waiting ones at the widest gap. The longest slice is left out: it
+may hold a take's pause. The gap must be 20 % of the time, 10 % in each of 19 slices, and steady. If that
+fails, the newer half of the time is tried.
 
 Ranks that wait in another communicator are cleared: they only pass a delay on. The result is "nobody" only if
 the ranks are equal with the longest slice too: it may hold the only wait of a long step.
@@ -119,11 +122,9 @@ class _RankSplit:
     late: list[RankId]
     waiting: list[RankId]
     share: float
+    """The fraction of the time that the other ranks waited for the late ones, without the longest slice."""
     with_longest: float
-    """The fraction of the whole observed time that the other ranks waited for the late ones in NCCL
-    collectives. That time is cut into slices. This figure includes the longest slice, which the field `share`
-    leaves out because it may hold a take's pause.
-    """
+    """The same with the longest slice, which may hold a take's pause."""
     steady: bool
     collectives: int
     seconds: float
@@ -163,7 +164,7 @@ def _find_slow_ranks(groups: Sequence[CommunicatorTimes]) -> Straggler:
     for group in groups:
         if len(group.marks) != group.size:
             return unknown(f"{len(group.marks)} processes report for a communicator of {group.size} ranks")
-    splits = [split for group in groups if (split := _best_split(group))]
+    splits = [split for split in map(_best_split, groups) if split]
     everyone = {rank for group in groups for rank in group.marks}
     if everyone != {rank for split in splits for rank in split.late + split.waiting}:
         return unknown(
@@ -196,12 +197,16 @@ def _name_late_ranks(uneven: Sequence[_RankSplit], everyone: set[RankId]) -> Str
     nodes = {rank.node for rank in late}
     if not late:
         return unknown("no rank is steadily the last to reach the collectives", *map(str, uneven))
-    if len(nodes) > 1 or (len(late) > 1 and nodes == {rank.node for rank in everyone}):
+    # Several late ranks point to their node only if the job also has other nodes to compare it with.
+    several_on_only_node = len(late) > 1 and nodes == {rank.node for rank in everyone}
+    if len(nodes) > 1 or several_on_only_node:
         return unknown("several ranks are late", *map(str, uneven))
+
     evidence = [str(split) for split in uneven if late.intersection(split.late)][:_SHOWN]
     first = min(late)
     if len(late) > 1:
         return Straggler("node", first.node, evidence=evidence)
+    # If other ranks on its node are not late, the node is not at fault.
     has_neighbours = any(rank.node == first.node for rank in everyone - late)
     return Straggler("rank" if has_neighbours else "node", first.node, first.number, evidence=evidence)
 
@@ -218,7 +223,8 @@ def _compared_with(rank: RankId, splits: Sequence[_RankSplit]) -> set[RankId]:
     while len(compared) > previous_count:
         previous_count = len(compared)
         for split in splits:
-            if not compared.isdisjoint(ranks := split.late + split.waiting):
+            ranks = split.late + split.waiting
+            if not compared.isdisjoint(ranks):
                 compared.update(ranks)
     return compared
 
@@ -230,37 +236,58 @@ def _best_split(group: CommunicatorTimes) -> _RankSplit | None:
     common = sorted(set.intersection(*(set(marks) for marks in group.marks.values())))
     whole = _split(group, common)
     newer = _split(group, common[len(common) // 2 :])
-    return newer if newer and newer.steady and not (whole and whole.steady) else whole
+    if whole and whole.steady:
+        return whole
+    return newer if newer and newer.steady else whole
 
 
 def _split(group: CommunicatorTimes, numbers: Sequence[int]) -> _RankSplit | None:
+    """Split the ranks by their marks at the collectives with these numbers; None if those span too little."""
+
     def seconds_between(start: int, end: int) -> float:
         return max(1e-6, median(marks[end].at - marks[start].at for marks in group.marks.values()))
 
-    if len(numbers) <= SLICES or (seconds := seconds_between(numbers[0], numbers[-1])) < MIN_SECONDS:
+    if len(numbers) <= SLICES:
         return None
-    slices = list(pairwise(numbers[i * (len(numbers) - 1) // SLICES] for i in range(SLICES + 1)))
-    lengths = [seconds_between(*one) for one in slices]
+    seconds = seconds_between(numbers[0], numbers[-1])
+    if seconds < MIN_SECONDS:
+        return None
+
+    borders = [numbers[index * (len(numbers) - 1) // SLICES] for index in range(SLICES + 1)]
+    slices = list(pairwise(borders))
+    lengths = [seconds_between(start, end) for start, end in slices]
     inside = {
         rank: [marks[end].inside - marks[start].inside for start, end in slices]
         for rank, marks in group.marks.items()
     }
+
     # The longest slice may hold a snapshot's pause, which finds some ranks inside a collective and some not.
     longest = lengths.index(max(lengths))
     total = {rank: sum(times) - times[longest] for rank, times in inside.items()}
-    order = sorted(total, key=total.__getitem__)
-    gap, cut = max((total[order[i]] - total[order[i - 1]], i) for i in range(1, len(order)))
+    order = sorted(total, key=lambda rank: total[rank])
+    gap, cut = max((total[order[index]] - total[order[index - 1]], index) for index in range(1, len(order)))
     late = order[:cut]
     waiting = order[cut:]
-    shares = sorted(
-        (median(inside[rank][i] for rank in waiting) - max(inside[rank][i] for rank in late)) / length
-        for i, length in enumerate(lengths)
-    )
-    usual = median(shares)
-    steady = shares[1] >= _LATE / 2 and usual >= _CLEAR * median(abs(share - usual) for share in shares)
+
+    slice_shares = []
+    for index, length in enumerate(lengths):
+        waiting_inside = median(inside[rank][index] for rank in waiting)
+        late_inside = max(inside[rank][index] for rank in late)
+        slice_shares.append((waiting_inside - late_inside) / length)
+
     share = gap / sum(sorted(lengths)[:-1])
-    with_longest = max(more - less for less, more in pairwise(sorted(map(sum, inside.values())))) / seconds
+    totals_with_longest = sorted(sum(times) for times in inside.values())
+    with_longest = max(more - less for less, more in pairwise(totals_with_longest)) / seconds
+    steady = _is_steady(slice_shares)
     return _RankSplit(late, waiting, share, with_longest, steady, numbers[-1] - numbers[0], seconds)
+
+
+def _is_steady(slice_shares: Sequence[float]) -> bool:
+    """Return whether the waiting shows in all slices but one, and stands out from its own noise."""
+    second_lowest = sorted(slice_shares)[1]
+    usual = median(slice_shares)
+    noise = median(abs(share - usual) for share in slice_shares)
+    return second_lowest >= _LATE / 2 and usual >= _CLEAR * noise
 
 
 def _names(ranks: Sequence[RankId]) -> str:
@@ -279,19 +306,27 @@ def _find_slow_link(lanes: Sequence[LaneStats], *, ranks_equal: bool) -> Straggl
     links.sort(key=lambda link: link.rate)
     if not links:
         return None
+
+    # The links are sorted by rate, so the fastest between two nodes is the one that stays in this dict.
     fastest = {(link.source.node, link.target.node): link for link in links}
     typical = links[len(links) // 2]
     slow = []
     evidence = []
     for link in links:
         busy = max(lane.busy for lane in by_link[link.source, link.target])
-        # Other nodes' links are a fair measure only if no process is starved.
-        others = [fastest[link.source.node, link.target.node], *([typical] if ranks_equal else [])]
-        if busy >= _BUSY and (better := next((one for one in others if _is_slower(link, one)), None)):
+        if busy < _BUSY:
+            continue
+        references = [fastest[link.source.node, link.target.node]]
+        if ranks_equal:  # other nodes' links are a fair measure only if no process is starved
+            references.append(typical)
+        faster = [reference for reference in references if _is_slower(link, reference)]
+        if faster:
             slow.append(link)
-            evidence.append(f"{_rate_text(link)} and is busy {busy:.0%} of the time; {_rate_text(better)}")
+            evidence.append(f"{_rate_text(link)} and is busy {busy:.0%} of the time; {_rate_text(faster[0])}")
     if not slow:
         return None
+
+    # If all slow links have exactly one NIC in common, that NIC is the slow end.
     shared_ends = set.intersection(*({link.source, link.target} for link in slow))
     if len(shared_ends) == 1:
         (end,) = shared_ends

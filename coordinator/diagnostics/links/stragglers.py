@@ -38,6 +38,7 @@ class StragglerMonitor:
         self._cluster = cluster
         self._since = time.monotonic()
         self._seconds_to_clear = 0.0
+        """After a straggler was named, for how long the ranks must be equal before the result is `none`."""
 
     def check(self) -> Straggler:
         """Look for the rank, node or link that slows the job, in the time since the last check that reached a
@@ -91,11 +92,13 @@ def _groups(processes: Sequence[tuple[str, ProcessWaits]]) -> list[CommunicatorT
         rank_number = process["rank"]
         if not comms:
             continue
+        # A process that does not tell its rank in the job gets its rank in its largest communicator.
         if rank_number is None:
             rank_number = max(comms, key=lambda comm: comm["ranks"])["rank"]
         untimed |= {comm["id"] for comm in comms if comm.get("sent_to_itself")}
+        rank = RankId(rank_number, node, process["pid"])
         for comm in comms:
-            marks_by_communicator[comm["id"], comm["ranks"]][RankId(rank_number, node, process["pid"])] = {
+            marks_by_communicator[comm["id"], comm["ranks"]][rank] = {
                 mark["before"]: CollectiveMark(mark["at_us"] / 1e6, mark["inside_us"] / 1e6)
                 for mark in comm["marks"]
             }
@@ -106,7 +109,10 @@ def _groups(processes: Sequence[tuple[str, ProcessWaits]]) -> list[CommunicatorT
 
 
 def _lanes(processes: Sequence[tuple[str, ProcessWaits]]) -> Iterator[LaneStats]:
-    ends = [(LinkEnd(node, lane["nic"]), lane) for node, one in processes for lane in one.get("lanes", [])]
+    """Yield each connection of our net plugin whose two ends have reported, with its sender's figures."""
+    ends = []
+    for node, process in processes:
+        ends += [(LinkEnd(node, lane["nic"]), lane) for lane in process.get("lanes", [])]
     targets = {lane["id"]: end for end, lane in ends if lane["role"] == "receive"}
     for end, lane in ends:
         if lane["role"] == "send" and lane["id"] in targets:

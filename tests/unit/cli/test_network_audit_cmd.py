@@ -112,7 +112,7 @@ def test_a_step_that_hangs_is_not_checked(monkeypatch: pytest.MonkeyPatch, never
     settings = Settings(cluster=Path("cluster.json"))
     auditor = audit.NetworkAuditor(settings, ["n1", "n2"], "eth", 0, time.monotonic() - 30, 30, print)
     assert auditor._result(in_daemon_thread(never.wait), "idle") is None
-    assert [(one.severity, one.evidence) for one in auditor._found.all_findings] == [
+    assert [(one.severity, one.evidence) for one in auditor._audit.all_findings] == [
         (Severity.WARNING, "the audit's time was up")
     ]
 
