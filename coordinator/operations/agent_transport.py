@@ -66,9 +66,10 @@ class AgentTransport(Transport):
         self._routes = relays_for(clients.values())
         self._tasks: set[asyncio.Task[None]] = set()
         self._inputs: Mapping[str, JsonObject] = {}
-        names = {begin.tree: name for name, begin in begins.items()}
+        participant_of_tree = {begin.tree: name for name, begin in begins.items()}
         self._rest_of_group = {
-            name: [names[tree] for tree in begin.take.group.trees[1:]] for name, begin in begins.items()
+            name: [participant_of_tree[tree] for tree in begin.take.group.trees[1:]]
+            for name, begin in begins.items()
         }
         runtime.wait_for(self._start(clients, begins))
 
@@ -86,14 +87,14 @@ class AgentTransport(Transport):
 
         inputs = self._inputs
         self._inputs = {}
-        self._send(command(""), {name: command(json.dumps(one)) for name, one in inputs.items()})
+        self._send(command(""), {name: command(json.dumps(document)) for name, document in inputs.items()})
 
     def reply(self, replies: Mapping[str, QuiesceReply]) -> None:
         texts = {name: msgspec.json.encode(reply).decode() for name, reply in replies.items()}
         # In most rounds many nodes get the same reply, which a relay needs only once.
-        usual = next(iter(texts.values()))
-        others = {name: wire.ToNode(reply=text) for name, text in texts.items() if text != usual}
-        self._send(wire.ToNode(reply=usual), others)
+        common_text = next(iter(texts.values()))
+        other_replies = {name: wire.ToNode(reply=text) for name, text in texts.items() if text != common_text}
+        self._send(wire.ToNode(reply=common_text), other_replies)
 
     def others_advance(self) -> None:
         self._send(wire.ToNode(others_advance=wire.Nothing()))
@@ -108,14 +109,14 @@ class AgentTransport(Transport):
         """
         self._send(None)
 
-    def _send(self, message: wire.ToNode | None, instead: Mapping[str, wire.ToNode] | None = None) -> None:
-        runtime.event_loop().call_soon_threadsafe(self._put, message, instead or {})
+    def _send(self, message: wire.ToNode | None, overrides: Mapping[str, wire.ToNode] | None = None) -> None:
+        runtime.event_loop().call_soon_threadsafe(self._put, message, overrides or {})
 
-    def _put(self, message: wire.ToNode | None, instead: Mapping[str, wire.ToNode]) -> None:
+    def _put(self, message: wire.ToNode | None, overrides: Mapping[str, wire.ToNode]) -> None:
         relayed: dict[RelayLink, list[int]] = defaultdict(list)
         for participant, outbox in self._outboxes.items():
-            if participant in instead or isinstance(outbox, asyncio.Queue):
-                outbox.put_nowait(instead.get(participant, message))
+            if participant in overrides or isinstance(outbox, asyncio.Queue):
+                outbox.put_nowait(overrides.get(participant, message))
             else:
                 relayed[outbox.link].append(outbox.number)
         for link, numbers in relayed.items():
@@ -132,18 +133,18 @@ class AgentTransport(Transport):
         self, participant: str, client: AgentClient, begin: wire.Begin, link: RelayLink | None
     ) -> None:
         _log.debug("call Operate to %s", client.node)
-        first = wire.ToNode(begin=begin)
+        first_message = wire.ToNode(begin=begin)
         if link is None:
-            first.MergeFromString(self._shared)
+            first_message.MergeFromString(self._shared)
             outbox: asyncio.Queue[wire.ToNode | None] = asyncio.Queue()
-            outbox.put_nowait(first)
+            outbox.put_nowait(first_message)
             self._outboxes[participant] = outbox
             call = service.operate(client.channel)(metadata=client.metadata)
             for work in (service.write_stream(call, outbox), self._read_stream(call, participant, client)):
                 self._tasks.add(asyncio.create_task(work))  # a loop has only weak references to its tasks
         else:
             stream = link.operate(
-                client.relayed_call("Operate", first),
+                client.relayed_call("Operate", first_message),
                 self._shared,
                 participant,
                 self._receive,
@@ -179,10 +180,10 @@ class AgentTransport(Transport):
     def _handle_or_end(self, participant: str, message: wire.FromNode, agreeing: Sequence[str] = ()) -> None:
         try:
             self._handle(participant, message, agreeing)
-        except BadMessageError as refused:
-            self._end(participant, refused)
-        except ValueError as unreadable:
-            what = f"{participant} sent a vote that can't be read: {unreadable}"
+        except BadMessageError as refusal:
+            self._end(participant, refusal)
+        except ValueError as error:
+            what = f"{participant} sent a vote that can't be read: {error}"
             self._end(participant, InternalError(what=what))
 
     def _handle(self, participant: str, message: wire.FromNode, agreeing: Sequence[str]) -> None:

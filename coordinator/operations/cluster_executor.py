@@ -101,39 +101,39 @@ class ClusterExecutor(Executor):
     ) -> None:
         super().__init__(store, settings)
         self.nodes = list(nodes)
-        self._loaded = cluster
+        self._loaded_cluster = cluster
         self._clients: Mapping[str, AgentClient] = {}
         self._facts: Mapping[str, wire.NodeFacts] = {}
-        self._bytes: dict[str | None, tuple[int, int]] = {}
-        self._sums = (0, 0)
+        self._bytes_by_participant: dict[str | None, tuple[int, int]] = {}
+        self._bytes_of_all = (0, 0)
         self._transport: AgentTransport | None = None
-        self._taken: ClusterJob | None = None
+        self._record_during_take: ClusterJob | None = None
         """During a take with a shared store, the job's record. The pause must not wait for that store."""
 
     @property
     def cluster(self) -> Cluster:
-        if self._loaded is None:
+        if self._loaded_cluster is None:
             if self.settings.cluster is None:
                 raise NoClusterError()
-            self._loaded = Cluster.load(self.settings.cluster)
-        return self._loaded
+            self._loaded_cluster = Cluster.load(self.settings.cluster)
+        return self._loaded_cluster
 
     def job(self, job: str) -> ClusterJob:
-        found = self._taken or self.store.cluster.find(job)
-        if found is None:
+        record = self._record_during_take or self.store.cluster.find(job)
+        if record is None:
             raise JobNotFoundError(job=job)
-        return found
+        return record
 
     @contextmanager
     def _lock(self, job: str, kind: str) -> Iterator[None]:
         jobs = self.store.cluster
         with jobs.lock_for_take(job) if kind == "take" else jobs.lock(job):
             if kind == "take" and jobs.shared:
-                self._taken = self._record_to_take(job)
+                self._record_during_take = self._record_to_take(job)
             try:
                 yield
             finally:
-                self._taken = None
+                self._record_during_take = None
 
     def _record_to_take(self, job: str) -> ClusterJob:
         """Return the record of a locked job. If it is a local copy, its nodes must confirm it."""
@@ -153,7 +153,9 @@ class ClusterExecutor(Executor):
             self._held.enter_context(rare_collections(len(nodes)))
             self._clients = self._held.enter_context(self.cluster.with_own_connections().connect(nodes))
             self._held.callback(setattr, self, "_clients", {})
-            self._facts = answers_of(ask_all({n: c.describe_call(job) for n, c in self._clients.items()}))
+            self._facts = answers_of(
+                ask_all({node: client.describe_call(job) for node, client in self._clients.items()})
+            )
         return self._facts
 
     def _max_sockets(self, job: str, nodes: Sequence[str], root: int) -> int:
@@ -216,20 +218,22 @@ class ClusterExecutor(Executor):
             common.protocol = GROUPS_PROTOCOL
             restores = cast("Sequence[NodeRestoreRequest]", node_requests)
             shared.restore.job_addresses = encode_job_addresses(restores[0])
-            node_requests = [without_job_addresses(one) for one in restores]
+            node_requests = [without_job_addresses(restore) for restore in restores]
         begins = {
-            m: to_wire(node_request, self.settings, gpu=gpu)
-            for m, node_request in zip(participants, node_requests, strict=True)
+            participant: to_wire(node_request, self.settings, gpu=gpu)
+            for participant, node_request in zip(participants, node_requests, strict=True)
         }
         for begin, node, request in zip(begins.values(), nodes, node_requests, strict=True):
             begin.MergeFrom(common)
             if isinstance(repository, CachedRepository) and isinstance(request, NodeRestoreRequest):
-                current = self._facts[node].protocol >= GROUPS_PROTOCOL
-                where = repository.cache_locations(request.snapshot, request.manifest, knows_shares=current)
-                begin.restore.whereabouts = json.dumps(where.to_json())
+                knows_shares = self._facts[node].protocol >= GROUPS_PROTOCOL
+                locations = repository.cache_locations(
+                    request.snapshot, request.manifest, knows_shares=knows_shares
+                )
+                begin.restore.whereabouts = json.dumps(locations.to_json())
         self.refuse_old_agents(nodes, max(begin.protocol for begin in begins.values()))
         self._transport = AgentTransport(
-            {m: self._clients[node] for m, node in zip(participants, nodes, strict=True)},
+            {participant: self._clients[node] for participant, node in zip(participants, nodes, strict=True)},
             begins,
             broker,
             shared,
@@ -240,11 +244,11 @@ class ClusterExecutor(Executor):
         """Return the epoch of this operation, above all that its nodes know: that of our hold in a shared
         store, or else one from this machine's own count.
         """
-        newest = max(max(facts.newest_epoch, facts.fence) for facts in self._facts.values())
-        held = self.store.cluster.epoch(job)
-        if held:
-            return held if held > newest else self.store.cluster.confirm(job, newest)
-        return Epochs(self.settings.state_dir / "epochs.json").next(job, newest)
+        newest_epoch = max(max(facts.newest_epoch, facts.fence) for facts in self._facts.values())
+        held_epoch = self.store.cluster.epoch(job)
+        if held_epoch:
+            return held_epoch if held_epoch > newest_epoch else self.store.cluster.confirm(job, newest_epoch)
+        return Epochs(self.settings.state_dir / "epochs.json").next(job, newest_epoch)
 
     def _all_speak(self, protocol: int) -> bool:
         return all(facts.protocol >= protocol for facts in self._facts.values())
@@ -254,12 +258,16 @@ class ClusterExecutor(Executor):
 
         The agent would refuse too, but gRPC may lose its reason when a stream ends while we write to it.
         """
-        old = [node for node in dict.fromkeys(nodes) if self._facts[node].protocol < wanted]
-        if old:
-            facts = self._facts[old[0]]
-            evidence = [f"too old: {nodes_text(old)}"]
+        old_nodes = [node for node in dict.fromkeys(nodes) if self._facts[node].protocol < wanted]
+        if old_nodes:
+            facts = self._facts[old_nodes[0]]
+            evidence = [f"too old: {nodes_text(old_nodes)}"]
             raise NewerProtocolError(
-                wanted=wanted, node=old[0], version=facts.version, known=facts.protocol, evidence=evidence
+                wanted=wanted,
+                node=old_nodes[0],
+                version=facts.version,
+                known=facts.protocol,
+                evidence=evidence,
             )
 
     def before_phase(self, phase: Phase) -> None:
@@ -269,10 +277,13 @@ class ClusterExecutor(Executor):
             self.op.phase(phase)
 
     def bytes_done(self, participant: str | None, done: int, total: int) -> None:
-        before = self._bytes.get(participant, (0, 0))
-        self._bytes[participant] = (done, total)
-        self._sums = self._sums[0] + done - before[0], self._sums[1] + total - before[1]
-        self._progress.bytes_done(*self._sums)
+        before = self._bytes_by_participant.get(participant, (0, 0))
+        self._bytes_by_participant[participant] = (done, total)
+        self._bytes_of_all = (
+            self._bytes_of_all[0] + done - before[0],
+            self._bytes_of_all[1] + total - before[1],
+        )
+        self._progress.bytes_done(*self._bytes_of_all)
         if self.op:
             self.op.progress(done, total, participant)
 
@@ -284,7 +295,9 @@ class ClusterExecutor(Executor):
         answers = ask_all(
             {t: self._clients[n].end_call(job, t, timedelta(), *which) for t, n in nodes.items()}
         )
-        return {nodes[tree]: a.message for tree, a in answers.items() if isinstance(a, CwError)}
+        return {
+            nodes[tree]: answer.message for tree, answer in answers.items() if isinstance(answer, CwError)
+        }
 
     # -- takes --------------------------------------------------------------------------
 
@@ -314,8 +327,8 @@ class ClusterExecutor(Executor):
             return None
         from cw_snapshot.coordinator.cluster.caches.replication import Replication  # imports numpy
 
-        kept = self._held.enter_context(closing(KeptConnections()))
-        return Replication(kept.serving(self.cluster), self.settings, self.op, self.nodes, repository)
+        connections = self._held.enter_context(closing(KeptConnections()))
+        return Replication(connections.serving(self.cluster), self.settings, self.op, self.nodes, repository)
 
     def _node_addresses(self) -> set[str]:
         return {
@@ -350,9 +363,13 @@ class ClusterExecutor(Executor):
     def filter_findings(
         self, job: str, findings: dict[str, list[FindingJson]]
     ) -> dict[str, list[FindingJson]]:
-        known = self.job(job)
-        findings = without_inner_connections(findings, known.former_addresses)
-        ports = {f"{address}:{port}": to for kind, address, port, to in known.redirects if kind == "tcp"}
+        record = self.job(job)
+        findings = without_inner_connections(findings, record.former_addresses)
+        ports = {
+            f"{address}:{port}": new_address
+            for kind, address, port, new_address in record.redirects
+            if kind == "tcp"
+        }
         return without_inner_connections(findings, ports) if ports else findings
 
     def record_size(self, job: str) -> int:
@@ -407,15 +424,15 @@ class ClusterExecutor(Executor):
         ]
 
     def kill_unconfirmed(self, job: str, done: OperationResult) -> list[str]:
-        silent = {
-            t: self.nodes[t]
-            for t, participant in enumerate(participant_names(self.nodes))
+        silent_trees = {
+            tree: self.nodes[tree]
+            for tree, participant in enumerate(participant_names(self.nodes))
             if participant in done.silent
         }
         return [
             f"the tree on {node} may still run, and continues without the job's other trees: {why}. "
             f"`cw-snapshot stop {job}` ends that tree"
-            for node, why in self._kill(job, self.job(job).incarnation, silent).items()
+            for node, why in self._kill(job, self.job(job).incarnation, silent_trees).items()
         ]
 
     # -- restores -----------------------------------------------------------------------
@@ -429,55 +446,61 @@ class ClusterExecutor(Executor):
     ) -> Iterator[RestorePlacement]:
         job = commit.job
         cluster = self.cluster
-        known = self.store.cluster.find(commit.job)
+        old_record = self.store.cluster.find(commit.job)
         jobs = self.store.cluster
         outage = jobs.outage(job)
         if outage:
             raise outage
-        where = incarnations.may_run_on(jobs, commit, known, cluster.nodes)
-        term = incarnations.lease_term(request, commit, known)
-        if term:
-            leases.check_term(cluster, term)
+        possible_nodes = incarnations.may_run_on(jobs, commit, old_record, cluster.nodes)
+        lease_term = incarnations.lease_term(request, commit, old_record)
+        if lease_term:
+            leases.check_term(cluster, lease_term)
         if request.replaces:
-            if known and known.stop_asked:
+            if old_record and old_record.stop_asked:
                 raise JobNotRunningError(job=job, state="it was stopped meanwhile")
             cluster = cluster.only(cluster.nodes.keys() - request.assume_dead)
         # No other node's agent may keep the job down if we have just ended the incarnation that this
         # replaces, or if the record is the cluster's own.
-        check = partial(refuse_if_running, job, patient=not (request.replaces or jobs.shared))
+        check_not_running = partial(refuse_if_running, job, patient=not (request.replaces or jobs.shared))
         if self.op is None:
-            check(where, cluster, request.assume_dead)
+            check_not_running(possible_nodes, cluster, request.assume_dead)
             yield self._place(request, commit, repository)
             return
-        name = self.op.id
-        needed = [node for node in where if node not in request.assume_dead]
+        operation_id = self.op.id
+        required_nodes = [node for node in possible_nodes if node not in request.assume_dead]
         try:
-            check(needed, cluster.only(needed), epoch=jobs.epoch(job))
-            with runtime.thread_pool(1) as aside:
+            check_not_running(required_nodes, cluster.only(required_nodes), epoch=jobs.epoch(job))
+            with runtime.thread_pool(1) as pool:
                 # All other nodes may be dead, and that takes time to find out.
-                awake = aside.submit(check, needed, cluster, request.assume_dead, name)
+                answering_cluster = pool.submit(
+                    check_not_running, required_nodes, cluster, request.assume_dead, operation_id
+                )
 
                 def confirm() -> None:
                     # Another machine may have started at the same time. By now both restores are known to
                     # their nodes, so at least one finds the other.
-                    check([], awake.result(), operation=name)
+                    check_not_running([], answering_cluster.result(), operation=operation_id)
                     jobs.confirm(job)
-                    if term:
-                        living = awake.result().nodes
-                        self._acquire_lease(self.job(job), name, request.assume_dead, living, withdrawals)
+                    if lease_term:
+                        living_nodes = answering_cluster.result().nodes
+                        self._acquire_lease(
+                            self.job(job), operation_id, request.assume_dead, living_nodes, withdrawals
+                        )
                     else:
                         still_held = partial(jobs.confirm, job) if jobs.shared else None
-                        leases.void_leases(job, awake.result(), still_held)
+                        leases.void_leases(job, answering_cluster.result(), still_held)
 
-                incarnation = max(one.incarnation for one in (commit, known, request.replaces) if one) + 1
+                incarnation = (
+                    max(one.incarnation for one in (commit, old_record, request.replaces) if one) + 1
+                )
                 incarnation = max(incarnation, request.least_incarnation)
                 placed = replace(
                     self._place(request, commit, repository), incarnation=incarnation, confirm=confirm
                 )
-                record = incarnations.new_record(request, commit, placed, term)
+                record = incarnations.new_record(request, commit, placed, lease_term)
                 withdrawals: list[Callable[[], None]] = []
                 due = bool(request.replaces)
-                with incarnations.provisional_record(jobs, record, known, withdrawals, due=due):
+                with incarnations.provisional_record(jobs, record, old_record, withdrawals, due=due):
                     yield placed
         except InterruptedBySignalError as error:
             raise failures.RestoreAbortedError(cause=error.message) from error
@@ -513,25 +536,29 @@ class ClusterExecutor(Executor):
         self.connect(commit.job, nodes)
         summary = summary_of(commit)
         times = summary.get("take", {}).get("node_times", {})
-        if any("down" in one for one in times.values()) and not self.supports_nccl(commit.job):
+        if any("down" in tree_times for tree_times in times.values()) and not self.supports_nccl(commit.job):
             raise PlacementError(nodes=nodes_text(self.nodes), evidence=["an agent is too old for NCCL jobs"])
         outlines = outlines_of_trees(repository, commit)
-        old = _old_trees(commit, outlines)
+        old_trees = _old_trees(commit, outlines)
         # A job of one machine has no earlier nodes or addresses.
         job = ClusterJob.of_commit(commit) or ClusterJob(commit.job, commit.incarnation, [], [], "")
         management = self._addresses(management=True)
-        former = job.former_addresses
-        placement = place_into(old, nodes, self.interfaces, former, request.into, management=management)
+        former_addresses = job.former_addresses
+        placement = place_into(
+            old_trees, nodes, self.interfaces, former_addresses, request.into, management=management
+        )
         if placement.needs_all_sockets:
-            old = _old_trees(commit, whole_outlines(repository, commit))
-            placement = place_into(old, nodes, self.interfaces, former, request.into, management=management)
+            old_trees = _old_trees(commit, whole_outlines(repository, commit))
+            placement = place_into(
+                old_trees, nodes, self.interfaces, former_addresses, request.into, management=management
+            )
         gpu = any("gpus" in outline for outline in outlines)
         if gpu:
             self._check_gpu_targets(commit, outlines, nodes)
-        outside = resets.external_connections([tree.sockets for tree in old])
-        placement = placement.after_migrations(job, old)
+        outside = resets.external_connections([tree.sockets for tree in old_trees])
+        placement = placement.after_migrations(job, old_trees)
         if all(target.interfaces is None for target in request.into):  # else addresses are not the nodes'
-            placement = keep_remembered(placement, old, job, self.interfaces)
+            placement = keep_remembered(placement, old_trees, job, self.interfaces)
             evidence = self.ports_of_others(commit.job, placement.redirects, nodes)
             if evidence:
                 error = PlacementError(nodes=nodes_text(self.nodes), evidence=evidence)
@@ -540,10 +567,10 @@ class ClusterExecutor(Executor):
         return RestorePlacement(nodes, 0, placement, gpu, outside=outside)
 
     def _check_gpu_targets(self, commit: Commit, trees: Sequence[TreeOutline], nodes: Sequence[str]) -> None:
-        known = self.store.cluster.find(commit.job)
-        own = {*(tree.node for tree in commit.nodes), *(known.nodes if known else ())}
+        record = self.store.cluster.find(commit.job)
+        nodes_of_job = {*(tree.node for tree in commit.nodes), *(record.nodes if record else ())}
         labels = job_of(summary_of(commit)).get("labels", {})
-        gpu_targets.require_verdicts(labels, self.cluster, sorted(set(nodes) - own), self.settings)
+        gpu_targets.require_verdicts(labels, self.cluster, sorted(set(nodes) - nodes_of_job), self.settings)
         gpu_targets.require_nvlink_domains(gpu_targets.domains_in(trees), self.cluster, nodes, self.settings)
 
     def listeners(self, job: str, nodes: Collection[str], tree: int | None = None) -> dict[str, list[str]]:
@@ -608,13 +635,13 @@ def without_inner_connections(
         that dialled one still shows it. A key may also be ADDRESS:PORT.
     """
 
-    def now(endpoint: str) -> str:
+    def current_endpoint(endpoint: str) -> str:
         host, _, port = endpoint.rpartition(":")
         return f"{former.get(endpoint) or former.get(host, host)}:{port}"
 
     def ends(finding: FindingJson) -> tuple[str, str]:
         local, remote = connection_ends(finding["evidence"])
-        return local, now(remote)
+        return local, current_endpoint(remote)
 
     inner = {
         ends(finding) for found in findings.values() for finding in found if finding["code"] == TCP_OUTSIDE

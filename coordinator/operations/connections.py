@@ -33,18 +33,19 @@ def reported_ends(dumps: Iterable[DumpedConnections]) -> list[InTransitEnd]:
 
     :param dumps: the participants' results of SKELETON.
     """
-    return [InTransitEnd(*one) for facts in dumps for one in facts.get("unheld", ())]
+    return [InTransitEnd(*fields) for dump in dumps for fields in dump.get("unheld", ())]
 
 
 def ends_by_participant(dumps: Mapping[str, DumpedConnections]) -> dict[str, ShadowInput]:
     """Return, for each participant, the TCP connection ends that criu could not dump (not yet accepted, or
     closed), and whose other end it may hold.
     """
-    to: dict[str, list[InTransitEnd]] = {}
-    for one in reported_ends(dumps.values()):
-        to.setdefault(one.remote, []).append(one)
+    ends_by_remote: dict[str, list[InTransitEnd]] = {}
+    for end in reported_ends(dumps.values()):
+        ends_by_remote.setdefault(end.remote, []).append(end)
     found = {
-        m: [one for a in facts.get("addresses", ()) for one in to.get(a, ())] for m, facts in dumps.items()
+        m: [one for a in facts.get("addresses", ()) for one in ends_by_remote.get(a, ())]
+        for m, facts in dumps.items()
     }
     return {participant: {"unheld": ends} for participant, ends in found.items() if ends}
 
@@ -56,7 +57,7 @@ def of_departed_clients(ends: Collection[InTransitEnd], addresses: Collection[st
 
     :param addresses: the IP addresses of the job's nodes.
     """
-    closed = {(one.local_port, one.remote_port) for one in ends if not one.queued}
+    closed = {(end.local_port, end.remote_port) for end in ends if not end.queued}
     return [
         one
         for one in ends

@@ -68,25 +68,30 @@ def check_targets(commit: Commit, targets: Sequence[TargetContainer] = ()) -> No
     for target in targets:
         if target.owner != (owner := owner_of_commit(commit)):
             raise OtherOwnersContainerError(snapshot=commit.snapshot, owner=owner, other=target.owner)
-    old = summary_of(commit).get("containers", [])
-    if len(old) == len(targets):
+    old_containers = summary_of(commit).get("containers", [])
+    if len(old_containers) == len(targets):
         return
-    if not old:
+    if not old_containers:
         raise HostSnapshotError(snapshot=commit.snapshot)
-    several = (
-        f"start the containers with `cw-standby --nnodes {len(old)}` in front of the command "
+    fix_for_several = (
+        f"start the containers with `cw-standby --nnodes {len(old_containers)}` in front of the command "
         "(docs/guides/containers.md)."
     )
-    one = (
+    fix_for_single = (
         "start a container that runs `sleep infinity`, with the same user and volumes. Then run "
         f"`cw-snapshot restore {commit.snapshot} --into CONTAINER`. Or use cw-standby "
         "(docs/guides/containers.md)."
     )
     raise ContainerSnapshotError(
         snapshot=commit.snapshot,
-        count="one container" if len(old) == 1 else f"{len(old)} containers",
-        how=one if len(old) == 1 else several,
-        evidence=sorted({f"{c['runtime']} {c['image']} {c['image_digest']}".strip() for c in old}),
+        count="one container" if len(old_containers) == 1 else f"{len(old_containers)} containers",
+        how=fix_for_single if len(old_containers) == 1 else fix_for_several,
+        evidence=sorted(
+            {
+                f"{container['runtime']} {container['image']} {container['image_digest']}".strip()
+                for container in old_containers
+            }
+        ),
     )
 
 
@@ -115,12 +120,12 @@ def place_into(
     but counts a container with a network of its own as a node.
     """
     hosts = list(nodes)
-    known = dict(interfaces)
+    interfaces_by_host = dict(interfaces)
     for tree, (participant, target) in enumerate(zip(participant_names(nodes), targets, strict=False)):
         if target.interfaces is not None:
-            hosts[tree], known[participant] = participant, target.interfaces
-    found = place(old, hosts, known, former, management)
-    return replace(found, trees=[replace(tree, node=nodes[tree.tree]) for tree in found.trees])
+            hosts[tree], interfaces_by_host[participant] = participant, target.interfaces
+    placement = place(old, hosts, interfaces_by_host, former, management)
+    return replace(placement, trees=[replace(tree, node=nodes[tree.tree]) for tree in placement.trees])
 
 
 class ContainerFields(TypedDict):

@@ -120,11 +120,14 @@ class Executor(ABC):
                 self._held.enter_context(self._lock(job, kind))
             self._held.enter_context(interruptible())
             if details is not None:
-                known = {"repository": repository_name(self.settings), "settings": self.settings.to_json()}
-                known["owner"] = details.get("owner") or self._owner(job, details)
+                common_details = {
+                    "repository": repository_name(self.settings),
+                    "settings": self.settings.to_json(),
+                }
+                common_details["owner"] = details.get("owner") or self._owner(job, details)
                 nodes = self.nodes if self.in_cluster else None
                 self.op = self._held.enter_context(
-                    operation(self.settings, kind, job, details | known, nodes=nodes)
+                    operation(self.settings, kind, job, details | common_details, nodes=nodes)
                 )
             yield
 
@@ -132,8 +135,8 @@ class Executor(ABC):
         """Return the owner of a running job, who may see the operation's record."""
         with dropping(CwError):
             if self.in_cluster:
-                known = self.store.cluster.find(job)
-                return owner_of(known) if known else ROOT
+                cluster_job = self.store.cluster.find(job)
+                return owner_of(cluster_job) if cluster_job else ROOT
             record = self.store.find(job).record
             if record.root_pid == details.get("root"):  # `take --pid` may use any name
                 return owner_of(record)
@@ -150,10 +153,10 @@ class Executor(ABC):
         :param gpu: the limit has to cover the copies of GPU memory too.
         """
         if self.settings.max_pause is None:
-            more = deadlines.pause_for_sockets(self._max_sockets(job, nodes, root), moving=moving)
-            more += deadlines.pause_for_trees(len(nodes))
+            extra_time = deadlines.pause_for_sockets(self._max_sockets(job, nodes, root), moving=moving)
+            extra_time += deadlines.pause_for_trees(len(nodes))
             self._held.callback(setattr, self, "settings", self.settings)
-            limit = GPU_PAUSE_LIMIT if gpu else self.settings.pause_limit + more
+            limit = GPU_PAUSE_LIMIT if gpu else self.settings.pause_limit + extra_time
             self.settings = replace(self.settings, max_pause=limit)
 
     @abstractmethod
@@ -239,13 +242,15 @@ class Executor(ABC):
         ends = connections.reported_ends(dumps.values())
         if not ends:
             return []
-        addresses = {address for facts in dumps.values() for address in facts.get("addresses", ())}
-        doubtful = connections.of_departed_clients(ends, addresses | self._node_addresses())
-        if doubtful and not force:
+        addresses = {address for dump in dumps.values() for address in dump.get("addresses", ())}
+        doubtful_ends = connections.of_departed_clients(ends, addresses | self._node_addresses())
+        if doubtful_ends and not force:
             hint = "if those clients are not part of the job, --force leaves their connections out"
-            raise in_transit.ConnectionInTransitError(evidence=[*in_transit.evidence_lines(doubtful), hint])
+            raise in_transit.ConnectionInTransitError(
+                evidence=[*in_transit.evidence_lines(doubtful_ends), hint]
+            )
         self._attach_inputs(connections.ends_by_participant(dumps))
-        return in_transit.evidence_lines(doubtful)
+        return in_transit.evidence_lines(doubtful_ends)
 
     def match_connections(self, resumed: Mapping[str, PauseEndResult]) -> None:
         """Tell the trees, along with the next phase, which of their connections they need not report."""

@@ -33,8 +33,8 @@ def executor_for(request: TakeRequest, store: JobRecords, settings: Settings) ->
 
     :raises CwError: the job does not run, or an option of the take is not supported where it runs.
     """
-    known = None if request.pid else store.on_nodes(request.job)
-    executor = executor_on(known.nodes if known else None, store, settings)
+    cluster_job = None if request.pid else store.on_nodes(request.job)
+    executor = executor_on(cluster_job.nodes if cluster_job else None, store, settings)
     executor.check_take(request)
     return executor
 

@@ -96,8 +96,8 @@ def take_error(done: OperationResult) -> CwError:
         evidence += [line for line in error.evidence if line not in evidence]
     cause = barrier.why[0] if barrier.why else "no reason is known"
     fix = worst.fix if worst is not None and worst.fix else "take again."
-    kind = SnapshotLostError if barrier.outcome is BarrierOutcome.LOST else TakeAbortedError
-    return kind(cause=cause, fix=fix, evidence=evidence)
+    error_class = SnapshotLostError if barrier.outcome is BarrierOutcome.LOST else TakeAbortedError
+    return error_class(cause=cause, fix=fix, evidence=evidence)
 
 
 def restore_error(job: str, done: OperationResult, left: Mapping[str, str]) -> CwError:

@@ -13,7 +13,7 @@ from cw_snapshot.errors.handling import Blame
 if TYPE_CHECKING:
     from cw_snapshot.coordinator.cluster.agents import Cluster
 
-_SHOWN = 8
+_MAX_NODES_SHOWN = 8
 
 
 class GpuVerdictMissingError(CwError):
@@ -30,12 +30,12 @@ class GpuVerdictMissingError(CwError):
 
 
 def require_verdict_here(labels: Mapping[str, str], settings: Settings) -> None:
-    checked = choice.checked_abilities(labels)
-    if not checked or settings.gpu_features is not None:
+    abilities = choice.checked_abilities(labels)
+    if not abilities or settings.gpu_features is not None:
         return
     from cw_snapshot.coordinator.node.gpu.stored_verdicts import THIS_NODE, holding_here  # slow to import
 
-    why = choice.why_unfit(checked, holding_here(settings, any_release=True))
+    why = choice.why_unfit(abilities, holding_here(settings, any_release=True))
     if why:
         raise GpuVerdictMissingError(evidence=[f"{THIS_NODE} {why}"])
 
@@ -46,9 +46,11 @@ def require_verdicts(
     """Check nodes that are new to a job. Its own need no verdict, or withdrawing one would keep it down."""
     from cw_snapshot.coordinator.cluster.gpu_nodes import lacking_verdict  # gRPC is slow to import
 
-    lacking = lacking_verdict(choice.checked_abilities(labels), cluster, nodes, settings)
-    if lacking:
-        raise GpuVerdictMissingError(evidence=[f"{node} {why}" for node, why in lacking.items()][:_SHOWN])
+    unfit_nodes = lacking_verdict(choice.checked_abilities(labels), cluster, nodes, settings)
+    if unfit_nodes:
+        raise GpuVerdictMissingError(
+            evidence=[f"{node} {why}" for node, why in unfit_nodes.items()][:_MAX_NODES_SHOWN]
+        )
 
 
 def domains_in(trees: Sequence[Mapping[str, Any]]) -> list[str]:

@@ -32,18 +32,20 @@ from cw_snapshot.storage.format.commit import Commit
 
 
 def may_run_on(
-    jobs: ClusterJobStore, commit: Commit, known: ClusterJob | None, cluster: Collection[str]
+    jobs: ClusterJobStore, commit: Commit, old_record: ClusterJob | None, cluster: Collection[str]
 ) -> list[str]:
     """Return the nodes on which an earlier incarnation of the job may still run, which a restore must check
     first. They come from the job's record, and from the snapshot if that record is missing or may be out of
     date.
     """
-    nodes = nodes_that_may_run(jobs, known)
-    is_stored = known and jobs.shared and known.incarnation >= commit.incarnation
-    if not known or not (is_stored or known.incarnation > commit.incarnation or _has_migrated(known, commit)):
-        taken = ClusterJob.of_commit(commit)
+    nodes = nodes_that_may_run(jobs, old_record)
+    is_stored = old_record and jobs.shared and old_record.incarnation >= commit.incarnation
+    if not old_record or not (
+        is_stored or old_record.incarnation > commit.incarnation or _has_migrated(old_record, commit)
+    ):
+        snapshot_record = ClusterJob.of_commit(commit)
         # A requeued job has another allocation, and maybe another cluster file.
-        nodes += [node for node in (taken.nodes if taken else ()) if node in cluster]
+        nodes += [node for node in (snapshot_record.nodes if snapshot_record else ()) if node in cluster]
     return nodes
 
 
@@ -52,23 +54,23 @@ def new_record(
 ) -> ClusterJob:
     """Return the record of the incarnation that this restore begins."""
     assert placed.placement is not None
-    before = job_of(summary_of(commit))
-    taken = ClusterJob.of_commit(commit)
+    job_fields = job_of(summary_of(commit))
+    snapshot_record = ClusterJob.of_commit(commit)
     record = ClusterJob(
         id=commit.job,
         incarnation=placed.incarnation,
         nodes=list(placed.nodes),
-        command=before.get("command", []),
+        command=job_fields.get("command", []),
         started=now_text(),
-        user=before.get("user", ""),
-        labels=with_allocation_labels(before.get("labels", {}), os.environ),
+        user=job_fields.get("user", ""),
+        labels=with_allocation_labels(job_fields.get("labels", {}), os.environ),
         restored_from=commit.snapshot,
-        first_started=first_start_of(before),
-        first_nodes=taken.start_nodes if taken else [],
+        first_started=first_start_of(job_fields),
+        first_nodes=snapshot_record.start_nodes if snapshot_record else [],
         former_addresses=placed.placement.former,
         redirects=placed.placement.redirects,
         ends=allocation_end(os.environ),
-        owner=before.get("owner", ""),
+        owner=job_fields.get("owner", ""),
         lease=lease.total_seconds(),
         kind="containers" if request.into else "processes",
         should_run=True,
@@ -87,7 +89,7 @@ def new_record(
 def provisional_record(
     jobs: ClusterJobStore,
     record: ClusterJob,
-    known: ClusterJob | None,
+    old_record: ClusterJob | None,
     after_rollback: Sequence[Callable[[], None]] = (),
     *,
     due: bool,
@@ -95,7 +97,7 @@ def provisional_record(
     """Save the record of the job's new incarnation before the restore in the `with` block. Put the old record
     back if the restore fails and leaves no tree running.
 
-    :param known: the job's record before this restore.
+    :param old_record: the job's record before this restore.
     :param after_rollback: are called once the old record is back, and not if this one stays.
     :param due: the restore is part of a recovery or a restart. If it then fails with trees possibly left,
         their nodes are recorded, so that a later `recover` can finish it.
@@ -109,13 +111,13 @@ def provisional_record(
                 jobs.update(record, leaving=error.nodes)
         raise
     except BaseException:
-        if jobs.roll_back(record.id, known):
+        if jobs.roll_back(record.id, old_record):
             for undo in after_rollback:
                 undo()
         raise
 
 
-def lease_term(request: RestoreRequest, commit: Commit, known: ClusterJob | None) -> timedelta:
+def lease_term(request: RestoreRequest, commit: Commit, old_record: ClusterJob | None) -> timedelta:
     """Return how long the restored job's lease lasts without a renewal; zero for no lease."""
     behind_standbys = all(target.placeholder.tether >= 0 for target in request.into)
     if request.lease and not behind_standbys:
@@ -124,14 +126,18 @@ def lease_term(request: RestoreRequest, commit: Commit, known: ClusterJob | None
         return request.lease or timedelta()
     if caller_context.ordinary_uid() is not None:  # witnesses answer only root
         return timedelta()
-    is_current = known and known.incarnation >= commit.incarnation
-    newest = known if is_current else ClusterJob.of_commit(commit)
-    return timedelta(seconds=newest.lease if newest else 0)
+    is_current = old_record and old_record.incarnation >= commit.incarnation
+    newest_record = old_record if is_current else ClusterJob.of_commit(commit)
+    return timedelta(seconds=newest_record.lease if newest_record else 0)
 
 
-def _has_migrated(known: ClusterJob, commit: Commit) -> bool:
+def _has_migrated(old_record: ClusterJob, commit: Commit) -> bool:
     """Return whether the job has migrated away from some of the snapshot's nodes since the take, in the same
     incarnation. Those nodes may be switched off.
     """
-    taken = ClusterJob.of_commit(commit)
-    return taken is not None and known.started == taken.started and known.nodes != taken.nodes
+    snapshot_record = ClusterJob.of_commit(commit)
+    return (
+        snapshot_record is not None
+        and old_record.started == snapshot_record.started
+        and old_record.nodes != snapshot_record.nodes
+    )

@@ -19,24 +19,30 @@ from cw_snapshot.storage.catalog.repository import Repository
 
 
 def through_caches(
-    context: OperationContext, own: AgentCache, request: NodeRequest, repository: Repository
+    context: OperationContext, agent_cache: AgentCache, request: NodeRequest, repository: Repository
 ) -> OperationContext:
     """Return the context for a take into a cache entry, or a restore from the caches; else `context`."""
     settings = context.settings
     config = repository.config
     key = repository.opened_by
     if isinstance(request, NodeTakeRequest) and request.shelf:
-        entry = own.cache.entry(request.job, request.shelf)
-        behind = cache(lambda: WriteBehindBackend(repository_url(settings), entry, *request_limits(settings)))
-        return replace(context, repository=lambda: Repository(behind(), config, key), behind=behind)
+        entry = agent_cache.cache.entry(request.job, request.shelf)
+        write_behind = cache(
+            lambda: WriteBehindBackend(repository_url(settings), entry, *request_limits(settings))
+        )
+        return replace(
+            context, repository=lambda: Repository(write_behind(), config, key), behind=write_behind
+        )
     if isinstance(request, NodeRestoreRequest) and isinstance(repository, CachedRepository):
-        where = repository.cache_locations(request.snapshot, request.manifest, knows_shares=True)
-        open_caches = partial(NearestFirstBackend, repository_url(settings), where, own.node, own.cache)
-        near = open_caches()
+        locations = repository.cache_locations(request.snapshot, request.manifest, knows_shares=True)
+        open_caches = partial(
+            NearestFirstBackend, repository_url(settings), locations, agent_cache.node, agent_cache.cache
+        )
+        nearest_first = open_caches()
         return replace(
             context,
-            repository=partial(Repository, near, config, key),
+            repository=partial(Repository, nearest_first, config, key),
             open_caches=open_caches,
-            source_bytes=near.source_bytes,
+            source_bytes=nearest_first.source_bytes,
         )
     return context

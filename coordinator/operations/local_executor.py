@@ -85,7 +85,7 @@ class LocalTransport(Transport):
         raises too, that exception replaces it.
         """
         self._name = name
-        self._over = False
+        self._has_ended = False
 
     def attach_inputs(self, inputs: Mapping[str, JsonObject]) -> None:
         self.participant.receive_input(inputs[self._name])
@@ -105,7 +105,7 @@ class LocalTransport(Transport):
     def finish(self, *, durable: bool) -> None:
         try:
             self.participant.finish(durable=durable)
-            self._over = True
+            self._has_ended = True
         except Exception as error:
             log_unexpected(error, file_only=True)
             self.error = error
@@ -116,13 +116,13 @@ class LocalTransport(Transport):
 
     def _undo(self) -> None:
         defer_signals()  # if one comes just now, close() undoes
-        if not self._over:
-            self._over = True
+        if not self._has_ended:
+            self._has_ended = True
             try:
                 self.participant.undo(self.error or self.cause)
-            except Exception as worse:
-                log_unexpected(worse, file_only=True)
-                self.error = worse
+            except Exception as undo_error:
+                log_unexpected(undo_error, file_only=True)
+                self.error = undo_error
 
 
 class LocalExecutor(Executor):
@@ -158,14 +158,22 @@ class LocalExecutor(Executor):
     ) -> Transport:
         (node,), (node_request,) = nodes, node_requests
 
-        def opened() -> Repository:
+        def get_repository() -> Repository:
             assert repository is not None
             return repository
 
         progress = partial(self.bytes_done, None)
-        name = self.op.id if self.op else ""
+        operation_id = self.op.id if self.op else ""
         context = OperationContext(
-            self.settings, self.store, opened, broker, progress, self.op, name, self.stage, self.begun
+            self.settings,
+            self.store,
+            get_repository,
+            broker,
+            progress,
+            self.op,
+            operation_id,
+            self.stage,
+            self.begun,
         )
         if repository and (cache := AgentCache.find(self.settings.state_dir)):
             from cw_snapshot.coordinator.operations.local_caches import through_caches
@@ -200,9 +208,11 @@ class LocalExecutor(Executor):
         except CwError as error:
             notes.append(f"the snapshot is not cached: {error.message}")
             return None
-        here = (self.store.running(self.op.job).incarnation, self._cache.node)
-        arrived = last is None or (last.incarnation, last.nodes[0].node) != here
-        return Replication(cluster, self.settings, self.op, self.nodes, repository, everywhere=arrived)
+        current_place = (self.store.running(self.op.job).incarnation, self._cache.node)
+        has_just_arrived = last is None or (last.incarnation, last.nodes[0].node) != current_place
+        return Replication(
+            cluster, self.settings, self.op, self.nodes, repository, everywhere=has_just_arrived
+        )
 
     def origin(self, request: TakeRequest) -> tuple[int, str]:
         if request.pid:
@@ -237,16 +247,16 @@ class LocalExecutor(Executor):
         return self._take.report
 
     def commit_summary(self, report: TakeReport) -> tuple[int, CommitSummary]:
-        (tree,), measured = report.node_facts.values(), self.tree_report.to_json()
+        (tree,), measurements = report.node_facts.values(), self.tree_report.to_json()
         root = tree["original"]
         record = tree["record"]
         return record["incarnation"] if record else 0, {
             "take": {
-                "pause_seconds": measured["pause_seconds"],
-                "pause_parts_seconds": measured["pause_parts_seconds"],
-                "compared": measured["compared"],
-                "collapse": measured["collapse"],
-                "pages": measured["pages"],
+                "pause_seconds": measurements["pause_seconds"],
+                "pause_parts_seconds": measurements["pause_parts_seconds"],
+                "compared": measurements["compared"],
+                "collapse": measurements["collapse"],
+                "pages": measurements["pages"],
             },
             "processes": report.processes,
             "original": {"pid": root["pid"], "starttime": root["starttime"], "boot": root["boot"]},
@@ -259,24 +269,25 @@ class LocalExecutor(Executor):
         if error is None:
             return
         if snapshot:
-            reported = SystemFailedError(error) if isinstance(error, OSError) else error
-            if isinstance(reported, CwError):
-                reported.evidence += [
+            reported_error = SystemFailedError(error) if isinstance(error, OSError) else error
+            if isinstance(reported_error, CwError):
+                reported_error.evidence += [
                     *map(str, self.tree_report.findings),
                     f"the snapshot {snapshot} is durable",
                 ]
         else:
-            reported = self._take.explain(error)
-        if reported is error:
+            reported_error = self._take.explain(error)
+        if reported_error is error:
             raise error
-        raise reported from error
+        raise reported_error from error
 
     # -- restores -----------------------------------------------------------------------
 
     def check_restore(self, commit: Commit) -> None:
         if is_of_cluster(commit):
             raise ClusterSnapshotError(
-                snapshot=commit.snapshot, nodes=nodes_argument(dict.fromkeys(n.node for n in commit.nodes))
+                snapshot=commit.snapshot,
+                nodes=nodes_argument(dict.fromkeys(tree.node for tree in commit.nodes)),
             )
 
     @contextmanager
@@ -288,10 +299,10 @@ class LocalExecutor(Executor):
         incarnation = self.store.free_incarnation(commit.job, commit.incarnation + 1) if self.op else 0
         placement = None
         if request.into and request.into[0].interfaces:
-            (node,) = commit.nodes
-            old = old_tree(node.node, {}, whole_outlines(repository, commit)[0])
-            former = (summary_of(commit).get("job") or {}).get("former_addresses", {})
-            placement = place_into([old], self.nodes, {}, former, request.into)
+            (tree_entry,) = commit.nodes
+            taken_tree = old_tree(tree_entry.node, {}, whole_outlines(repository, commit)[0])
+            former_addresses = (summary_of(commit).get("job") or {}).get("former_addresses", {})
+            placement = place_into([taken_tree], self.nodes, {}, former_addresses, request.into)
         yield RestorePlacement(self.nodes, incarnation, placement)
 
     def raise_restore_failure(self, job: str, done: OperationResult, placed: RestorePlacement) -> None:

@@ -85,18 +85,18 @@ class PhaseDriver:
         round_handler: RoundHandler | None = None,
     ) -> None:
         self._round_handler = round_handler
-        self._round: dict[str, QuiesceReport] = {}
+        self._round_reports: dict[str, QuiesceReport] = {}
         self._barrier = barrier
         self._transport = transport
         self._limits = limits
         self._progress = progress
         self._open = set(barrier.nodes)
-        self._unsure: set[str] = set()
+        self._unconfirmed: set[str] = set()
         self._deadline = 0.0
         self._bytes_done: dict[str, int] = {}
         self._most_bytes = 0
         """The largest total that a participant has reported."""
-        self._told_waiting = runtime.monotonic()
+        self._progress_announced_at = runtime.monotonic()
         self.result = OperationResult(barrier)
 
     def run_to_end(
@@ -115,11 +115,11 @@ class PhaseDriver:
         try:
             try:
                 self.run(before)
-                agreed = self._barrier.outcome is BarrierOutcome.DONE and self.result.raised is None
-                durable = agreed and conclude(self.result)
+                all_succeeded = self._barrier.outcome is BarrierOutcome.DONE and self.result.raised is None
+                durable = all_succeeded and conclude(self.result)
             finally:
                 defer_signals()
-            if agreed:
+            if all_succeeded:
                 _log.info("all phases have succeeded; durable: %s", durable)
                 self._transport.finish(durable=durable)
         except Exception as error:
@@ -150,12 +150,12 @@ class PhaseDriver:
 
     def _abort(self, why: str) -> None:
         _log.info("giving up: %s", why)
-        following = self._barrier.fail(why)
-        if following is not None:
-            self._transport.send_phase(following)
+        next_phase = self._barrier.fail(why)
+        if next_phase is not None:
+            self._transport.send_phase(next_phase)
 
     def _run(self, before: Callable[[Phase], None]) -> None:
-        begun = runtime.monotonic()
+        started_at = runtime.monotonic()
         phase: Phase | None = self._barrier.begin()
         while phase is not None:
             if phase in ENDINGS:
@@ -172,9 +172,9 @@ class PhaseDriver:
             self._transport.send_phase(phase)
             if phase is Phase.PAGES:
                 self._round_handler = None  # frees all ranks' statuses, now that the job runs
-            following = self._await(phase)
-            self.result.times[phase.value] = round(runtime.monotonic() - begun, 6)
-            phase = following
+            next_phase = self._await(phase)
+            self.result.times[phase.value] = round(runtime.monotonic() - started_at, 6)
+            phase = next_phase
 
     def _await(self, phase: Phase) -> Phase | None:
         """Collect the participants' answers to one phase. Returns the phase to send next.
@@ -184,46 +184,46 @@ class PhaseDriver:
         limit = self._limits[phase]
         self._deadline = runtime.monotonic() + limit.total_seconds()
         while True:
-            left = self._deadline - runtime.monotonic()
+            seconds_left = self._deadline - runtime.monotonic()
             try:
-                arrived = self._transport.inbox.get(timeout=max(0.0, left))
+                message = self._transport.inbox.get(timeout=max(0.0, seconds_left))
             except queue.Empty:
-                late = nodes_text(sorted(self._barrier.waiting_for))
+                late_nodes = nodes_text(sorted(self._barrier.waiting_for))
                 return self._barrier.fail(
-                    f"no answer to {phase} from {late} within {limit.total_seconds():g} s"
+                    f"no answer to {phase} from {late_nodes} within {limit.total_seconds():g} s"
                 )
-            following = self._handle(arrived)
-            if following is not None or self._barrier.outcome:
-                return following
+            next_phase = self._handle(message)
+            if next_phase is not None or self._barrier.outcome:
+                return next_phase
 
-    def _handle(self, arrived: InboxMessage) -> Phase | None:
-        node = arrived.node
-        what = arrived.what
-        if isinstance(what, BytesDone):
-            self._progress(node, what.done, what.total)
-            self._note_progress(node, what)
+    def _handle(self, message: InboxMessage) -> Phase | None:
+        node = message.node
+        body = message.what
+        if isinstance(body, BytesDone):
+            self._progress(node, body.done, body.total)
+            self._note_progress(node, body)
             return None
-        if isinstance(what, RoundReport):
-            self._round[node] = what.report
-            if self._round_handler is not None and len(self._round) == len(self._barrier.nodes):
-                asked = self._round
-                self._round = {}
-                self._transport.reply(self._round_handler(asked, runtime.monotonic()))
+        if isinstance(body, RoundReport):
+            self._round_reports[node] = body.report
+            if self._round_handler is not None and len(self._round_reports) == len(self._barrier.nodes):
+                reports = self._round_reports
+                self._round_reports = {}
+                self._transport.reply(self._round_handler(reports, runtime.monotonic()))
             return None
-        if isinstance(what, StreamEnded):
+        if isinstance(body, StreamEnded):
             self._open.discard(node)
-            if what.error is not None:
-                self._unsure.add(node)
-                self._record_error(node, what.error)
-            why = getattr(what.error, "plain", what.error.message) if what.error else "its worker ended"
+            if body.error is not None:
+                self._unconfirmed.add(node)
+                self._record_error(node, body.error)
+            why = getattr(body.error, "plain", body.error.message) if body.error else "its worker ended"
             return self._barrier.fail(f"{node}: {why}")
         self._extend_deadline(deadlines.NETWORK)
-        if what.vote.yes:
-            results = self.result.by_phase.setdefault(what.vote.phase, {})
-            results.update(dict.fromkeys((node, *arrived.agreeing), what.result))
-        elif what.error is not None:
-            self._record_error(node, what.error)
-        return self._barrier.vote(what.vote, arrived.agreeing)
+        if body.vote.yes:
+            results = self.result.by_phase.setdefault(body.vote.phase, {})
+            results.update(dict.fromkeys((node, *message.agreeing), body.result))
+        elif body.error is not None:
+            self._record_error(node, body.error)
+        return self._barrier.vote(body.vote, message.agreeing)
 
     def _extend_deadline(self, at_least: timedelta) -> None:
         self._deadline = max(self._deadline, runtime.monotonic() + at_least.total_seconds())
@@ -236,36 +236,39 @@ class PhaseDriver:
             return
         self._bytes_done[node] = progress.done
         self._extend_deadline(self._limits[phase])
-        if self._barrier.phases == RESTORE and now - self._told_waiting >= deadlines.ADVANCE.total_seconds():
-            self._told_waiting = now
+        if (
+            self._barrier.phases == RESTORE
+            and now - self._progress_announced_at >= deadlines.ADVANCE.total_seconds()
+        ):
+            self._progress_announced_at = now
             self._transport.others_advance()
 
     def _record_error(self, node: str, error: CwError) -> None:
-        known = self.result.errors.get(node)
-        if known is None or error.exit_code > known.exit_code:
+        earlier_error = self.result.errors.get(node)
+        if earlier_error is None or error.exit_code > earlier_error.exit_code:
             self.result.errors[node] = error
 
     def wait_for_participants(self, limit: timedelta) -> frozenset[str]:
         """Close the transport and wait for every participant to finish. Return those that did not finish
         cleanly, whose state is unknown.
         """
-        done = self._barrier.outcome is BarrierOutcome.DONE
+        all_succeeded = self._barrier.outcome is BarrierOutcome.DONE
         self._transport.close()
         self._deadline = runtime.monotonic() + (limit + deadlines.freeing(self._most_bytes)).total_seconds()
         while self._open:
             try:
-                arrived = self._transport.inbox.get(timeout=max(0.0, self._deadline - runtime.monotonic()))
+                message = self._transport.inbox.get(timeout=max(0.0, self._deadline - runtime.monotonic()))
             except queue.Empty:
                 break
-            if isinstance(arrived.what, StreamEnded):
+            if isinstance(message.what, StreamEnded):
                 self._extend_deadline(deadlines.NETWORK)
-                self._open.discard(arrived.node)
+                self._open.discard(message.node)
                 # One that never heard of the operation's end: the stream broke.
-                if arrived.what.error is not None:
-                    self._unsure.add(arrived.node)
-                    self._record_error(arrived.node, arrived.what.error)
-            elif isinstance(arrived.what, PhaseAnswer) and arrived.what.error is not None:
-                if done:
-                    self._unsure.add(arrived.node)
-                self._record_error(arrived.node, arrived.what.error)
-        return frozenset(self._open | self._unsure)
+                if message.what.error is not None:
+                    self._unconfirmed.add(message.node)
+                    self._record_error(message.node, message.what.error)
+            elif isinstance(message.what, PhaseAnswer) and message.what.error is not None:
+                if all_succeeded:
+                    self._unconfirmed.add(message.node)
+                self._record_error(message.node, message.what.error)
+        return frozenset(self._open | self._unconfirmed)

@@ -115,20 +115,22 @@ class Placement:
         """
         aliases = {tuple(alias[:3]): alias[3] for alias in job.aliases}
         ports = [(k, a, p, aliases.get((k, to, p), to)) for k, a, p, to in job.redirects]
-        used = {address for tree in self.trees for address in tree.own.values()}
+        addresses_in_use = {address for tree in self.trees for address in tree.own.values()}
         dialled, listening = _dialled_and_listening(old if ports or aliases else ())
-        found = []
+        redirects = []
         endpoints = dict(self.endpoints)
-        for kind, address, port, then in (*ports, *job.aliases):
-            now = self.endpoints.get(f"{then}:{port}") or self.peers.get(then)
-            if now and kind == "tcp" and f"{address}:{port}" in dialled:
-                endpoints[f"{address}:{port}"] = now
+        for kind, address, port, address_at_take in (*ports, *job.aliases):
+            new_address = self.endpoints.get(f"{address_at_take}:{port}") or self.peers.get(address_at_take)
+            if new_address and kind == "tcp" and f"{address}:{port}" in dialled:
+                endpoints[f"{address}:{port}"] = new_address
             # The redirect of a closed listener would hide a new one that the kernel gives the same port.
             is_needed = port in listening or 0 < port < FIRST_EPHEMERAL_PORT
             # Restored UDP sockets are connected to real addresses, and NAT can't tell them from new ones.
-            if now not in (None, address) and ((kind == "tcp" and is_needed) or address not in used):
-                found.append([kind, address, port, now])
-        return replace(self, redirects=found, endpoints=endpoints)
+            if new_address not in (None, address) and (
+                (kind == "tcp" and is_needed) or address not in addresses_in_use
+            ):
+                redirects.append([kind, address, port, new_address])
+        return replace(self, redirects=redirects, endpoints=endpoints)
 
 
 def choose_nodes(trees: int, nodes: Sequence[str]) -> list[str]:
@@ -149,7 +151,9 @@ def _dialled_and_listening(old: Sequence[OldTree]) -> tuple[set[str], set[int]]:
     # A connection that a restore's table redirected shows the dialled end, which no tree really has.
     sockets = [socket for tree in old for socket in tree.sockets if socket["kind"] == "tcp"]
     dialled = {socket["remote"] for socket in sockets} - {socket["local"] for socket in sockets}
-    listening = {int(one["local"].rpartition(":")[2]) for one in sockets if one["state"] == "listening"}
+    listening = {
+        int(socket["local"].rpartition(":")[2]) for socket in sockets if socket["state"] == "listening"
+    }
     return dialled, listening
 
 
@@ -161,24 +165,26 @@ def _translations(
     """
     peers: dict[str, str] = {}
     for tree in placed:
-        for address, now in tree.own.items():
-            peers.setdefault(address, now)
+        for address, new_address in tree.own.items():
+            peers.setdefault(address, new_address)
     ports: dict[str, dict[str, str]] = {}
-    for tree, before in zip(placed, old, strict=True):
+    for tree, old_tree in zip(placed, old, strict=True):
         if tree.own.items() <= peers.items():
             continue
-        for socket in before.sockets:
+        for socket in old_tree.sockets:
             host, _, port = socket["local"].rpartition(":")
             # Our net plugin listens on all addresses, and its peers dial it again after the restore.
-            on_all = socket["state"] == "listening" and host in ("0.0.0.0", "::")  # noqa: S104
-            for address in tree.own if on_all else tree.own.keys() & {host}:
+            listens_on_all = socket["state"] == "listening" and host in ("0.0.0.0", "::")  # noqa: S104
+            for address in tree.own if listens_on_all else tree.own.keys() & {host}:
                 if tree.own[address] != peers[address]:
                     ports.setdefault(address, {})[port] = tree.own[address]
     # A connection that the last restore's table redirected still shows the dialled address.
-    for address, then in former.items():
-        if address not in peers and then in peers:
-            peers[address], ports[address] = peers[then], ports.get(then, {})
-    endpoints = {f"{host}:{port}": now for host, moved in ports.items() for port, now in moved.items()}
+    for address, address_at_take in former.items():
+        if address not in peers and address_at_take in peers:
+            peers[address], ports[address] = peers[address_at_take], ports.get(address_at_take, {})
+    endpoints = {
+        f"{host}:{port}": new_address for host, moved in ports.items() for port, new_address in moved.items()
+    }
     return peers, endpoints
 
 
@@ -201,15 +207,26 @@ def place(
     """
     management = management or {}
     placed = [
-        PlacedTree(number, tree.node, node, _own(tree, interfaces[node], management.get(node, {})))
+        PlacedTree(number, tree.node, node, _address_table(tree, interfaces[node], management.get(node, {})))
         for number, (tree, node) in enumerate(zip(old, nodes, strict=True))
     ]
     peers, endpoints = _translations(old, placed, former or {})
-    kept = {a for node in nodes for a in _all(interfaces[node]) | _all(management.get(node, {}))}
+    kept = {
+        a
+        for node in nodes
+        for a in _all_addresses(interfaces[node]) | _all_addresses(management.get(node, {}))
+    }
     # A redirection affects the whole node, which must still reach the old one by its management address.
-    kept |= {a for tree in old for a in _all(tree.management)}.difference(*(t.hosts("remote") for t in old))
-    leads = {**{a: peers.get(then, then) for a, then in (former or {}).items()}, **peers}
-    placement = Placement(placed, peers, endpoints, {a: now for a, now in leads.items() if a not in kept})
+    kept |= {a for tree in old for a in _all_addresses(tree.management)}.difference(
+        *(t.hosts("remote") for t in old)
+    )
+    leads = {
+        **{a: peers.get(address_at_take, address_at_take) for a, address_at_take in (former or {}).items()},
+        **peers,
+    }
+    placement = Placement(
+        placed, peers, endpoints, {a: new_address for a, new_address in leads.items() if a not in kept}
+    )
     evidence = [*_unmapped(old, placement), *_collisions(old, placement)]
     if evidence:
         raise PlacementError(nodes=nodes_text(dict.fromkeys(nodes)), evidence=evidence)
@@ -221,37 +238,39 @@ def _needs_all_sockets(old: Sequence[OldTree], placement: Placement) -> bool:
     different ones, or if trees come together whose ports may collide.
     """
     first_on: dict[str, OldTree] = {}
-    for before, tree in zip(old, placement.trees, strict=True):
-        first = first_on.setdefault(tree.node, before)
-        joins = (first.node, first.interfaces) != (before.node, before.interfaces)
-        used = tree.own.keys() & before.inner_hosts
-        if joins or any(tree.own[address] != placement.peers[address] for address in used):
-            return any(taken.inner_hosts for taken in old)
+    for old_tree, tree in zip(old, placement.trees, strict=True):
+        first = first_on.setdefault(tree.node, old_tree)
+        joins_other_tree = (first.node, first.interfaces) != (old_tree.node, old_tree.interfaces)
+        inner_addresses = tree.own.keys() & old_tree.inner_hosts
+        if joins_other_tree or any(
+            tree.own[address] != placement.peers[address] for address in inner_addresses
+        ):
+            return any(old_tree.inner_hosts for old_tree in old)
     return False
 
 
-def _all(interfaces: Interfaces) -> set[str]:
+def _all_addresses(interfaces: Interfaces) -> set[str]:
     return {address for addresses in interfaces.values() for address in addresses}
 
 
-def _own(tree: OldTree, interfaces: Interfaces, management: Interfaces) -> dict[str, str]:
-    used = tree.hosts("local")
-    extra = {
-        address: now
-        for address, now in pair_interfaces(tree.management, management).items()
-        if address in used
+def _address_table(tree: OldTree, interfaces: Interfaces, management: Interfaces) -> dict[str, str]:
+    used_addresses = tree.hosts("local")
+    management_table = {
+        address: new_address
+        for address, new_address in pair_interfaces(tree.management, management).items()
+        if address in used_addresses
     }
-    return pair_interfaces(tree.interfaces, interfaces) | extra
+    return pair_interfaces(tree.interfaces, interfaces) | management_table
 
 
 def pair_interfaces(old: Interfaces, new: Interfaces) -> dict[str, str]:
     """Return a table from an old node's IP addresses to a new node's. Interfaces with the same name are
     paired first, and the remaining ones in the order in which the nodes list them.
     """
-    left = [name for name in new if name not in old]
+    unpaired = [name for name in new if name not in old]
     table: dict[str, str] = {}
     for name, addresses in old.items():
-        partner = name if name in new else (left.pop(0) if left else None)
+        partner = name if name in new else (unpaired.pop(0) if unpaired else None)
         if partner is not None:
             table |= pair_addresses(addresses, new[partner])
     return table
@@ -261,23 +280,25 @@ def _unmapped(old: Sequence[OldTree], placement: Placement) -> list[str]:
     """Return an error message for each IP address of an old node that the job's sockets use, and for which
     the new node has no address to replace it.
     """
-    found = []
+    messages = []
     for number, tree in enumerate(old):
-        lost = (_all(tree.interfaces) | _all(tree.management)) - set(placement.trees[number].own)
-        used = tree.hosts("local")
-        new = placement.trees[number].node
-        found += [
-            f"tree {number} uses the address {a} of {tree.node}, and {new} has no address to replace it"
-            for a in lost & used
+        unmapped_addresses = (_all_addresses(tree.interfaces) | _all_addresses(tree.management)) - set(
+            placement.trees[number].own
+        )
+        used_addresses = tree.hosts("local")
+        new_node = placement.trees[number].node
+        messages += [
+            f"tree {number} uses the address {a} of {tree.node}, and {new_node} has no address to replace it"
+            for a in unmapped_addresses & used_addresses
         ]
-    return found
+    return messages
 
 
 def _collisions(old: Sequence[OldTree], placement: Placement) -> list[str]:
     """Return a message for each port that two trees on one node would both have: listeners, and connections
     with the same ends.
     """
-    users: dict[tuple[str, str, str, str], list[int]] = {}
+    trees_by_socket: dict[tuple[str, str, str, str], list[int]] = {}
     trees_on = Counter(tree.node for tree in placement.trees)
     if len(trees_on) == len(old):
         return []
@@ -286,20 +307,22 @@ def _collisions(old: Sequence[OldTree], placement: Placement) -> list[str]:
         node = placement.trees[number].node
         if trees_on[node] == 1:
             continue
-        own = AddressMap(placement.trees[number].own)
-        seen = set()
+        own_addresses = AddressMap(placement.trees[number].own)
+        socket_keys = set()
         for socket in tree.sockets:
             if socket["kind"] not in ("tcp", "udp"):
                 continue
             remote = socket["remote"] if socket["state"] != "listening" else ""
-            seen.add((node, socket["kind"], own.source_text(socket["local"]), peers.target_text(remote)))
-        for key in seen:
-            users.setdefault(key, []).append(number)
+            socket_keys.add(
+                (node, socket["kind"], own_addresses.source_text(socket["local"]), peers.target_text(remote))
+            )
+        for key in socket_keys:
+            trees_by_socket.setdefault(key, []).append(number)
     return [
         f"trees {' and '.join(map(str, numbers))} would both have {kind} {local}"
         + (f" to {remote}" if remote else "")
         + f" on {node}"
-        for (node, kind, local, remote), numbers in users.items()
+        for (node, kind, local, remote), numbers in trees_by_socket.items()
         if len(numbers) > 1 and local.rpartition(":")[2] != "0"
     ]
 

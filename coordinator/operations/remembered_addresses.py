@@ -54,7 +54,9 @@ def listening_ports(listeners: Iterable[str], addresses: Iterable[str]) -> set[i
 
 def listeners_of(sockets: Iterable[Mapping[str, str]]) -> list[str]:
     """Return ADDRESS:PORT of the TCP listeners among a tree's sockets."""
-    return [one["local"] for one in sockets if one["kind"] == "tcp" and one["state"] == "listening"]
+    return [
+        socket["local"] for socket in sockets if socket["kind"] == "tcp" and socket["state"] == "listening"
+    ]
 
 
 def _nodes_by_address(nodes: Iterable[str], interfaces: Mapping[str, Interfaces]) -> dict[str, str]:
@@ -74,12 +76,12 @@ def _notes_on_later_nodes(
     nodes = [tree.node for tree in placement.trees]
     first_on = {tree.node: tree.tree for tree in reversed(placement.trees)}
     passed_on = []
-    for address, now in placement.peers.items():
+    for address, new_address in placement.peers.items():
         node = node_at.get(address)
-        tree = tree_at.get(now)
-        if not node or tree is None or now == address:
+        tree = tree_at.get(new_address)
+        if not node or tree is None or new_address == address:
             continue
-        if nodes[tree] != node and (node, tree) not in noted and ports([tree], now):
+        if nodes[tree] != node and (node, tree) not in noted and ports([tree], new_address):
             passed_on.append((node, tree))
     return [
         f"tree {tree} ran on {node} for a time: if it announced that address then, "
@@ -102,38 +104,47 @@ def keep_remembered(
     for placed in placement.trees:
         trees_on.setdefault(placed.node, []).append(placed.tree)
     node_at = _nodes_by_address(trees_on, interfaces)
-    tree_at = {now: tree.tree for tree in reversed(placement.trees) for now in tree.own.values()}
+    tree_at = {
+        new_address: tree.tree for tree in reversed(placement.trees) for new_address in tree.own.values()
+    }
     listeners = [listeners_of(tree.sockets) for tree in old]
 
-    def ports(trees: Iterable[int], now: str) -> set[int]:
-        """Return the ports on which these trees will listen at their new address `now`."""
-        found: set[int] = set()
+    def ports(trees: Iterable[int], new_address: str) -> set[int]:
+        """Return the ports on which these trees will listen at their new address `new_address`."""
+        all_ports: set[int] = set()
         for tree in trees:
-            before = [a for a, to in placement.trees[tree].own.items() if to == now]
-            found |= listening_ports(listeners[tree], before)
-        return found
+            old_addresses = [
+                address for address, to in placement.trees[tree].own.items() if to == new_address
+            ]
+            all_ports |= listening_ports(listeners[tree], old_addresses)
+        return all_ports
 
     former = dict(placement.former)
     redirects = {tuple(r[:3]): r[3] for r in placement.redirects}
-    kept: dict[tuple[str, int], set[int]] = {}
-    shared: dict[tuple[str, int], set[int]] = {}
-    for address, tree, now in _first_addresses(placement, old, job, interfaces, tree_at):
-        own = ports([tree], now)
+    kept_ports: dict[tuple[str, int], set[int]] = {}
+    shared_ports: dict[tuple[str, int], set[int]] = {}
+    for address, tree, new_address in _first_addresses(placement, old, job, interfaces, tree_at):
+        own_ports = ports([tree], new_address)
         node = node_at.get(address)
         if node is not None:
-            theirs = ports(trees_on[node], address)
-            for port in sorted(own - theirs):
-                redirects.setdefault(("tcp", address, port), now)
-            leads = {port for port in own if redirects.get(("tcp", address, port)) == now}
-            kept.setdefault((node, tree), set()).update(leads)
-            shared.setdefault((node, tree), set()).update(own - leads)
-        elif (last := former.get(address, now)) != now:  # another tree has run there since
-            former[address] = now
-            for port in sorted(ports([tree_at[last]] if last in tree_at else [], last) - own):
+            occupant_ports = ports(trees_on[node], address)
+            for port in sorted(own_ports - occupant_ports):
+                redirects.setdefault(("tcp", address, port), new_address)
+            redirected_ports = {
+                port for port in own_ports if redirects.get(("tcp", address, port)) == new_address
+            }
+            kept_ports.setdefault((node, tree), set()).update(redirected_ports)
+            shared_ports.setdefault((node, tree), set()).update(own_ports - redirected_ports)
+        elif (last := former.get(address, new_address)) != new_address:  # another tree has run there since
+            former[address] = new_address
+            for port in sorted(ports([tree_at[last]] if last in tree_at else [], last) - own_ports):
                 redirects.setdefault(("tcp", address, port), last)
 
-    notes = [_displaced_note(node, tree, kept[node, tree], shared[node, tree]) for node, tree in kept]
-    notes += _notes_on_later_nodes(placement, node_at, tree_at, kept, ports)
+    notes = [
+        _displaced_note(node, tree, kept_ports[node, tree], shared_ports[node, tree])
+        for node, tree in kept_ports
+    ]
+    notes += _notes_on_later_nodes(placement, node_at, tree_at, kept_ports, ports)
     return replace(placement, former=former, redirects=[[*k, to] for k, to in redirects.items()], notes=notes)
 
 
@@ -147,19 +158,25 @@ def _first_addresses(
     """Yield the known addresses of the first nodes that trees are not on: each with its tree, and that tree's
     new address.
     """
-    known = {tree.node: tree.interfaces for tree in old} | dict(interfaces)
-    found: dict[str, tuple[int, str]] = {}
+    interfaces_by_node = {tree.node: tree.interfaces for tree in old} | dict(interfaces)
+    owners: dict[str, tuple[int, str]] = {}
     if not job.first_nodes:  # an older release has moved it, so any earlier address may be the first
         for address in job.former_addresses:
-            now = placement.peers.get(address, "")
-            if now in tree_at:
-                found[address] = tree_at[now], now
-    had = {*placement.peers, *(redirect[1] for redirect in placement.redirects)}
-    for tree, first in zip(placement.trees, job.start_nodes, strict=False):
-        for address, now in pair_interfaces(known.get(first, {}), interfaces[tree.node]).items():
-            if address in had:  # else it is another cluster's node of the same name
-                found.setdefault(address, (tree.tree, now))
-    return ((address, tree, now) for address, (tree, now) in found.items() if address != now)
+            new_address = placement.peers.get(address, "")
+            if new_address in tree_at:
+                owners[address] = tree_at[new_address], new_address
+    job_addresses = {*placement.peers, *(redirect[1] for redirect in placement.redirects)}
+    for tree, first_node in zip(placement.trees, job.start_nodes, strict=False):
+        for address, new_address in pair_interfaces(
+            interfaces_by_node.get(first_node, {}), interfaces[tree.node]
+        ).items():
+            if address in job_addresses:  # else it is another cluster's node of the same name
+                owners.setdefault(address, (tree.tree, new_address))
+    return (
+        (address, tree, new_address)
+        for address, (tree, new_address) in owners.items()
+        if address != new_address
+    )
 
 
 def _displaced_note(node: str, tree: int, kept: Iterable[int], shared: Iterable[int]) -> str:

@@ -59,8 +59,10 @@ class TakePlan:
         return any(remaining_refusals(self.findings(participant), force=force) for participant in self.nodes)
 
     def to_json(self) -> dict[str, Any]:
-        more = {"pause_seconds": self.pause_seconds, "durable_seconds": self.durable_seconds}
-        return {**self.local.to_json()} if self.local else {"job": self.job, "nodes": self.nodes, **more}
+        predictions = {"pause_seconds": self.pause_seconds, "durable_seconds": self.durable_seconds}
+        return (
+            {**self.local.to_json()} if self.local else {"job": self.job, "nodes": self.nodes, **predictions}
+        )
 
 
 @dataclass(slots=True)
@@ -106,9 +108,9 @@ class TakeReport:
         if self.local:
             return self.local.findings
         return [
-            Finding.from_json(found).at(participant)
+            Finding.from_json(finding).at(participant)
             for participant, facts in self.node_facts.items()
-            for found in facts["findings"]
+            for finding in facts["findings"]
         ]
 
     @property
@@ -203,10 +205,12 @@ class RestoreReport:
             "incarnation": self.incarnation,
             "phase_durations": self.phase_durations,
             "poured_bytes": sum(facts.get("poured_bytes", 0) for facts in self.node_facts.values()),
-            "findings": [one for tree in self.node_facts.values() for one in tree.get("findings", ())],
+            "findings": [
+                finding for tree in self.node_facts.values() for finding in tree.get("findings", ())
+            ],
             "start_findings": self.start_findings,
             "later_entries": self.later_entries,
-            "files": [one for tree in self.node_facts.values() for one in tree.get("files", ())],
+            "files": [file for tree in self.node_facts.values() for file in tree.get("files", ())],
             "notes": self.notes,
         }
         if self.in_cluster:

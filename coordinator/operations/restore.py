@@ -84,16 +84,20 @@ def restore(
             details["within"] = request.within
     report = RestoreReport(commit.job, commit.snapshot, executor.in_cluster)
     with executor.session("restore", commit.job, details, progress):
-        lost = lost_time(request, commit, executor.store, in_cluster=executor.in_cluster)
-        later = PostSnapshotFilesReview(request.files, commit, lost, executor.store, repository)
+        time_since_snapshot = lost_time(request, commit, executor.store, in_cluster=executor.in_cluster)
+        later_files = PostSnapshotFilesReview(
+            request.files, commit, time_since_snapshot, executor.store, repository
+        )
         try:
             with executor.place_restore(request, commit, repository) as placed:
-                node_requests = _node_requests(request, commit, placed, executor, lost, plan_only=plan_only)
-                done = _run_phases(executor, placed, node_requests, repository, later)
+                node_requests = _node_requests(
+                    request, commit, placed, executor, time_since_snapshot, plan_only=plan_only
+                )
+                done = _run_phases(executor, placed, node_requests, repository, later_files)
                 if plan_only:
-                    later.read_plans(done.results(restore_messages.PLAN))
-                report.later_entries = later.entries
-                report.notes += later.notes
+                    later_files.read_plans(done.results(restore_messages.PLAN))
+                report.later_entries = later_files.entries
+                report.notes += later_files.notes
                 _fill_report(placed, done, report)
                 executor.raise_restore_failure(commit.job, done, placed)
                 _keep_start_findings(request, executor, report)
@@ -129,23 +133,23 @@ def _node_requests(
     commit: Commit,
     placed: RestorePlacement,
     executor: Executor,
-    lost: TimeSinceSnapshot,
+    time_since_snapshot: TimeSinceSnapshot,
     *,
     plan_only: bool,
 ) -> list[NodeRestoreRequest]:
     summary = summary_of(commit)
-    taken = records_of(summary) or [summary.get("job")] * len(commit.nodes)
-    records: list[JobRecordJson] = [record or {} for record in taken]
-    new = placed.placement
-    redirects = new.redirect_table if new else {}
+    stored_records = records_of(summary) or [summary.get("job")] * len(commit.nodes)
+    records: list[JobRecordJson] = [record or {} for record in stored_records]
+    placement = placed.placement
+    redirects = placement.redirect_table if placement else {}
     if request.into:
         records = [
-            {**record, **container_fields(target, record.get("labels", {}), new)}
+            {**record, **container_fields(target, record.get("labels", {}), placement)}
             for target, record in zip(request.into, records, strict=True)
         ]
     # In the record, which older agents accept with any fields. A job on nodes has a record of its own.
-    found = [] if executor.in_cluster else [finding.to_json() for finding in request.findings]
-    start: StartChecks = {"findings": found, "strict": executor.settings.strict_start}
+    findings = [] if executor.in_cluster else [finding.to_json() for finding in request.findings]
+    start: StartChecks = {"findings": findings, "strict": executor.settings.strict_start}
     return [
         NodeRestoreRequest(
             commit.job,
@@ -156,14 +160,16 @@ def _node_requests(
             {
                 **records[tree],
                 "start": start,
-                "lost": lost,
+                "lost": time_since_snapshot,
                 "outside": placed.outside[tree] if placed.outside else [],
             },
             request.files.for_open_files,
             request.redirect_to,
             executor.settings.trust,
             plan_only,
-            AddressTables(new.trees[tree].own, new.peers, new.endpoints, redirects) if new else None,
+            AddressTables(placement.trees[tree].own, placement.peers, placement.endpoints, redirects)
+            if placement
+            else None,
             request.into[tree].placeholder if request.into else None,
         )
         for tree, node in enumerate(commit.nodes)
@@ -175,9 +181,9 @@ def _run_phases(
     placed: RestorePlacement,
     node_requests: Sequence[NodeRestoreRequest],
     repository: Repository,
-    later: PostSnapshotFilesReview,
+    later_files: PostSnapshotFilesReview,
 ) -> OperationResult:
-    def before(phase: Phase) -> None:
+    def before_phase(phase: Phase) -> None:
         executor.before_phase(phase)
         if phase in (Phase.PLAN, Phase.FETCH, Phase.GO):
             with dropping(ClusterStoreUnreachableError):  # an outage must not keep the job down
@@ -186,10 +192,10 @@ def _run_phases(
             placed.confirm()
         if phase is Phase.SKELETON:  # from the next phase on, the nodes don't wait for long
             plans = driver.result.results(restore_messages.PLAN)
-            later.read_plans(plans)
-            if later.entries:
+            later_files.read_plans(plans)
+            if later_files.entries:
                 searchers = [name for name, plan in plans.items() if "later" in plan]
-                transport.attach_inputs(dict.fromkeys(searchers, later.node_input()))
+                transport.attach_inputs(dict.fromkeys(searchers, later_files.node_input()))
         if phase is Phase.GO:
             defer_signals()  # once the job runs, no signal kills it again
 
@@ -198,17 +204,17 @@ def _run_phases(
     )
     barrier = Barrier(transport.epoch, participant_names(placed.nodes), node_requests[0].phases)
     driver = PhaseDriver(barrier, transport, deadlines.restore_phases(gpu=placed.gpu), executor.bytes_done)
-    return driver.run_to_end(before, lambda _: True, deadlines.GIVE_UP)
+    return driver.run_to_end(before_phase, lambda _: True, deadlines.GIVE_UP)
 
 
 def _keep_start_findings(request: RestoreRequest, executor: Executor, report: RestoreReport) -> None:
-    found = list(request.findings) if executor.in_cluster else []
+    findings = list(request.findings) if executor.in_cluster else []
     for participant, facts in report.node_facts.items():
-        found += start_findings.from_record(
+        findings += start_findings.from_record(
             facts.get("start_findings", ()), participant if executor.in_cluster else ""
         )
-    report.start_findings = start_findings.to_record(report.job, found, strict=False)
-    if found and executor.in_cluster and executor.op:
+    report.start_findings = start_findings.to_record(report.job, findings, strict=False)
+    if findings and executor.in_cluster and executor.op:
         with dropping(OSError, CwError):  # no reason to fail a restore whose job runs
             job = executor.store.cluster.find(report.job)
             if job:

@@ -33,7 +33,10 @@ class Attempt:
     @property
     def notes(self) -> list[str]:
         """One line about each earlier attempt, for the report."""
-        return [f"attempt {n} was repeated: {one['message']}" for n, one in enumerate(self.earlier, 1)]
+        return [
+            f"attempt {number} was repeated: {failure['message']}"
+            for number, failure in enumerate(self.earlier, 1)
+        ]
 
     def transient_cause(self, error: CwError) -> CwError | None:
         """Return the error that ended this attempt, if another attempt may succeed and every participant has
@@ -48,7 +51,7 @@ class Attempt:
             return None
         causes = [*done.errors.values(), *([done.raised] if done.raised else [])]
         causes = [cause for cause in causes or [error] if not _follows_another(cause)]
-        found = [cause for one in causes if (cause := _transient(one))]
+        found = [cause for failure in causes if (cause := _transient(failure))]
         unharmed = error.exit_code in (ExitCode.ABORTED, ExitCode.LOST) and error.code != "job-ended"
         return found[0] if unharmed and found and len(found) == len(causes) else None
 
@@ -81,7 +84,7 @@ def with_retries(run: Callable[[Attempt], _T]) -> _T:
             cause = attempt.transient_cause(error)
             if cause is None or len(earlier) + 1 == ATTEMPTS:
                 if earlier:
-                    codes = ", ".join(one["code"] for one in earlier)
+                    codes = ", ".join(failure["code"] for failure in earlier)
                     error.evidence.append(f"this was attempt {len(earlier) + 1}, after {codes}")
                 raise
             earlier.append({"code": cause.code, "message": cause.message})

@@ -106,12 +106,12 @@ def plan_take(request: TakeRequest, executor: Executor) -> TakePlan:
         driver = _phase_driver(request, executor, None, ChunkIndex(()))
         done = driver.run_to_end(executor.before_phase, lambda _: False, deadlines.GIVE_UP)
         executor.raise_take_failure(done, "")
-        unusable = executor.repository_findings()
+        repository_refusals = executor.repository_findings()
     plans = {name: done.results(take_messages.PLAN)[name] for name in participant_names(executor.nodes)}
-    kept = executor.filter_findings(request.job, {name: plan["findings"] for name, plan in plans.items()})
+    findings = executor.filter_findings(request.job, {name: plan["findings"] for name, plan in plans.items()})
     for name, node in zip(plans, executor.nodes, strict=True):
-        kept[name] += [unusable[node].to_json()] if node in unusable else []
-    plans = {name: {**plan, "findings": kept[name]} for name, plan in plans.items()}
+        findings[name] += [repository_refusals[node].to_json()] if node in repository_refusals else []
+    plans = {name: {**plan, "findings": findings[name]} for name, plan in plans.items()}
     return TakePlan(request.job, plans, executor.tree_report)
 
 
@@ -132,14 +132,19 @@ def _phase_driver(
         request.node_request(tree, plan_only=repository is None) for tree in range(len(executor.nodes))
     ]
     has_peers = len(node_requests) > 1
-    node_requests = [replace(one, shelf=cache_entry, digests_connections=has_peers) for one in node_requests]
-    for tree, told in enumerate(previous):
-        node_requests[tree] = replace(node_requests[tree], previous=told)
+    node_requests = [
+        replace(node_request, shelf=cache_entry, digests_connections=has_peers)
+        for node_request in node_requests
+    ]
+    for tree, previous_tree in enumerate(previous):
+        node_requests[tree] = replace(node_requests[tree], previous=previous_tree)
     for group in map(executor.group_request, groups):
         for tree in group.trees:
             node_requests[tree] = replace(node_requests[tree], group=group)
     if request.gpu and executor.supports_nccl(request.job):
-        node_requests = [replace(one, nccl=executor.settings.nccl_timeout) for one in node_requests]
+        node_requests = [
+            replace(node_request, nccl=executor.settings.nccl_timeout) for node_request in node_requests
+        ]
     step_wait = deadlines.step_wait(executor.settings.step_wait, stop=request.stop)
     search = QuiesceSearch(*deadlines.quiesce_limits(executor.settings.nccl_timeout))
     rounds = QuiesceRounds(search, step_wait)
@@ -161,20 +166,20 @@ def _take(
     # First: a store that does not answer must cost the job nothing.
     if request.name is not None:
         repository.check_name_free(request.name)
-    last = _previous_snapshot(request, executor, repository)
+    last_commit = _previous_snapshot(request, executor, repository)
     checks = NodeChecks()
-    groups = _groups(request.job, executor, last)
-    on_nodes = bool(groups) or not executor.in_cluster  # or an agent is too old to find known chunks
-    index = ChunkIndex(()) if on_nodes else repository.load_index()
-    previous = _previous_trees(last, len(executor.nodes), groups) if on_nodes else []
-    caches = executor.replication(repository, last, report.notes)
+    groups = _groups(request.job, executor, last_commit)
+    nodes_find_chunks = bool(groups) or not executor.in_cluster  # or an agent is too old to find known chunks
+    index = ChunkIndex(()) if nodes_find_chunks else repository.load_index()
+    previous = _previous_trees(last_commit, len(executor.nodes), groups) if nodes_find_chunks else []
+    caches = executor.replication(repository, last_commit, report.notes)
     cache_entry = caches.entry if caches and not caches.why_not and not request.stop else ""
     driver = _phase_driver(request, executor, repository, index, cache_entry, groups, previous)
     report.local = executor.tree_report
     attempt.conducted = driver.result
 
     @cache
-    def pending() -> Commit:
+    def pending_commit() -> Commit:
         _fill_report(request, executor, driver.result, report)
         return _build_commit(request, executor, report, caches.before if caches else (), groups)
 
@@ -184,21 +189,21 @@ def _take(
         prepared = [one.get("record") for one in driver.result.results(take_messages.PREPARED).values()]
         refuse_large_commit(opened or prepared, executor.record_size(request.job))
 
-    def before(phase: Phase) -> None:
+    def before_phase(phase: Phase) -> None:
         if phase in (Phase.CUT, Phase.LOCK, Phase.STOP):  # the first of them begins the pause
             check_commit_size()
         if phase is Phase.UPLOAD:
             assert caches is not None and executor.op is not None
             executor.stage("replicate")
-            if caches.replicate(pending(), index, driver.result.results(take_messages.PAGES)):
+            if caches.replicate(pending_commit(), index, driver.result.results(take_messages.PAGES)):
                 report.recoverable_seconds = round(runtime.monotonic() - executor.begun, 3)
-                executor.op.recoverable(pending().snapshot, report.recoverable_seconds)
+                executor.op.recoverable(pending_commit().snapshot, report.recoverable_seconds)
                 caches.drop_older()
         if phase is Phase.SHADOW:
             dumps = driver.result.results(take_messages.SKELETON)
             terminals.repeat_if_unread(dumps.values(), attempt, gpu=request.gpu, ends_job=request.stop)
-            for lost in executor.check_connections(dumps, force=request.force):
-                report.warn("tcp-unaccepted", f"not in the snapshot: {lost}")
+            for connection in executor.check_connections(dumps, force=request.force):
+                report.warn("tcp-unaccepted", f"not in the snapshot: {connection}")
         if phase is Phase.PAGES:
             names = participant_names(executor.nodes)
             executor.match_connections({name: _pause_end(driver.result, name) for name in names})
@@ -210,36 +215,38 @@ def _take(
         if executor.in_cluster:
             defer_signals()  # all nodes have stored their part: too much to throw away
         executor.stage("commit")
-        ends = driver.result.results(take_messages.UPLOAD) or driver.result.results(take_messages.PAGES)
-        checks.note_unmarked(one.get("unmarked_after", 0.0) for one in ends.values())
-        checks.packs_exist = all(one.get("packs_exist") for one in ends.values())
-        relied_on = checks if on_nodes else index
-        report.snapshot = _commit(repository, relied_on, pending(), keep_id=caches is not None)
+        last_results = driver.result.results(take_messages.UPLOAD) or driver.result.results(
+            take_messages.PAGES
+        )
+        checks.note_unmarked(tree.get("unmarked_after", 0.0) for tree in last_results.values())
+        checks.packs_exist = all(tree.get("packs_exist") for tree in last_results.values())
+        relied_on = checks if nodes_find_chunks else index
+        report.snapshot = _commit(repository, relied_on, pending_commit(), keep_id=caches is not None)
         defer_signals()
         report.durable_seconds = round(runtime.monotonic() - executor.begun, 3)
         # Before any tree is killed: its node may vanish at once, and this command with it.
         executor.mark_stopping(request.job, stopping=_stops_job(request, report))
         return not restore_obstacles(report.findings)
 
-    done = driver.run_to_end(before, conclude, deadlines.undo_limit(gpu=request.gpu))
+    done = driver.run_to_end(before_phase, conclude, deadlines.undo_limit(gpu=request.gpu))
     report.phase_ends = done.times
     report.phase_durations = done.durations
     if report.snapshot:
-        note_snapshot_of_run(executor.settings, request.job, pending())
+        note_snapshot_of_run(executor.settings, request.job, pending_commit())
     if caches and report.snapshot:
         caches.committed()
         if caches.why_not and not request.stop:
             report.notes.append(f"the snapshot is durable, but not cached: {caches.why_not}")
     executor.raise_take_failure(done, report.snapshot)
     if request.stop:
-        found = restore_obstacles(report.findings)
-        if found:
-            raise NotEndedError(evidence=[*found, f"the snapshot {report.snapshot} is durable"])
+        obstacles = restore_obstacles(report.findings)
+        if obstacles:
+            raise NotEndedError(evidence=[*obstacles, f"the snapshot {report.snapshot} is durable"])
         if not request.restart:
             report.notes += executor.mark_stopped(request.job)
-        left = executor.kill_unconfirmed(request.job, done)
-        report.notes += left
-        report.stopped_job = not left
+        survivor_notes = executor.kill_unconfirmed(request.job, done)
+        report.notes += survivor_notes
+        report.stopped_job = not survivor_notes
         if caches:
             caches.drop_older()
     else:  # in case a command has died before it could
@@ -259,22 +266,29 @@ def _previous_snapshot(request: TakeRequest, executor: Executor, repository: Rep
 
     :raises WrongKindError: the job's id is the name of checkpoints or weights.
     """
-    last = previous_commit(repository, request.job)
-    if last:
-        require_kind(last, EntryKind.SNAPSHOT)
-    incarnation, restored = executor.origin(request)
-    if last and restored and restored != last.snapshot and last.incarnation != incarnation:
-        return previous_commit(repository, request.job, restored)
-    return last
+    last_commit = previous_commit(repository, request.job)
+    if last_commit:
+        require_kind(last_commit, EntryKind.SNAPSHOT)
+    incarnation, restored_from = executor.origin(request)
+    if (
+        last_commit
+        and restored_from
+        and restored_from != last_commit.snapshot
+        and last_commit.incarnation != incarnation
+    ):
+        return previous_commit(repository, request.job, restored_from)
+    return last_commit
 
 
-def _previous_trees(last: Commit | None, trees: int, groups: Sequence[Sequence[int]]) -> list[PreviousTree]:
+def _previous_trees(
+    last_commit: Commit | None, trees: int, groups: Sequence[Sequence[int]]
+) -> list[PreviousTree]:
     numbers = {tree: number for number, group in enumerate(groups) for tree in group}
-    return [_previous_tree(last, tree, numbers.get(tree)) for tree in range(trees)]
+    return [_previous_tree(last_commit, tree, numbers.get(tree)) for tree in range(trees)]
 
 
-def _previous_tree(last: Commit | None, tree: int, group_number: int | None) -> PreviousTree:
-    ref = tree_of(last, tree)
+def _previous_tree(last_commit: Commit | None, tree: int, group_number: int | None) -> PreviousTree:
+    ref = tree_of(last_commit, tree)
     if ref is None:
         return {}
     return {
@@ -301,13 +315,15 @@ def refuse_large_commit(records: Sequence[JobRecordJson | None], job_size: int =
         raise error
 
 
-def _groups(job: str, executor: Executor, last: Commit | None) -> list[list[int]]:
+def _groups(job: str, executor: Executor, last_commit: Commit | None) -> list[list[int]]:
     """Return the groups of trees that share their claims; none if the coordinator answers all claims."""
     if not executor.claims_in_groups(job):
         return []
-    if last is None:
+    if last_commit is None:
         return choose_groups(len(executor.nodes))
-    return choose_groups(len(executor.nodes), summary_of(last).get("samples", []), groups_of(last.nodes))
+    return choose_groups(
+        len(executor.nodes), summary_of(last_commit).get("samples", []), groups_of(last_commit.nodes)
+    )
 
 
 def _pause_end(done: OperationResult, participant: str) -> PauseEndResult:
@@ -323,10 +339,10 @@ def _fill_report(request: TakeRequest, executor: Executor, done: OperationResult
     names = participant_names(executor.nodes)
     opened = done.results(take_messages.OPEN)
     stored = done.results(take_messages.PAGES)
-    found = {name: opened[name]["findings"] + stored[name].get("findings", []) for name in names}
-    kept = executor.filter_findings(request.job, found)
+    all_findings = {name: opened[name]["findings"] + stored[name].get("findings", []) for name in names}
+    findings = executor.filter_findings(request.job, all_findings)
     for name in names:
-        report.node_facts[name] = {**opened[name], **stored[name], "findings": kept[name]}
+        report.node_facts[name] = {**opened[name], **stored[name], "findings": findings[name]}
         report.node_facts[name].pop("share", None)  # only for the caches
         report.node_facts[name].pop("unmarked_after", None)  # only for the commit's check
         resumed = _pause_end(done, name)
@@ -345,24 +361,24 @@ def _build_commit(
     groups: Sequence[Sequence[int]],
 ) -> Commit:
     incarnation, summary = executor.commit_summary(report)
-    stored = list(report.node_facts.values())
+    trees = list(report.node_facts.values())
     now = runtime.now()
-    if "container" in stored[0]:
-        summary = {**summary, "owner": stored[0]["owner"], "containers": [s["container"] for s in stored]}
-    samples = [one.pop("sample", "") for one in stored]  # not for the report
+    if "container" in trees[0]:
+        summary = {**summary, "owner": trees[0]["owner"], "containers": [tree["container"] for tree in trees]}
+    samples = [tree.pop("sample", "") for tree in trees]  # not for the report
     if len(samples) > GROUP_SIZE and any(samples):
         summary["samples"] = samples
     if executor.in_cluster and _stops_job(request, report):
         summary["stops_job"] = True
-    _move_outlines(stored, summary)
-    refs = list(map(_manifest_of, stored))
+    _move_outlines(trees, summary)
+    refs = list(map(_manifest_of, trees))
     return Commit(
         job=request.job,
         snapshot=new_snapshot_id(now),
         incarnation=incarnation,
         created=now,
         nodes=node_manifests(executor.nodes, refs, groups),
-        indexes=tuple(one["index"] for one in stored if one["index"]),
+        indexes=tuple(tree["index"] for tree in trees if tree["index"]),
         name=request.name,
         before=before,
         summary=summary,

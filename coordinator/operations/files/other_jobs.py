@@ -30,29 +30,31 @@ def folders_of_others(
     :raises CwError: the store or the repository does not answer.
     """
     owner = owner_of_commit(commit)
-    others = {}
-    ended = {}
+    folders_by_job = {}
+    end_by_job = {}
     for record, end in _records(store):
         if owner_of(record) != owner or record.id == commit.job:
             continue
         if end is not None and end < since:
-            ended[record.id] = end
+            end_by_job[record.id] = end
         else:
-            others[record.id] = folders.of_commands(
+            folders_by_job[record.id] = folders.of_commands(
                 [record.folder], [record.command], (), record.mentioned_paths
             )
-    newest = {ref.job: ref for ref in repository.list_snapshots() if ref.job != commit.job}
-    for job, ref in newest.items():
+    newest_snapshots = {ref.job: ref for ref in repository.list_snapshots() if ref.job != commit.job}
+    for job, ref in newest_snapshots.items():
         # A snapshot from after the end that we know of is from another machine.
-        is_recent = snapshot_time(ref.snapshot).timestamp() > max(since - _RUNS_ON_SECONDS, ended.get(job, 0))
-        if not (is_recent or job in others):
+        is_recent = snapshot_time(ref.snapshot).timestamp() > max(
+            since - _RUNS_ON_SECONDS, end_by_job.get(job, 0)
+        )
+        if not (is_recent or job in folders_by_job):
             continue
-        theirs = repository.read_commit(ref)
-        if owner_of_commit(theirs) == owner and kind_of(theirs) is EntryKind.SNAPSHOT:
+        other_commit = repository.read_commit(ref)
+        if owner_of_commit(other_commit) == owner and kind_of(other_commit) is EntryKind.SNAPSHOT:
             # It shows what a launch script has passed on, and which files are open.
-            (tree,) = metadata_of_trees(repository, replace(theirs, nodes=theirs.nodes[:1]))
-            others[job] = folders.merged(folders.of_tree(tree), others.get(job))
-    return others
+            (tree,) = metadata_of_trees(repository, replace(other_commit, nodes=other_commit.nodes[:1]))
+            folders_by_job[job] = folders.merged(folders.of_tree(tree), folders_by_job.get(job))
+    return folders_by_job
 
 
 def _records(store: JobRecords) -> Iterator[tuple[JobRecord | ClusterJob, float | None]]:

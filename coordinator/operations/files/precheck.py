@@ -33,7 +33,7 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 
 _log = logging.getLogger(__name__)
-_MOST_READ_HERE = 8
+_MAX_TREES_READ_HERE = 8
 """With more trees, each node reads its tree's metadata itself, which costs it the start of a process."""
 
 
@@ -73,17 +73,22 @@ def refused_files(
         if not questions:
             return {}
         with cluster.connect([places[tree][0] for tree in questions]) as clients:
-            asked = {tree: (clients[places[tree][0]], question) for tree, question in questions.items()}
-            return ask_each(topic, asked, deadlines.GIVE_UP, only_reads=True)
+            calls = {tree: (clients[places[tree][0]], question) for tree, question in questions.items()}
+            return ask_each(topic, calls, deadlines.GIVE_UP, only_reads=True)
 
     answers: dict[int, FileCheckAnswer | CwError] = {}
-    if len(terms) > _MOST_READ_HERE:
-        questions = {tree: _stored_question(own, commit, repository, settings) for tree, own in terms.items()}
-        by_nodes = ask(CHECK_STORED_FILES, questions)
-        answers |= by_nodes
-        terms = {tree: terms[tree] for tree, answer in by_nodes.items() if _needs_metadata(answer)}
-        _log.info("%d of %d trees need no metadata from us", len(by_nodes) - len(terms), len(by_nodes))
-    answers |= ask(CHECK_FILES, _whole_questions(terms, commit, repository))
+    if len(terms) > _MAX_TREES_READ_HERE:
+        questions = {
+            tree: _stored_question(tree_terms, commit, repository, settings)
+            for tree, tree_terms in terms.items()
+        }
+        stored_answers = ask(CHECK_STORED_FILES, questions)
+        answers |= stored_answers
+        terms = {tree: terms[tree] for tree, answer in stored_answers.items() if _needs_metadata(answer)}
+        _log.info(
+            "%d of %d trees need no metadata from us", len(stored_answers) - len(terms), len(stored_answers)
+        )
+    answers |= ask(CHECK_FILES, _questions_with_metadata(terms, commit, repository))
     lines = []
     unchecked = []
     for tree, answer in answers.items():
@@ -103,8 +108,8 @@ def _stored_question(
     caches = None
     if isinstance(repository, CachedRepository):
         # The rest of its group has only pages for it.
-        alone = replace(ref, peers=())
-        caches = repository.cache_locations(commit.snapshot, alone, knows_shares=True).to_json()
+        without_peers = replace(ref, peers=())
+        caches = repository.cache_locations(commit.snapshot, without_peers, knows_shares=True).to_json()
     return {
         **terms,
         "url": repository_url(settings),
@@ -123,11 +128,13 @@ def _needs_metadata(answer: StoredFilesAnswer | CwError) -> bool:
     return answer.get("needs_metadata", False)
 
 
-def _whole_questions(
+def _questions_with_metadata(
     terms: Mapping[int, FileCheckTerms], commit: Commit, repository: Repository
 ) -> dict[int, FileCheckQuestion]:
-    wanted = replace(commit, nodes=tuple(commit.nodes[tree] for tree in terms))
+    partial_commit = replace(commit, nodes=tuple(commit.nodes[tree] for tree in terms))
     with dropping(CwError):  # the restore passes over a damaged snapshot
-        trees = zip(terms, metadata_of_trees(repository, wanted), strict=True)
-        return {tree: with_metadata(terms[tree], own) for tree, own in trees if own.get("files")}
+        trees = zip(terms, metadata_of_trees(repository, partial_commit), strict=True)
+        return {
+            tree: with_metadata(terms[tree], metadata) for tree, metadata in trees if metadata.get("files")
+        }
     return {}

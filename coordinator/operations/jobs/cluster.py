@@ -76,10 +76,10 @@ class ClusterJobHandle(JobHandle):
         return jobs.RunningCheck(self._records, self._record(), self._cluster)
 
     def _record(self) -> ClusterJob:
-        found = self._records.find(self.id)
-        if found is None:
+        record = self._records.find(self.id)
+        if record is None:
             raise JobNotFoundError(job=self.id)
-        return found
+        return record
 
     @property
     def target_nodes(self) -> list[str]:
@@ -103,10 +103,10 @@ class ClusterJobHandle(JobHandle):
         aborted = abort_takes_and_migrations(settings.state_dir, self.id, patience)
         for name in [*aborted, *abort_remote_takes_and_migrations(settings, self.id, patience)]:
             self.environment.log(f"aborted {name}, because the job was requeued")
-        ended = dict(jobs.end(self.id, [], self._cluster, deadlines.STOP_GRACE))
-        if ended:
+        ended_trees = dict(jobs.end(self.id, [], self._cluster, deadlines.STOP_GRACE))
+        if ended_trees:
             self.environment.log(
-                f"{self.id} still ran on {nodes_text(ended)} from before the job was requeued; "
+                f"{self.id} still ran on {nodes_text(ended_trees)} from before the job was requeued; "
                 "those processes were ended"
             )
 
@@ -115,15 +115,16 @@ class ClusterJobHandle(JobHandle):
         alive, so the job's trees may still run there although the scheduler has requeued it.
         """
         deadline = runtime.monotonic() + deadlines.SLOW_NODE.total_seconds()
-        logged = ""
+        last_message = ""
         while slow := jobs.describe_nodes_patiently(self.id, self._cluster)[1]:
             evidence = [f"{node}: {ProbeResult.LISTENS.value}" for node in slow]
             if runtime.monotonic() > deadline:
                 raise NodesMayRunJobError(job=self.id, evidence=evidence)
-            if logged != (
-                logged := f"waiting, since {self.id} may still run on {'; '.join(merge_lines(evidence))}"
+            if last_message != (
+                last_message
+                := f"waiting, since {self.id} may still run on {'; '.join(merge_lines(evidence))}"
             ):
-                self.environment.log(logged)
+                self.environment.log(last_message)
 
     def start(
         self, request: StartRequest, interface: str | None = None, assume_dead: Sequence[str] = ()
@@ -162,36 +163,38 @@ class ClusterJobHandle(JobHandle):
         """
         from cw_snapshot.coordinator.cluster.caches.snapshots import CachedSnapshots
 
-        known = None
+        record = None
         epoch = 0
         outage = None
         try:
-            known = self._records.find(self.id)
-            if known is not None:
+            record = self._records.find(self.id)
+            if record is not None:
                 if self._records.shared:
                     with dropping(MigrationUndecidedError):
-                        known = current_record(self._records, known, self._cluster)
-                epoch = self._fence(known)
-                known = self._records.mark_stop_requested(known)
+                        record = current_record(self._records, record, self._cluster)
+                epoch = self._fence(record)
+                record = self._records.mark_stop_requested(record)
         except ClusterStoreUnreachableError as error:
             outage = error
         # Later commands will trust `stopped`, so the targets of an undecided migration must answer too.
-        needed = partial(jobs.nodes_that_may_run, self._records, known)
-        recorded = known.nodes if known else []
-        trees = jobs.end(self.id, recorded, self._cluster, grace, assume_dead, epoch, needed)
-        if known is not None:
-            mirrors.close(known, {*recorded} - {*assume_dead}, self._cluster, for_good=True)
-        if known is not None and not outage:
+        required_nodes = partial(jobs.nodes_that_may_run, self._records, record)
+        recorded_nodes = record.nodes if record else []
+        trees = jobs.end(self.id, recorded_nodes, self._cluster, grace, assume_dead, epoch, required_nodes)
+        if record is not None:
+            mirrors.close(record, {*recorded_nodes} - {*assume_dead}, self._cluster, for_good=True)
+        if record is not None and not outage:
             try:
-                self._records.mark_stopped(known)
+                self._records.mark_stopped(record)
             except ClusterStoreUnreachableError as error:
                 outage = error
         if outage:
-            ended = nodes_text(dict.fromkeys(node for node, _ in trees))
+            ended_on = nodes_text(dict.fromkeys(node for node, _ in trees))
             raise (
-                StopUnrecordedError(job=self.id, nodes=ended, evidence=[outage.message]) if ended else outage
+                StopUnrecordedError(job=self.id, nodes=ended_on, evidence=[outage.message])
+                if ended_on
+                else outage
             )
-        if known is None and not trees:
+        if record is None and not trees:
             return LocalJobHandle(self.id, self.environment).stop(grace, assume_dead)
         CachedSnapshots(self.environment.settings, self.id).job_stopped()
         nodes = [node for node, _ in trees]
@@ -199,15 +202,15 @@ class ClusterJobHandle(JobHandle):
         where = nodes_text(dict.fromkeys(nodes)) or "nodes that are assumed dead"
         return JobReport(document, f"{self.id} has ended on {where}")
 
-    def _fence(self, known: ClusterJob) -> int:
+    def _fence(self, record: ClusterJob) -> int:
         """Take over from commands that have lost their hold on the job, and return our epoch. Return 0 if a
         command is at work, which must not keep the job from being stopped.
         """
         if self._records.shared:
             with dropping(BusyError), self._records.lock(self.id):
-                if self._records.find(self.id) == known:
+                if self._records.find(self.id) == record:
                     limit = jobs.OPTIONAL_NODE_TIMEOUT
-                    return fence_nodes(self._records, self.id, self._cluster, known.may_run_on, limit)
+                    return fence_nodes(self._records, self.id, self._cluster, record.may_run_on, limit)
         return 0
 
     def terminate(self) -> None:
@@ -226,9 +229,11 @@ class ClusterJobHandle(JobHandle):
 
     def wait(self) -> JobExit:
         env = self.environment
-        ended = wait.wait(self._records, self._record(), self._cluster, env.log)
+        job_end = wait.wait(self._records, self._record(), self._cluster, env.log)
         text = f"{self.id} has ended on all its nodes"
-        return JobExit(ended.to_json(), text, ended.exit_code, ended.job.started, ended.exit_code != 0)
+        return JobExit(
+            job_end.to_json(), text, job_end.exit_code, job_end.job.started, job_end.exit_code != 0
+        )
 
     @contextmanager
     def log_readers(self, nodes: Sequence[str] = ()) -> Iterator[dict[str, ReadLog]]:
@@ -239,39 +244,41 @@ class ClusterJobHandle(JobHandle):
             doubt = doubt_about_copy(self._records, job, trees, self._cluster)
             if doubt:
                 raise doubt
-        unknown = sorted(set(nodes) - set(job.nodes))
-        if unknown:
+        unknown_nodes = sorted(set(nodes) - set(job.nodes))
+        if unknown_nodes:
             raise UsageError(
-                what=f"job {job.id} runs on {nodes_text(job.nodes)}, not on {nodes_text(unknown)}"
+                what=f"job {job.id} runs on {nodes_text(job.nodes)}, not on {nodes_text(unknown_nodes)}"
             )
         names = participant_names(job.nodes)
         cluster = self._cluster
-        wanted = [tree for tree, node in enumerate(job.nodes) if not nodes or node in nodes]
+        wanted_trees = [tree for tree, node in enumerate(job.nodes) if not nodes or node in nodes]
         with ExitStack() as stack:
-            client = cache(lambda node: stack.enter_context(cluster.connect([node]))[node])
+            client_of = cache(lambda node: stack.enter_context(cluster.connect([node]))[node])
 
             def nodes_now() -> list[str]:
-                now = current_record(self._records, job, cluster)
-                return (now if now.incarnation == job.incarnation else job).nodes
+                latest_record = current_record(self._records, job, cluster)
+                return (latest_record if latest_record.incarnation == job.incarnation else job).nodes
 
-            placed = nodes_now()
+            tree_nodes = nodes_now()
 
             def read(tree: int, offset: int, tail: int | None) -> LogBlock:
-                nonlocal placed
+                nonlocal tree_nodes
                 if not self._records.shared:  # a store is not asked for each block of each tree
-                    placed = nodes_now()
-                node = placed[tree]
-                block: LogBlock = client(node).log(job.id, tree, offset, tail)
+                    tree_nodes = nodes_now()
+                node = tree_nodes[tree]
+                block: LogBlock = client_of(node).log(job.id, tree, offset, tail)
                 if block.ended:  # on this node; it may only have migrated
-                    placed = nodes_now()
-                return replace(block, ended=block.ended and placed[tree] == node)
+                    tree_nodes = nodes_now()
+                return replace(block, ended=block.ended and tree_nodes[tree] == node)
 
-            yield {names[tree]: partial(read, tree) for tree in wanted}
+            yield {names[tree]: partial(read, tree) for tree in wanted_trees}
 
     def link_counters(self) -> tuple[dict[str, list[dict[str, Any]]], list[str]]:
         nodes = self.current_nodes()
         with self._cluster.connect(nodes) as clients:
-            answers = ask_all({t: clients[node].links_call(self.id, t) for t, node in enumerate(nodes)})
+            answers = ask_all(
+                {tree: clients[node].links_call(self.id, tree) for tree, node in enumerate(nodes)}
+            )
         processes: dict[str, list[dict[str, Any]]] = {}
         errors = []
         for tree, answer in answers.items():

@@ -41,22 +41,22 @@ class LocalJobHandle(JobHandle):
     def refuse_if_id_in_use(self, assume_dead: Sequence[str] = ()) -> None:
         env = self.environment
         try:
-            known = env.store.cluster.find(self.id)
-            if known is None:
+            cluster_job = env.store.cluster.find(self.id)
+            if cluster_job is None:
                 return
         except (
             ClusterStoreUnreachableError
         ) as error:  # a job of one machine needs no store; the nodes know what runs
             log_dropped(error)
-            known = None
+            cluster_job = None
         if env.settings.cluster is not None:
             from cw_snapshot.coordinator.cluster import jobs
 
-            needed = jobs.nodes_that_may_run(env.store.cluster, known)
+            required_nodes = jobs.nodes_that_may_run(env.store.cluster, cluster_job)
             patient = not env.store.cluster.shared
-            jobs.refuse_if_running(self.id, needed, env.load_cluster(), assume_dead, patient=patient)
-        elif known and not known.stopped:
-            nodes = nodes_text(known.nodes)
+            jobs.refuse_if_running(self.id, required_nodes, env.load_cluster(), assume_dead, patient=patient)
+        elif cluster_job and not cluster_job.stopped:
+            nodes = nodes_text(cluster_job.nodes)
             env.log(
                 f"note: {self.id} was a job on {nodes} too; without a cluster file, "
                 "those nodes can't be asked"

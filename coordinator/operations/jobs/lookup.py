@@ -22,8 +22,8 @@ def find_job(job: str, environment: JobEnvironment) -> JobHandle:
     """Return the `JobHandle` of the job that was last started under this id. An unknown id is treated as a
     job of this machine.
     """
-    known = environment.store.on_nodes(job)
-    return job_on(job, known.nodes if known else None, environment)
+    cluster_job = environment.store.on_nodes(job)
+    return job_on(job, cluster_job.nodes if cluster_job else None, environment)
 
 
 def find_job_to_stop(job: str, environment: JobEnvironment) -> JobHandle:

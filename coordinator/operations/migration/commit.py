@@ -147,13 +147,18 @@ class TwoPhaseCommit:
                     self._jobs.close_migration(self._open.job)
             self._open = None
             return None
-        known = None
+        known_outcome = None
         if committed:
-            known = MigrationOutcome.WENT
+            known_outcome = MigrationOutcome.WENT
         elif barrier.outcome is BarrierOutcome.ABORTED:
-            known = MigrationOutcome.ENDED
+            known_outcome = MigrationOutcome.ENDED
         return settle(
-            self._jobs, self._open, self._cluster, known=known, recording=self._recording, patience=patience
+            self._jobs,
+            self._open,
+            self._cluster,
+            known=known_outcome,
+            recording=self._recording,
+            patience=patience,
         )
 
 
@@ -166,12 +171,12 @@ def refuse_if_waiting(job: ClusterJob, settled: SettledMigration) -> list[str]:
     :raises MigratedTreeLostError: a node of the job is dead.
     """
     state = "was migrated" if settled.verdict is MigrationOutcome.WENT else "stays where it was"
-    lost = [node for node in settled.dead if node in job.nodes]
-    if lost:
-        raise MigratedTreeLostError(job=job.id, state=state, nodes=nodes_text(lost))
-    needed = [node for node in settled.waiting if node in job.nodes]
-    if needed:
-        raise MigrationUnfinishedError(job=job.id, state=state, nodes=nodes_text(needed))
+    dead_nodes = [node for node in settled.dead if node in job.nodes]
+    if dead_nodes:
+        raise MigratedTreeLostError(job=job.id, state=state, nodes=nodes_text(dead_nodes))
+    unconfirmed_nodes = [node for node in settled.waiting if node in job.nodes]
+    if unconfirmed_nodes:
+        raise MigrationUnfinishedError(job=job.id, state=state, nodes=nodes_text(unconfirmed_nodes))
     return [
         f"{node} may still hold a paused copy of the job's processes; "
         "the node removes that copy once it is back"

@@ -46,7 +46,7 @@ from cw_snapshot.errors import CwError, ExitCode, UsageError
 from cw_snapshot.snapshot.findings import Finding
 from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
 
-_SHOWN = 8
+_MAX_STANDBYS_SHOWN = 8
 _PROBED_PATHS = 3
 """For each migrating tree. Rank 0 may have thousands, but a cluster has one kind of network."""
 
@@ -86,36 +86,36 @@ def job_to_migrate(request: MigrationRequest, executor: ClusterExecutor) -> tupl
 
     :raises JobNotFoundError: there is no record, and the first source node has no such container.
     """
-    known = executor.store.cluster.find(request.job)
-    if known is None or known.in_containers:  # the id may have been that of several containers before
-        asked = ClusterJob(request.job, 0, list(request.sources[:1]), [], "")
-        found = _ask(asked, executor.cluster, alone=True)[0]
-        if not isinstance(found, CwError):
-            if found["job"] is None:
+    record = executor.store.cluster.find(request.job)
+    if record is None or record.in_containers:  # the id may have been that of several containers before
+        assumed_job = ClusterJob(request.job, 0, list(request.sources[:1]), [], "")
+        answer = _ask(assumed_job, executor.cluster, alone=True)[0]
+        if not isinstance(answer, CwError):
+            if answer["job"] is None:
                 raise ContainerMigrationError(job=request.job)
-            return ClusterJob(**found["job"]), True
-        if known is None and found.code not in ("job-not-found", "unknown-topic"):
-            raise found
-        if known is None and found.code == "unknown-topic":
+            return ClusterJob(**answer["job"]), True
+        if record is None and answer.code not in ("job-not-found", "unknown-topic"):
+            raise answer
+        if record is None and answer.code == "unknown-topic":
             why = (
-                f"the agent of {asked.nodes[0]} is too old to say whether this name is a container's; "
+                f"the agent of {assumed_job.nodes[0]} is too old to say whether this name is a container's; "
                 "upgrade that agent"
             )
             raise JobNotFoundError(job=request.job, evidence=[why])
     return executor.job(request.job), False
 
 
-def _why_unfit(one: Standby, job: ClusterJob, tree: int, request: MigrationRequest) -> str:
+def _why_unfit(standby: Standby, job: ClusterJob, tree: int, request: MigrationRequest) -> str:
     """Return why a waiting container was not chosen for a tree."""
-    if one.target.owner != job.owner:
-        return f"belongs to {one.target.owner}, and the job to {job.owner}"
-    if one.trees != len(job.nodes):
-        return f"has --nnodes {one.trees}, and the job {len(job.nodes)}"
-    if not (one.spare or one.tree == tree):
-        return f"has --node-rank {one.tree}"
-    if one.node in request.sources:
+    if standby.target.owner != job.owner:
+        return f"belongs to {standby.target.owner}, and the job to {job.owner}"
+    if standby.trees != len(job.nodes):
+        return f"has --nnodes {standby.trees}, and the job {len(job.nodes)}"
+    if not (standby.spare or standby.tree == tree):
+        return f"has --node-rank {standby.tree}"
+    if standby.node in request.sources:
         return "is on a node that the job is to leave"
-    if request.destinations and one.node not in request.destinations:
+    if request.destinations and standby.node not in request.destinations:
         return "would fit, but --to does not name its node"
     return (
         "is needed for another tree" if request.destinations else "is on a drained node, or is already in use"
@@ -138,15 +138,18 @@ class ContainerMoves:
         for tree, answer in answers.items():
             if isinstance(answer, CwError) and answer.code == "unknown-topic":
                 raise AgentTooOldError(node=job.nodes[tree])
-        self._old = answers_of(answers)
-        if not all(one["standby"] for one in self._old.values()):
+        self._old_containers = answers_of(answers)
+        if not all(container["standby"] for container in self._old_containers.values()):
             raise ContainerMigrationError(job=job.id)
         self._node_keeps_record = alone or not executor.store.cluster.shared
-        kept = self._old[0]["job"]
+        record_of_node = self._old_containers[0]["job"]
         if (
             self._node_keeps_record
-            and kept
-            and any(kept[field] != getattr(job, field) for field in ("incarnation", "nodes", "redirects"))
+            and record_of_node
+            and any(
+                record_of_node[field] != getattr(job, field)
+                for field in ("incarnation", "nodes", "redirects")
+            )
         ):
             raise JobRecordStaleError(job=job.id, node=job.nodes[0])
         self.into = self._choose(request)
@@ -154,25 +157,35 @@ class ContainerMoves:
 
     def _choose(self, request: MigrationRequest) -> dict[int, Standby]:
         job = self._job
-        named = dict(zip(request.sources, request.destinations, strict=False))
-        found = waiting_standbys(job.id, self._executor.cluster, request.destinations or None)
-        waiting = [one for one in found if one.node not in request.sources and one.trees == len(job.nodes)]
-        if not named:
+        named_destinations = dict(zip(request.sources, request.destinations, strict=False))
+        standbys = waiting_standbys(job.id, self._executor.cluster, request.destinations or None)
+        waiting = [
+            standby
+            for standby in standbys
+            if standby.node not in request.sources and standby.trees == len(job.nodes)
+        ]
+        if not named_destinations:
             waiting = self._in_service(waiting)
         chosen = {}
-        own = job.labels.get(JOB_LABEL)
+        slurm_job = job.labels.get(JOB_LABEL)
         for tree, node in ((tree, node) for tree, node in enumerate(job.nodes) if node in request.sources):
-            there = (one for one in waiting if named.get(node, one.node) == one.node)
-            fitting = destinations_for(there, tree, job.owner)
+            candidates = (
+                standby for standby in waiting if named_destinations.get(node, standby.node) == standby.node
+            )
+            fitting = destinations_for(candidates, tree, job.owner)
             if not fitting:
-                where = named.get(node, "another node that is in service")
-                why = self._misfits(request, tree)
+                where = named_destinations.get(node, "another node that is in service")
+                why = self._why_none_fits(request, tree)
                 raise NoStandbyError(job=job.id, tree=tree, trees=len(job.nodes), where=where, evidence=why)
-            inside = [s for s in fitting if not own or s.target.labels.get(JOB_LABEL, own) == own]
-            if not inside:
-                raise OtherSlurmJobError(job=job.id, own=own, other=fitting[0].target.labels[JOB_LABEL])
-            chosen[tree] = inside[0]
-            waiting.remove(inside[0])
+            in_allocation = [
+                standby
+                for standby in fitting
+                if not slurm_job or standby.target.labels.get(JOB_LABEL, slurm_job) == slurm_job
+            ]
+            if not in_allocation:
+                raise OtherSlurmJobError(job=job.id, own=slurm_job, other=fitting[0].target.labels[JOB_LABEL])
+            chosen[tree] = in_allocation[0]
+            waiting.remove(in_allocation[0])
         return chosen
 
     def _in_service(self, waiting: list[Standby]) -> list[Standby]:
@@ -180,20 +193,22 @@ class ContainerMoves:
         settings = self._executor.settings
         states = Membership.of(settings).states(sorted({standby.node for standby in waiting}))
         nodes = [node for node, state in states.items() if not (state.draining or state.off)]
-        checked = choice.checked_abilities(self._job.labels)
-        lacking = gpu_nodes.lacking_verdict(checked, self._executor.cluster, nodes, settings)
-        fit = set(nodes) - lacking.keys() or set(nodes)  # if all lack it, the migration's refusal says so
-        return [standby for standby in waiting if standby.node in fit]
+        abilities = choice.checked_abilities(self._job.labels)
+        without_verdict = gpu_nodes.lacking_verdict(abilities, self._executor.cluster, nodes, settings)
+        fit_nodes = set(nodes) - without_verdict.keys() or set(
+            nodes
+        )  # if all lack it, the migration's refusal says so
+        return [standby for standby in waiting if standby.node in fit_nodes]
 
-    def _misfits(self, request: MigrationRequest, tree: int) -> list[str]:
+    def _why_none_fits(self, request: MigrationRequest, tree: int) -> list[str]:
         """Return the named nodes that don't answer, and why each waiting container can't have the tree."""
         answers = describe_nodes(self._job.id, self._executor.cluster, ())
         errors = (answers[node] for node in request.destinations if node in answers)
         return [
             *(error.message for error in errors if isinstance(error, CwError)),
             *(
-                f"a container that waits on {one.node} {_why_unfit(one, self._job, tree, request)}"
-                for one in standbys_in(answers)[:_SHOWN]
+                f"a container that waits on {standby.node} {_why_unfit(standby, self._job, tree, request)}"
+                for standby in standbys_in(answers)[:_MAX_STANDBYS_SHOWN]
             ),
         ]
 
@@ -210,36 +225,49 @@ class ContainerMoves:
         """
         job = self._job
         interfaces = dict[str, Interfaces](self._executor.interfaces)
-        names: dict[tuple[str, ...], str] = {}
+        network_names: dict[tuple[str, ...], str] = {}
 
-        def network(node: str, own: Interfaces | None, name: str) -> str:
-            addresses = {address for each in (own or {}).values() for address in each}
-            if own is None or addresses == {a for one in facts[node].interfaces for a in one.addresses}:
+        def network_of(node: str, container_interfaces: Interfaces | None, name: str) -> str:
+            addresses = {address for each in (container_interfaces or {}).values() for address in each}
+            if container_interfaces is None or addresses == {
+                a for one in facts[node].interfaces for a in one.addresses
+            }:
                 return node
-            name = names.setdefault((node, *sorted(addresses or [name])), name)  # a pod's containers share it
-            interfaces[name] = own
+            name = network_names.setdefault(
+                (node, *sorted(addresses or [name])), name
+            )  # a pod's containers share it
+            interfaces[name] = container_interfaces
             return name
 
-        old = [
-            network(n, self._old[t]["interfaces"], f"container {t} on {n}") for t, n in enumerate(job.nodes)
+        old_networks = [
+            network_of(node, self._old_containers[tree]["interfaces"], f"container {tree} on {node}")
+            for tree, node in enumerate(job.nodes)
         ]
         moves: dict[str, str] = {}
-        for tree, one in self.into.items():
-            new = network(one.node, one.target.interfaces, f"the new container {tree} on {one.node}")
-            if new in old or (old[tree] not in moves and new in moves.values()):
-                raise UsageError(what=f"tree {tree} would share the network of {new}; choose another node")
-            if moves.setdefault(old[tree], new) != new:
-                raise UsageError(what=f"the trees in the network of {old[tree]} can only move together")
-        first_nodes = [] if names else job.first_nodes
-        return Rerouting(replace(job, nodes=old, first_nodes=first_nodes), moves, interfaces)
+        for tree, standby in self.into.items():
+            new_network = network_of(
+                standby.node, standby.target.interfaces, f"the new container {tree} on {standby.node}"
+            )
+            if new_network in old_networks or (
+                old_networks[tree] not in moves and new_network in moves.values()
+            ):
+                raise UsageError(
+                    what=f"tree {tree} would share the network of {new_network}; choose another node"
+                )
+            if moves.setdefault(old_networks[tree], new_network) != new_network:
+                raise UsageError(
+                    what=f"the trees in the network of {old_networks[tree]} can only move together"
+                )
+        first_nodes = [] if network_names else job.first_nodes
+        return Rerouting(replace(job, nodes=old_networks, first_nodes=first_nodes), moves, interfaces)
 
     def check_flows(self, rerouting: Rerouting, sockets: Sockets) -> tuple[list[Finding], list[str]]:
         """Test the network on paths that the migrated connections will take. Return refusals and notes."""
 
         def end(tree: int, address: str) -> FlowEnd:
-            new = self.into.get(tree)
-            if new:
-                return FlowEnd(new.node, tree, new.target.key, address)
+            standby = self.into.get(tree)
+            if standby:
+                return FlowEnd(standby.node, tree, standby.target.key, address)
             return FlowEnd(self._job.nodes[tree], tree, "", address)
 
         pairs = [
@@ -258,9 +286,9 @@ class ContainerMoves:
         job = self._job
         nodes = [self.into[tree].node if tree in self.into else node for tree, node in enumerate(job.nodes)]
         after = replace(rerouted, nodes=nodes, first_nodes=job.start_nodes)
-        first = self.into.get(0)
-        if first:
-            fields = container_fields(first.target, job.labels, None)
+        first_standby = self.into.get(0)
+        if first_standby:
+            fields = container_fields(first_standby.target, job.labels, None)
             return replace(after, labels=fields["labels"], ends=fields["ends"])
         return after
 
@@ -275,8 +303,12 @@ class ContainerMoves:
     def lost_nodes(self, job: ClusterJob) -> list[str]:
         """Return the nodes that say that their tree of the job no longer runs."""
         answers = _ask(job, self._executor.cluster, alone=self.alone)
-        gone = ("job-not-found", "job-not-running", "process-gone")
-        return [job.nodes[t] for t, one in answers.items() if isinstance(one, CwError) and one.code in gone]
+        ended_codes = ("job-not-found", "job-not-running", "process-gone")
+        return [
+            job.nodes[tree]
+            for tree, answer in answers.items()
+            if isinstance(answer, CwError) and answer.code in ended_codes
+        ]
 
     def add_hosts(self) -> None:
         """Before the pause, count the destinations among the nodes that may run a pod's job."""
@@ -286,20 +318,30 @@ class ContainerMoves:
         """Once every node has applied the outcome, drop those without a tree from a pod's hosts. If this
         fails, the job's next pod only has more nodes to ask.
         """
-        before = set(self._job.nodes)
-        new = {one.node for one in self.into.values()}
-        left = {self._job.nodes[tree] for tree in self.into} if committed else new - before
-        first = self.into.get(0) if committed else None
+        old_nodes = set(self._job.nodes)
+        new_nodes = {standby.node for standby in self.into.values()}
+        vacated_nodes = {self._job.nodes[tree] for tree in self.into} if committed else new_nodes - old_nodes
+        first_standby = self.into.get(0) if committed else None
         with dropping(CwError):
-            self._change_hosts(left, {"standby": f"{first.node}/{first.target.key}"} if first else {})
+            self._change_hosts(
+                vacated_nodes,
+                {"standby": f"{first_standby.node}/{first_standby.target.key}"} if first_standby else {},
+            )
 
     def _change_hosts(self, without: Iterable[str], fields: Mapping[str, Any]) -> None:
         """Change `pods/JOB.json`, which coordinator/standby/pod_hosts.py describes."""
         store = open_store(self._executor.settings)
         if isinstance(store, KubernetesStore):
-            new = {one.node for one in self.into.values()}
-            gone = set(without)
+            new_nodes = {standby.node for standby in self.into.values()}
+            dropped_nodes = set(without)
             store.update(
                 f"pods/{self._job.id}.json",
-                lambda old: old and {**old, **fields, "nodes": sorted({*old.get("nodes", ()), *new} - gone)},
+                lambda old: (
+                    old
+                    and {
+                        **old,
+                        **fields,
+                        "nodes": sorted({*old.get("nodes", ()), *new_nodes} - dropped_nodes),
+                    }
+                ),
             )

@@ -70,165 +70,171 @@ class EvacuationOptions:
 
 
 def evacuate(
-    request: MigrationRequest, how: EvacuationOptions, site: ClusterExecutor, progress: ProgressSink
+    request: MigrationRequest, options: EvacuationOptions, executor: ClusterExecutor, progress: ProgressSink
 ) -> MigrationReport:
     """Get spare nodes and migrate the job to them. If that is refused and `how.or_restart` is set, take the
     job, stop it and restore it there.
 
     :raises CwError: with the exit codes of :func:`migrate`.
     """
-    jobs = site.store.cluster
+    jobs = executor.store.cluster
     notes = list[str]()
     jobs.require_store(request.job)
-    job, alone = job_to_migrate(request, site)
+    job, alone = job_to_migrate(request, executor)
     if not alone and jobs.open_migration(job.id):
-        job = current_record(jobs, job, site.cluster)
+        job = current_record(jobs, job, executor.cluster)
     request.check(job)
-    request, how = _with_gpus_of(job, request, how)
+    request, options = _with_gpus_of(job, request, options)
     if job.in_containers:
         try:
             if namespace_of(job.owner):
-                return migrate_pods(request, job, site, progress, drain=how.drain, plan_only=how.plan_only)
-            return _into_standbys(request, how, site, progress)
+                return migrate_pods(
+                    request, job, executor, progress, drain=options.drain, plan_only=options.plan_only
+                )
+            return _into_standbys(request, options, executor, progress)
         except CwError as error:
-            if how.or_restart and error.exit_code is ExitCode.REFUSED and error.code != "busy":
-                error.evidence += [_NO_RESTART, *([_NOT_LIVE] if how.gpu and not request.gpu else [])]
+            if options.or_restart and error.exit_code is ExitCode.REFUSED and error.code != "busy":
+                error.evidence += [_NO_RESTART, *([_NOT_LIVE] if options.gpu and not request.gpu else [])]
             raise
-    with _destinations(request, how, job, site, notes) as spares:
+    with _destinations(request, options, job, executor, notes) as spares:
         try:
-            chosen = replace(request, destinations=list(spares.values()))
-            report = migrate(chosen, site, progress, plan_only=how.plan_only)
+            request_to_spares = replace(request, destinations=list(spares.values()))
+            report = migrate(request_to_spares, executor, progress, plan_only=options.plan_only)
         except CwError as error:
             # A transfer whose reader keeps up looks idle until the job is stopped.
             refused = error.exit_code is ExitCode.REFUSED or error.code == LateOutsideConnectionError.code
-            if not (how.or_restart and refused) or error.code in _RESTART_WOULD_FAIL:
+            if not (options.or_restart and refused) or error.code in _RESTART_WOULD_FAIL:
                 raise
             notes += [f"not moved alive: {line}" for line in error.evidence or [error.message]]
-            _check_before_stop(job, how, spares, site)
+            _check_before_stop(job, options, spares, executor)
             with jobs.restart_lock(job.id):
-                saving = TakeRequest(job.id, stop=True, force=request.force, gpu=how.gpu, restart=True)
-                report = _restart(saving, spares, site, progress)
+                take_request = TakeRequest(
+                    job.id, stop=True, force=request.force, gpu=options.gpu, restart=True
+                )
+                report = _restart(take_request, spares, executor, progress)
     report.notes += notes
     return report
 
 
 def _with_gpus_of(
-    job: ClusterJob, request: MigrationRequest, how: EvacuationOptions
+    job: ClusterJob, request: MigrationRequest, options: EvacuationOptions
 ) -> tuple[MigrationRequest, EvacuationOptions]:
     """Return the options for a job that uses GPUs by its record, or by the user's word."""
-    if not (how.gpu or choice.uses_gpus(job.labels)):
-        return request, how
+    if not (options.gpu or choice.uses_gpus(job.labels)):
+        return request, options
     # With --or-restart the job is in a snapshot before it leaves its GPUs. A live migration can't offer that.
-    return request if how.or_restart else replace(request, gpu=True), replace(how, gpu=True)
+    return request if options.or_restart else replace(request, gpu=True), replace(options, gpu=True)
 
 
 def _check_before_stop(
-    job: ClusterJob, how: EvacuationOptions, spares: dict[str, str], site: ClusterExecutor
+    job: ClusterJob, options: EvacuationOptions, spares: dict[str, str], executor: ClusterExecutor
 ) -> None:
     """Only the take tells whether the job uses its nodes' multi-node NVLink. By default, NCCL does."""
-    if how.gpu:
+    if options.gpu:
         nodes = [spares.get(node, node) for node in job.nodes]
-        require_domains_kept(job.nodes, nodes, site.cluster, site.settings)
+        require_domains_kept(job.nodes, nodes, executor.cluster, executor.settings)
 
 
 def _into_standbys(
-    request: MigrationRequest, how: EvacuationOptions, site: ClusterExecutor, progress: ProgressSink
+    request: MigrationRequest, options: EvacuationOptions, executor: ClusterExecutor, progress: ProgressSink
 ) -> MigrationReport:
     """Migrate a job in containers. Its destinations have been scheduled already, so no scheduler is asked,
     and only new containers could restart it.
     """
     for node in request.destinations:
-        site.cluster.address(node)
-    if how.if_idle and request.destinations:
-        require_no_other_job(request.job, site.cluster, request.destinations)
-    report = migrate(request, site, progress, plan_only=how.plan_only)
+        executor.cluster.address(node)
+    if options.if_idle and request.destinations:
+        require_no_other_job(request.job, executor.cluster, request.destinations)
+    report = migrate(request, executor, progress, plan_only=options.plan_only)
     for node in request.sources:
-        if how.drain is not None and not how.plan_only:
-            Membership.of(site.settings).drain(node, how.drain)
+        if options.drain is not None and not options.plan_only:
+            Membership.of(executor.settings).drain(node, options.drain)
     return report
 
 
 @contextmanager
 def _destinations(
     request: MigrationRequest,
-    how: EvacuationOptions,
+    options: EvacuationOptions,
     job: ClusterJob,
-    site: ClusterExecutor,
+    executor: ClusterExecutor,
     notes: list[str],
 ) -> Iterator[dict[str, str]]:
     """Hold a destination for each source, and yield them by source. The scheduler is asked unless the user
     has named the nodes and wants nothing but a live migration.
     """
-    old = request.sources
-    named = request.destinations
-    plain = not (how.or_restart or how.drain)
-    for node in named:
-        site.cluster.address(node)
+    sources = request.sources
+    named_nodes = request.destinations
+    only_migrates = not (options.or_restart or options.drain)
+    for node in named_nodes:
+        executor.cluster.address(node)
     replacement = NodeReplacement(
         job,
-        site.store.cluster,
-        site.cluster,
-        site.settings,
+        executor.store.cluster,
+        executor.cluster,
+        executor.settings,
         notes,
-        plan_only=how.plan_only,
-        if_idle=how.if_idle,
+        plan_only=options.plan_only,
+        if_idle=options.if_idle,
     )
-    site.check_holds = replacement.check_holds
-    with ExitStack() as held:
-        if named and plain:
-            held.enter_context(replacement.hold_named(old, named))
-            spares = dict(zip(old, named, strict=True))
+    executor.check_holds = replacement.check_holds
+    with ExitStack() as holds:
+        if named_nodes and only_migrates:
+            holds.enter_context(replacement.hold_named(sources, named_nodes))
+            spares = dict(zip(sources, named_nodes, strict=True))
         else:
-            found = survey_nodes(job.id, site.cluster, named or site.cluster.nodes)
+            survey = survey_nodes(job.id, executor.cluster, named_nodes or executor.cluster.nodes)
             try:
-                spares = held.enter_context(replacement.acquire(old, named, found, how.drain))
+                spares = holds.enter_context(replacement.acquire(sources, named_nodes, survey, options.drain))
             except NoSparesError as error:
-                if plain:  # the code that it has always had
+                if only_migrates:  # the code that it has always had
                     raise NoSpareError(job=job.id, evidence=error.evidence) from error
                 raise
         yield spares
 
 
 def _restart(
-    saving: TakeRequest, spares: dict[str, str], site: ClusterExecutor, progress: ProgressSink
+    take_request: TakeRequest, spares: dict[str, str], executor: ClusterExecutor, progress: ProgressSink
 ) -> MigrationReport:
-    jobs = site.store.cluster
-    job = site.job(saving.job)
-    repository = open_repository(site.settings)
+    jobs = executor.store.cluster
+    job = executor.job(take_request.job)
+    repository = open_repository(executor.settings)
 
-    def on(nodes: list[str]) -> ClusterExecutor:
-        return ClusterExecutor(site.store, site.settings, nodes, site.cluster)
+    def executor_on(nodes: list[str]) -> ClusterExecutor:
+        return ClusterExecutor(executor.store, executor.settings, nodes, executor.cluster)
 
-    on_spares = on([spares.get(node, node) for node in job.nodes])
-    on_spares.check_holds = site.check_holds
-    site.check_holds()
-    begun = runtime.monotonic()
+    on_spares = executor_on([spares.get(node, node) for node in job.nodes])
+    on_spares.check_holds = executor.check_holds
+    executor.check_holds()
+    started_at = runtime.monotonic()
     jobs.update(job, leaving=list(spares))  # should we die after the take, `recover` knows that it must go on
     try:
-        taken = take(saving, on(job.nodes), repository, progress)
+        take_report = take(take_request, executor_on(job.nodes), repository, progress)
     except CwError as error:
         if error.exit_code is ExitCode.HARMED:
             raise
         jobs.update(job, leaving=[])
         raise MigrationAbortedError(cause=error.message, fix=error.fix, evidence=error.evidence) from error
-    request = RestoreRequest(SnapshotRef(job.id, taken.snapshot), replaces=job)
+    request = RestoreRequest(SnapshotRef(job.id, take_report.snapshot), replaces=job)
     try:
-        restored = restore(request, on_spares, repository, progress)
+        restore_report = restore(request, on_spares, repository, progress)
     except CwError as error:
         evidence = [error.message, *error.evidence]
         try:
-            restore(request, on(job.nodes), repository, progress)
-        except CwError as worse:
-            evidence += [f"on its old nodes: {worse.message}", *worse.evidence]
-            raise NotRestartedError(job=job.id, snapshot=taken.snapshot, evidence=evidence) from worse
+            restore(request, executor_on(job.nodes), repository, progress)
+        except CwError as second_error:
+            evidence += [f"on its old nodes: {second_error.message}", *second_error.evidence]
+            raise NotRestartedError(
+                job=job.id, snapshot=take_report.snapshot, evidence=evidence
+            ) from second_error
         cause = "the job could not be restored on the spares, and was restored on its old nodes"
         raise MigrationAbortedError(cause=cause, fix=error.fix, evidence=evidence) from error
     return MigrationReport(
         job.id,
-        trees=[tree for tree in restored.trees if tree["from"] != tree["to"]],
-        findings=taken.findings,
-        notes=[*taken.notes, *restored.notes],
-        pause_seconds=round(runtime.monotonic() - begun, 3),
-        snapshot=taken.snapshot,
-        communicators=taken.communicators,
+        trees=[tree for tree in restore_report.trees if tree["from"] != tree["to"]],
+        findings=take_report.findings,
+        notes=[*take_report.notes, *restore_report.notes],
+        pause_seconds=round(runtime.monotonic() - started_at, 3),
+        snapshot=take_report.snapshot,
+        communicators=take_report.communicators,
     )

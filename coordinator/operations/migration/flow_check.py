@@ -59,37 +59,43 @@ def check_container_flows(
 
     :param used: the ports of the migrating trees, which must stay free.
     """
-    ways = [way for one, other in pairs for way in ((one, other), (other, one))]
-    free = [port for port in _PORTS if port not in used] or _PORTS
-    with cluster.connect([sender.node for sender, _ in ways]) as clients:
+    directions = [way for one, other in pairs for way in ((one, other), (other, one))]
+    free_ports = [port for port in _PORTS if port not in used] or _PORTS
+    with cluster.connect([sender.node for sender, _ in directions]) as clients:
         probes = {
-            way: partial(_probe, job, clients, *way, runtime.random().choices(free, k=2)) for way in ways
+            direction: partial(_probe, job, clients, *direction, runtime.random().choices(free_ports, k=2))
+            for direction in directions
         }
         answers = ask_all(probes, only_reads=True)
-    found = []
-    unknown = set()
+    refusals = []
+    problems = set()
     for (sender, receiver), answer in answers.items():
         if isinstance(answer, CwError):
-            unknown.add(answer.message)
+            problems.add(answer.message)
         elif answer["problem"]:
-            unknown.add(answer["problem"])
+            problems.add(answer["problem"])
         elif why := answer["stopped"]:
-            found.append(refusal("restored-flows", _WHAT, f"from {sender} to {receiver}: {why}", _FIX))
-    return found, [f"not checked whether migrated TCP connections pass: {why}" for why in sorted(unknown)]
+            refusals.append(refusal("restored-flows", _WHAT, f"from {sender} to {receiver}: {why}", _FIX))
+    return refusals, [f"not checked whether migrated TCP connections pass: {why}" for why in sorted(problems)]
 
 
 def _probe(
     job: str, clients: Mapping[str, AgentClient], sender: FlowEnd, receiver: FlowEnd, ports: Sequence[int]
 ) -> ContainerFlowAnswer:
     ends = {sender: (sender.address, ports[0]), receiver: (receiver.address, ports[1])}
-    began = runtime.monotonic()
-    for own, peer in ((receiver, sender), (sender, receiver)):
+    started_at = runtime.monotonic()
+    for local, peer in ((receiver, sender), (sender, receiver)):
         question = ContainerFlowQuestion(
-            job=job, tree=own.tree, standby=own.standby, own=ends[own], peer=ends[peer], sends=own is sender
+            job=job,
+            tree=local.tree,
+            standby=local.standby,
+            own=ends[local],
+            peer=ends[peer],
+            sends=local is sender,
         )
-        answer = clients[own.node].ask(CONTAINER_FLOW, question, deadlines.FLOW_HELD)
+        answer = clients[local.node].ask(CONTAINER_FLOW, question, deadlines.FLOW_HELD)
         if answer["problem"]:
             return answer
-    if answer["stopped"] and runtime.monotonic() - began >= deadlines.FLOW_HELD.total_seconds():
+    if answer["stopped"] and runtime.monotonic() - started_at >= deadlines.FLOW_HELD.total_seconds():
         return {"problem": "the agents were too slow", "stopped": ""}  # the receiver may have closed its end
     return answer

@@ -113,10 +113,10 @@ def _attempt(
     with executor.session("migrate", request.job, None if plan_only else {"options": options}, progress):
         executor.store.cluster.require_store(request.job)
         job, alone = job_to_migrate(request, executor)
-        earlier = executor.store.cluster.open_migration(job.id)
-        if earlier:
+        unfinished_migration = executor.store.cluster.open_migration(job.id)
+        if unfinished_migration:
             if not plan_only:
-                settle(executor.store.cluster, earlier, executor.cluster)
+                settle(executor.store.cluster, unfinished_migration, executor.cluster)
             job = job if alone else current_record(executor.store.cluster, job, executor.cluster)
         request.check(job)
         containers = ContainerMoves(request, job, executor, alone=alone) if job.in_containers else None
@@ -175,22 +175,29 @@ class _Migration:
         self._containers = containers
         self._alone = bool(containers and containers.alone)
         moves = {} if containers else dict(zip(request.sources, request.destinations, strict=True))
-        self._to = {tree: moves[node] for tree, node in enumerate(job.nodes) if node in moves}
+        self._destinations = {tree: moves[node] for tree, node in enumerate(job.nodes) if node in moves}
         if containers:
-            self._to = {tree: standby.node for tree, standby in containers.into.items()}
-        self._nodes = [*job.nodes, *self._to.values()]
-        self._before = participant_names(job.nodes)
+            self._destinations = {tree: standby.node for tree, standby in containers.into.items()}
+        self._nodes = [*job.nodes, *self._destinations.values()]
+        self._participants_before = participant_names(job.nodes)
         """By tree number: the name of the participant that acts for the tree on the node where it runs before
         the migration.
         """
-        after = participant_names([self._to.get(tree, node) for tree, node in enumerate(job.nodes)])
-        self._after = [after[tree] if tree in self._to else name for tree, name in enumerate(self._before)]
-        self._decider = self._to[min(self._to)]
+        names_after = participant_names(
+            [self._destinations.get(tree, node) for tree, node in enumerate(job.nodes)]
+        )
+        self._participants_after = [
+            names_after[tree] if tree in self._destinations else name
+            for tree, name in enumerate(self._participants_before)
+        ]
+        self._decider = self._destinations[min(self._destinations)]
         self._commit = TwoPhaseCommit(executor.store.cluster, executor.cluster)
         facts = executor.connect(job.id, self._nodes)
         if request.gpu or containers:
             executor.refuse_old_agents(self._nodes, GPU_MIGRATION_PROTOCOL)
-        gpu_targets.require_verdicts(job.labels, executor.cluster, [*self._to.values()], executor.settings)
+        gpu_targets.require_verdicts(
+            job.labels, executor.cluster, [*self._destinations.values()], executor.settings
+        )
         executor.fit_pause_limit(job.id, job.nodes, moving=True, gpu=request.gpu)
         self._rerouting = (
             containers.rerouting(facts) if containers else Rerouting(job, moves, executor.interfaces)
@@ -201,10 +208,13 @@ class _Migration:
         self._ports_of_others = executor.ports_of_others(
             job.id,
             self._rerouting.kept_ports({}),
-            [node for node in self._to.values() if node not in job.nodes],
+            [node for node in self._destinations.values() if node not in job.nodes],
         )
         report.operation = executor.op.id if executor.op else None
-        participants = [*self._before, *(self._after[tree] for tree in self._to)]
+        participants = [
+            *self._participants_before,
+            *(self._participants_after[tree] for tree in self._destinations),
+        ]
         self._paths: dict[int, dict[str, str]] = {}
         node_requests = self._node_requests(facts)
         self._requests = node_requests
@@ -245,23 +255,25 @@ class _Migration:
             )
             for tree, node in enumerate(self._job.nodes)
         ]
-        for tree in self._to:
+        for tree in self._destinations:
             source = self._job.nodes[tree]
-            paths = _link_paths(source, facts[source], facts[self._to[tree]], self._request.interfaces)
-            host, *more = paths
-            self._paths[tree] = {other: paths[other] for other in more}
+            paths = _link_paths(
+                source, facts[source], facts[self._destinations[tree]], self._request.interfaces
+            )
+            host, *more_hosts = paths
+            self._paths[tree] = {other: paths[other] for other in more_hosts}
             node_requests[tree] = node_request(
                 tree,
                 MigrationRole.SOURCE,
                 link_host=host,
-                more_link_hosts=tuple(more),
+                more_link_hosts=tuple(more_hosts),
                 link_key=runtime.token_bytes(32),
             )
             node_requests.append(
                 replace(
                     node_requests[tree],
                     role=MigrationRole.DESTINATION,
-                    decides=tree == min(self._to),
+                    decides=tree == min(self._destinations),
                     trust=self._executor.settings.trust,
                     addresses=self._rerouting.address_tables(tree),
                 )
@@ -278,21 +290,21 @@ class _Migration:
             self._done.raised = error
         defer_signals()
         gpu = self._request.gpu
-        applied = False
+        all_applied = False
         try:
             settled = self._commit.conclude(
                 self._done.barrier,
                 committed=self._is_committed,
                 patience=deadlines.GPU if gpu else deadlines.GO,
             )
-            applied = settled is None or not settled.waiting
+            all_applied = settled is None or not settled.waiting
             if self._done.barrier.outcome is BarrierOutcome.DONE:
                 self._transport.finish(durable=True)
         except OSError as error:
             raise MigrationUnrecordedError(job=self._job.id, why=error) from error
         finally:
             # Prepared participants wait for the outcome, and may outlast us.
-            hurry = self._commit.is_open and not (gpu and applied)  # ranks still have to come up
+            hurry = self._commit.is_open and not (gpu and all_applied)  # ranks still have to come up
             self._done.silent = self._driver.wait_for_participants(
                 deadlines.NETWORK if hurry else deadlines.undo_limit(gpu=gpu)
             )
@@ -333,15 +345,15 @@ class _Migration:
             state = "was not migrated"
             why = self._done.barrier.why
             raise MigratedTreeLostError(job=job.id, state=state, nodes=gone, evidence=why)
-        aborted = failures.migration_error(self._done)
-        if self._request.gpu and getattr(aborted, "exit_code", None) is not ExitCode.HARMED:
+        abort_error = failures.migration_error(self._done)
+        if self._request.gpu and getattr(abort_error, "exit_code", None) is not ExitCode.HARMED:
             self._refuse_if_ranks_lost(job)
-        raise aborted from self._done.raised
+        raise abort_error from self._done.raised
 
     def _await_ranks(self, job: ClusterJob, trees: Collection[int]) -> UnconfirmedRanks:
         cut = self._done.results(migration_messages.CUT)
         plans = self._of_sources(migration_messages.PLAN)
-        ranks = {tree: cut.get(self._before[tree], {}).get("ranks", 0) for tree in trees}
+        ranks = {tree: cut.get(self._participants_before[tree], {}).get("ranks", 0) for tree in trees}
         most_bytes = max(plan["gpu_bytes"] for plan in plans.values())
         limit = deadlines.nccl_resumed(deadlines.nccl_up(self._executor.settings.nccl_timeout, most_bytes))
         return await_ranks(job, ranks, self._executor.cluster, limit, alone=self._alone)
@@ -354,18 +366,20 @@ class _Migration:
         up = {
             name for name, one in answers.items() if all(f["code"] != "nccl-waits" for f in one["findings"])
         }
-        found = self._await_ranks(job, [tree for tree, name in enumerate(self._after) if name not in up])
+        unconfirmed = self._await_ranks(
+            job, [tree for tree, name in enumerate(self._participants_after) if name not in up]
+        )
         nodes = nodes_argument(job.nodes)
-        evidence = [*found.lost.values(), *found.unknown.values()]
-        if found.lost:
+        evidence = [*unconfirmed.lost.values(), *unconfirmed.unknown.values()]
+        if unconfirmed.lost:
             raise MigratedRanksLostError(job=job.id, nodes=nodes, evidence=evidence + self._done.barrier.why)
-        unknown = nodes_text(dict.fromkeys(job.nodes[tree] for tree in found.unknown))
-        if unknown:
-            raise MigratedRanksUnknownError(job=job.id, unknown=unknown, nodes=nodes, evidence=evidence)
+        unknown_nodes = nodes_text(dict.fromkeys(job.nodes[tree] for tree in unconfirmed.unknown))
+        if unknown_nodes:
+            raise MigratedRanksUnknownError(job=job.id, unknown=unknown_nodes, nodes=nodes, evidence=evidence)
 
     def _refuse_if_ranks_lost(self, job: ClusterJob) -> None:
         """After an abort, raise if a tree whose worker has died did not get its communicators back."""
-        trees = [tree for tree, name in enumerate(self._before) if name in self._done.silent]
+        trees = [tree for tree, name in enumerate(self._participants_before) if name in self._done.silent]
         if Phase.CUT in self._done.by_phase and (lost := self._await_ranks(job, trees).lost):
             nodes = nodes_text(dict.fromkeys(job.nodes[tree] for tree in lost))
             evidence = [*lost.values(), *self._done.barrier.why]
@@ -373,24 +387,24 @@ class _Migration:
 
     def _conclude_record(self, settled: SettledMigration | None) -> ClusterJob:
         """Return the job's record now that the outcome is known. For pods, drop the nodes that they left."""
-        went = settled.verdict is MigrationOutcome.WENT if settled else self._is_committed
+        is_committed = settled.verdict is MigrationOutcome.WENT if settled else self._is_committed
         if self._containers and not self._plan_only and not (settled and settled.waiting):
-            self._containers.settle_hosts(committed=went)
+            self._containers.settle_hosts(committed=is_committed)
         if self._alone:
-            return self._job_after(self._sockets) if went else self._job
+            return self._job_after(self._sockets) if is_committed else self._job
         return self._commit.job_after(settled) or self._executor.job(self._job.id)
 
     def _job_after(self, sockets: Mapping[int, list[SocketJson]]) -> ClusterJob:
-        after = self._rerouting.job_after(sockets)
-        return self._containers.job_after(after) if self._containers else after
+        job_after = self._rerouting.job_after(sockets)
+        return self._containers.job_after(job_after) if self._containers else job_after
 
     @property
     def _is_committed(self) -> bool:
         """Whether the destination that records the migration's outcome has confirmed the commit."""
-        return self._after[min(self._to)] in self._done.by_phase.get(Phase.WENT, {})
+        return self._participants_after[min(self._destinations)] in self._done.by_phase.get(Phase.WENT, {})
 
     def _of_sources(self, key: PhaseKey[ResultT]) -> dict[int, ResultT]:
-        return {tree: self._done.results(key)[self._before[tree]] for tree in self._to}
+        return {tree: self._done.results(key)[self._participants_before[tree]] for tree in self._destinations}
 
     def _before_phase(self, phase: Phase) -> None:
         """Check the results so far, and prepare the inputs of the phase that is about to be sent."""
@@ -406,23 +420,23 @@ class _Migration:
             self._before_rebuild()
         elif phase is Phase.YIELD:
             defer_signals()  # finishing is now quicker than going back
-            self._commit.prepare(self._opened(self._sockets))
+            self._commit.prepare(self._migration_record(self._sockets))
         elif phase is Phase.COMPLETE:
             self._commit.record_commit()
 
     def _check_plans(self) -> None:
         """Refuse the migration if the nodes' plans together show that it would harm the job."""
-        planned = self._of_sources(migration_messages.PLAN)
-        if any("nvlink_domain" in plan["outline"] for plan in planned.values()):
-            nodes = [self._to.get(tree, node) for tree, node in enumerate(self._job.nodes)]
+        plans = self._of_sources(migration_messages.PLAN)
+        if any("nvlink_domain" in plan["outline"] for plan in plans.values()):
+            nodes = [self._destinations.get(tree, node) for tree, node in enumerate(self._job.nodes)]
             gpu_targets.require_domains_kept(
                 self._job.nodes, nodes, self._executor.cluster, self._executor.settings
             )
-        sockets = {t: f["outline"]["sockets"] for t, f in planned.items()}
+        sockets = {tree: plan["outline"]["sockets"] for tree, plan in plans.items()}
         self._findings = self._rerouting.findings(sockets, resets_idle=self._request.resets_idle)
         if self._containers:
-            stopped, self._unchecked = self._containers.check_flows(self._rerouting, sockets)
-            self._findings += stopped
+            flow_refusals, self._unchecked = self._containers.check_flows(self._rerouting, sockets)
+            self._findings += flow_refusals
         what = "the job's connections would be mixed up with another program's"
         fix = "choose another node"
         self._findings += [
@@ -430,9 +444,9 @@ class _Migration:
         ]
         self._findings += self._containers.warnings if self._containers else []
         self._update_report()
-        bad = remaining_refusals(self._report.findings, force=self._request.force)
-        if bad:
-            raise MigrationRefusedError(bad)
+        refusals = remaining_refusals(self._report.findings, force=self._request.force)
+        if refusals:
+            raise MigrationRefusedError(refusals)
         # The report comes only when the source, which has these files, is gone.
         for finding in merge_similar(self._report.findings):
             if finding.code == LEFT_BEHIND and not self._plan_only:
@@ -440,30 +454,34 @@ class _Migration:
 
     def _before_precopy(self) -> None:
         """Give each destination its source's plan."""
-        planned = self._of_sources(migration_messages.PLAN)
+        plans = self._of_sources(migration_messages.PLAN)
         self._executor.stage("measure" if self._plan_only else "ahead")
-        held: list[LeaseJson | None] = [plan.get("lease") for plan in planned.values()]
-        if any(held):
+        source_leases: list[LeaseJson | None] = [plan.get("lease") for plan in plans.values()]
+        if any(source_leases):
             self._executor.refuse_old_agents(self._nodes, leases.PROTOCOL)
         parts = {
             t: self._containers.destination_part(t) if self._containers else ContainerMigrationInfo()
-            for t in planned
+            for t in plans
         }
         arriving = {
-            t: PreCopyInput({**plan, "node": self._to[t], "container": parts[t], "paths": self._paths[t]})
-            for t, plan in planned.items()
+            t: PreCopyInput(
+                {**plan, "node": self._destinations[t], "container": parts[t], "paths": self._paths[t]}
+            )
+            for t, plan in plans.items()
         }
-        self._transport.attach_inputs({self._after[tree]: one for tree, one in arriving.items()})
+        self._transport.attach_inputs({self._participants_after[tree]: one for tree, one in arriving.items()})
 
     def _before_pause(self) -> None:
         """The last checks that cost the job nothing."""
         self._update_report()
-        bad = remaining_refusals(self._too_slow(), force=self._request.force)
-        if bad:
-            raise MigrationRefusedError(bad)
+        refusals = remaining_refusals(self._too_slow(), force=self._request.force)
+        if refusals:
+            raise MigrationRefusedError(refusals)
         if self._executor.store.cluster.shared:
             plans = self._of_sources(migration_messages.PLAN)
-            self._commit.announce(self._opened({t: f["outline"]["sockets"] for t, f in plans.items()}))
+            self._commit.announce(
+                self._migration_record({tree: plan["outline"]["sockets"] for tree, plan in plans.items()})
+            )
         if self._containers:
             self._containers.add_hosts()
         self._executor.check_holds()  # from OPEN on, the destinations have a tree, and are not idle
@@ -479,35 +497,49 @@ class _Migration:
         terminals.repeat_if_unread(dumps, self._attempt, gpu=self._request.gpu, ends_job=True)
         ends = connections.reported_ends(dumps)
         # The plan has seen only the connections of its own moment.
-        late = self._rerouting.refuse_lost(self._sockets, ends, resets_idle=self._request.resets_idle)
-        if late and not self._request.force:
-            raise connections.LateOutsideConnectionError(evidence=late)
+        late_connections = self._rerouting.refuse_lost(
+            self._sockets, ends, resets_idle=self._request.resets_idle
+        )
+        if late_connections and not self._request.force:
+            raise connections.LateOutsideConnectionError(evidence=late_connections)
         routes = partial(self._rerouting.routes, sockets=self._sockets)
         plans = self._done.results(migration_messages.STAYING_PLAN)
-        asked = (request.tree for request in self._requests if request.former_digest)
-        having = {tree for tree in asked if not plans[self._before[tree]].get("lacks_former")}
-        changes = {name: routes(tree, has_former=tree in having) for tree, name in enumerate(self._after)}
+        sent_digest = (request.tree for request in self._requests if request.former_digest)
+        having_former = {
+            tree for tree in sent_digest if not plans[self._participants_before[tree]].get("lacks_former")
+        }
+        changes = {
+            name: routes(tree, has_former=tree in having_former)
+            for tree, name in enumerate(self._participants_after)
+        }
         inputs: dict[str, RebuildInput] = {
             name: {"routes": own, "unheld": [one for one in ends if one.remote in own["here"]]}
             for name, own in changes.items()
         }
-        leaving: dict[str, SourceInput] = {}
+        source_inputs: dict[str, SourceInput] = {}
         if self._containers:
-            inputs[self._after[0]]["container"] = self._containers.first_part(self._job_after(self._sockets))
-            leaving = {self._before[tree]: {"container": {"to": to}} for tree, to in self._to.items()}
-        for tree in self._to:
+            inputs[self._participants_after[0]]["container"] = self._containers.first_part(
+                self._job_after(self._sockets)
+            )
+            source_inputs = {
+                self._participants_before[tree]: {"container": {"to": node}}
+                for tree, node in self._destinations.items()
+            }
+        for tree in self._destinations:
             resets = self._rerouting.outside_ends(tree, self._sockets)
             if resets:
-                leaving.setdefault(self._before[tree], {"container": {}})["resets"] = resets
-        self._transport.attach_inputs({**inputs, **leaving})
+                source_inputs.setdefault(self._participants_before[tree], {"container": {}})["resets"] = (
+                    resets
+                )
+        self._transport.attach_inputs({**inputs, **source_inputs})
 
-    def _opened(self, sockets: Mapping[int, list[SocketJson]]) -> OpenMigration:
+    def _migration_record(self, sockets: Mapping[int, list[SocketJson]]) -> OpenMigration:
         """Return the record of this migration, for migrating trees with these sockets."""
         assert self._report.operation is not None
-        after = asdict(self._job_after(sockets))
+        job_after = asdict(self._job_after(sockets))
         nodes = list(dict.fromkeys(self._nodes))
         return OpenMigration(
-            self._report.operation, self._job.id, self._decider, nodes, after, alone=self._alone
+            self._report.operation, self._job.id, self._decider, nodes, job_after, alone=self._alone
         )
 
     @property
@@ -523,9 +555,9 @@ class _Migration:
             return []
         what = f"the pause would be about {predicted:.1f} s; --max-pause allows {allowed:g} s"
         evidence = "; ".join(
-            f"tree {t['tree']}: {t['changing_bytes'] >> 20} MiB change, "
-            f"link {t['link_bytes_per_second'] >> 20} MiB/s"
-            for t in self._report.trees
+            f"tree {tree['tree']}: {tree['changing_bytes'] >> 20} MiB change, "
+            f"link {tree['link_bytes_per_second'] >> 20} MiB/s"
+            for tree in self._report.trees
         )
         if self._request.gpu:
             evidence += f"; {self._report.predicted_parts_text}"
@@ -552,11 +584,11 @@ class _Migration:
         ]
         report.notes = merge_notes((name, note) for name, one in results for note in one.get("notes", []))
         report.notes += self._unchecked
-        last = migration_messages.UP if self._request.gpu else migration_messages.GO
-        resumed = done.results(last)
+        last_phase = migration_messages.UP if self._request.gpu else migration_messages.GO
+        resumed = done.results(last_phase)
         if len(resumed) == len(self._nodes):
             report.pause_seconds = max(facts["pause_seconds"] for facts in resumed.values())
-        report.trees = [self._tree_report(tree) for tree in self._to]
+        report.trees = [self._tree_report(tree) for tree in self._destinations]
         treatments = (cut.get("communicators") for cut in done.results(migration_messages.CUT).values())
         report.communicators = next(filter(None, treatments), None)
         measured = done.results(migration_messages.PRE_COPY).values()
@@ -564,18 +596,18 @@ class _Migration:
 
     def _tree_report(self, tree: int) -> dict[str, Any]:
         done = self._done
-        source = self._before[tree]
+        source = self._participants_before[tree]
         figures: TreeFigures = {}
         plan = done.results(migration_messages.PLAN).get(source)
         if plan:
             figures = {"bytes": plan["outline"]["bytes"], "processes": plan["processes"]}
         figures |= done.results(migration_messages.PRE_COPY).get(source, {})
-        for name in (source, self._after[tree]):
+        for name in (source, self._participants_after[tree]):
             figures |= done.results(migration_messages.COMPLETE).get(name, {})
         return {
             "tree": tree,
             "from": self._job.nodes[tree],
-            "to": self._to[tree],
+            "to": self._destinations[tree],
             "addresses": dict(self._rerouting.address_tables(tree).own),
             **{key: figures[key] for key in TREE_FIELDS if key in figures},
         }

@@ -69,15 +69,17 @@ class MigrationRequest:
         :raises UsageError: the nodes don't fit the job.
         """
         nodes = nodes_text(dict.fromkeys(job.nodes))
-        strangers = [node for node in self.sources if node not in job.nodes]
-        if strangers:
-            raise UsageError(what=f"job {job.id} runs on {nodes}, not on {nodes_text(strangers)}")
+        foreign_nodes = [node for node in self.sources if node not in job.nodes]
+        if foreign_nodes:
+            raise UsageError(what=f"job {job.id} runs on {nodes}, not on {nodes_text(foreign_nodes)}")
         if self.destinations and len(self.destinations) != len(self.sources):
             raise UsageError(what="--to needs one node for each node of --from, in the same order")
         unfit = self.sources if job.in_containers else job.nodes  # they may have networks of their own
-        taken = [node for node in self.destinations if node in unfit]
-        if taken:
-            raise UsageError(what=f"job {job.id} already runs on {nodes_text(taken)}; --to needs other nodes")
+        occupied_nodes = [node for node in self.destinations if node in unfit]
+        if occupied_nodes:
+            raise UsageError(
+                what=f"job {job.id} already runs on {nodes_text(occupied_nodes)}; --to needs other nodes"
+            )
 
 
 @dataclass(slots=True)
@@ -108,16 +110,16 @@ class MigrationReport:
         Trees of one node measure their network rate at the same time, so each one's rate already allows for
         sharing the link.
         """
-        trees = [t for t in self.trees if "changing_bytes" in t]
+        trees = [tree for tree in self.trees if "changing_bytes" in tree]
         if not trees:
             return {}
         parts = {
-            name: max(one["seconds"].get(name, 0.0) for one in self.gpu_pauses)
+            name: max(pause["seconds"].get(name, 0.0) for pause in self.gpu_pauses)
             for name in (_PARTS if self.gpu_pauses else ())
         }
-        fixed = _FIXED_SECONDS + _PROCESS_SECONDS * max(t["processes"] for t in trees)
+        fixed = _FIXED_SECONDS + _PROCESS_SECONDS * max(tree["processes"] for tree in trees)
         parts["criu"] = max(parts.get("criu", 0.0), fixed)
-        parts["link"] = max(t["changing_bytes"] / t["link_bytes_per_second"] for t in trees)
+        parts["link"] = max(tree["changing_bytes"] / tree["link_bytes_per_second"] for tree in trees)
         return {name: round(seconds, 3) for name, seconds in parts.items()}
 
     @property
@@ -132,7 +134,7 @@ class MigrationReport:
     @property
     def unchecked(self) -> list[str]:
         """What nothing before the pause could check or measure."""
-        assumed = {name for one in self.gpu_pauses for name in one["assumed"]}
+        assumed = {name for pause in self.gpu_pauses for name in pause["assumed"]}
         return [
             _UNCHECKED,
             *(_UNCHECKED_WITH_GPUS if self.gpu_pauses else ()),

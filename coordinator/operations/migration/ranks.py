@@ -32,25 +32,28 @@ def await_ranks(
     :param ranks: for each tree to ask about, how many ranks it had before the migration.
     :param alone: the job has one container.
     """
-    found = UnconfirmedRanks()
+    unconfirmed = UnconfirmedRanks()
     waiting = dict(ranks)
     deadline = runtime.monotonic() + limit.total_seconds()
     with cluster.connect([job.nodes[tree] for tree in ranks]) as clients:
-        while waiting and not found.lost:
+        while waiting and not unconfirmed.lost:
             questions = {
-                tree: (clients[job.nodes[tree]], RanksQuestion(job=job.id, tree=tree, ranks=n, alone=alone))
-                for tree, n in waiting.items()
+                tree: (
+                    clients[job.nodes[tree]],
+                    RanksQuestion(job=job.id, tree=tree, ranks=count, alone=alone),
+                )
+                for tree, count in waiting.items()
             }
             for tree, answer in ask_each(RANKS, questions, only_reads=True).items():
                 where = f"tree {tree} on {job.nodes[tree]}"
                 if isinstance(answer, CwError):
-                    found.unknown[tree] = f"{where}: {answer.message}"
+                    unconfirmed.unknown[tree] = f"{where}: {answer.message}"
                 elif answer["state"] == "waiting" and runtime.monotonic() < deadline:
                     continue
                 elif answer["state"] != "up":
-                    kind = found.lost if answer["state"] == "lost" else found.unknown
-                    kind[tree] = f"{where}: {'; '.join(answer['evidence'])}"
+                    evidence_by_tree = unconfirmed.lost if answer["state"] == "lost" else unconfirmed.unknown
+                    evidence_by_tree[tree] = f"{where}: {'; '.join(answer['evidence'])}"
                 del waiting[tree]
             if waiting:
                 runtime.sleep(deadlines.OUTCOME_RETRY.total_seconds())
-    return found
+    return unconfirmed

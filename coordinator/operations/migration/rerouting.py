@@ -31,7 +31,7 @@ Sockets = Mapping[int, Sequence[Mapping[str, Any]]]
 snapshot/images/metadata/describe.py makes it.
 """
 
-_ANY = str(ip_address(0))
+_ANY_IPV4 = str(ip_address(0))
 _CONNECTING = f"{TcpState.SYN_SENT:d}"
 _RECEIVING = ("established", f"{TcpState.FIN_WAIT1:d}", f"{TcpState.FIN_WAIT2:d}")
 """The socket states in which data may still arrive."""
@@ -68,19 +68,27 @@ class Rerouting:
         self._moves = moves
         self._interfaces = interfaces
         self._addresses = {n: [a for each in nics.values() for a in each] for n, nics in interfaces.items()}
-        self._own = {old: pair_interfaces(interfaces[old], interfaces[new]) for old, new in moves.items()}
+        self._table_of_source = {
+            old: pair_interfaces(interfaces[old], interfaces[new]) for old, new in moves.items()
+        }
         # An address that every node has, such as docker0's, stays as it is.
-        self._new = {old: new for own in self._own.values() for old, new in own.items() if old != new}
+        self._new_addresses = {
+            old: new for own in self._table_of_source.values() for old, new in own.items() if old != new
+        }
         self._arriving = taken = {address for node in moves.values() for address in self._addresses[node]}
         self._retired = sorted(taken & set(job.former_addresses))
-        self._former = {a: self._new_address(to) for a, to in job.former_addresses.items() if a not in taken}
+        self._former = {
+            address: self._new_address(to)
+            for address, to in job.former_addresses.items()
+            if address not in taken
+        }
         self._former_changes = former_changes.between(job.former_addresses, self._former)
         self._former_of: dict[str, list[str]] = {}
         """The former addresses that lead to each address of a source."""
         for address, to in job.former_addresses.items():
-            if to in self._new:
+            if to in self._new_addresses:
                 self._former_of.setdefault(to, []).append(address)
-        self._surveyed: _RoutingInputs | None = None
+        self._cached_inputs: _RoutingInputs | None = None
         self._listeners: dict[int, Sequence[str]] = {}
 
     @property
@@ -103,9 +111,11 @@ class Rerouting:
     def known_at_destinations(self) -> set[int]:
         """The trees that stay, and that the job knows by a destination's address, on all ports or on some."""
         job = self._job
-        leads = {to for _, address, _, to in job.redirects if address in self._arriving}
+        redirect_targets = {to for _, address, _, to in job.redirects if address in self._arriving}
         staying = (tree for tree, node in enumerate(job.nodes) if node not in self._moves)
-        redirected = {tree for tree in staying if leads.intersection(self._addresses[job.nodes[tree]])}
+        redirected = {
+            tree for tree in staying if redirect_targets.intersection(self._addresses[job.nodes[tree]])
+        }
         return redirected | set(self.displaced.values())
 
     def keep_ports(self, tree: int, listeners: Sequence[str]) -> None:
@@ -114,7 +124,7 @@ class Rerouting:
 
     def kept_ports(self, sockets: Sockets) -> list[Redirect]:
         """Return the redirections for :meth:`keep_ports`, but for ports that the arriving tree has."""
-        arriving = {(self._new[a], port) for kind, a, port in self._ports(sockets) if kind == "tcp"}
+        arriving = {(self._new_addresses[a], port) for kind, a, port in self._ports(sockets) if kind == "tcp"}
         return [
             Redirect("tcp", address, port, to)
             for address, tree in self.displaced.items()
@@ -124,11 +134,13 @@ class Rerouting:
         ]
 
     def _new_address(self, address: str) -> str:
-        return self._new.get(address, address)
+        return self._new_addresses.get(address, address)
 
     def address_tables(self, tree: int) -> AddressTables:
         """Return the address changes to make in a migrating tree's criu images."""
-        return AddressTables(self._own.get(self._job.nodes[tree], {}), self._new, {}, self._former)
+        return AddressTables(
+            self._table_of_source.get(self._job.nodes[tree], {}), self._new_addresses, {}, self._former
+        )
 
     def peers(self, tree: int, sockets: Sockets) -> list[tuple[str, int, str]]:
         """Return the paths that a migrating tree's TCP connections to the job's other nodes will take: its
@@ -137,9 +149,9 @@ class Rerouting:
         nodes = self._job.nodes
         tree_at = {address: other for other, node in enumerate(nodes) for address in self._addresses[node]}
         paths = (
-            (self._new[flow.local], tree_at[flow.remote], self._new_address(flow.remote))
+            (self._new_addresses[flow.local], tree_at[flow.remote], self._new_address(flow.remote))
             for flow, _ in _flows(sockets[tree])
-            if flow.kind == "tcp" and flow.local in self._new
+            if flow.kind == "tcp" and flow.local in self._new_addresses
             if flow.remote in tree_at and flow.remote not in self._addresses[nodes[tree]]
         )
         return list(dict.fromkeys(paths))
@@ -179,7 +191,9 @@ class Rerouting:
         for flow, _ in _flows(sockets[tree]):
             where = f"tree {tree}: {flow.kind} {flow.local}:{flow.local_port}"
             local = ip_address(flow.local)
-            if flow.local not in self._own[node] and not (local.is_loopback or local.is_unspecified):
+            if flow.local not in self._table_of_source[node] and not (
+                local.is_loopback or local.is_unspecified
+            ):
                 yield Finding(
                     "no-such-address",
                     Severity.REFUSAL,
@@ -189,12 +203,12 @@ class Rerouting:
                 )
             elif flow in outside:
                 evidence = f"{where} -> {flow.remote}:{flow.remote_port}"
-                yield _outside(flow.kind, evidence, may_reset=flow in idle)
+                yield _outside_finding(flow.kind, evidence, may_reset=flow in idle)
 
     def _needs_no_peer(self, flow: Flow, state: str) -> bool:
         """One that is connecting starts over. A peer that has closed may have been a process of the job."""
         peer_has_closed = flow.kind == "tcp" and state not in _RECEIVING
-        peer_was_here = ip_address(flow.local).is_loopback or flow.remote in self._new
+        peer_was_here = ip_address(flow.local).is_loopback or flow.remote in self._new_addresses
         return state == _CONNECTING or (peer_has_closed and peer_was_here)
 
     def _leading_outside(self, tree: int, sockets: Sockets) -> Iterator[Flow]:
@@ -203,7 +217,10 @@ class Rerouting:
         kept = {a for n in nodes if n not in self._moves for a in self._addresses[n]}
         kept -= set(self._addresses[node])
         ends = {
-            f[:3] for t in sockets for f, _ in _flows(sockets[t]) if nodes[t] == node or f.local in self._new
+            f[:3]
+            for t in sockets
+            for f, _ in _flows(sockets[t])
+            if nodes[t] == node or f.local in self._new_addresses
         }
         ends |= set(self._ports(sockets))
         wild = {(kind, port) for kind, address, port in ends if ip_address(address).is_unspecified}
@@ -228,9 +245,9 @@ class Rerouting:
         :returns: a line for each connection to a process outside the job, which the migration would reset.
         :raises ConnectionInTransitError: a connection within the job would be lost.
         """
-        ours = {address for node in self._job.nodes for address in self._addresses[node]}
-        queued = [one for one in ends if one.queued and not one.empty]
-        in_transit.refuse(one for one in queued if one.within_node or one.remote in ours)
+        job_addresses = {address for node in self._job.nodes for address in self._addresses[node]}
+        queued = [end for end in ends if end.queued and not end.empty]
+        in_transit.refuse(end for end in queued if end.within_node or end.remote in job_addresses)
         if ends:  # the trees that stay check for themselves
             moving = {flow.local for described in sockets.values() for flow, _ in _flows(described)}
             in_transit.refuse(in_transit.awaited(in_transit.sent_to(ends, moving), _receiving_ports(sockets)))
@@ -238,8 +255,8 @@ class Rerouting:
         if outside and resets_idle:
             idle = _idle(sockets)
             outside = [flow for flow in outside if flow not in idle]
-        held = [f"{f.local}:{f.local_port} -> {f.remote}:{f.remote_port}" for f in outside]
-        return held + in_transit.evidence_lines(queued)
+        lines = [f"{flow.local}:{flow.local_port} -> {flow.remote}:{flow.remote_port}" for flow in outside]
+        return lines + in_transit.evidence_lines(queued)
 
     def routes(self, tree: int, sockets: Sockets, *, has_former: bool = False) -> RouteChanges:
         """Return how one tree of the job, migrating or not, must change its network address translation, so
@@ -247,23 +264,25 @@ class Rerouting:
 
         :param has_former: its node has the job's former addresses, and needs only their changes.
         """
-        survey = self._inputs(sockets)
+        inputs = self._inputs(sockets)
         moving = self._job.nodes[tree] in self._moves
-        here = self._addresses[survey.after.nodes[tree]]
+        here = self._addresses[inputs.after.nodes[tree]]
         own = [flow for flow, _ in _flows(sockets.get(tree, ())) if flow.remote_port]
         routes: RouteChanges = {
-            "moves": self._new,
+            "moves": self._new_addresses,
             "here": here,
-            "connections": [] if moving else [list(f) for a in here for f in survey.peers.get(a, ())],
+            "connections": [] if moving else [list(f) for a in here for f in inputs.peers.get(a, ())],
             "own": [
                 list(f._replace(local=self._new_address(f.local), remote=self._new_address(f.remote)))
                 for f in own
             ],
-            "outside": [[f.local_port, f.remote_port] for f in survey.outside.get(tree, ())],
-            "aliases": survey.after.aliases,
-            "redirects": survey.after.redirects,
+            "outside": [[f.local_port, f.remote_port] for f in inputs.outside.get(tree, ())],
+            "aliases": inputs.after.aliases,
+            "redirects": inputs.after.redirects,
             "retired": [
-                a for a in self._retired if not moving and self._job.former_addresses[a] not in self._new
+                a
+                for a in self._retired
+                if not moving and self._job.former_addresses[a] not in self._new_addresses
             ],
             "former": self._former if self._job.restored_from or self._job.former_addresses else None,
         }
@@ -282,10 +301,10 @@ class Rerouting:
         """Return the data from which each tree's address translation is computed. It is gathered once and not
         for each tree, because the job is paused meanwhile.
         """
-        if self._surveyed is None or self._surveyed.sockets != sockets:
+        if self._cached_inputs is None or self._cached_inputs.sockets != sockets:
             peers: dict[str, list[Flow]] = {}
             for f in (flow for described in sockets.values() for flow, _ in _flows(described)):
-                if f.kind == "tcp" and f.remote_port and f.local in self._new:
+                if f.kind == "tcp" and f.remote_port and f.local in self._new_addresses:
                     mirrored = Flow(f.kind, f.remote, f.remote_port, f.local, f.local_port)
                     peers.setdefault(f.remote, []).append(mirrored)
             ports = list(self._ports(sockets))
@@ -293,23 +312,30 @@ class Rerouting:
                 self._job,
                 nodes=[self._moves.get(node, node) for node in self._job.nodes],
                 former_addresses=self._former,
-                redirects=_listed(
+                redirects=_redirects_json(
                     chain(self._redirects(ports), self.kept_ports(sockets), self._other_ports())
                 ),
-                aliases=_listed(self._aliases(ports)),
+                aliases=_redirects_json(self._aliases(ports)),
             )
-            outside = {t: [f for f in self._leading_outside(t, sockets) if f.kind == "tcp"] for t in sockets}
-            self._surveyed = _RoutingInputs(dict(sockets), after, peers, outside)
-        return self._surveyed
+            outside = {
+                tree: [flow for flow in self._leading_outside(tree, sockets) if flow.kind == "tcp"]
+                for tree in sockets
+            }
+            self._cached_inputs = _RoutingInputs(dict(sockets), after, peers, outside)
+        return self._cached_inputs
 
     def _ports(self, sockets: Sockets) -> Iterator[_Port]:
         """Yield the ports at which the migrating trees can be reached before the migration."""
         for tree, described in sockets.items():
-            own = [address for address in self._own[self._job.nodes[tree]] if address in self._new]
+            moving_addresses = [
+                address
+                for address in self._table_of_source[self._job.nodes[tree]]
+                if address in self._new_addresses
+            ]
             for flow, state in _flows(described):
                 if flow.kind == "udp" or state == "listening":
-                    for address in own:
-                        if flow.local in (address, "::") or (flow.local == _ANY and ":" not in address):
+                    for address in moving_addresses:
+                        if flow.local in (address, "::") or (flow.local == _ANY_IPV4 and ":" not in address):
                             yield flow.kind, address, flow.local_port
 
     def _addresses_returned_to(self) -> set[str]:
@@ -321,7 +347,11 @@ class Rerouting:
     def _redirects(self, ports: Sequence[_Port]) -> Iterator[Redirect]:
         before = [one for one in map(Redirect._make, self._job.redirects) if one.port]
         # A UDP redirect leads to the port's alias, which never changes.
-        yield from (r for r in before if r.kind == "udp" or not (r.to in self._new or self._is_in_the_way(r)))
+        yield from (
+            r
+            for r in before
+            if r.kind == "udp" or not (r.to in self._new_addresses or self._is_in_the_way(r))
+        )
         fresh = []
         homes = self._addresses_returned_to()
         for kind, address, port in ports:
@@ -330,7 +360,7 @@ class Rerouting:
                 fresh += [Redirect(kind, a, port, address) for a in former]
                 continue
             known = [r.address for r in before if (r.kind, r.to, r.port) == (kind, address, port)]
-            new = self._new[address]
+            new = self._new_addresses[address]
             # Else it is back where the job has always known it.
             if known[:1] != [new] or (self._job.first_nodes and new not in homes):
                 yield from (Redirect(kind, a, port, new) for a in known)
@@ -344,34 +374,38 @@ class Rerouting:
         """
         if redirect.address not in self._arriving or redirect.port < FIRST_EPHEMERAL_PORT:
             return False
-        trees = [t for t, node in enumerate(self._job.nodes) if redirect.to in self._addresses[node]]
+        trees = [tree for tree, node in enumerate(self._job.nodes) if redirect.to in self._addresses[node]]
         if not trees or not all(tree in self._listeners for tree in trees):  # an older agent has not said
             return False
-        return not any(redirect.port in listening_ports(self._listeners[t], [redirect.to]) for t in trees)
+        return not any(
+            redirect.port in listening_ports(self._listeners[tree], [redirect.to]) for tree in trees
+        )
 
     def _other_ports(self) -> Iterator[Redirect]:
         """Yield, with port 0, where all other TCP ports lead of the addresses that migrations have left."""
         job = self._job
         nodes_after = [self._moves.get(node, node) for node in job.nodes]
-        leads = {address: self._new_address(to) for _, address, port, to in job.redirects if not port}
-        leads |= self._new
+        targets = {address: self._new_address(to) for _, address, port, to in job.redirects if not port}
+        targets |= self._new_addresses
         # A first node's addresses belong to its tree, whichever tree leaves that node now.
-        for first, now in reversed(list(zip(job.first_nodes, nodes_after, strict=False))):
+        for first, node_after in reversed(list(zip(job.first_nodes, nodes_after, strict=False))):
             if first in self._moves:
-                leads |= pair_interfaces(self._interfaces[first], self._interfaces[now])
+                targets |= pair_interfaces(self._interfaces[first], self._interfaces[node_after])
         in_use = {address for node in nodes_after for address in self._addresses[node]}
-        return (Redirect("tcp", address, 0, to) for address, to in leads.items() if address not in in_use)
+        return (Redirect("tcp", address, 0, to) for address, to in targets.items() if address not in in_use)
 
     def _aliases(self, ports: Sequence[_Port]) -> Iterator[Redirect]:
-        before = [Redirect(*each) for each in self._job.aliases]
-        yield from (alias for alias in before if alias.to not in self._new)
-        homes = {(alias.to, alias.port): alias.address for alias in before}
+        old_aliases = [Redirect(*fields) for fields in self._job.aliases]
+        yield from (alias for alias in old_aliases if alias.to not in self._new_addresses)
+        known_addresses = {(alias.to, alias.port): alias.address for alias in old_aliases}
         for kind, address, port in ports:
             if kind == "udp":
-                yield Redirect(kind, homes.get((address, port), address), port, self._new[address])
+                yield Redirect(
+                    kind, known_addresses.get((address, port), address), port, self._new_addresses[address]
+                )
 
 
-def _listed(redirects: Iterator[Redirect]) -> list[list[Any]]:
+def _redirects_json(redirects: Iterator[Redirect]) -> list[list[Any]]:
     """Return the redirections of migrated ports to their new addresses, as JSON. Of two trees that had the
     same port at one address, the first keeps it.
     """
@@ -405,7 +439,7 @@ def _idle(sockets: Sockets) -> set[Flow]:
     return {flow_of(one) for described in sockets.values() for one in described if one.get("idle")}
 
 
-def _outside(kind: str, evidence: str, *, may_reset: bool) -> Finding:
+def _outside_finding(kind: str, evidence: str, *, may_reset: bool) -> Finding:
     if kind == "udp":
         what = "a UDP socket is connected to a process outside the job, which will see a new source address"
         return Finding("udp-outside", Severity.WARNING, what, evidence)
