@@ -44,7 +44,9 @@ _log = logging.getLogger(__name__)
 class AgentTransport(Transport):
     """The coordinator's gRPC streams to the participants of one operation, by participant name.
 
-    :param broker: answers the claims of trees that have no group.
+    :param begins: the first message for each participant, which holds its request.
+    :param broker: decides which tree uploads a chunk, for the trees that are in no group. In a group, the
+        first tree answers those claims.
     :param shared: large fields that belong to every `Begin`. A relay gets them only once.
     """
 
@@ -113,6 +115,10 @@ class AgentTransport(Transport):
         runtime.event_loop().call_soon_threadsafe(self._put, message, overrides or {})
 
     def _put(self, message: wire.ToNode | None, overrides: Mapping[str, wire.ToNode]) -> None:
+        """Queue `message` for each participant that has no message of its own in `overrides`.
+
+        Runs in the event loop. A relay gets one copy of `message` for all the streams that it carries.
+        """
         relayed: dict[RelayLink, list[int]] = defaultdict(list)
         for participant, outbox in self._outboxes.items():
             if participant in overrides or isinstance(outbox, asyncio.Queue):
@@ -170,14 +176,20 @@ class AgentTransport(Transport):
     def _receive(self, senders: Sequence[str], message: wire.FromNode) -> None:
         """Handle a message that each of these participants has sent."""
         participants = [name for name in senders if name not in self._ended]
-        # In a migration, the type of a result depends on the participant's role.
-        if participants and message.vote.yes and not self._is_migration:
+        # Equal yes votes are parsed and checked once. In a migration they can't be: the type of a result
+        # depends on the participant's role.
+        is_shared_vote = message.vote.yes and not self._is_migration
+        if participants and is_shared_vote:
             self._handle_or_end(participants[0], message, participants[1:])
             return
         for participant in participants:
             self._handle_or_end(participant, message)
 
     def _handle_or_end(self, participant: str, message: wire.FromNode, agreeing: Sequence[str] = ()) -> None:
+        """Handle a participant's message, or count its stream as failed if the message is invalid.
+
+        :param agreeing: the other participants that have sent the same vote.
+        """
         try:
             self._handle(participant, message, agreeing)
         except BadMessageError as refusal:
@@ -200,6 +212,7 @@ class AgentTransport(Transport):
             report = _report_in(message.question, participant)
             self.inbox.put(InboxMessage(participant, RoundReport(report)))
         elif kind == "claims_port":
+            # The first tree of a group announces the port at which it answers the others' claims.
             port = wire.ToNode(claims_port=message.claims_port)
             for other in self._rest_of_group[participant]:
                 self._outboxes[other].put_nowait(port)

@@ -106,6 +106,7 @@ class ClusterExecutor(Executor):
         self._facts: Mapping[str, wire.NodeFacts] = {}
         self._bytes_by_participant: dict[str | None, tuple[int, int]] = {}
         self._bytes_of_all = (0, 0)
+        """The bytes done and the total, each summed over the participants."""
         self._transport: AgentTransport | None = None
         self._record_during_take: ClusterJob | None = None
         """During a take with a shared store, the job's record. The pause must not wait for that store."""
@@ -163,9 +164,8 @@ class ClusterExecutor(Executor):
         questions = {
             tree: (self._clients[node], TreeQuestion(job=job, tree=tree)) for tree, node in enumerate(nodes)
         }
-        answers = ask_each(
-            topics.SOCKETS, questions, only_reads=True
-        ).values()  # older agents don't know the topic
+        # An older agent doesn't know the topic, and answers with an error.
+        answers = ask_each(topics.SOCKETS, questions, only_reads=True).values()
         return max((answer["sockets"] for answer in answers if not isinstance(answer, CwError)), default=0)
 
     @property
@@ -174,10 +174,15 @@ class ClusterExecutor(Executor):
         return self._addresses(management=False)
 
     def _addresses(self, *, management: bool) -> dict[str, dict[str, list[str]]]:
-        return {
-            node: {i.name: list(i.addresses) for i in f.interfaces if i.name.startswith("mgmt") == management}
-            for node, f in self._facts.items()
-        }
+        """Return each node's addresses by interface: of the management interfaces, or of all the others."""
+        addresses = {}
+        for node, facts in self._facts.items():
+            addresses[node] = {
+                interface.name: list(interface.addresses)
+                for interface in facts.interfaces
+                if interface.name.startswith("mgmt") == management
+            }
+        return addresses
 
     def open_transport(
         self,
@@ -213,6 +218,8 @@ class ClusterExecutor(Executor):
             operation=self.op.id if self.op else new_operation_id("plan"),
             repository_key=repository.config.master if repository else None,
         )
+
+        # The job's table of addresses is large and the same for all trees, so it is sent separately.
         shared = wire.Begin()
         if isinstance(node_requests[0], NodeRestoreRequest) and self._all_speak(GROUPS_PROTOCOL):
             common.protocol = GROUPS_PROTOCOL
@@ -241,8 +248,10 @@ class ClusterExecutor(Executor):
         return self._transport
 
     def _next_epoch(self, job: str) -> int:
-        """Return the epoch of this operation, above all that its nodes know: that of our hold in a shared
-        store, or else one from this machine's own count.
+        """Return an epoch for this operation that is higher than any that its nodes know.
+
+        Epochs order the operations on a job. With a shared store, the epoch is that of our hold on the job.
+        Otherwise it comes from a counter on this machine.
         """
         newest_epoch = max(max(facts.newest_epoch, facts.fence) for facts in self._facts.values())
         held_epoch = self.store.cluster.epoch(job)
@@ -277,12 +286,10 @@ class ClusterExecutor(Executor):
             self.op.phase(phase)
 
     def bytes_done(self, participant: str | None, done: int, total: int) -> None:
-        before = self._bytes_by_participant.get(participant, (0, 0))
+        done_before, total_before = self._bytes_by_participant.get(participant, (0, 0))
         self._bytes_by_participant[participant] = (done, total)
-        self._bytes_of_all = (
-            self._bytes_of_all[0] + done - before[0],
-            self._bytes_of_all[1] + total - before[1],
-        )
+        all_done, all_total = self._bytes_of_all
+        self._bytes_of_all = (all_done + done - done_before, all_total + total - total_before)
         self._progress.bytes_done(*self._bytes_of_all)
         if self.op:
             self.op.progress(done, total, participant)
@@ -291,10 +298,15 @@ class ClusterExecutor(Executor):
         """Kill trees of one incarnation of a job; `nodes` maps each tree's number to its node. Return an
         error message for each node on which that failed.
         """
-        which = incarnation or None, self.store.cluster.epoch(job)  # a started tree may have a higher number
-        answers = ask_all(
-            {t: self._clients[n].end_call(job, t, timedelta(), *which) for t, n in nodes.items()}
-        )
+        # Incarnation 0 is not named: a tree that was started, not restored, may have a higher number.
+        only_incarnation = incarnation or None
+        epoch = self.store.cluster.epoch(job)
+        no_grace = timedelta()
+        calls = {
+            tree: self._clients[node].end_call(job, tree, no_grace, only_incarnation, epoch)
+            for tree, node in nodes.items()
+        }
+        answers = ask_all(calls)
         return {
             nodes[tree]: answer.message for tree, answer in answers.items() if isinstance(answer, CwError)
         }
@@ -331,9 +343,11 @@ class ClusterExecutor(Executor):
         return Replication(connections.serving(self.cluster), self.settings, self.op, self.nodes, repository)
 
     def _node_addresses(self) -> set[str]:
-        return {
-            address for facts in self._facts.values() for i in facts.interfaces for address in i.addresses
-        }
+        addresses: set[str] = set()
+        for facts in self._facts.values():
+            for interface in facts.interfaces:
+                addresses.update(interface.addresses)
+        return addresses
 
     def _attach_inputs(self, inputs: Mapping[str, ShadowInput | PagesInput]) -> None:
         assert self._transport is not None
@@ -358,7 +372,9 @@ class ClusterExecutor(Executor):
         from cw_snapshot.coordinator.diagnostics.cluster_checks import repository_findings
 
         url = self.settings.repository
-        return (repository_findings(self._clients, url) if url else None) or {}
+        if not url:
+            return {}
+        return repository_findings(self._clients, url) or {}
 
     def filter_findings(
         self, job: str, findings: dict[str, list[FindingJson]]
@@ -394,7 +410,9 @@ class ClusterExecutor(Executor):
 
     def raise_take_failure(self, done: OperationResult, snapshot: str) -> None:
         finished = done.barrier.outcome is BarrierOutcome.DONE
-        if done.raised and (finished or not isinstance(done.raised, InterruptedBySignalError)):
+        # A signal that ended the take early is reported below, with what became of the job.
+        aborted_by_signal = not finished and isinstance(done.raised, InterruptedBySignalError)
+        if done.raised and not aborted_by_signal:
             raise done.raised
         if not finished:
             raise failures.take_error(done) from done.raised
@@ -459,19 +477,21 @@ class ClusterExecutor(Executor):
             if old_record and old_record.stop_asked:
                 raise JobNotRunningError(job=job, state="it was stopped meanwhile")
             cluster = cluster.only(cluster.nodes.keys() - request.assume_dead)
-        # No other node's agent may keep the job down if we have just ended the incarnation that this
-        # replaces, or if the record is the cluster's own.
+
+        # An unreachable agent on some other node must not keep the job down in two cases: we have just ended
+        # the incarnation that this one replaces, or the record comes from the cluster's shared store.
         check_not_running = partial(refuse_if_running, job, patient=not (request.replaces or jobs.shared))
-        if self.op is None:
+        if self.op is None:  # a dry run, which reserves nothing
             check_not_running(possible_nodes, cluster, request.assume_dead)
             yield self._place(request, commit, repository)
             return
+
         operation_id = self.op.id
         required_nodes = [node for node in possible_nodes if node not in request.assume_dead]
         try:
             check_not_running(required_nodes, cluster.only(required_nodes), epoch=jobs.epoch(job))
             with runtime.thread_pool(1) as pool:
-                # All other nodes may be dead, and that takes time to find out.
+                # The other nodes are asked in the background: they may be dead, which takes time to find out.
                 answering_cluster = pool.submit(
                     check_not_running, required_nodes, cluster, request.assume_dead, operation_id
                 )
@@ -490,17 +510,17 @@ class ClusterExecutor(Executor):
                         still_held = partial(jobs.confirm, job) if jobs.shared else None
                         leases.void_leases(job, answering_cluster.result(), still_held)
 
-                incarnation = (
-                    max(one.incarnation for one in (commit, old_record, request.replaces) if one) + 1
-                )
-                incarnation = max(incarnation, request.least_incarnation)
+                predecessors = (commit, old_record, request.replaces)
+                last_incarnation = max(predecessor.incarnation for predecessor in predecessors if predecessor)
+                incarnation = max(last_incarnation + 1, request.least_incarnation)
                 placed = replace(
                     self._place(request, commit, repository), incarnation=incarnation, confirm=confirm
                 )
                 record = incarnations.new_record(request, commit, placed, lease_term)
                 withdrawals: list[Callable[[], None]] = []
-                due = bool(request.replaces)
-                with incarnations.provisional_record(jobs, record, old_record, withdrawals, due=due):
+                with incarnations.provisional_record(
+                    jobs, record, old_record, withdrawals, due=bool(request.replaces)
+                ):
                     yield placed
         except InterruptedBySignalError as error:
             raise failures.RestoreAbortedError(cause=error.message) from error
@@ -532,12 +552,17 @@ class ClusterExecutor(Executor):
         )
 
     def _place(self, request: RestoreRequest, commit: Commit, repository: Repository) -> RestorePlacement:
+        """Choose each tree's node and new addresses. The caller fills in the incarnation."""
         nodes = self.nodes if request.is_placed else choose_nodes(len(commit.nodes), self.nodes)
         self.connect(commit.job, nodes)
         summary = summary_of(commit)
         times = summary.get("take", {}).get("node_times", {})
-        if any("down" in tree_times for tree_times in times.values()) and not self.supports_nccl(commit.job):
+        uses_nccl = any(
+            "down" in tree_times for tree_times in times.values()
+        )  # the phase that ends communicators
+        if uses_nccl and not self.supports_nccl(commit.job):
             raise PlacementError(nodes=nodes_text(self.nodes), evidence=["an agent is too old for NCCL jobs"])
+
         outlines = outlines_of_trees(repository, commit)
         old_trees = _old_trees(commit, outlines)
         # A job of one machine has no earlier nodes or addresses.
@@ -552,12 +577,15 @@ class ClusterExecutor(Executor):
             placement = place_into(
                 old_trees, nodes, self.interfaces, former_addresses, request.into, management=management
             )
+
         gpu = any("gpus" in outline for outline in outlines)
         if gpu:
             self._check_gpu_targets(commit, outlines, nodes)
+
         outside = resets.external_connections([tree.sockets for tree in old_trees])
         placement = placement.after_migrations(job, old_trees)
-        if all(target.interfaces is None for target in request.into):  # else addresses are not the nodes'
+        uses_addresses_of_nodes = all(target.interfaces is None for target in request.into)
+        if uses_addresses_of_nodes:
             placement = keep_remembered(placement, old_trees, job, self.interfaces)
             evidence = self.ports_of_others(commit.job, placement.redirects, nodes)
             if evidence:
@@ -593,15 +621,27 @@ class ClusterExecutor(Executor):
         """Return a line for each redirected TCP port at which another program listens on one of the nodes
         that the job is about to enter. That program would lose its connections to the job.
         """
-        node_at = {a: n for n, nics in self.interfaces.items() for each in nics.values() for a in each}
-        ports = [(node_at.get(a, ""), a, port) for kind, a, port, _ in redirects if kind == "tcp"]
-        asked = {node for node, _, _ in ports}.intersection(nodes)
-        there = self.listeners(job, asked)
-        in_use = {a: listening_ports(there[n], [a]) for a, n in node_at.items() if n in there}
-        taken = {(n, port) for n, a, port in ports if port in in_use.get(a, ())}
+        node_at: dict[str, str] = {}
+        for node, interfaces in self.interfaces.items():
+            for addresses in interfaces.values():
+                node_at.update(dict.fromkeys(addresses, node))
+        endpoints = [
+            (node_at.get(address, ""), address, port) for kind, address, port, _ in redirects if kind == "tcp"
+        ]
+
+        nodes_to_ask = {node for node, _, _ in endpoints}.intersection(nodes)
+        listeners = self.listeners(job, nodes_to_ask)
+        ports_in_use = {
+            address: listening_ports(listeners[node], [address])
+            for address, node in node_at.items()
+            if node in listeners
+        }
+        conflicts = {
+            (node, port) for node, address, port in endpoints if port in ports_in_use.get(address, ())
+        }
         return [
             f"another program listens on port {port} of {node}, where the job expects one of its own trees"
-            for node, port in sorted(taken)
+            for node, port in sorted(conflicts)
         ]
 
     def raise_restore_failure(self, job: str, done: OperationResult, placed: RestorePlacement) -> None:
@@ -611,9 +651,8 @@ class ClusterExecutor(Executor):
         if outcome is not BarrierOutcome.DONE:
             # After GO, a node that has heard COMPLETE keeps its tree.
             running = dict(enumerate(placed.nodes)) if outcome is BarrierOutcome.LOST else {}
-            raise failures.restore_error(
-                job, done, self._kill(job, placed.incarnation, running)
-            ) from done.raised
+            kill_errors = self._kill(job, placed.incarnation, running)
+            raise failures.restore_error(job, done, kill_errors) from done.raised
 
 
 def _old_trees(commit: Commit, outlines: Sequence[TreeOutline]) -> list[OldTree]:
@@ -643,10 +682,17 @@ def without_inner_connections(
         local, remote = connection_ends(finding["evidence"])
         return local, current_endpoint(remote)
 
-    inner = {
-        ends(finding) for found in findings.values() for finding in found if finding["code"] == TCP_OUTSIDE
-    }
+    reported_ends: set[tuple[str, str]] = set()
+    for tree_findings in findings.values():
+        reported_ends.update(ends(finding) for finding in tree_findings if finding["code"] == TCP_OUTSIDE)
+
+    def is_inner_connection(finding: FindingJson) -> bool:
+        if finding["code"] != TCP_OUTSIDE:
+            return False
+        local, remote = ends(finding)
+        return (remote, local) in reported_ends  # some tree reports the opposite end
+
     return {
-        tree: [f for f in found if f["code"] != TCP_OUTSIDE or ends(f)[::-1] not in inner]
-        for tree, found in findings.items()
+        tree: [finding for finding in tree_findings if not is_inner_connection(finding)]
+        for tree, tree_findings in findings.items()
     }

@@ -43,11 +43,15 @@ def ends_by_participant(dumps: Mapping[str, DumpedConnections]) -> dict[str, Sha
     ends_by_remote: dict[str, list[InTransitEnd]] = {}
     for end in reported_ends(dumps.values()):
         ends_by_remote.setdefault(end.remote, []).append(end)
-    found = {
-        m: [one for a in facts.get("addresses", ()) for one in ends_by_remote.get(a, ())]
-        for m, facts in dumps.items()
-    }
-    return {participant: {"unheld": ends} for participant, ends in found.items() if ends}
+
+    inputs: dict[str, ShadowInput] = {}
+    for participant, dump in dumps.items():
+        ends: list[InTransitEnd] = []
+        for address in dump.get("addresses", ()):
+            ends += ends_by_remote.get(address, ())
+        if ends:
+            inputs[participant] = {"unheld": ends}
+    return inputs
 
 
 def of_departed_clients(ends: Collection[InTransitEnd], addresses: Collection[str]) -> list[InTransitEnd]:
@@ -58,9 +62,13 @@ def of_departed_clients(ends: Collection[InTransitEnd], addresses: Collection[st
     :param addresses: the IP addresses of the job's nodes.
     """
     closed = {(end.local_port, end.remote_port) for end in ends if not end.queued}
-    return [
-        one
-        for one in ends
-        if one.queued and not one.empty and (one.complete or one.other_end in closed)
-        if one.within_node or one.remote in addresses
-    ]
+    departed = []
+    for end in ends:
+        if not end.queued or end.empty:
+            continue
+        client_has_closed = end.complete or end.other_end in closed
+        if not client_has_closed:
+            continue
+        if end.within_node or end.remote in addresses:
+            departed.append(end)
+    return departed

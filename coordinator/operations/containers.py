@@ -66,7 +66,9 @@ def check_targets(commit: Commit, targets: Sequence[TargetContainer] = ()) -> No
     :raises OtherOwnersContainerError: one belongs to somebody else.
     """
     for target in targets:
-        if target.owner != (owner := owner_of_commit(commit)):
+        owner = owner_of_commit(commit)
+        # Whoever owns the container can read the memory that is restored into it.
+        if target.owner != owner:
             raise OtherOwnersContainerError(snapshot=commit.snapshot, owner=owner, other=target.owner)
     old_containers = summary_of(commit).get("containers", [])
     if len(old_containers) == len(targets):
@@ -123,7 +125,8 @@ def place_into(
     interfaces_by_host = dict(interfaces)
     for tree, (participant, target) in enumerate(zip(participant_names(nodes), targets, strict=False)):
         if target.interfaces is not None:
-            hosts[tree], interfaces_by_host[participant] = participant, target.interfaces
+            hosts[tree] = participant
+            interfaces_by_host[participant] = target.interfaces
     placement = place(old, hosts, interfaces_by_host, former, management)
     return replace(placement, trees=[replace(tree, node=nodes[tree.tree]) for tree in placement.trees])
 

@@ -114,7 +114,10 @@ class Executor(ABC):
         :param details: fields to write into the operation's record; None for a dry run, which is neither
             locked nor recorded.
         """
-        self.op, self.begun, self._progress = None, runtime.monotonic(), progress
+        self.op = None
+        self.begun = runtime.monotonic()
+        self._progress = progress
+        # Subclasses add to this stack whatever must be released when the operation ends.
         with ExitStack() as self._held:
             if details is not None:
                 self._held.enter_context(self._lock(job, kind))
@@ -155,6 +158,7 @@ class Executor(ABC):
         if self.settings.max_pause is None:
             extra_time = deadlines.pause_for_sockets(self._max_sockets(job, nodes, root), moving=moving)
             extra_time += deadlines.pause_for_trees(len(nodes))
+            # The longer limit holds for this operation only.
             self._held.callback(setattr, self, "settings", self.settings)
             limit = GPU_PAUSE_LIMIT if gpu else self.settings.pause_limit + extra_time
             self.settings = replace(self.settings, max_pause=limit)
@@ -278,11 +282,11 @@ class Executor(ABC):
         return 0
 
     def claims_in_groups(self, job: str) -> bool:
-        """Return whether the job's trees answer each other's claims. If not, the coordinator does."""
+        """Return whether groups of trees decide who uploads a chunk. If not, the coordinator does."""
         return False
 
     def group_request(self, trees: Sequence[int]) -> GroupRequest:
-        """Return what the trees of one group need to reach its first. Only if :meth:`claims_in_groups`."""
+        """Return what a group's trees need to reach its first tree. Requires :meth:`claims_in_groups`."""
         raise NotImplementedError
 
     def supports_nccl(self, job: str) -> bool:

@@ -51,7 +51,9 @@ def _uses_gpus(job: str, pid: int, store: JobRecords) -> bool:
     from cw_snapshot.snapshot.kernel.process_info import gather
 
     with dropping(CwError):  # the take names what is wrong with the job
-        if pid:  # init is no job, and is refused as that whatever runs below it
+        if pid:
+            # The take refuses pid 1 as no job, whatever runs below it.
             return pid > 1 and bool(CudaBackend.find(gather(tree.find(pid))))
-        return choice.uses_gpus((store.on_nodes(job) or store.find(job).record).labels)
+        record = store.on_nodes(job) or store.find(job).record
+        return choice.uses_gpus(record.labels)
     return False

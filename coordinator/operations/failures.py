@@ -69,10 +69,13 @@ def raise_if_harmed(done: OperationResult, snapshot: str) -> None:
 
 def _harm(done: OperationResult) -> CwError | None:
     """Return one error that combines the nodes' reports of killed or harmed processes of the job, or None."""
-    harm = [error for error in done.errors.values() if error.exit_code is ExitCode.HARMED]
-    for other in harm[1:]:
-        harm[0].evidence += [other.message, *other.evidence]
-    return harm[0] if harm else None
+    errors = [error for error in done.errors.values() if error.exit_code is ExitCode.HARMED]
+    if not errors:
+        return None
+    first, *others = errors
+    for other in others:
+        first.evidence += [other.message, *other.evidence]
+    return first
 
 
 def take_error(done: OperationResult) -> CwError:
@@ -86,12 +89,9 @@ def take_error(done: OperationResult) -> CwError:
     evidence = barrier.why[1:]
     evidence += [f"{node}: has not confirmed that it finished its part" for node in sorted(done.silent)]
     worst = max(done.errors.values(), key=lambda error: error.exit_code, default=None)
-    if (
-        worst is not None
-        and barrier.phase in (Phase.PLAN, Phase.CUT, Phase.OPEN)
-        and worst.exit_code in (ExitCode.REFUSED, ExitCode.NOT_FOUND)
-    ):
+    if worst is not None and _is_early_refusal_of_take(worst, barrier.phase):
         return worst
+
     for error in done.errors.values():
         evidence += [line for line in error.evidence if line not in evidence]
     cause = barrier.why[0] if barrier.why else "no reason is known"
@@ -100,11 +100,21 @@ def take_error(done: OperationResult) -> CwError:
     return error_class(cause=cause, fix=fix, evidence=evidence)
 
 
+def _is_early_refusal_of_take(error: CwError, phase: Phase) -> bool:
+    is_refusal = error.exit_code in (ExitCode.REFUSED, ExitCode.NOT_FOUND)
+    return is_refusal and phase in (Phase.PLAN, Phase.CUT, Phase.OPEN)
+
+
+def _is_early_refusal_of_migration(error: CwError, phase: Phase) -> bool:
+    is_refusal = error.exit_code in (ExitCode.REFUSED, ExitCode.NOT_FOUND, ExitCode.NOT_PERMITTED)
+    return is_refusal and phase in (Phase.PLAN, Phase.AHEAD, Phase.CUT, Phase.OPEN)
+
+
 def restore_error(job: str, done: OperationResult, left: Mapping[str, str]) -> CwError:
     """Return the error for a failed restore: a refusal unchanged, and any other error wrapped in one that
     says what is left running.
 
-    :param left: nodes that may still run a part of it.
+    :param left: for each node that may still run a tree of the job, why that tree could not be killed.
     """
     barrier = done.barrier
     worst = max(done.errors.values(), key=lambda error: error.exit_code, default=None)
@@ -136,14 +146,21 @@ def migration_error(done: OperationResult) -> Exception:
         return done.raised
     # One participant's failure breaks its partner's page stream, and that may be reported first.
     errors = sorted(done.errors.values(), key=lambda error: error.blames == Blame.OTHER_NODE)
-    first = errors[0] if errors and errors[0].code != "move-called-off" and not done.raised else None
-    refused = (ExitCode.REFUSED, ExitCode.NOT_FOUND, ExitCode.NOT_PERMITTED)
-    early = (Phase.PLAN, Phase.AHEAD, Phase.CUT, Phase.OPEN)
-    if first and first.exit_code in refused and done.barrier.phase in early:
-        return first
+    main_error = None
+    if errors and not done.raised:
+        # A participant that was only told to give up is not the cause.
+        main_error = None if errors[0].code == "move-called-off" else errors[0]
+    if main_error and _is_early_refusal_of_migration(main_error, done.barrier.phase):
+        return main_error
+
     evidence = list(dict.fromkeys(line for error in errors for line in error.evidence))
     evidence += [f"{node}: has not confirmed that it finished its part" for node in sorted(done.silent)]
-    cause = first.message if first else done.barrier.why[0]
-    slow = done.barrier.phase is Phase.HOLD and not done.raised  # no node can interrupt that copy
-    otherwise = "if copying GPU memory took too long, raise --max-pause." if slow else "migrate again."
-    return MigrationAbortedError(cause=cause, fix=(first and first.fix) or otherwise, evidence=evidence)
+    cause = main_error.message if main_error else done.barrier.why[0]
+    if main_error and main_error.fix:
+        fix = main_error.fix
+    elif done.barrier.phase is Phase.HOLD and not done.raised:
+        # HOLD copies GPU memory to the host, and no node can interrupt that copy.
+        fix = "if copying GPU memory took too long, raise --max-pause."
+    else:
+        fix = "migrate again."
+    return MigrationAbortedError(cause=cause, fix=fix, evidence=evidence)

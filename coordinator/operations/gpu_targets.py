@@ -1,4 +1,9 @@
-"""Refuse nodes that lack what a GPU job's restore or migration needs of all its nodes together."""
+"""Refuse nodes that are unfit for the restore or migration of a GPU job.
+
+A verdict is the stored result of `cw-snapshot gpu-check` on a node. If a job uses features that were chosen
+by its first nodes' verdicts, its new nodes need such a verdict too. And trees that shared an NVLink domain
+must share one again.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +35,7 @@ class GpuVerdictMissingError(CwError):
 
 
 def require_verdict_here(labels: Mapping[str, str], settings: Settings) -> None:
+    """Check that this machine has the verdict that a job with these labels needs."""
     abilities = choice.checked_abilities(labels)
     if not abilities or settings.gpu_features is not None:
         return
@@ -43,7 +49,10 @@ def require_verdict_here(labels: Mapping[str, str], settings: Settings) -> None:
 def require_verdicts(
     labels: Mapping[str, str], cluster: Cluster, nodes: Sequence[str], settings: Settings
 ) -> None:
-    """Check nodes that are new to a job. Its own need no verdict, or withdrawing one would keep it down."""
+    """Check the verdicts of nodes that are new to a job.
+
+    The job's own nodes need none. Otherwise withdrawing a verdict would keep the job down.
+    """
     from cw_snapshot.coordinator.cluster.gpu_nodes import lacking_verdict  # gRPC is slow to import
 
     unfit_nodes = lacking_verdict(choice.checked_abilities(labels), cluster, nodes, settings)

@@ -39,14 +39,23 @@ def may_run_on(
     date.
     """
     nodes = nodes_that_may_run(jobs, old_record)
-    is_stored = old_record and jobs.shared and old_record.incarnation >= commit.incarnation
-    if not old_record or not (
-        is_stored or old_record.incarnation > commit.incarnation or _has_migrated(old_record, commit)
-    ):
+    if not _record_supersedes_snapshot(jobs, old_record, commit):
         snapshot_record = ClusterJob.of_commit(commit)
         # A requeued job has another allocation, and maybe another cluster file.
         nodes += [node for node in (snapshot_record.nodes if snapshot_record else ()) if node in cluster]
     return nodes
+
+
+def _record_supersedes_snapshot(jobs: ClusterJobStore, record: ClusterJob | None, commit: Commit) -> bool:
+    """Return whether the job's record is known to be at least as recent as the snapshot's list of nodes."""
+    if not record:
+        return False
+    if record.incarnation > commit.incarnation:
+        return True
+    # Every machine writes to a shared store. A local record misses what other machines have done.
+    if jobs.shared and record.incarnation == commit.incarnation:
+        return True
+    return _has_migrated(record, commit)
 
 
 def new_record(
@@ -98,7 +107,7 @@ def provisional_record(
     back if the restore fails and leaves no tree running.
 
     :param old_record: the job's record before this restore.
-    :param after_rollback: are called once the old record is back, and not if this one stays.
+    :param after_rollback: functions to call once the old record is back. Not called if the new one stays.
     :param due: the restore is part of a recovery or a restart. If it then fails with trees possibly left,
         their nodes are recorded, so that a later `recover` can finish it.
     """
@@ -106,7 +115,9 @@ def provisional_record(
     try:
         yield
     except RestoreInDoubtError as error:
-        if due:  # should those nodes return with their trees, the others' end would look like the job's own
+        if due:
+            # If those nodes returned with their trees, the trees that we killed would seem to have ended by
+            # themselves. `leaving` says that they have not.
             with dropping(OSError, ClusterStoreUnreachableError, HoldLostError):
                 jobs.update(record, leaving=error.nodes)
         raise

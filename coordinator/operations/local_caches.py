@@ -21,7 +21,10 @@ from cw_snapshot.storage.catalog.repository import Repository
 def through_caches(
     context: OperationContext, agent_cache: AgentCache, request: NodeRequest, repository: Repository
 ) -> OperationContext:
-    """Return the context for a take into a cache entry, or a restore from the caches; else `context`."""
+    """Return a context whose repository goes through the caches, or `context` if the request uses none.
+
+    A take writes to the cache entry that `request.shelf` names. A restore reads from the nearest cache.
+    """
     settings = context.settings
     config = repository.config
     key = repository.opened_by

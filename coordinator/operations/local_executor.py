@@ -115,7 +115,7 @@ class LocalTransport(Transport):
         self.inbox.put(InboxMessage(self._name, StreamEnded(None)))
 
     def _undo(self) -> None:
-        defer_signals()  # if one comes just now, close() undoes
+        defer_signals()  # if a signal interrupts us before this line, close() calls this method again
         if not self._has_ended:
             self._has_ended = True
             try:
@@ -156,7 +156,8 @@ class LocalExecutor(Executor):
         *,
         gpu: bool,
     ) -> Transport:
-        (node,), (node_request,) = nodes, node_requests
+        (node,) = nodes
+        (node_request,) = node_requests
 
         def get_repository() -> Repository:
             assert repository is not None
@@ -175,7 +176,8 @@ class LocalExecutor(Executor):
             self.stage,
             self.begun,
         )
-        if repository and (cache := AgentCache.find(self.settings.state_dir)):
+        cache = AgentCache.find(self.settings.state_dir) if repository else None
+        if repository and cache:
             from cw_snapshot.coordinator.operations.local_caches import through_caches
 
             context = through_caches(context, cache, node_request, repository)
@@ -204,7 +206,7 @@ class LocalExecutor(Executor):
         assert self.op is not None
         try:
             cluster = Cluster.load(self._cache.cluster)
-            cluster.address(self._cache.node)
+            cluster.address(self._cache.node)  # raises if the cluster file lacks this node
         except CwError as error:
             notes.append(f"the snapshot is not cached: {error.message}")
             return None
@@ -234,7 +236,7 @@ class LocalExecutor(Executor):
             )
             predicted = self._take.plan()["predicted"]
             return float(predicted["durable_seconds"]) if predicted else None
-        except (CwError, OSError) as error:  # it is ending or changing
+        except (CwError, OSError) as error:  # the job is ending, or its processes are changing
             log_dropped(error)
             return None
 
@@ -247,10 +249,12 @@ class LocalExecutor(Executor):
         return self._take.report
 
     def commit_summary(self, report: TakeReport) -> tuple[int, CommitSummary]:
-        (tree,), measurements = report.node_facts.values(), self.tree_report.to_json()
+        (tree,) = report.node_facts.values()
+        measurements = self.tree_report.to_json()
         root = tree["original"]
         record = tree["record"]
-        return record["incarnation"] if record else 0, {
+        incarnation = record["incarnation"] if record else 0
+        return incarnation, {
             "take": {
                 "pause_seconds": measurements["pause_seconds"],
                 "pause_parts_seconds": measurements["pause_parts_seconds"],
@@ -313,7 +317,7 @@ class LocalExecutor(Executor):
 
 def _still_runs(root: int) -> bool:
     try:
-        return procfs.read_stat(root).state not in "ZX"
+        return procfs.read_stat(root).state not in "ZX"  # zombie, dead
     except procfs.ProcessGoneError as error:
         log_dropped(error)
         return False

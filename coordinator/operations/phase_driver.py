@@ -91,7 +91,9 @@ class PhaseDriver:
         self._limits = limits
         self._progress = progress
         self._open = set(barrier.nodes)
+        """The participants whose streams have not ended yet."""
         self._unconfirmed: set[str] = set()
+        """The participants whose streams broke, or that failed after the last phase."""
         self._deadline = 0.0
         self._bytes_done: dict[str, int] = {}
         self._most_bytes = 0
@@ -140,7 +142,8 @@ class PhaseDriver:
             self._run(before)
         except InterruptedBySignalError as error:
             self.result.raised = self._transport.cause = error
-            self._abort(f"the command was {error.message[:1].lower()}{error.message[1:].rstrip('.')}")
+            reason = error.message[:1].lower() + error.message[1:].rstrip(".")
+            self._abort(f"the command was {reason}")
         except BaseException:
             self._abort("the coordinator gave up")
             raise
@@ -166,7 +169,7 @@ class PhaseDriver:
             before(phase)
             raise_if_interrupted()
             if phase in PAUSING:
-                gc.disable()  # with thousands of nodes a collection walks all their messages
+                gc.disable()  # a collection would walk thousands of nodes' messages while the job is paused
             else:
                 gc.enable()
             self._transport.send_phase(phase)
@@ -197,6 +200,7 @@ class PhaseDriver:
                 return next_phase
 
     def _handle(self, message: InboxMessage) -> Phase | None:
+        """Handle one participant's message. Return the phase to send now, or None if there is none yet."""
         node = message.node
         body = message.what
         if isinstance(body, BytesDone):
@@ -215,8 +219,12 @@ class PhaseDriver:
             if body.error is not None:
                 self._unconfirmed.add(node)
                 self._record_error(node, body.error)
-            why = getattr(body.error, "plain", body.error.message) if body.error else "its worker ended"
+            why = "its worker ended"
+            if body.error:
+                why = getattr(body.error, "plain", body.error.message)
             return self._barrier.fail(f"{node}: {why}")
+
+        # What is left is a participant's answer to a phase.
         self._extend_deadline(deadlines.NETWORK)
         if body.vote.yes:
             results = self.result.by_phase.setdefault(body.vote.phase, {})
@@ -229,6 +237,7 @@ class PhaseDriver:
         self._deadline = max(self._deadline, runtime.monotonic() + at_least.total_seconds())
 
     def _note_progress(self, node: str, progress: BytesDone) -> None:
+        """Renew the phase's deadline if the participant has moved more bytes."""
         phase = self._barrier.phase
         now = runtime.monotonic()
         self._most_bytes = max(self._most_bytes, progress.total)
@@ -236,10 +245,9 @@ class PhaseDriver:
             return
         self._bytes_done[node] = progress.done
         self._extend_deadline(self._limits[phase])
-        if (
-            self._barrier.phases == RESTORE
-            and now - self._progress_announced_at >= deadlines.ADVANCE.total_seconds()
-        ):
+        # Participants that have finished the phase must learn that the others advance, or they would give up.
+        announcement_is_due = now - self._progress_announced_at >= deadlines.ADVANCE.total_seconds()
+        if self._barrier.phases == RESTORE and announcement_is_due:
             self._progress_announced_at = now
             self._transport.others_advance()
 
@@ -263,7 +271,7 @@ class PhaseDriver:
             if isinstance(message.what, StreamEnded):
                 self._extend_deadline(deadlines.NETWORK)
                 self._open.discard(message.node)
-                # One that never heard of the operation's end: the stream broke.
+                # If its stream broke, the participant may never have heard how the operation ended.
                 if message.what.error is not None:
                     self._unconfirmed.add(message.node)
                     self._record_error(message.node, message.what.error)

@@ -113,22 +113,28 @@ class Placement:
         :param job: its record at the take.
         :param old: its trees, whose open connections to those ports get the real addresses.
         """
-        aliases = {tuple(alias[:3]): alias[3] for alias in job.aliases}
-        ports = [(k, a, p, aliases.get((k, to, p), to)) for k, a, p, to in job.redirects]
+        aliases = {(kind, address, port): to for kind, address, port, to in job.aliases}
+        # A UDP redirect leads to an alias, which in turn leads to the real address.
+        ports = [
+            (kind, address, port, aliases.get((kind, to, port), to))
+            for kind, address, port, to in job.redirects
+        ]
         addresses_in_use = {address for tree in self.trees for address in tree.own.values()}
         dialled, listening = _dialled_and_listening(old if ports or aliases else ())
         redirects = []
         endpoints = dict(self.endpoints)
         for kind, address, port, address_at_take in (*ports, *job.aliases):
             new_address = self.endpoints.get(f"{address_at_take}:{port}") or self.peers.get(address_at_take)
-            if new_address and kind == "tcp" and f"{address}:{port}" in dialled:
+            has_open_connection = kind == "tcp" and f"{address}:{port}" in dialled
+            if new_address and has_open_connection:
                 endpoints[f"{address}:{port}"] = new_address
-            # The redirect of a closed listener would hide a new one that the kernel gives the same port.
-            is_needed = port in listening or 0 < port < FIRST_EPHEMERAL_PORT
-            # Restored UDP sockets are connected to real addresses, and NAT can't tell them from new ones.
-            if new_address not in (None, address) and (
-                (kind == "tcp" and is_needed) or address not in addresses_in_use
-            ):
+            if new_address in (None, address):
+                continue
+            # At an address that the job uses again, only some ports can be redirected. The redirect of a
+            # closed listener would hide a new one that the kernel gives the same port. And restored UDP
+            # sockets are connected to real addresses, so NAT can't tell them from new ones.
+            is_needed_tcp_port = kind == "tcp" and (port in listening or 0 < port < FIRST_EPHEMERAL_PORT)
+            if is_needed_tcp_port or address not in addresses_in_use:
                 redirects.append([kind, address, port, new_address])
         return replace(self, redirects=redirects, endpoints=endpoints)
 
@@ -142,8 +148,12 @@ def choose_nodes(trees: int, nodes: Sequence[str]) -> list[str]:
     if not 1 <= len(nodes) <= trees or len(set(nodes)) != len(nodes):
         why = f"{len(nodes)} nodes are named, but the job has {trees} trees, and each tree goes to one node"
         raise PlacementError(nodes=nodes_text(nodes), evidence=[why])
-    few, more = divmod(trees, len(nodes))
-    return [node for at, node in enumerate(nodes) for _ in range(few + (at < more))]
+    trees_per_node, extra_trees = divmod(trees, len(nodes))
+    tree_nodes = []
+    for index, node in enumerate(nodes):
+        count = trees_per_node + 1 if index < extra_trees else trees_per_node
+        tree_nodes += [node] * count
+    return tree_nodes
 
 
 def _dialled_and_listening(old: Sequence[OldTree]) -> tuple[set[str], set[int]]:
@@ -167,24 +177,29 @@ def _translations(
     for tree in placed:
         for address, new_address in tree.own.items():
             peers.setdefault(address, new_address)
+
     ports: dict[str, dict[str, str]] = {}
     for tree, old_tree in zip(placed, old, strict=True):
-        if tree.own.items() <= peers.items():
+        if tree.own.items() <= peers.items():  # `peers` is right for all of this tree's addresses
             continue
         for socket in old_tree.sockets:
             host, _, port = socket["local"].rpartition(":")
             # Our net plugin listens on all addresses, and its peers dial it again after the restore.
             listens_on_all = socket["state"] == "listening" and host in ("0.0.0.0", "::")  # noqa: S104
-            for address in tree.own if listens_on_all else tree.own.keys() & {host}:
+            addresses = tree.own if listens_on_all else tree.own.keys() & {host}
+            for address in addresses:
                 if tree.own[address] != peers[address]:
                     ports.setdefault(address, {})[port] = tree.own[address]
     # A connection that the last restore's table redirected still shows the dialled address.
     for address, address_at_take in former.items():
         if address not in peers and address_at_take in peers:
-            peers[address], ports[address] = peers[address_at_take], ports.get(address_at_take, {})
-    endpoints = {
-        f"{host}:{port}": new_address for host, moved in ports.items() for port, new_address in moved.items()
-    }
+            peers[address] = peers[address_at_take]
+            ports[address] = ports.get(address_at_take, {})
+
+    endpoints = {}
+    for host, moved_ports in ports.items():
+        for port, new_address in moved_ports.items():
+            endpoints[f"{host}:{port}"] = new_address
     return peers, endpoints
 
 
@@ -210,23 +225,20 @@ def place(
         PlacedTree(number, tree.node, node, _address_table(tree, interfaces[node], management.get(node, {})))
         for number, (tree, node) in enumerate(zip(old, nodes, strict=True))
     ]
-    peers, endpoints = _translations(old, placed, former or {})
-    kept = {
-        a
-        for node in nodes
-        for a in _all_addresses(interfaces[node]) | _all_addresses(management.get(node, {}))
-    }
+    former = former or {}
+    peers, endpoints = _translations(old, placed, former)
+
+    # Traffic to an address of one of the job's new nodes must reach that node.
+    not_redirected: set[str] = set()
+    for node in nodes:
+        not_redirected |= _all_addresses(interfaces[node]) | _all_addresses(management.get(node, {}))
     # A redirection affects the whole node, which must still reach the old one by its management address.
-    kept |= {a for tree in old for a in _all_addresses(tree.management)}.difference(
-        *(t.hosts("remote") for t in old)
-    )
-    leads = {
-        **{a: peers.get(address_at_take, address_at_take) for a, address_at_take in (former or {}).items()},
-        **peers,
-    }
-    placement = Placement(
-        placed, peers, endpoints, {a: new_address for a, new_address in leads.items() if a not in kept}
-    )
+    old_management = {address for tree in old for address in _all_addresses(tree.management)}
+    not_redirected |= old_management.difference(*(tree.hosts("remote") for tree in old))
+    targets = {address: peers.get(to, to) for address, to in former.items()} | peers
+    redirected = {address: to for address, to in targets.items() if address not in not_redirected}
+
+    placement = Placement(placed, peers, endpoints, redirected)
     evidence = [*_unmapped(old, placement), *_collisions(old, placement)]
     if evidence:
         raise PlacementError(nodes=nodes_text(dict.fromkeys(nodes)), evidence=evidence)
@@ -254,6 +266,7 @@ def _all_addresses(interfaces: Interfaces) -> set[str]:
 
 
 def _address_table(tree: OldTree, interfaces: Interfaces, management: Interfaces) -> dict[str, str]:
+    """Map a tree's old addresses to its new node's. A management address counts only if a socket uses it."""
     used_addresses = tree.hosts("local")
     management_table = {
         address: new_address
@@ -288,8 +301,9 @@ def _unmapped(old: Sequence[OldTree], placement: Placement) -> list[str]:
         used_addresses = tree.hosts("local")
         new_node = placement.trees[number].node
         messages += [
-            f"tree {number} uses the address {a} of {tree.node}, and {new_node} has no address to replace it"
-            for a in unmapped_addresses & used_addresses
+            f"tree {number} uses the address {address} of {tree.node}, "
+            f"and {new_node} has no address to replace it"
+            for address in unmapped_addresses & used_addresses
         ]
     return messages
 
@@ -300,7 +314,7 @@ def _collisions(old: Sequence[OldTree], placement: Placement) -> list[str]:
     """
     trees_by_socket: dict[tuple[str, str, str, str], list[int]] = {}
     trees_on = Counter(tree.node for tree in placement.trees)
-    if len(trees_on) == len(old):
+    if len(trees_on) == len(old):  # each tree has a node to itself
         return []
     peers = AddressMap({}, placement.peers, placement.endpoints)
     for number, tree in enumerate(old):
@@ -318,13 +332,16 @@ def _collisions(old: Sequence[OldTree], placement: Placement) -> list[str]:
             )
         for key in socket_keys:
             trees_by_socket.setdefault(key, []).append(number)
-    return [
-        f"trees {' and '.join(map(str, numbers))} would both have {kind} {local}"
-        + (f" to {remote}" if remote else "")
-        + f" on {node}"
-        for (node, kind, local, remote), numbers in trees_by_socket.items()
-        if len(numbers) > 1 and local.rpartition(":")[2] != "0"
-    ]
+
+    messages = []
+    for (node, kind, local, remote), numbers in trees_by_socket.items():
+        _, _, port = local.rpartition(":")
+        if len(numbers) > 1 and port != "0":
+            ends = f"{local} to {remote}" if remote else local
+            messages.append(
+                f"trees {' and '.join(map(str, numbers))} would both have {kind} {ends} on {node}"
+            )
+    return messages
 
 
 def participant_names(nodes: Sequence[str]) -> list[str]:

@@ -30,26 +30,40 @@ from cw_snapshot.coordinator.records.jobs.cluster import ClusterJob
 
 
 def return_to_first_nodes(first: Sequence[str], old: Sequence[str], new: Sequence[str]) -> list[str]:
-    """Return `new`, a node for each tree, but where a spare is another tree's first node, that tree gets it
-    and leaves its own node to the tree for which the spare was meant. Trees that share a node stay together.
+    """Rearrange a recovery's nodes so that a tree returns to its first node if that is one of the spares.
 
-    :param old: the nodes that the trees had until now.
+    That tree leaves its own node to the tree for which the spare was meant. Trees that share a node stay
+    together.
+
+    :param first: each tree's first node.
+    :param old: each tree's node until now.
+    :param new: each tree's node, with the spares in place of the lost nodes.
     """
     nodes = list(new)
     spares = set(new) - set(old)
     settled = set[str]()
-    for tree, wanted in enumerate(first):
-        if wanted in spares and wanted not in settled and (present := nodes[tree]) not in settled:
-            settled.add(wanted)
-            if present != wanted:
-                nodes = [{wanted: present, present: wanted}.get(node, node) for node in nodes]
+    for tree, first_node in enumerate(first):
+        if first_node not in spares or first_node in settled:
+            continue
+        present_node = nodes[tree]
+        if present_node in settled:  # it shares a node with a tree that has returned there
+            continue
+        settled.add(first_node)
+        if present_node != first_node:
+            swap = {first_node: present_node, present_node: first_node}
+            nodes = [swap.get(node, node) for node in nodes]
     return nodes
 
 
 def listening_ports(listeners: Iterable[str], addresses: Iterable[str]) -> set[int]:
     """Return the ports of those TCP listeners, given as ADDRESS:PORT, that one of `addresses` reaches."""
-    hosts = {host for a in addresses for host in (a, "::", "::" if ":" in a else "0.0.0.0")}  # noqa: S104
-    return {int(port) for host, _, port in (one.rpartition(":") for one in listeners) if host in hosts}
+    hosts = set()
+    for address in addresses:
+        hosts |= {address, "::"}  # by default, IPv6's wildcard covers IPv4 too
+        if ":" not in address:
+            hosts.add("0.0.0.0")  # noqa: S104
+    endpoints = (listener.rpartition(":") for listener in listeners)
+    return {int(port) for host, _, port in endpoints if host in hosts}
 
 
 def listeners_of(sockets: Iterable[Mapping[str, str]]) -> list[str]:
@@ -60,9 +74,11 @@ def listeners_of(sockets: Iterable[Mapping[str, str]]) -> list[str]:
 
 
 def _nodes_by_address(nodes: Iterable[str], interfaces: Mapping[str, Interfaces]) -> dict[str, str]:
-    return {
-        address: node for node in nodes for addresses in interfaces[node].values() for address in addresses
-    }
+    node_at: dict[str, str] = {}
+    for node in nodes:
+        for addresses in interfaces[node].values():
+            node_at.update(dict.fromkeys(addresses, node))
+    return node_at
 
 
 def _notes_on_later_nodes(
@@ -72,16 +88,22 @@ def _notes_on_later_nodes(
     noted: Collection[tuple[str, int]],
     ports: Callable[[Iterable[int], str], set[int]],
 ) -> list[str]:
-    """Warn of each listening tree whose last node, which was not its first, now runs another tree."""
+    """Warn of each listening tree whose last node, which was not its first, now runs another tree.
+
+    :param noted: the pairs of a node and a tree that have a note already.
+    :param ports: returns the ports on which some trees listen at a new address.
+    """
     nodes = [tree.node for tree in placement.trees]
     first_on = {tree.node: tree.tree for tree in reversed(placement.trees)}
     passed_on = []
     for address, new_address in placement.peers.items():
         node = node_at.get(address)
         tree = tree_at.get(new_address)
-        if not node or tree is None or new_address == address:
+        if not node or tree is None:
             continue
-        if nodes[tree] != node and (node, tree) not in noted and ports([tree], new_address):
+        if new_address == address or nodes[tree] == node:  # the address still reaches that tree
+            continue
+        if (node, tree) not in noted and ports([tree], new_address):
             passed_on.append((node, tree))
     return [
         f"tree {tree} ran on {node} for a time: if it announced that address then, "
@@ -110,7 +132,7 @@ def keep_remembered(
     listeners = [listeners_of(tree.sockets) for tree in old]
 
     def ports(trees: Iterable[int], new_address: str) -> set[int]:
-        """Return the ports on which these trees will listen at their new address `new_address`."""
+        """Return the ports on which these trees will listen at `new_address`."""
         all_ports: set[int] = set()
         for tree in trees:
             old_addresses = [
@@ -120,13 +142,14 @@ def keep_remembered(
         return all_ports
 
     former = dict(placement.former)
-    redirects = {tuple(r[:3]): r[3] for r in placement.redirects}
+    redirects = {(kind, address, port): to for kind, address, port, to in placement.redirects}
     kept_ports: dict[tuple[str, int], set[int]] = {}
     shared_ports: dict[tuple[str, int], set[int]] = {}
     for address, tree, new_address in _first_addresses(placement, old, job, interfaces, tree_at):
         own_ports = ports([tree], new_address)
         node = node_at.get(address)
         if node is not None:
+            # Another tree runs on this tree's first node, and keeps the ports on which it listens.
             occupant_ports = ports(trees_on[node], address)
             for port in sorted(own_ports - occupant_ports):
                 redirects.setdefault(("tcp", address, port), new_address)
@@ -135,17 +158,21 @@ def keep_remembered(
             }
             kept_ports.setdefault((node, tree), set()).update(redirected_ports)
             shared_ports.setdefault((node, tree), set()).update(own_ports - redirected_ports)
-        elif (last := former.get(address, new_address)) != new_address:  # another tree has run there since
+        elif former.get(address, new_address) != new_address:
+            # Another tree has run there since, and has left. It keeps the ports on which only it listens.
+            other_address = former[address]
             former[address] = new_address
-            for port in sorted(ports([tree_at[last]] if last in tree_at else [], last) - own_ports):
-                redirects.setdefault(("tcp", address, port), last)
+            other_trees = [tree_at[other_address]] if other_address in tree_at else []
+            for port in sorted(ports(other_trees, other_address) - own_ports):
+                redirects.setdefault(("tcp", address, port), other_address)
 
     notes = [
         _displaced_note(node, tree, kept_ports[node, tree], shared_ports[node, tree])
         for node, tree in kept_ports
     ]
     notes += _notes_on_later_nodes(placement, node_at, tree_at, kept_ports, ports)
-    return replace(placement, former=former, redirects=[[*k, to] for k, to in redirects.items()], notes=notes)
+    redirect_rows = [[kind, address, port, to] for (kind, address, port), to in redirects.items()]
+    return replace(placement, former=former, redirects=redirect_rows, notes=notes)
 
 
 def _first_addresses(
@@ -155,8 +182,9 @@ def _first_addresses(
     interfaces: Mapping[str, Interfaces],
     tree_at: Mapping[str, int],
 ) -> Iterator[tuple[str, int, str]]:
-    """Yield the known addresses of the first nodes that trees are not on: each with its tree, and that tree's
-    new address.
+    """For each tree that is away from its first node, yield that node's addresses, as far as we know them.
+
+    Each comes with the tree's number, and the address that the tree now has in its place.
     """
     interfaces_by_node = {tree.node: tree.interfaces for tree in old} | dict(interfaces)
     owners: dict[str, tuple[int, str]] = {}
@@ -165,7 +193,7 @@ def _first_addresses(
             new_address = placement.peers.get(address, "")
             if new_address in tree_at:
                 owners[address] = tree_at[new_address], new_address
-    job_addresses = {*placement.peers, *(redirect[1] for redirect in placement.redirects)}
+    job_addresses = {*placement.peers, *(address for _, address, _, _ in placement.redirects)}
     for tree, first_node in zip(placement.trees, job.start_nodes, strict=False):
         for address, new_address in pair_interfaces(
             interfaces_by_node.get(first_node, {}), interfaces[tree.node]

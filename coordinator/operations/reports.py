@@ -60,9 +60,9 @@ class TakePlan:
 
     def to_json(self) -> dict[str, Any]:
         predictions = {"pause_seconds": self.pause_seconds, "durable_seconds": self.durable_seconds}
-        return (
-            {**self.local.to_json()} if self.local else {"job": self.job, "nodes": self.nodes, **predictions}
-        )
+        if self.local:
+            return {**self.local.to_json()}
+        return {"job": self.job, "nodes": self.nodes, **predictions}
 
 
 @dataclass(slots=True)
@@ -122,7 +122,10 @@ class TakeReport:
         """Whether NCCL's communicators were `kept` or `recreated`. All trees do the same. None if the job has
         none, or if its agents are too old to say.
         """
-        return next(filter(None, (facts.get("communicators") for facts in self.node_facts.values())), None)
+        for facts in self.node_facts.values():
+            if facts.get("communicators"):
+                return facts["communicators"]
+        return None
 
     @property
     def pages(self) -> dict[str, int]:
@@ -130,7 +133,9 @@ class TakeReport:
         trees. The keys are the fields of `WriteStats`.
         """
         stats: list[Mapping[str, Any]] = [facts["stats"] for facts in self.node_facts.values()]
-        return {key: sum(one[key] for one in stats) for key in stats[0]} if stats else {}
+        if not stats:
+            return {}
+        return {key: sum(tree_stats[key] for tree_stats in stats) for key in stats[0]}
 
     def warn(self, code: str, text: str) -> None:
         """Add a warning: to the findings for a job on this machine, and to the notes for a job in a
@@ -221,7 +226,7 @@ class RestoreReport:
             }
         tree = next(iter(self.node_facts.values()), RestoredTree())
         seconds = dict(self.phase_durations) if self.incarnation else {}  # a plan has none
-        seconds.pop(Phase.COMPLETE, None)  # mostly cleaning up, which this field never counted
+        seconds.pop(Phase.COMPLETE, None)  # `phase_seconds` leaves out this phase, which mostly cleans up
         return common | {
             "pid": tree.get("pid", 0),
             "log": tree.get("log", ""),

@@ -71,7 +71,10 @@ def restore(
     if not request.is_placed:
         executor.check_restore(commit)
     _refuse_if_original_runs(commit)
+
+    # With `strict_start`, this raises for a job that could not be taken again.
     start_findings.to_record(commit.job, request.findings, strict=executor.settings.strict_start)
+
     options = {
         "files": request.files.value,
         "redirect_to": str(request.redirect_to) if request.redirect_to else None,
@@ -83,6 +86,7 @@ def restore(
         if request.within:
             details["within"] = request.within
     report = RestoreReport(commit.job, commit.snapshot, executor.in_cluster)
+
     with executor.session("restore", commit.job, details, progress):
         time_since_snapshot = lost_time(request, commit, executor.store, in_cluster=executor.in_cluster)
         later_files = PostSnapshotFilesReview(
@@ -122,9 +126,14 @@ def _refuse_if_original_runs(commit: Commit) -> None:
         original["pid"], original["starttime"], original["boot"], original.get("space", space)
     ):
         raise OriginalRunsError(snapshot=commit.snapshot, pid=original["pid"])
-    job = summary.get("job")  # of another state directory, or of a container that shares its folder
+
+    # The job may run under another state directory, or in a container that shares its folder.
+    job = summary.get("job")
+    if not job:
+        return
+    status_file = Path(job["status"])
     # cw-init outlives its job, so the job runs only until its status file is written.
-    if job and init_holds_lock(status := Path(job["status"])) and not status.exists():
+    if init_holds_lock(status_file) and not status_file.exists():
         raise JobOutOfSightError(job=commit.job)
 
 
@@ -147,16 +156,24 @@ def _node_requests(
             {**record, **container_fields(target, record.get("labels", {}), placement)}
             for target, record in zip(request.into, records, strict=True)
         ]
-    # In the record, which older agents accept with any fields. A job on nodes has a record of its own.
+    # A job on nodes keeps the job-wide findings in its own record, not in those of its trees.
     findings = [] if executor.in_cluster else [finding.to_json() for finding in request.findings]
     start: StartChecks = {"findings": findings, "strict": executor.settings.strict_start}
-    return [
-        NodeRestoreRequest(
+
+    node_requests = []
+    for tree, node in enumerate(commit.nodes):
+        addresses = None
+        if placement:
+            addresses = AddressTables(
+                placement.trees[tree].own, placement.peers, placement.endpoints, redirects
+            )
+        node_request = NodeRestoreRequest(
             commit.job,
             tree,
             commit.snapshot,
             node.ref,
             placed.incarnation,
+            # These fields travel in the tree's record, which older agents accept with any fields.
             {
                 **records[tree],
                 "start": start,
@@ -167,13 +184,11 @@ def _node_requests(
             request.redirect_to,
             executor.settings.trust,
             plan_only,
-            AddressTables(placement.trees[tree].own, placement.peers, placement.endpoints, redirects)
-            if placement
-            else None,
+            addresses,
             request.into[tree].placeholder if request.into else None,
         )
-        for tree, node in enumerate(commit.nodes)
-    ]
+        node_requests.append(node_request)
+    return node_requests
 
 
 def _run_phases(
@@ -190,7 +205,8 @@ def _run_phases(
                 executor.check_holds()
         if phase is Phase.FETCH:
             placed.confirm()
-        if phase is Phase.SKELETON:  # from the next phase on, the nodes don't wait for long
+        if phase is Phase.SKELETON:
+            # This may be slow, and from the next phase on the nodes don't wait for long.
             plans = driver.result.results(restore_messages.PLAN)
             later_files.read_plans(plans)
             if later_files.entries:
@@ -208,13 +224,15 @@ def _run_phases(
 
 
 def _keep_start_findings(request: RestoreRequest, executor: Executor, report: RestoreReport) -> None:
+    """Put what would make later takes fail into the report, and into the record of a job on nodes."""
     findings = list(request.findings) if executor.in_cluster else []
     for participant, facts in report.node_facts.items():
         findings += start_findings.from_record(
             facts.get("start_findings", ()), participant if executor.in_cluster else ""
         )
     report.start_findings = start_findings.to_record(report.job, findings, strict=False)
-    if findings and executor.in_cluster and executor.op:
+    has_cluster_record = executor.in_cluster and executor.op  # a dry run has no `op`
+    if findings and has_cluster_record:
         with dropping(OSError, CwError):  # no reason to fail a restore whose job runs
             job = executor.store.cluster.find(report.job)
             if job:
@@ -243,13 +261,16 @@ def _fill_report(placed: RestorePlacement, done: OperationResult, report: Restor
     report.incarnation = placed.incarnation
     report.phase_ends = done.times
     report.phase_durations = done.durations
-    report.trees = [
-        {"tree": t.tree, "from": t.old_node, "to": t.node, "addresses": t.own}
-        for t in (placed.placement.trees if placed.placement else ())
-    ]
-    report.notes += placed.placement.notes if placed.placement else []
+    report.trees = []
+    if placed.placement:
+        report.trees = [
+            {"tree": tree.tree, "from": tree.old_node, "to": tree.node, "addresses": tree.own}
+            for tree in placed.placement.trees
+        ]
+        report.notes += placed.placement.notes
     for participant in participant_names(placed.nodes):
-        report.node_facts[participant] = facts = _restored_tree(done, participant)
+        facts = _restored_tree(done, participant)
+        report.node_facts[participant] = facts
         report.notes += [
             f"{participant}: {note}" if report.in_cluster else note for note in facts.get("notes", [])
         ]

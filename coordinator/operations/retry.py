@@ -43,17 +43,25 @@ class Attempt:
         undone its part.
         """
         done = self.conducted
-        if (
-            done is None
-            or done.silent
-            or done.barrier.outcome not in (BarrierOutcome.ABORTED, BarrierOutcome.LOST)
-        ):
+        if done is None:  # it failed before its first phase
             return None
-        causes = [*done.errors.values(), *([done.raised] if done.raised else [])]
-        causes = [cause for cause in causes or [error] if not _follows_another(cause)]
-        found = [cause for failure in causes if (cause := _transient(failure))]
-        unharmed = error.exit_code in (ExitCode.ABORTED, ExitCode.LOST) and error.code != "job-ended"
-        return found[0] if unharmed and found and len(found) == len(causes) else None
+        if done.silent:  # a participant may not have undone its part
+            return None
+        if done.barrier.outcome not in (BarrierOutcome.ABORTED, BarrierOutcome.LOST):
+            return None
+        job_runs_on = error.exit_code in (ExitCode.ABORTED, ExitCode.LOST) and error.code != "job-ended"
+        if not job_runs_on:
+            return None
+
+        errors: list[Exception] = list(done.errors.values())
+        if done.raised:
+            errors.append(done.raised)
+        root_causes = [cause for cause in errors or [error] if not _follows_another(cause)]
+        transient_causes = [_transient(cause) for cause in root_causes]
+        # A single lasting cause would end the next attempt too.
+        if transient_causes and all(transient_causes):
+            return transient_causes[0]
+        return None
 
 
 def _follows_another(error: BaseException) -> bool:
@@ -67,9 +75,9 @@ def _transient(error: BaseException | None) -> CwError | None:
     while isinstance(error, CwError):
         if error.retry == Retry.AT_ONCE:
             return error
-        error = (
-            None if error.__cause__ is error else error.__cause__
-        )  # a migration's refusal is its own cause
+        if error.__cause__ is error:  # a migration's refusal is its own cause
+            return None
+        error = error.__cause__
     return None
 
 

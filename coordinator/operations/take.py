@@ -1,7 +1,12 @@
-"""Take a job: pause all its trees at one instant, store them, and then write one commit."""
+"""Take a job: pause all its trees at one instant, store them, and then write one commit.
+
+`_take` is the main path. The nodes do the work, phase by phase (docs/internals/take-and-restore.md). The
+coordinator checks their results between the phases, and commits at the end.
+"""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cache, partial
@@ -77,18 +82,18 @@ def _attempt(
 ) -> TakeReport:
     options = {name: getattr(request, name) for name in ("stop", "name", "force", "collapse", "gpu")}
     report = TakeReport(request.job, nodes=executor.nodes, retries=attempt.earlier, notes=attempt.notes)
-    with executor.session(
-        "take", request.job, {**executor.check_take(request), "options": options}, progress
-    ):
+    details = {**executor.check_take(request), "options": options}
+    with executor.session("take", request.job, details, progress):
         assert executor.op is not None
         try:
             _take(request, executor, repository, report, attempt)
         except InterruptedBySignalError as error:
             raise TakeAbortedError(cause=error.message, fix="take again.") from error
         except CwError as error:
-            if not report.snapshot and (kept := read_recoverable(executor.op.folder)):
+            recoverable = None if report.snapshot else read_recoverable(executor.op.folder)
+            if recoverable:
                 error.evidence.append(
-                    f"{kept['snapshot']} is not durable, but stays recoverable from the caches"
+                    f"{recoverable['snapshot']} is not durable, but stays recoverable from the caches"
                 )
             raise
         finally:
@@ -110,7 +115,8 @@ def plan_take(request: TakeRequest, executor: Executor) -> TakePlan:
     plans = {name: done.results(take_messages.PLAN)[name] for name in participant_names(executor.nodes)}
     findings = executor.filter_findings(request.job, {name: plan["findings"] for name, plan in plans.items()})
     for name, node in zip(plans, executor.nodes, strict=True):
-        findings[name] += [repository_refusals[node].to_json()] if node in repository_refusals else []
+        if node in repository_refusals:
+            findings[name].append(repository_refusals[node].to_json())
     plans = {name: {**plan, "findings": findings[name]} for name, plan in plans.items()}
     return TakePlan(request.job, plans, executor.tree_report)
 
@@ -145,6 +151,7 @@ def _phase_driver(
         node_requests = [
             replace(node_request, nccl=executor.settings.nccl_timeout) for node_request in node_requests
         ]
+
     step_wait = deadlines.step_wait(executor.settings.step_wait, stop=request.stop)
     search = QuiesceSearch(*deadlines.quiesce_limits(executor.settings.nccl_timeout))
     rounds = QuiesceRounds(search, step_wait)
@@ -163,31 +170,39 @@ def _take(
     request: TakeRequest, executor: Executor, repository: Repository, report: TakeReport, attempt: Attempt
 ) -> None:
     executor.stage("preflight")
-    # First: a store that does not answer must cost the job nothing.
+    # The repository is read first: if it does not answer, that must cost the job nothing.
     if request.name is not None:
         repository.check_name_free(request.name)
     last_commit = _previous_snapshot(request, executor, repository)
     checks = NodeChecks()
     groups = _groups(request.job, executor, last_commit)
-    nodes_find_chunks = bool(groups) or not executor.in_cluster  # or an agent is too old to find known chunks
+    # The nodes look up which chunks are stored already. If an agent is too old for that, there are no groups,
+    # and the coordinator needs the repository's index.
+    nodes_find_chunks = bool(groups) or not executor.in_cluster
     index = ChunkIndex(()) if nodes_find_chunks else repository.load_index()
     previous = _previous_trees(last_commit, len(executor.nodes), groups) if nodes_find_chunks else []
     caches = executor.replication(repository, last_commit, report.notes)
-    cache_entry = caches.entry if caches and not caches.why_not and not request.stop else ""
+    cache_entry = ""  # empty: the nodes write straight to the repository
+    if caches:
+        bypasses_caches = caches.why_not or request.stop
+        cache_entry = "" if bypasses_caches else caches.entry
     driver = _phase_driver(request, executor, repository, index, cache_entry, groups, previous)
     report.local = executor.tree_report
     attempt.conducted = driver.result
 
     @cache
     def pending_commit() -> Commit:
+        """Build the commit, only once: the caches and the repository must get the same snapshot id."""
         _fill_report(request, executor, driver.result, report)
         return _build_commit(request, executor, report, caches.before if caches else (), groups)
 
     @cache
     def check_commit_size() -> None:
-        opened = [one["record"] for one in driver.result.results(take_messages.OPEN).values()]
-        prepared = [one.get("record") for one in driver.result.results(take_messages.PREPARED).values()]
-        refuse_large_commit(opened or prepared, executor.record_size(request.job))
+        open_results = driver.result.results(take_messages.OPEN).values()
+        prepared_results = driver.result.results(take_messages.PREPARED).values()
+        records = [tree["record"] for tree in open_results]
+        early_records = [tree.get("record") for tree in prepared_results]  # with GPUs, OPEN is in the pause
+        refuse_large_commit(records or early_records, executor.record_size(request.job))
 
     def before_phase(phase: Phase) -> None:
         if phase in (Phase.CUT, Phase.LOCK, Phase.STOP):  # the first of them begins the pause
@@ -212,6 +227,7 @@ def _take(
             report.paused_at = round(runtime.time(), 3)
 
     def conclude(_done: OperationResult) -> bool:
+        """Commit the snapshot. Return whether it can be restored, so that `--stop` may kill the trees."""
         if executor.in_cluster:
             defer_signals()  # all nodes have stored their part: too much to throw away
         executor.stage("commit")
@@ -238,6 +254,7 @@ def _take(
         if caches.why_not and not request.stop:
             report.notes.append(f"the snapshot is durable, but not cached: {caches.why_not}")
     executor.raise_take_failure(done, report.snapshot)
+
     if request.stop:
         obstacles = restore_obstacles(report.findings)
         if obstacles:
@@ -249,7 +266,8 @@ def _take(
         report.stopped_job = not survivor_notes
         if caches:
             caches.drop_older()
-    else:  # in case a command has died before it could
+    else:
+        # The command that started or moved the job may have died before it set up the mirror.
         report.notes += executor.set_up_mirror(request.job)
     for remark in notes_of_take(repository, request.job, report.snapshot):
         report.warn("clocks", remark)
@@ -270,12 +288,10 @@ def _previous_snapshot(request: TakeRequest, executor: Executor, repository: Rep
     if last_commit:
         require_kind(last_commit, EntryKind.SNAPSHOT)
     incarnation, restored_from = executor.origin(request)
-    if (
-        last_commit
-        and restored_from
-        and restored_from != last_commit.snapshot
-        and last_commit.incarnation != incarnation
-    ):
+    if not last_commit or not restored_from:
+        return last_commit
+    # If this incarnation has not been taken yet, its memory is closest to the snapshot that it came from.
+    if last_commit.incarnation != incarnation and restored_from != last_commit.snapshot:
         return previous_commit(repository, request.job, restored_from)
     return last_commit
 
@@ -308,7 +324,8 @@ def refuse_large_commit(records: Sequence[JobRecordJson | None], job_size: int =
     """
     size = job_size + len(canonical(summary_of_records(records))) + _COMMIT_BYTES_PER_TREE * len(records)
     if size > MAX_COMMIT_SIZE:
-        error = CommitTooLargeError(size=-(-size >> 20), trees=len(records), limit=MAX_COMMIT_SIZE >> 20)
+        size_mib = math.ceil(size / (1 << 20))
+        error = CommitTooLargeError(size=size_mib, trees=len(records), limit=MAX_COMMIT_SIZE >> 20)
         if job_size > size / 2:
             error.evidence.append(f"the job's record has {job_size >> 20} MiB, and grows with each restore")
             error.fix = "start the job anew from a checkpoint of its own. That forgets its former addresses."
@@ -316,7 +333,10 @@ def refuse_large_commit(records: Sequence[JobRecordJson | None], job_size: int =
 
 
 def _groups(job: str, executor: Executor, last_commit: Commit | None) -> list[list[int]]:
-    """Return the groups of trees that share their claims; none if the coordinator answers all claims."""
+    """Return the groups of trees that settle among themselves who uploads a chunk that several have.
+
+    There are no groups if the coordinator settles that for all.
+    """
     if not executor.claims_in_groups(job):
         return []
     if last_commit is None:
@@ -347,9 +367,10 @@ def _fill_report(request: TakeRequest, executor: Executor, done: OperationResult
         report.node_facts[name].pop("unmarked_after", None)  # only for the commit's check
         resumed = _pause_end(done, name)
         report.node_times[name] = resumed["times"]
-        if report.local is None:  # else they are among its findings
+        if report.local is None:  # a local report has these notes among its findings
             report.notes += [f"{name}: {note}" for note in resumed.get("notes", [])]
     if not request.stop:
+        # `went` is when the tree resumed, in seconds since it was stopped.
         report.pause_seconds = max(times["went"] for times in report.node_times.values())
 
 

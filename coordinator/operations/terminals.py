@@ -33,13 +33,14 @@ def repeat_if_unread(dumps: Iterable[DumpResult], attempt: Attempt, *, gpu: bool
     read, like keys that somebody has typed into a training's window. A second pause of GPUs costs too much
     for the same guess.
 
-    :param ends_job: only the dump would be left of the tree, so the operation never goes on (P6).
+    :param ends_job: only the dump would be left of the tree, so the operation must never go on.
     """
     terminals = [terminal for dump in dumps for terminal in dump.get("unread_terminals", ())]
     repeated = any(earlier["code"] == TerminalInUseError.code for earlier in attempt.earlier)
     is_last = len(attempt.earlier) + 1 == ATTEMPTS
     may_repeat = not (gpu or repeated or is_last)
-    if terminals and (may_repeat or ends_job):
+    must_abort = may_repeat or ends_job
+    if terminals and must_abort:
         error = TerminalInUseError(evidence=terminals)
         if gpu:
             error.retry = Retry.AFTER_FIX

@@ -1,4 +1,8 @@
-"""Tells a restore's nodes for how long the job ran after its snapshot, and reports what they find."""
+"""The coordinator's part in finding the files that a job made after the snapshot that is being restored.
+
+The restored job repeats that work, and may fail at a checkpoint that exists already. The coordinator tells
+the nodes from when to when the job ran on, and reports the files that they find from that time.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +32,7 @@ from cw_snapshot.storage.catalog.repository import Repository
 from cw_snapshot.storage.format.commit import Commit
 
 _log = logging.getLogger(__name__)
-_NAMED = 8
+_MAX_NAMES_SHOWN = 8
 
 
 def lost_time(
@@ -36,23 +40,29 @@ def lost_time(
 ) -> TimeSinceSnapshot:
     """Return from when to when the job has run after a snapshot. Call it before the job's record changes."""
     take = summary_of(commit).get("take", {})
-    since = (take.get("paused_at") or commit.created.timestamp()) + (take.get("pause_seconds") or 0)
-    last: JobRecord | ClusterJob | None = request.replaces
+    paused_at = take.get("paused_at") or commit.created.timestamp()
+    since = paused_at + (take.get("pause_seconds") or 0)
+
+    last_record: JobRecord | ClusterJob | None = request.replaces
     end = request.ended_by
     with dropping(CwError, OSError):  # this machine does not know the job
         if not in_cluster:
             view = store.find(commit.job)
-            last = view.record
+            last_record = view.record
             end = ended_at(view)
-        elif last is None:
-            last = store.cluster.find(commit.job)
-            end = store.cluster.ended_by(last) if last else None
-    # An end before the snapshot is that of an earlier incarnation. Then all that we know is that it is over.
-    is_current = last is not None and last.incarnation >= commit.incarnation
+        elif last_record is None:
+            last_record = store.cluster.find(commit.job)
+            end = store.cluster.ended_by(last_record) if last_record else None
+
+    # A record from before the snapshot has the end of an earlier incarnation. Then we know only that the job
+    # has ended by now.
+    is_current = last_record is not None and last_record.incarnation >= commit.incarnation
     until = end if end and is_current else runtime.time()
+
+    # The work that is lost began when the job last went on from the snapshot's state.
     worked_from = since
-    if last and last.restored_from == commit.snapshot:
-        worked_from = datetime.fromisoformat(last.started).timestamp()
+    if last_record and last_record.restored_from == commit.snapshot:
+        worked_from = datetime.fromisoformat(last_record.started).timestamp()
     elif take.get("pause_seconds") is None:  # `take --stop`
         worked_from = until
     return {"since": since, "until": until, "seconds": max(0.0, until - worked_from)}
@@ -69,8 +79,8 @@ class PostSnapshotFilesReview:
         store: JobRecords,
         repository: Repository,
     ) -> None:
-        self._moves = files is FilePolicy.SET_ASIDE
-        self._ask_for_others = partial(folders_of_others, commit, lost["since"], store, repository)
+        self._sets_aside = files is FilePolicy.SET_ASIDE
+        self._find_folders_of_others = partial(folders_of_others, commit, lost["since"], store, repository)
         self._checkpoints: list[str] = []
         self.entries: list[str] = []
         self.notes: list[str] = []
@@ -83,32 +93,37 @@ class PostSnapshotFilesReview:
         self.notes = []
         if self.entries:
             self.notes.append(
-                f"made in the job's folders after the snapshot: {first_names(self.entries, _NAMED)}"
+                f"made in the job's folders after the snapshot: {first_names(self.entries, _MAX_NAMES_SHOWN)}"
             )
-        if self._checkpoints and not self._moves:
+        if self._checkpoints and not self._sets_aside:
             self.notes.append(
                 "a job may fail at a checkpoint that exists already; `--files set-aside` moves it away"
             )
         unsearched = sorted({path for later in results for path in later["unfinished"]})
-        if unsearched and self._moves:
+        if unsearched and self._sets_aside:
             self.notes.append(
-                f"the search for later checkpoints has left out {first_names(unsearched, _NAMED)}"
+                f"the search for later checkpoints has left out {first_names(unsearched, _MAX_NAMES_SHOWN)}"
             )
-        older = [name for name, plan in plans.items() if "later" not in plan]
-        if older and self._moves:
-            self.notes.append(
-                f"the agent of {first_names(older, _NAMED)} is too old to set checkpoints aside"
-            )
+        with_old_agents = [name for name, plan in plans.items() if "later" not in plan]
+        if with_old_agents and self._sets_aside:
+            names = first_names(with_old_agents, _MAX_NAMES_SHOWN)
+            self.notes.append(f"the agent of {names} is too old to set checkpoints aside")
 
     def node_input(self) -> PostSnapshotInput:
-        message: PostSnapshotInput = {"later_entries": first_names(self.entries, _NAMED)}
-        if not (self._moves and self._checkpoints):
+        """Return what the nodes need before they change files, such as the folders of other jobs."""
+        message: PostSnapshotInput = {"later_entries": first_names(self.entries, _MAX_NAMES_SHOWN)}
+        if not (self._sets_aside and self._checkpoints):
             return message
         try:
-            asking = runtime.in_background(self._ask_for_others)
-            message["other_jobs"] = asking.result(deadlines.GIVE_UP.total_seconds())
+            search = runtime.in_background(self._find_folders_of_others)
+            message["other_jobs"] = search.result(deadlines.GIVE_UP.total_seconds())
         except (CwError, OSError) as error:  # a TimeoutError too. It must not keep the job down
-            why = error.message if isinstance(error, CwError) else str(error) or "no answer in time"
+            if isinstance(error, CwError):
+                why = error.message
+            elif str(error):
+                why = str(error)
+            else:
+                why = "no answer in time"
             self.notes.append(f"no checkpoint is set aside, since the other jobs can't be listed: {why}")
             _log.info("%s", self.notes[-1])
         return message

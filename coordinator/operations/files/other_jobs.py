@@ -41,6 +41,8 @@ def folders_of_others(
             folders_by_job[record.id] = folders.of_commands(
                 [record.folder], [record.command], (), record.mentioned_paths
             )
+
+    # The repository also knows jobs of which the store has no record.
     newest_snapshots = {ref.job: ref for ref in repository.list_snapshots() if ref.job != commit.job}
     for job, ref in newest_snapshots.items():
         # A snapshot from after the end that we know of is from another machine.
@@ -51,7 +53,7 @@ def folders_of_others(
             continue
         other_commit = repository.read_commit(ref)
         if owner_of_commit(other_commit) == owner and kind_of(other_commit) is EntryKind.SNAPSHOT:
-            # It shows what a launch script has passed on, and which files are open.
+            # A tree's metadata shows the arguments that a launch script has passed on, and the open files.
             (tree,) = metadata_of_trees(repository, replace(other_commit, nodes=other_commit.nodes[:1]))
             folders_by_job[job] = folders.merged(folders.of_tree(tree), folders_by_job.get(job))
     return folders_by_job

@@ -47,12 +47,14 @@ def refused_files(
 ) -> list[str]:
     """Return a line for each file at which a restore would be refused.
 
-    What can't be asked counts as no refusal. The restore checks everything again, and the job must not stay
-    down for an old agent.
+    A node that can't be asked refuses nothing. The restore checks everything again, and the job must not stay
+    down because of an old agent.
 
     :param places: the node of each tree, and the pid of a waiting container's standby, or 0.
     :param choices: the values of `--files` that the restore may have.
     """
+    nodes = [node for node, _ in places]
+    standby_pids = [pid for _, pid in places]
     records = [record or {} for record in records_of(summary_of(commit))]
     terms = {
         tree: FileCheckTerms(
@@ -62,7 +64,7 @@ def refused_files(
             log=records[tree].get("log", ""),
             files=[choice.for_open_files.value for choice in choices],
             trust=settings.trust,
-            standby=places[tree][1],
+            standby=standby_pids[tree],
         )
         for tree in range(min(len(places), len(records), len(commit.nodes)))
     }
@@ -72,8 +74,8 @@ def refused_files(
     ) -> dict[int, AnswerT | CwError]:
         if not questions:
             return {}
-        with cluster.connect([places[tree][0] for tree in questions]) as clients:
-            calls = {tree: (clients[places[tree][0]], question) for tree, question in questions.items()}
+        with cluster.connect([nodes[tree] for tree in questions]) as clients:
+            calls = {tree: (clients[nodes[tree]], question) for tree, question in questions.items()}
             return ask_each(topic, calls, deadlines.GIVE_UP, only_reads=True)
 
     answers: dict[int, FileCheckAnswer | CwError] = {}
@@ -84,18 +86,20 @@ def refused_files(
         }
         stored_answers = ask(CHECK_STORED_FILES, questions)
         answers |= stored_answers
+        # Only the trees whose nodes could not read the metadata are left for the second question.
         terms = {tree: terms[tree] for tree, answer in stored_answers.items() if _needs_metadata(answer)}
         _log.info(
             "%d of %d trees need no metadata from us", len(stored_answers) - len(terms), len(stored_answers)
         )
     answers |= ask(CHECK_FILES, _questions_with_metadata(terms, commit, repository))
+
     lines = []
     unchecked = []
     for tree, answer in answers.items():
         if isinstance(answer, CwError):
             unchecked.append(answer.message)
         else:
-            lines += [f"{places[tree][0]}: {line}" for line in answer["refused"]]
+            lines += [f"{nodes[tree]}: {line}" for line in answer["refused"]]
     for why in merge_lines(unchecked):
         _log.info("files are not checked before the restore: %s", why)
     return lines
@@ -104,10 +108,11 @@ def refused_files(
 def _stored_question(
     terms: FileCheckTerms, commit: Commit, repository: Repository, settings: Settings
 ) -> StoredFilesQuestion:
+    """Return a question that tells a node where to read its tree's metadata."""
     ref = commit.nodes[terms["tree"]].ref
     caches = None
     if isinstance(repository, CachedRepository):
-        # The rest of its group has only pages for it.
+        # The other trees of its group hold only pages for this tree, and the check reads no pages.
         without_peers = replace(ref, peers=())
         caches = repository.cache_locations(commit.snapshot, without_peers, knows_shares=True).to_json()
     return {

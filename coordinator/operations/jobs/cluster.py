@@ -116,15 +116,17 @@ class ClusterJobHandle(JobHandle):
         """
         deadline = runtime.monotonic() + deadlines.SLOW_NODE.total_seconds()
         last_message = ""
-        while slow := jobs.describe_nodes_patiently(self.id, self._cluster)[1]:
-            evidence = [f"{node}: {ProbeResult.LISTENS.value}" for node in slow]
+        while True:
+            _, slow_nodes = jobs.describe_nodes_patiently(self.id, self._cluster)
+            if not slow_nodes:
+                return
+            evidence = [f"{node}: {ProbeResult.LISTENS.value}" for node in slow_nodes]
             if runtime.monotonic() > deadline:
                 raise NodesMayRunJobError(job=self.id, evidence=evidence)
-            if last_message != (
-                last_message
-                := f"waiting, since {self.id} may still run on {'; '.join(merge_lines(evidence))}"
-            ):
-                self.environment.log(last_message)
+            message = f"waiting, since {self.id} may still run on {'; '.join(merge_lines(evidence))}"
+            if message != last_message:
+                last_message = message
+                self.environment.log(message)
 
     def start(
         self, request: StartRequest, interface: str | None = None, assume_dead: Sequence[str] = ()
@@ -163,6 +165,8 @@ class ClusterJobHandle(JobHandle):
         """
         from cw_snapshot.coordinator.cluster.caches.snapshots import CachedSnapshots
 
+        # Record the stop before the kill, so that no recovery brings the job back. If the store is away, the
+        # trees are ended all the same.
         record = None
         epoch = 0
         outage = None
@@ -176,6 +180,7 @@ class ClusterJobHandle(JobHandle):
                 record = self._records.mark_stop_requested(record)
         except ClusterStoreUnreachableError as error:
             outage = error
+
         # Later commands will trust `stopped`, so the targets of an undecided migration must answer too.
         required_nodes = partial(jobs.nodes_that_may_run, self._records, record)
         recorded_nodes = record.nodes if record else []
@@ -187,14 +192,14 @@ class ClusterJobHandle(JobHandle):
                 self._records.mark_stopped(record)
             except ClusterStoreUnreachableError as error:
                 outage = error
+
         if outage:
             ended_on = nodes_text(dict.fromkeys(node for node, _ in trees))
-            raise (
-                StopUnrecordedError(job=self.id, nodes=ended_on, evidence=[outage.message])
-                if ended_on
-                else outage
-            )
+            if not ended_on:
+                raise outage
+            raise StopUnrecordedError(job=self.id, nodes=ended_on, evidence=[outage.message])
         if record is None and not trees:
+            # The cluster does not know the id, so it can only be a job of this machine.
             return LocalJobHandle(self.id, self.environment).stop(grace, assume_dead)
         CachedSnapshots(self.environment.settings, self.id).job_stopped()
         nodes = [node for node, _ in trees]
@@ -203,8 +208,9 @@ class ClusterJobHandle(JobHandle):
         return JobReport(document, f"{self.id} has ended on {where}")
 
     def _fence(self, record: ClusterJob) -> int:
-        """Take over from commands that have lost their hold on the job, and return our epoch. Return 0 if a
-        command is at work, which must not keep the job from being stopped.
+        """Make the nodes reject commands that have lost their hold on the job, and return our epoch.
+
+        Return 0 if another command holds the job: that must not keep the job from being stopped.
         """
         if self._records.shared:
             with dropping(BusyError), self._records.lock(self.id):
@@ -232,13 +238,18 @@ class ClusterJobHandle(JobHandle):
         job_end = wait.wait(self._records, self._record(), self._cluster, env.log)
         text = f"{self.id} has ended on all its nodes"
         return JobExit(
-            job_end.to_json(), text, job_end.exit_code, job_end.job.started, job_end.exit_code != 0
+            job_end.to_json(),
+            text,
+            job_end.exit_code,
+            job_end.job.started,
+            maybe_killed=job_end.exit_code != 0,
         )
 
     @contextmanager
     def log_readers(self, nodes: Sequence[str] = ()) -> Iterator[dict[str, ReadLog]]:
         job = self._record()
         if self._records.outage(self.id):
+            # The record is then a local copy, which the nodes must confirm.
             job = current_record(self._records, job, self._cluster)
             trees = jobs.tree_states(job, self._cluster)
             doubt = doubt_about_copy(self._records, job, trees, self._cluster)
@@ -257,7 +268,9 @@ class ClusterJobHandle(JobHandle):
 
             def nodes_now() -> list[str]:
                 latest_record = current_record(self._records, job, cluster)
-                return (latest_record if latest_record.incarnation == job.incarnation else job).nodes
+                if latest_record.incarnation == job.incarnation:
+                    return latest_record.nodes
+                return job.nodes
 
             tree_nodes = nodes_now()
 
@@ -267,7 +280,7 @@ class ClusterJobHandle(JobHandle):
                     tree_nodes = nodes_now()
                 node = tree_nodes[tree]
                 block: LogBlock = client_of(node).log(job.id, tree, offset, tail)
-                if block.ended:  # on this node; it may only have migrated
+                if block.ended:  # the tree has ended on this node, but may have migrated to another
                     tree_nodes = nodes_now()
                 return replace(block, ended=block.ended and tree_nodes[tree] == node)
 

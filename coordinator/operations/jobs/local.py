@@ -33,7 +33,7 @@ class LocalJobHandle(JobHandle):
         return None
 
     def current_nodes(self) -> None:
-        self.environment.store.find(self.id)
+        self.environment.store.find(self.id)  # raises if there is no such job
 
     def refuse_if_running(self, assume_dead: Sequence[str] = ()) -> None:
         self.environment.store.refuse_if_running(self.id)
@@ -44,9 +44,8 @@ class LocalJobHandle(JobHandle):
             cluster_job = env.store.cluster.find(self.id)
             if cluster_job is None:
                 return
-        except (
-            ClusterStoreUnreachableError
-        ) as error:  # a job of one machine needs no store; the nodes know what runs
+        except ClusterStoreUnreachableError as error:
+            # A job of one machine needs no store, and the nodes know what runs on them.
             log_dropped(error)
             cluster_job = None
         if env.settings.cluster is not None:
@@ -114,9 +113,13 @@ class LocalJobHandle(JobHandle):
 
     def wait(self) -> JobExit:
         view = termination.wait(self.environment.store, self.id)
-        status = int(ExitCode.INTERNAL) if view.state is JobState.LOST else view.exit_code or 0
+        status = view.exit_code or 0
+        if view.state is JobState.LOST:
+            status = int(ExitCode.INTERNAL)
         text = f"{self.id} {view.describe()}"
-        return JobExit(to_json(view), text, status, view.record.started, view.signal == signal.SIGKILL)
+        return JobExit(
+            to_json(view), text, status, view.record.started, maybe_killed=view.signal == signal.SIGKILL
+        )
 
     @contextmanager
     def log_readers(self, nodes: Sequence[str] = ()) -> Iterator[dict[str, ReadLog]]:
@@ -124,7 +127,7 @@ class LocalJobHandle(JobHandle):
 
         if nodes:
             raise UsageError(what=f"{self.id} is not a job on several nodes; omit --node")
-        self.environment.store.find(self.id)
+        self.environment.store.find(self.id)  # raises if there is no such job
         yield {"": partial(read_log, self.environment.store, self.id)}
 
     def link_counters(self) -> tuple[dict[str, list[dict[str, Any]]], list[str]]:

@@ -75,8 +75,11 @@ class TwoPhaseCommit:
         self._jobs = jobs
         self._cluster = cluster
         self._open: OpenMigration | None = None
+        """The migration, from the order to prepare until all its phases are done."""
         self._announced: OpenMigration | None = None
+        """The migration as it was planned before the pause."""
         self._prepared: OpenMigration | None = None
+        """The migration as the nodes were asked to prepare it. Unlike `_open`, it is never cleared."""
         self.unrecorded: CwError | None = None
         """Why the store did not take the last write. The migration then stays open there, and the next
         command that reads the job's record finishes it.
@@ -84,6 +87,7 @@ class TwoPhaseCommit:
 
     @contextmanager
     def _recording(self) -> Iterator[None]:
+        """Keep the store's error in :attr:`unrecorded`, in place of raising it."""
         self.unrecorded = None
         try:
             yield
@@ -121,8 +125,10 @@ class TwoPhaseCommit:
 
     def job_after(self, settled: SettledMigration | None) -> ClusterJob | None:
         """Return the job's record after a commit that the store has not taken; else None."""
-        went = settled is None or settled.verdict is MigrationOutcome.WENT
-        return self._prepared.job_after if self._prepared and self.unrecorded and went else None
+        if not self._prepared or not self.unrecorded:
+            return None
+        is_committed = settled is None or settled.verdict is MigrationOutcome.WENT
+        return self._prepared.job_after if is_committed else None
 
     def conclude(
         self, barrier: Barrier, *, committed: bool, patience: timedelta = deadlines.GO
@@ -147,6 +153,8 @@ class TwoPhaseCommit:
                     self._jobs.close_migration(self._open.job)
             self._open = None
             return None
+
+        # If we don't know the outcome, `settle` asks the nodes for it.
         known_outcome = None
         if committed:
             known_outcome = MigrationOutcome.WENT

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
+from itertools import chain
 from typing import Any
 
 from cw_snapshot.coordinator.cluster import gpu_nodes
@@ -48,7 +49,9 @@ from cw_snapshot.snapshot.preflight.job.job_checks import GPU_CODE
 
 _MAX_STANDBYS_SHOWN = 8
 _PROBED_PATHS = 3
-"""For each migrating tree. Rank 0 may have thousands, but a cluster has one kind of network."""
+"""How many network paths are probed for each migrating tree. Rank 0 may have thousands, but a few suffice,
+since a cluster has one kind of network.
+"""
 
 
 class NoStandbyError(CwError):
@@ -117,14 +120,15 @@ def _why_unfit(standby: Standby, job: ClusterJob, tree: int, request: MigrationR
         return "is on a node that the job is to leave"
     if request.destinations and standby.node not in request.destinations:
         return "would fit, but --to does not name its node"
-    return (
-        "is needed for another tree" if request.destinations else "is on a drained node, or is already in use"
-    )
+    if request.destinations:
+        return "is needed for another tree"
+    return "is on a drained node, or is already in use"
 
 
 class ContainerMoves:
     """The containers that one migration's trees leave and enter.
 
+    :param alone: the job has one container, so only its node has its record.
     :raises CwError: a tree does not run behind a standby, or no standby waits for it.
     """
 
@@ -143,15 +147,10 @@ class ContainerMoves:
             raise ContainerMigrationError(job=job.id)
         self._node_keeps_record = alone or not executor.store.cluster.shared
         record_of_node = self._old_containers[0]["job"]
-        if (
-            self._node_keeps_record
-            and record_of_node
-            and any(
-                record_of_node[field] != getattr(job, field)
-                for field in ("incarnation", "nodes", "redirects")
-            )
-        ):
-            raise JobRecordStaleError(job=job.id, node=job.nodes[0])
+        if self._node_keeps_record and record_of_node:
+            compared_fields = ("incarnation", "nodes", "redirects")
+            if any(record_of_node[field] != getattr(job, field) for field in compared_fields):
+                raise JobRecordStaleError(job=job.id, node=job.nodes[0])
         self.into = self._choose(request)
         """The standby that receives each migrating tree."""
 
@@ -168,7 +167,9 @@ class ContainerMoves:
             waiting = self._in_service(waiting)
         chosen = {}
         slurm_job = job.labels.get(JOB_LABEL)
-        for tree, node in ((tree, node) for tree, node in enumerate(job.nodes) if node in request.sources):
+        for tree, node in enumerate(job.nodes):
+            if node not in request.sources:
+                continue
             candidates = (
                 standby for standby in waiting if named_destinations.get(node, standby.node) == standby.node
             )
@@ -177,6 +178,7 @@ class ContainerMoves:
                 where = named_destinations.get(node, "another node that is in service")
                 why = self._why_none_fits(request, tree)
                 raise NoStandbyError(job=job.id, tree=tree, trees=len(job.nodes), where=where, evidence=why)
+            # A tree of a Slurm job must not move into a container of another Slurm job.
             in_allocation = [
                 standby
                 for standby in fitting
@@ -195,28 +197,30 @@ class ContainerMoves:
         nodes = [node for node, state in states.items() if not (state.draining or state.off)]
         abilities = choice.checked_abilities(self._job.labels)
         without_verdict = gpu_nodes.lacking_verdict(abilities, self._executor.cluster, nodes, settings)
-        fit_nodes = set(nodes) - without_verdict.keys() or set(
-            nodes
-        )  # if all lack it, the migration's refusal says so
+        fit_nodes = set(nodes) - without_verdict.keys()
+        if not fit_nodes:
+            # Keep them all, so that the migration's refusal names the missing verdict.
+            fit_nodes = set(nodes)
         return [standby for standby in waiting if standby.node in fit_nodes]
 
     def _why_none_fits(self, request: MigrationRequest, tree: int) -> list[str]:
         """Return the named nodes that don't answer, and why each waiting container can't have the tree."""
         answers = describe_nodes(self._job.id, self._executor.cluster, ())
-        errors = (answers[node] for node in request.destinations if node in answers)
-        return [
-            *(error.message for error in errors if isinstance(error, CwError)),
-            *(
-                f"a container that waits on {standby.node} {_why_unfit(standby, self._job, tree, request)}"
-                for standby in standbys_in(answers)[:_MAX_STANDBYS_SHOWN]
-            ),
-        ]
+        named_answers = (answers[node] for node in request.destinations if node in answers)
+        reasons = [answer.message for answer in named_answers if isinstance(answer, CwError)]
+        for standby in standbys_in(answers)[:_MAX_STANDBYS_SHOWN]:
+            why = _why_unfit(standby, self._job, tree, request)
+            reasons.append(f"a container that waits on {standby.node} {why}")
+        return reasons
 
     @property
     def warnings(self) -> list[Finding]:
         """Return a warning for each chosen container that has GPUs, but a cw-standby without --gpu."""
-        found = (from_record(one.findings, f"the new container on {one.node}") for one in self.into.values())
-        return [finding for own in found for finding in own if finding.code == GPU_CODE]
+        warnings = []
+        for standby in self.into.values():
+            findings = from_record(standby.findings, f"the new container on {standby.node}")
+            warnings += [finding for finding in findings if finding.code == GPU_CODE]
+        return warnings
 
     def rerouting(self, facts: Mapping[str, wire.NodeFacts]) -> Rerouting:
         """Return the migration's address changes. A container with a network of its own counts as a node.
@@ -228,14 +232,16 @@ class ContainerMoves:
         network_names: dict[tuple[str, ...], str] = {}
 
         def network_of(node: str, container_interfaces: Interfaces | None, name: str) -> str:
-            addresses = {address for each in (container_interfaces or {}).values() for address in each}
-            if container_interfaces is None or addresses == {
-                a for one in facts[node].interfaces for a in one.addresses
-            }:
+            """Return the name of a container's network: the node's name if it uses the node's network."""
+            if container_interfaces is None:
                 return node
-            name = network_names.setdefault(
-                (node, *sorted(addresses or [name])), name
-            )  # a pod's containers share it
+            addresses = set(chain.from_iterable(container_interfaces.values()))
+            node_addresses = set(chain.from_iterable(nic.addresses for nic in facts[node].interfaces))
+            if addresses == node_addresses:
+                return node
+            # The containers of a pod have the same addresses, and so get the same name.
+            identity = (node, *sorted(addresses or [name]))
+            name = network_names.setdefault(identity, name)
             interfaces[name] = container_interfaces
             return name
 
@@ -248,9 +254,8 @@ class ContainerMoves:
             new_network = network_of(
                 standby.node, standby.target.interfaces, f"the new container {tree} on {standby.node}"
             )
-            if new_network in old_networks or (
-                old_networks[tree] not in moves and new_network in moves.values()
-            ):
+            receives_other_network = old_networks[tree] not in moves and new_network in moves.values()
+            if new_network in old_networks or receives_other_network:
                 raise UsageError(
                     what=f"tree {tree} would share the network of {new_network}; choose another node"
                 )
@@ -270,11 +275,10 @@ class ContainerMoves:
                 return FlowEnd(standby.node, tree, standby.target.key, address)
             return FlowEnd(self._job.nodes[tree], tree, "", address)
 
-        pairs = [
-            (end(tree, own), end(peer, theirs))
-            for tree in sockets
-            for own, peer, theirs in rerouting.peers(tree, sockets)[:_PROBED_PATHS]
-        ]
+        pairs = []
+        for tree in sockets:
+            for address, peer, peer_address in rerouting.peers(tree, sockets)[:_PROBED_PATHS]:
+                pairs.append((end(tree, address), end(peer, peer_address)))
         if not pairs:
             return [], []
         return check_container_flows(
@@ -297,7 +301,7 @@ class ContainerMoves:
         return {"alone": self.alone, "standby": key, "incarnation": self._job.incarnation}
 
     def first_part(self, after: ClusterJob) -> ContainerMigrationInfo:
-        """Return what the participant needs that has tree 0 after the commit."""
+        """Return the input for the participant that has tree 0 after the commit, and may keep the record."""
         return {"job": after.to_migration_json()} if self._node_keeps_record else {}
 
     def lost_nodes(self, job: ClusterJob) -> list[str]:
@@ -334,14 +338,11 @@ class ContainerMoves:
         if isinstance(store, KubernetesStore):
             new_nodes = {standby.node for standby in self.into.values()}
             dropped_nodes = set(without)
-            store.update(
-                f"pods/{self._job.id}.json",
-                lambda old: (
-                    old
-                    and {
-                        **old,
-                        **fields,
-                        "nodes": sorted({*old.get("nodes", ()), *new_nodes} - dropped_nodes),
-                    }
-                ),
-            )
+
+            def with_new_hosts(document: dict[str, Any] | None) -> dict[str, Any] | None:
+                if not document:
+                    return document
+                nodes = {*document.get("nodes", ()), *new_nodes} - dropped_nodes
+                return {**document, **fields, "nodes": sorted(nodes)}
+
+            store.update(f"pods/{self._job.id}.json", with_new_hosts)

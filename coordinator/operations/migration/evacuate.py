@@ -34,9 +34,16 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.storage.format.commit import SnapshotRef
 
 _RESTART_WOULD_FAIL = (
-    *("busy", "container-stays", "restore-refused", "placement"),
-    *("gpus-differ", "gpu-driver-too-old", "rdma-devices-differ", "rdma-ports-missing"),
-    *("gpu-verdict-missing", "nvlink-domain-split"),
+    "busy",
+    "container-stays",
+    "restore-refused",
+    "placement",
+    "gpus-differ",
+    "gpu-driver-too-old",
+    "rdma-devices-differ",
+    "rdma-ports-missing",
+    "gpu-verdict-missing",
+    "nvlink-domain-split",
 )
 """The error codes of a refused migration after which the fallback, stopping the job and restoring it on the
 spares, would fail too.
@@ -72,19 +79,20 @@ class EvacuationOptions:
 def evacuate(
     request: MigrationRequest, options: EvacuationOptions, executor: ClusterExecutor, progress: ProgressSink
 ) -> MigrationReport:
-    """Get spare nodes and migrate the job to them. If that is refused and `how.or_restart` is set, take the
-    job, stop it and restore it there.
+    """Get spare nodes and migrate the job to them. If that is refused and `options.or_restart` is set, take
+    the job, stop it and restore it there.
 
     :raises CwError: with the exit codes of :func:`migrate`.
     """
     jobs = executor.store.cluster
-    notes = list[str]()
+    notes: list[str] = []
     jobs.require_store(request.job)
     job, alone = job_to_migrate(request, executor)
     if not alone and jobs.open_migration(job.id):
         job = current_record(jobs, job, executor.cluster)
     request.check(job)
     request, options = _with_gpus_of(job, request, options)
+
     if job.in_containers:
         try:
             if namespace_of(job.owner):
@@ -93,17 +101,19 @@ def evacuate(
                 )
             return _into_standbys(request, options, executor, progress)
         except CwError as error:
-            if options.or_restart and error.exit_code is ExitCode.REFUSED and error.code != "busy":
-                error.evidence += [_NO_RESTART, *([_NOT_LIVE] if options.gpu and not request.gpu else [])]
+            refused = error.exit_code is ExitCode.REFUSED and error.code != "busy"
+            if options.or_restart and refused:
+                error.evidence.append(_NO_RESTART)
+                if options.gpu and not request.gpu:
+                    error.evidence.append(_NOT_LIVE)
             raise
+
     with _destinations(request, options, job, executor, notes) as spares:
         try:
             request_to_spares = replace(request, destinations=list(spares.values()))
             report = migrate(request_to_spares, executor, progress, plan_only=options.plan_only)
         except CwError as error:
-            # A transfer whose reader keeps up looks idle until the job is stopped.
-            refused = error.exit_code is ExitCode.REFUSED or error.code == LateOutsideConnectionError.code
-            if not (options.or_restart and refused) or error.code in _RESTART_WOULD_FAIL:
+            if not (options.or_restart and _restart_may_help(error)):
                 raise
             notes += [f"not moved alive: {line}" for line in error.evidence or [error.message]]
             _check_before_stop(job, options, spares, executor)
@@ -116,6 +126,17 @@ def evacuate(
     return report
 
 
+def _restart_may_help(error: CwError) -> bool:
+    """Return whether a take and a restore may move a job whose migration has failed with this error."""
+    if error.code in _RESTART_WOULD_FAIL:
+        return False
+    # This abort counts as a refusal. The preflight can miss a transfer to the outside: if its reader keeps
+    # up, the connection looks idle until the job is stopped.
+    if error.code == LateOutsideConnectionError.code:
+        return True
+    return error.exit_code is ExitCode.REFUSED
+
+
 def _with_gpus_of(
     job: ClusterJob, request: MigrationRequest, options: EvacuationOptions
 ) -> tuple[MigrationRequest, EvacuationOptions]:
@@ -123,13 +144,18 @@ def _with_gpus_of(
     if not (options.gpu or choice.uses_gpus(job.labels)):
         return request, options
     # With --or-restart the job is in a snapshot before it leaves its GPUs. A live migration can't offer that.
-    return request if options.or_restart else replace(request, gpu=True), replace(options, gpu=True)
+    if not options.or_restart:
+        request = replace(request, gpu=True)
+    return request, replace(options, gpu=True)
 
 
 def _check_before_stop(
     job: ClusterJob, options: EvacuationOptions, spares: dict[str, str], executor: ClusterExecutor
 ) -> None:
-    """Only the take tells whether the job uses its nodes' multi-node NVLink. By default, NCCL does."""
+    """Refuse spares that would split a GPU job's NVLink domain, while the job still runs.
+
+    Only the take tells whether the job uses multi-node NVLink. We assume so, since NCCL does by default.
+    """
     if options.gpu:
         nodes = [spares.get(node, node) for node in job.nodes]
         require_domains_kept(job.nodes, nodes, executor.cluster, executor.settings)
@@ -142,7 +168,7 @@ def _into_standbys(
     and only new containers could restart it.
     """
     for node in request.destinations:
-        executor.cluster.address(node)
+        executor.cluster.address(node)  # raises for an unknown node
     if options.if_idle and request.destinations:
         require_no_other_job(request.job, executor.cluster, request.destinations)
     report = migrate(request, executor, progress, plan_only=options.plan_only)
@@ -167,7 +193,7 @@ def _destinations(
     named_nodes = request.destinations
     only_migrates = not (options.or_restart or options.drain)
     for node in named_nodes:
-        executor.cluster.address(node)
+        executor.cluster.address(node)  # raises for an unknown node
     replacement = NodeReplacement(
         job,
         executor.store.cluster,
@@ -187,7 +213,7 @@ def _destinations(
             try:
                 spares = holds.enter_context(replacement.acquire(sources, named_nodes, survey, options.drain))
             except NoSparesError as error:
-                if only_migrates:  # the code that it has always had
+                if only_migrates:  # a plain migration has its own error code, and codes never change
                     raise NoSpareError(job=job.id, evidence=error.evidence) from error
                 raise
         yield spares
@@ -196,6 +222,7 @@ def _destinations(
 def _restart(
     take_request: TakeRequest, spares: dict[str, str], executor: ClusterExecutor, progress: ProgressSink
 ) -> MigrationReport:
+    """Take and stop the job, and restore it on the spares. If that fails, restore it on its old nodes."""
     jobs = executor.store.cluster
     job = executor.job(take_request.job)
     repository = open_repository(executor.settings)
@@ -215,6 +242,7 @@ def _restart(
             raise
         jobs.update(job, leaving=[])
         raise MigrationAbortedError(cause=error.message, fix=error.fix, evidence=error.evidence) from error
+
     request = RestoreRequest(SnapshotRef(job.id, take_report.snapshot), replaces=job)
     try:
         restore_report = restore(request, on_spares, repository, progress)

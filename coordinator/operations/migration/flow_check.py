@@ -59,7 +59,9 @@ def check_container_flows(
 
     :param used: the ports of the migrating trees, which must stay free.
     """
-    directions = [way for one, other in pairs for way in ((one, other), (other, one))]
+    directions = []
+    for first, second in pairs:
+        directions += [(first, second), (second, first)]
     free_ports = [port for port in _PORTS if port not in used] or _PORTS
     with cluster.connect([sender.node for sender, _ in directions]) as clients:
         probes = {
@@ -74,15 +76,18 @@ def check_container_flows(
             problems.add(answer.message)
         elif answer["problem"]:
             problems.add(answer["problem"])
-        elif why := answer["stopped"]:
-            refusals.append(refusal("restored-flows", _WHAT, f"from {sender} to {receiver}: {why}", _FIX))
+        elif answer["stopped"]:
+            evidence = f"from {sender} to {receiver}: {answer['stopped']}"
+            refusals.append(refusal("restored-flows", _WHAT, evidence, _FIX))
     return refusals, [f"not checked whether migrated TCP connections pass: {why}" for why in sorted(problems)]
 
 
 def _probe(
     job: str, clients: Mapping[str, AgentClient], sender: FlowEnd, receiver: FlowEnd, ports: Sequence[int]
 ) -> ContainerFlowAnswer:
-    ends = {sender: (sender.address, ports[0]), receiver: (receiver.address, ports[1])}
+    """Have the receiver open its end of a flow, and then have the sender send on it."""
+    sender_port, receiver_port = ports
+    ends = {sender: (sender.address, sender_port), receiver: (receiver.address, receiver_port)}
     started_at = runtime.monotonic()
     for local, peer in ((receiver, sender), (sender, receiver)):
         question = ContainerFlowQuestion(

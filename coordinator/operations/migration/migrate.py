@@ -1,4 +1,15 @@
-"""Migrate the trees of some nodes to other nodes while the job stays alive."""
+"""Migrate the trees of some nodes to other nodes while the job stays alive.
+
+A migrating tree has two participants, its source and its destination. Every other tree has one. The phases
+(docs/internals/migration.md) are, in short:
+
+- PLAN and AHEAD check the job and pre-copy its memory.
+- OPEN to REBUILD stop the job, dump the sources, and rebuild their trees on the destinations.
+- YIELD prepares a two-phase commit, and WENT commits it on the first destination, the deciding node.
+- SWITCH, GO and COMPLETE reroute the connections, resume the job, and kill the old trees.
+
+With GPUs, the pause begins earlier, in CUT, and ends when UP has brought NCCL's communicators back.
+"""
 
 from __future__ import annotations
 
@@ -117,7 +128,8 @@ def _attempt(
         if unfinished_migration:
             if not plan_only:
                 settle(executor.store.cluster, unfinished_migration, executor.cluster)
-            job = job if alone else current_record(executor.store.cluster, job, executor.cluster)
+            if not alone:
+                job = current_record(executor.store.cluster, job, executor.cluster)
         request.check(job)
         containers = ContainerMoves(request, job, executor, alone=alone) if job.in_containers else None
         try:
@@ -135,20 +147,42 @@ def _link_paths(
     """Return the addresses from which the source `node` sends pages, each with the destination's address on
     the interface of that name, or "". Older agents use only the first.
 
-    Unless interfaces are `chosen`, these are the source's first and all that both nodes have, except those
-    for management and those whose address both have, such as a container bridge's.
+    Unless interfaces are `chosen`, the source's first interface is used, and all that both nodes have.
     """
-    ours, theirs = (
-        {i.name: min(i.addresses, key=lambda address: ":" in address) for i in f.interfaces if i.addresses}
-        for f in (source, destination)
-    )
-    missing = [name for name in chosen if name not in ours]
+    source_addresses = _address_by_interface(source)
+    destination_addresses = _address_by_interface(destination)
+    missing = [name for name in chosen if name not in source_addresses]
     if missing:
-        raise NoLinkInterfaceError(node=node, interface=missing[0], interfaces=", ".join(ours) or "none")
-    shared = (n for n in ours if n in theirs and not n.startswith("mgmt") and ours[n] not in theirs.values())
-    names = chosen or [job_addresses(node, source, None)[0], *shared]
-    pairs = ((ours[name], theirs.get(name, "")) for name in names)
-    return {host: own if (":" in own) == (":" in host) else "" for host, own in pairs}
+        raise NoLinkInterfaceError(
+            node=node, interface=missing[0], interfaces=", ".join(source_addresses) or "none"
+        )
+
+    interfaces = list(chosen)
+    if not interfaces:
+        interfaces.append(job_addresses(node, source, None)[0])
+        for name, address in source_addresses.items():
+            if name not in destination_addresses or name.startswith("mgmt"):
+                continue
+            # An address that both nodes have, such as a container bridge's, does not lead to the other node.
+            if address not in destination_addresses.values():
+                interfaces.append(name)
+
+    paths = {}
+    for name in interfaces:
+        source_address = source_addresses[name]
+        destination_address = destination_addresses.get(name, "")
+        is_same_family = (":" in source_address) == (":" in destination_address)
+        paths[source_address] = destination_address if is_same_family else ""
+    return paths
+
+
+def _address_by_interface(facts: wire.NodeFacts) -> dict[str, str]:
+    """Return one address for each of a node's interfaces that has any. IPv4 is preferred."""
+    return {
+        interface.name: min(interface.addresses, key=lambda address: ":" in address)
+        for interface in facts.interfaces
+        if interface.addresses
+    }
 
 
 class _Migration:
@@ -176,6 +210,7 @@ class _Migration:
         self._alone = bool(containers and containers.alone)
         moves = {} if containers else dict(zip(request.sources, request.destinations, strict=True))
         self._destinations = {tree: moves[node] for tree, node in enumerate(job.nodes) if node in moves}
+        """The destination node of each migrating tree."""
         if containers:
             self._destinations = {tree: standby.node for tree, standby in containers.into.items()}
         self._nodes = [*job.nodes, *self._destinations.values()]
@@ -192,6 +227,7 @@ class _Migration:
         ]
         self._decider = self._destinations[min(self._destinations)]
         self._commit = TwoPhaseCommit(executor.store.cluster, executor.cluster)
+
         facts = executor.connect(job.id, self._nodes)
         if request.gpu or containers:
             executor.refuse_old_agents(self._nodes, GPU_MIGRATION_PROTOCOL)
@@ -199,6 +235,7 @@ class _Migration:
             job.labels, executor.cluster, [*self._destinations.values()], executor.settings
         )
         executor.fit_pause_limit(job.id, job.nodes, moving=True, gpu=request.gpu)
+
         self._rerouting = (
             containers.rerouting(facts) if containers else Rerouting(job, moves, executor.interfaces)
         )
@@ -210,6 +247,7 @@ class _Migration:
             self._rerouting.kept_ports({}),
             [node for node in self._destinations.values() if node not in job.nodes],
         )
+
         report.operation = executor.op.id if executor.op else None
         participants = [
             *self._participants_before,
@@ -220,6 +258,7 @@ class _Migration:
         self._requests = node_requests
         self._transport = executor.open_named_transport(participants, self._nodes, node_requests)
         barrier = Barrier(self._transport.epoch, participants, node_requests[0].phases)
+
         limits = deadlines.migration_phases(executor.settings.pause_limit)
         step_wait = deadlines.step_wait(executor.settings.step_wait)
         if request.gpu:
@@ -234,6 +273,7 @@ class _Migration:
         self._unchecked: list[str] = []
 
     def _node_requests(self, facts: Mapping[str, wire.NodeFacts]) -> list[NodeMigrationRequest]:
+        """Return a request for each tree where it runs now, followed by one for each destination."""
         decider = DecidingNode(
             self._decider, self._executor.cluster.address(self._decider), runtime.token_hex(32)
         )
@@ -281,6 +321,7 @@ class _Migration:
         return node_requests
 
     def run(self, attempt: Attempt) -> None:
+        """Run the phases, see that all nodes apply the outcome, and raise unless the job runs as planned."""
         self._attempt = attempt
         attempt.conducted = self._done
         try:
@@ -288,6 +329,8 @@ class _Migration:
         except Exception as error:
             log_unexpected(error)
             self._done.raised = error
+
+        # Whatever has happened, the nodes must learn the outcome. No signal may interrupt that.
         defer_signals()
         gpu = self._request.gpu
         all_applied = False
@@ -304,11 +347,13 @@ class _Migration:
             raise MigrationUnrecordedError(job=self._job.id, why=error) from error
         finally:
             # Prepared participants wait for the outcome, and may outlast us.
-            hurry = self._commit.is_open and not (gpu and all_applied)  # ranks still have to come up
+            ranks_are_coming_up = gpu and all_applied
+            hurry = self._commit.is_open and not ranks_are_coming_up
             self._done.silent = self._driver.wait_for_participants(
                 deadlines.NETWORK if hurry else deadlines.undo_limit(gpu=gpu)
             )
             self._update_report()
+
         job = self._conclude_record(settled)
         unrecorded = self._commit.unrecorded
         if unrecorded:
@@ -325,6 +370,7 @@ class _Migration:
         if self._plan_only:
             self._report.findings += self._too_slow()
             return
+
         self._report.notes += mirrors.try_to_set_up(job, self._executor.cluster)
         mirrors.close(job, {*self._job.nodes} - {*job.nodes}, self._executor.cluster, for_good=False)
         if gpu:
@@ -332,7 +378,7 @@ class _Migration:
         self._refuse_if_lost(job)
 
     def _report_after_commit(self, job: ClusterJob) -> None:
-        """The job has moved, so an error is only a note, unless ranks are lost."""
+        """Report errors that came after the commit. They are only notes, unless ranks were lost."""
         lost = [error for error in self._done.errors.values() if error.code in _RANKS_LOST]
         if lost:
             evidence = [line for error in lost for line in (error.message, *error.evidence)]
@@ -340,11 +386,11 @@ class _Migration:
         self._report.notes += [f"after the commit: {why}" for why in self._done.barrier.why]
 
     def _raise_abort(self, job: ClusterJob) -> NoReturn:
-        """Say why the job has not moved. That it was harmed in the attempt matters more than the cause."""
-        if self._containers and (gone := nodes_text(self._containers.lost_nodes(job))):
-            state = "was not migrated"
+        """Raise the reason why the job has not moved. Harm to the job is reported in place of its cause."""
+        lost_nodes = nodes_text(self._containers.lost_nodes(job)) if self._containers else ""
+        if lost_nodes:
             why = self._done.barrier.why
-            raise MigratedTreeLostError(job=job.id, state=state, nodes=gone, evidence=why)
+            raise MigratedTreeLostError(job=job.id, state="was not migrated", nodes=lost_nodes, evidence=why)
         abort_error = failures.migration_error(self._done)
         if self._request.gpu and getattr(abort_error, "exit_code", None) is not ExitCode.HARMED:
             self._refuse_if_ranks_lost(job)
@@ -363,12 +409,13 @@ class _Migration:
         has not said so.
         """
         answers = self._done.results(migration_messages.findings_of(Phase.UP))
-        up = {
-            name for name, one in answers.items() if all(f["code"] != "nccl-waits" for f in one["findings"])
-        }
-        unconfirmed = self._await_ranks(
-            job, [tree for tree, name in enumerate(self._participants_after) if name not in up]
-        )
+        confirmed = set()
+        for name, answer in answers.items():
+            if all(finding["code"] != "nccl-waits" for finding in answer["findings"]):
+                confirmed.add(name)
+        trees_to_ask = [tree for tree, name in enumerate(self._participants_after) if name not in confirmed]
+        unconfirmed = self._await_ranks(job, trees_to_ask)
+
         nodes = nodes_argument(job.nodes)
         evidence = [*unconfirmed.lost.values(), *unconfirmed.unknown.values()]
         if unconfirmed.lost:
@@ -380,7 +427,10 @@ class _Migration:
     def _refuse_if_ranks_lost(self, job: ClusterJob) -> None:
         """After an abort, raise if a tree whose worker has died did not get its communicators back."""
         trees = [tree for tree, name in enumerate(self._participants_before) if name in self._done.silent]
-        if Phase.CUT in self._done.by_phase and (lost := self._await_ranks(job, trees).lost):
+        if Phase.CUT not in self._done.by_phase:  # no communicator has been touched
+            return
+        lost = self._await_ranks(job, trees).lost
+        if lost:
             nodes = nodes_text(dict.fromkeys(job.nodes[tree] for tree in lost))
             evidence = [*lost.values(), *self._done.barrier.why]
             raise MigratedTreeLostError(job=job.id, state="was not migrated", nodes=nodes, evidence=evidence)
@@ -388,8 +438,10 @@ class _Migration:
     def _conclude_record(self, settled: SettledMigration | None) -> ClusterJob:
         """Return the job's record now that the outcome is known. For pods, drop the nodes that they left."""
         is_committed = settled.verdict is MigrationOutcome.WENT if settled else self._is_committed
-        if self._containers and not self._plan_only and not (settled and settled.waiting):
-            self._containers.settle_hosts(committed=is_committed)
+        if self._containers and not self._plan_only:
+            all_applied = not (settled and settled.waiting)
+            if all_applied:
+                self._containers.settle_hosts(committed=is_committed)
         if self._alone:
             return self._job_after(self._sockets) if is_committed else self._job
         return self._commit.job_after(settled) or self._executor.job(self._job.id)
@@ -404,15 +456,17 @@ class _Migration:
         return self._participants_after[min(self._destinations)] in self._done.by_phase.get(Phase.WENT, {})
 
     def _of_sources(self, key: PhaseKey[ResultT]) -> dict[int, ResultT]:
+        """Return each source's result of a phase, by tree."""
         return {tree: self._done.results(key)[self._participants_before[tree]] for tree in self._destinations}
 
     def _before_phase(self, phase: Phase) -> None:
         """Check the results so far, and prepare the inputs of the phase that is about to be sent."""
         self._executor.before_phase(phase)
+        first_pausing_phase = Phase.CUT if self._request.gpu else Phase.OPEN
         if phase is Phase.AHEAD:
             self._check_plans()
             self._before_precopy()
-        elif phase is (Phase.CUT if self._request.gpu else Phase.OPEN):
+        elif phase is first_pausing_phase:
             self._before_pause()
         elif phase is Phase.OPEN:
             self._executor.check_holds()  # the GPUs have taken a while
@@ -442,12 +496,14 @@ class _Migration:
         self._findings += [
             Finding("former-node", Severity.REFUSAL, what, line, fix) for line in self._ports_of_others
         ]
-        self._findings += self._containers.warnings if self._containers else []
+        if self._containers:
+            self._findings += self._containers.warnings
+
         self._update_report()
         refusals = remaining_refusals(self._report.findings, force=self._request.force)
         if refusals:
             raise MigrationRefusedError(refusals)
-        # The report comes only when the source, which has these files, is gone.
+        # Warn now: the user sees the report only after the source, which has these files, is gone.
         for finding in merge_similar(self._report.findings):
             if finding.code == LEFT_BEHIND and not self._plan_only:
                 _log.warning("warning, before the pause: leaving behind %s", finding.evidence)
@@ -459,20 +515,18 @@ class _Migration:
         source_leases: list[LeaseJson | None] = [plan.get("lease") for plan in plans.values()]
         if any(source_leases):
             self._executor.refuse_old_agents(self._nodes, leases.PROTOCOL)
-        parts = {
-            t: self._containers.destination_part(t) if self._containers else ContainerMigrationInfo()
-            for t in plans
-        }
-        arriving = {
-            t: PreCopyInput(
-                {**plan, "node": self._destinations[t], "container": parts[t], "paths": self._paths[t]}
+        inputs = {}
+        for tree, plan in plans.items():
+            container = (
+                self._containers.destination_part(tree) if self._containers else ContainerMigrationInfo()
             )
-            for t, plan in plans.items()
-        }
-        self._transport.attach_inputs({self._participants_after[tree]: one for tree, one in arriving.items()})
+            inputs[self._participants_after[tree]] = PreCopyInput(
+                {**plan, "node": self._destinations[tree], "container": container, "paths": self._paths[tree]}
+            )
+        self._transport.attach_inputs(inputs)
 
     def _before_pause(self) -> None:
-        """The last checks that cost the job nothing."""
+        """Make the last checks and writes to the store, while a failure still costs the job nothing."""
         self._update_report()
         refusals = remaining_refusals(self._too_slow(), force=self._request.force)
         if refusals:
@@ -496,37 +550,34 @@ class _Migration:
         dumps = self._of_sources(migration_messages.SKELETON).values()
         terminals.repeat_if_unread(dumps, self._attempt, gpu=self._request.gpu, ends_job=True)
         ends = connections.reported_ends(dumps)
+        sockets = self._sockets
         # The plan has seen only the connections of its own moment.
-        late_connections = self._rerouting.refuse_lost(
-            self._sockets, ends, resets_idle=self._request.resets_idle
-        )
+        late_connections = self._rerouting.refuse_lost(sockets, ends, resets_idle=self._request.resets_idle)
         if late_connections and not self._request.force:
             raise connections.LateOutsideConnectionError(evidence=late_connections)
-        routes = partial(self._rerouting.routes, sockets=self._sockets)
+
+        # A node whose table of former addresses matches our digest needs only the changes to that table.
         plans = self._done.results(migration_messages.STAYING_PLAN)
         sent_digest = (request.tree for request in self._requests if request.former_digest)
         having_former = {
             tree for tree in sent_digest if not plans[self._participants_before[tree]].get("lacks_former")
         }
-        changes = {
-            name: routes(tree, has_former=tree in having_former)
-            for tree, name in enumerate(self._participants_after)
-        }
-        inputs: dict[str, RebuildInput] = {
-            name: {"routes": own, "unheld": [one for one in ends if one.remote in own["here"]]}
-            for name, own in changes.items()
-        }
+        inputs: dict[str, RebuildInput] = {}
+        for tree, name in enumerate(self._participants_after):
+            routes = self._rerouting.routes(tree, sockets, has_former=tree in having_former)
+            inputs[name] = {"routes": routes, "unheld": [end for end in ends if end.remote in routes["here"]]}
+
         source_inputs: dict[str, SourceInput] = {}
         if self._containers:
             inputs[self._participants_after[0]]["container"] = self._containers.first_part(
-                self._job_after(self._sockets)
+                self._job_after(sockets)
             )
             source_inputs = {
                 self._participants_before[tree]: {"container": {"to": node}}
                 for tree, node in self._destinations.items()
             }
         for tree in self._destinations:
-            resets = self._rerouting.outside_ends(tree, self._sockets)
+            resets = self._rerouting.outside_ends(tree, sockets)
             if resets:
                 source_inputs.setdefault(self._participants_before[tree], {"container": {}})["resets"] = (
                     resets
@@ -549,6 +600,7 @@ class _Migration:
         }
 
     def _too_slow(self) -> list[Finding]:
+        """Return a refusal if the predicted pause is above its limit."""
         predicted = self._report.predicted_pause_seconds
         allowed = self._executor.settings.pause_limit.total_seconds()
         if predicted is None or predicted <= allowed:
@@ -571,19 +623,19 @@ class _Migration:
         done = self._done
         report = self._report
         report.phase_seconds = done.durations
-        results = [
-            one
-            for phase in done.by_phase
-            for one in done.results(migration_messages.findings_of(phase)).items()
-        ]
-        found = [(name, Finding.from_json(f)) for name, result in results for f in result["findings"]]
-        report.findings = self._findings + [
-            f.at(participant)
-            for participant, f in found
-            if f.code != TCP_OUTSIDE  # a tree alone can't tell; rerouting can
-        ]
-        report.notes = merge_notes((name, note) for name, one in results for note in one.get("notes", []))
+
+        findings = list(self._findings)
+        notes = []
+        for phase in done.by_phase:
+            for participant, answer in done.results(migration_messages.findings_of(phase)).items():
+                reported = map(Finding.from_json, answer["findings"])
+                # A single tree can't tell which connections leave the job. `Rerouting` reports those.
+                findings += [finding.at(participant) for finding in reported if finding.code != TCP_OUTSIDE]
+                notes += [(participant, note) for note in answer.get("notes", [])]
+        report.findings = findings
+        report.notes = merge_notes(notes)
         report.notes += self._unchecked
+
         last_phase = migration_messages.UP if self._request.gpu else migration_messages.GO
         resumed = done.results(last_phase)
         if len(resumed) == len(self._nodes):
@@ -613,15 +665,16 @@ class _Migration:
         }
 
     def _refuse_if_lost(self, job: ClusterJob) -> None:
-        lost = (
-            self._containers.lost_nodes(job)
-            if self._containers and self._alone
-            else [
-                job.nodes[tree]
-                for tree, facts in tree_states(job, self._executor.cluster).items()
-                if not isinstance(facts, CwError) and (facts.state == wire.JobFacts.LOST or facts.exit_code)
-            ]
-        )
+        """Raise if a node says that its tree has died since the migration."""
+        if self._containers and self._alone:
+            lost = self._containers.lost_nodes(job)
+        else:
+            lost = []
+            for tree, facts in tree_states(job, self._executor.cluster).items():
+                if isinstance(facts, CwError):
+                    continue
+                if facts.state == wire.JobFacts.LOST or facts.exit_code:
+                    lost.append(job.nodes[tree])
         if lost:
             raise MigratedTreeLostError(
                 job=job.id, state="was migrated", nodes=nodes_text(dict.fromkeys(lost))

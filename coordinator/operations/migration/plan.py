@@ -12,7 +12,8 @@ from cw_snapshot.coordinator.schedulers.host_lists import compress, nodes_text
 from cw_snapshot.errors import UsageError
 from cw_snapshot.snapshot.findings import Finding
 
-_FIXED_SECONDS, _PROCESS_SECONDS = 0.2, 0.05
+_FIXED_SECONDS = 0.2
+_PROCESS_SECONDS = 0.05
 """The fixed part of a migration's predicted pause, and the part for each process. They are rough estimates
 for criu's dump and restore and the phases' round trips, not fitted to measurements.
 """
@@ -74,7 +75,8 @@ class MigrationRequest:
             raise UsageError(what=f"job {job.id} runs on {nodes}, not on {nodes_text(foreign_nodes)}")
         if self.destinations and len(self.destinations) != len(self.sources):
             raise UsageError(what="--to needs one node for each node of --from, in the same order")
-        unfit = self.sources if job.in_containers else job.nodes  # they may have networks of their own
+        # Containers may have networks of their own, so one may move to a node that has another of the job's.
+        unfit = self.sources if job.in_containers else job.nodes
         occupied_nodes = [node for node in self.destinations if node in unfit]
         if occupied_nodes:
             raise UsageError(
@@ -113,10 +115,10 @@ class MigrationReport:
         trees = [tree for tree in self.trees if "changing_bytes" in tree]
         if not trees:
             return {}
-        parts = {
-            name: max(pause["seconds"].get(name, 0.0) for pause in self.gpu_pauses)
-            for name in (_PARTS if self.gpu_pauses else ())
-        }
+        parts = {}
+        if self.gpu_pauses:
+            for name in _PARTS:
+                parts[name] = max(pause["seconds"].get(name, 0.0) for pause in self.gpu_pauses)
         fixed = _FIXED_SECONDS + _PROCESS_SECONDS * max(tree["processes"] for tree in trees)
         parts["criu"] = max(parts.get("criu", 0.0), fixed)
         parts["link"] = max(tree["changing_bytes"] / tree["link_bytes_per_second"] for tree in trees)
@@ -135,18 +137,21 @@ class MigrationReport:
     def unchecked(self) -> list[str]:
         """What nothing before the pause could check or measure."""
         assumed = {name for pause in self.gpu_pauses for name in pause["assumed"]}
-        return [
-            _UNCHECKED,
-            *(_UNCHECKED_WITH_GPUS if self.gpu_pauses else ()),
-            *(
-                f"the time for {text} is assumed; a take of the job would measure it"
-                for name, text in _PARTS.items()
-                if name in assumed
-            ),
-        ]
+        lines = [_UNCHECKED]
+        if self.gpu_pauses:
+            lines += _UNCHECKED_WITH_GPUS
+        for name, text in _PARTS.items():
+            if name in assumed:
+                lines.append(f"the time for {text} is assumed; a take of the job would measure it")
+        return lines
+
+    def _total(self, key: str) -> int | None:
+        """Return the sum of one measurement over the trees; None unless every tree has it."""
+        if self.trees and all(key in tree for tree in self.trees):
+            return sum(tree[key] for tree in self.trees)
+        return None
 
     def to_json(self) -> dict[str, Any]:
-        known = [key for key in _SUMS if self.trees and all(key in tree for tree in self.trees)]
         return {
             "job": self.job,
             "operation": self.operation,
@@ -158,7 +163,7 @@ class MigrationReport:
             "unchecked": self.unchecked,
             "pause_seconds": self.pause_seconds,
             "communicators": self.communicators,
-            **{key: sum(tree[key] for tree in self.trees) if key in known else None for key in _SUMS},
+            **{key: self._total(key) for key in _SUMS},
             "phase_seconds": dict(self.phase_seconds),
             "findings": [finding.to_json() for finding in self.findings],
             "retries": self.retries,

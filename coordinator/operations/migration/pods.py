@@ -1,5 +1,8 @@
 """Migrates the ranks of pods into new pods that their Job makes. See docs/internals/pods.md.
 
+The source nodes are tainted, and each migrating pod is released from its Kubernetes Job, which then makes a
+new pod on another node. The taints and the released pods are marked with the job's id.
+
 The command holds the job's restart lock from before its first change in Kubernetes until after its last. So
 whoever gets that lock may finish or undo what is marked there.
 """
@@ -63,7 +66,7 @@ class NoNewPodError(CwError):
 def migrate_pods(
     request: MigrationRequest,
     job: ClusterJob,
-    site: ClusterExecutor,
+    executor: ClusterExecutor,
     progress: ProgressSink,
     *,
     drain: str | None,
@@ -76,7 +79,7 @@ def migrate_pods(
     """
     if request.destinations:
         raise UsageError(what=f"job {job.id} runs in pods, and Kubernetes places the new ones; omit --to")
-    api = kubernetes_api(site.settings)
+    api = kubernetes_api(executor.settings)
     if api is None:
         what = "pods migrate only with the cluster store in Kubernetes"
         fix = "apply the current manifests"
@@ -85,10 +88,10 @@ def migrate_pods(
         what = "only a job of several pods can migrate"
         fix = "delete the job's pod: the replacement pod continues the job"
         raise MigrationRefusedError([refusal("pod-alone", what, "", fix)])
-    migration = _PodMigration(api, request, job, site)
+    migration = _PodMigration(api, request, job, executor)
     if plan_only:
         return migration.plan()
-    with site.store.cluster.restart_lock(job.id), interruptible():
+    with executor.store.cluster.restart_lock(job.id), interruptible():
         try:
             return migration.run(progress, drain)
         except CwError as error:
@@ -100,13 +103,13 @@ def migrate_pods(
 
 class _PodMigration:
     def __init__(
-        self, api: KubernetesApi, request: MigrationRequest, job: ClusterJob, site: ClusterExecutor
+        self, api: KubernetesApi, request: MigrationRequest, job: ClusterJob, executor: ClusterExecutor
     ) -> None:
         self._api = api
         self._request = request
         self._job = job
-        self._site = site
-        self._jobs = site.store.cluster
+        self._executor = executor
+        self._jobs = executor.store.cluster
         self._namespace = namespace_of(job.owner)
         self.old_pods: dict[int, str] = {}
         """The name of each migrating tree's pod."""
@@ -124,69 +127,75 @@ class _PodMigration:
 
     def run(self, progress: ProgressSink, drain: str | None) -> MigrationReport:
         job = self._job
-        site = self._site
+        executor = self._executor
         self._require_rights()
-        settle_pods(self._api, self._jobs, job.id, site.cluster)
+        settle_pods(self._api, self._jobs, job.id, executor.cluster)
         pods = self._checked_pods()
         try:
             for node in self._request.sources:
                 pod_release.taint(self._api, node, job.id)
             released = [ReleasedPod.release(self._api, pod, job.id, tree) for tree, pod in pods.items()]
             progress.phase("waiting for the new pods")
-            report, new = self._migrate(released, progress)
+            report, new_pods = self._migrate(released, progress)
         except BaseException as error:
             defer_signals()
-            left = self._conclude(None)
-            if left and isinstance(error, CwError):
-                error.evidence = [*error.evidence, *left]
+            cleanup_notes = self._conclude(None)
+            if cleanup_notes and isinstance(error, CwError):
+                error.evidence = [*error.evidence, *cleanup_notes]
             raise
         defer_signals()
-        for old in released:
+        for old_pod in released:
             paused = (
                 "" if report.pause_seconds is None else f"; the job paused for {report.pause_seconds:.2f} s"
             )
-            route = f"from pod {old.name} on {old.node} to pod {_place(new[old.tree])}"
-            names = old.name, new[old.tree]["metadata"]["name"]
-            self.report(names, EventReason.MIGRATED, f"Rank {old.tree} of {job.id} has moved {route}{paused}")
-            report.notes.append(f"tree {old.tree} is now in pod {names[1]}")
+            route = f"from pod {old_pod.name} on {old_pod.node} to pod {_place(new_pods[old_pod.tree])}"
+            new_name = new_pods[old_pod.tree]["metadata"]["name"]
+            text = f"Rank {old_pod.tree} of {job.id} has moved {route}{paused}"
+            self.report((old_pod.name, new_name), EventReason.MIGRATED, text)
+            report.notes.append(f"tree {old_pod.tree} is now in pod {new_name}")
         report.notes += self._conclude(drain)
         return report
 
     def _require_rights(self) -> None:
-        found = missing_rights(self._api, self._namespace)
-        if found:
-            raise MigrationRefusedError(found)
+        refusals = missing_rights(self._api, self._namespace)
+        if refusals:
+            raise MigrationRefusedError(refusals)
 
     def _checked_pods(self) -> dict[int, Any]:
         """Return the core/v1 Pod of each migrating tree, as the tree's agent names it.
 
-        :raises MigrationRefusedError: one can't be migrated. --force does not override that.
+        :raises MigrationRefusedError: a pod can't be migrated. --force does not override that.
         """
         job = self._job
         sources = self._request.sources
-        with self._site.cluster.connect(sources) as clients:
+        with self._executor.cluster.connect(sources) as clients:
             questions = {node: (client, topics.JobQuestion(job=job.id)) for node, client in clients.items()}
             answers = answers_of(ask_each(topics.TREES, questions, only_reads=True))
         pods = {}
-        found = []
-        for tree, node in ((tree, node) for tree, node in enumerate(job.nodes) if node in sources):
-            state = next((one for one in answers[node]["trees"] if one["tree"] == tree), None)
+        refusals = []
+        for tree, node in enumerate(job.nodes):
+            if node not in sources:
+                continue
+            state = next((entry for entry in answers[node]["trees"] if entry["tree"] == tree), None)
             if state is None or state["state"] != "running":
                 raise JobNotRunningError(job=job.id, state=f"has no running tree {tree} on {node}")
             name = answers[node].get("pods", {}).get(str(tree))
             if not name:
-                found.append(
+                refusals.append(
                     refusal("pod-unknown", "the agent is too old to migrate pods", node, "upgrade it")
                 )
-            elif pod := self._api.get(pod_path(self._namespace, name), dict, cached=False):
-                pods[tree], self.old_pods[tree] = pod, name
-                found += pod_refusals(self._api, pod)
+                continue
+            pod = self._api.get(pod_path(self._namespace, name), dict, cached=False)
+            if pod:
+                pods[tree] = pod
+                self.old_pods[tree] = name
+                refusals += pod_refusals(self._api, pod)
             else:
-                found.append(
+                refusals.append(
                     refusal("pod-deleted", "the pod was deleted", name, "wait for the replacement pod")
                 )
-        if found:
-            raise MigrationRefusedError(found)
+        if refusals:
+            raise MigrationRefusedError(refusals)
         return pods
 
     def _migrate(
@@ -196,62 +205,71 @@ class _PodMigration:
 
         The job is not locked while we wait, so that an eviction can still save it.
         """
-        settings = self._site.settings
-        begun = runtime.monotonic()
+        settings = self._executor.settings
+        timeout = settings.spare_timeout.total_seconds()
+        started_at = runtime.monotonic()
         assert settings.cluster is not None
         while True:
             cluster = Cluster.load(settings.cluster)  # an autoscaler may add the node
-            found = {old.tree: self._new_pod(old, cluster) for old in released}
-            waiting = [f"rank {tree}: {why}" for tree, why in found.items() if isinstance(why, str)]
+            new_pods = {old_pod.tree: self._new_pod(old_pod, cluster) for old_pod in released}
+            # For a pod that is not ready, we have the reason as a string.
+            waiting = [f"rank {tree}: {why}" for tree, why in new_pods.items() if isinstance(why, str)]
             if not waiting:
-                nodes = [*self._job.nodes, *(pod["spec"]["nodeName"] for pod in found.values())]
-                site = ClusterExecutor(self._site.store, settings, nodes, cluster)
+                nodes = [*self._job.nodes, *(pod["spec"]["nodeName"] for pod in new_pods.values())]
+                executor = ClusterExecutor(self._executor.store, settings, nodes, cluster)
                 try:
-                    return migrate(self._request, site, progress), found
+                    return migrate(self._request, executor, progress), new_pods
                 except BusyError:  # a cordon may have triggered a take too
-                    if runtime.monotonic() - begun > settings.spare_timeout.total_seconds():
+                    if runtime.monotonic() - started_at > timeout:
                         raise
-            elif runtime.monotonic() - begun > (seconds := settings.spare_timeout.total_seconds()):
-                raise NoNewPodError(job=self._job.id, seconds=seconds, evidence=waiting)
-            runtime.sleep(deadlines.container_poll_seconds(runtime.monotonic() - begun))
+            elif runtime.monotonic() - started_at > timeout:
+                raise NoNewPodError(job=self._job.id, seconds=timeout, evidence=waiting)
+            runtime.sleep(deadlines.container_poll_seconds(runtime.monotonic() - started_at))
 
-    def _new_pod(self, old: ReleasedPod, cluster: Cluster) -> Any:
+    def _new_pod(self, old_pod: ReleasedPod, cluster: Cluster) -> Any:
         """Return the pod whose standby waits for a tree, or a string that says why there is none yet.
 
         :raises MigrationAbortedError: the old pod or a new one has ended.
         """
-        now = self._api.get(pod_path(old.namespace, old.name), dict, cached=False)
-        if now is None or has_ended(now):
+        current = self._api.get(pod_path(old_pod.namespace, old_pod.name), dict, cached=False)
+        if current is None or has_ended(current):
             fix = (
                 "none is needed. If the pod's cw-standby has --on-signal TERM, "
                 "cw-standby saves the job for the next pods."
             )
-            raise MigrationAbortedError(cause=f"pod {old.name} was deleted or has ended", fix=fix)
-        alive = [
-            pod for pod in old.successors() if not has_ended(pod) and pod["metadata"]["name"] != old.name
+            raise MigrationAbortedError(cause=f"pod {old_pod.name} was deleted or has ended", fix=fix)
+        successors = [
+            pod
+            for pod in old_pod.successors()
+            if not has_ended(pod) and pod["metadata"]["name"] != old_pod.name
         ]
-        if not alive:
+        if not successors:
             return "the Job has made no pod; `kubectl describe job` says why"
-        name = alive[-1]["metadata"]["name"]
-        node = alive[-1]["spec"].get("nodeName")
-        why = why_waiting(alive[-1])
+        new_pod = successors[-1]
+        name = new_pod["metadata"]["name"]
+        node = new_pod["spec"].get("nodeName")
+        why = why_waiting(new_pod)
         if why:
             return f"pod {name}: {why}"
         try:
             with cluster.connect([node]) as clients:
-                waiting = [Standby.from_json(json.loads(s)) for s in clients[node].describe(old.job).standbys]
+                standbys = [
+                    Standby.from_json(json.loads(text))
+                    for text in clients[node].describe(old_pod.job).standbys
+                ]
         except CwError as error:
             return f"pod {name}: {error.message}"
-        if any(standby.target.labels.get(POD_LABEL) == name for standby in waiting):
-            return alive[-1]
+        if any(standby.target.labels.get(POD_LABEL) == name for standby in standbys):
+            return new_pod
         return f"pod {name}: its cw-standby does not wait for the job; see its log"
 
     def _conclude(self, drain: str | None) -> list[str]:
         """Put the pods and nodes in order, whatever the outcome. Return a note if something is left."""
         try:
-            for node in self._request.sources if drain else ():
-                pod_release.cordon(self._api, node, str(drain))
-            settle_pods(self._api, self._jobs, self._job.id, self._site.cluster)
+            if drain:
+                for node in self._request.sources:
+                    pod_release.cordon(self._api, node, drain)
+            settle_pods(self._api, self._jobs, self._job.id, self._executor.cluster)
         except CwError as error:
             fix = "the policy runner, or the job's next migration, will repair that"
             return [f"a pod may still be outside its Job, or a node tainted; {fix}. {error.message}"]
@@ -263,7 +281,7 @@ def _place(pod: Any) -> str:
 
 
 def _namespace_of_job(jobs: ClusterJobStore, job_id: str) -> str:
-    """Return the namespace of a job, by the store itself; "" if there is no such job in pods."""
+    """Return a job's namespace, from the store and not a local copy; "" if there is no such job in pods."""
     try:
         jobs.require_store(job_id)
     except InvalidNameError as error:
@@ -284,50 +302,55 @@ def settle_pods(api: KubernetesApi, jobs: ClusterJobStore, job_id: str, cluster:
         if owner == job_id:
             pod_release.untaint(api, node, job_id)
     pods = [pod for pod in ReleasedPod.find(api, _namespace_of_job(jobs, job_id)) if pod.job == job_id]
-    unsure: Sequence[str] = ()
+    unconfirmed_nodes: Sequence[str] = ()
     if pods and jobs.open_migration(job_id):
         with jobs.lock(job_id):
             migration = jobs.open_migration(job_id)
             if migration:
-                unsure = settle(jobs, migration, cluster).waiting
+                unconfirmed_nodes = settle(jobs, migration, cluster).waiting
+
     jobs.require_store(job_id)
     job = jobs.find(job_id)
     nodes = dict(enumerate(job.nodes if job else ()))
     outcomes = {}
     for pod in pods:
-        left = nodes.get(pod.tree, pod.node) != pod.node
-        if left and pod.node in unsure:  # a standby that still has its tree would have the whole job stopped
+        has_left = nodes.get(pod.tree, pod.node) != pod.node
+        # Don't delete the pod yet: a standby that still has its tree would have the whole job stopped.
+        if has_left and pod.node in unconfirmed_nodes:
             continue
-        (pod.delete if left else pod.put_back)()
-        outcomes[pod.name] = left
+        if has_left:
+            pod.delete()
+        else:
+            pod.put_back()
+        outcomes[pod.name] = has_left
     return outcomes
 
 
 def settle_abandoned(settings: Settings, api: KubernetesApi, log: Callable[[str], None]) -> None:
     """Call :func:`settle_pods` for each job that has marks, and whose `migrate` command has died.
 
-    A pod's owner can forge its mark. So one that names no job of the pod's own namespace is only removed, and
-    makes us lock nothing.
+    A pod's owner can forge its mark. So a mark that names no job of the pod's own namespace is only removed,
+    and no job is locked for it.
     """
     jobs = ClusterJobStore.of(settings)
-    marked = {job for _, job in pod_release.tainted_nodes(api)}
+    marked_jobs = {job for _, job in pod_release.tainted_nodes(api)}
     assert settings.cluster is not None
-    for found in ReleasedPod.find(api):
+    for released_pod in ReleasedPod.find(api):
         try:
-            if _namespace_of_job(jobs, found.job) == found.namespace:
-                marked.add(found.job)
+            if _namespace_of_job(jobs, released_pod.job) == released_pod.namespace:
+                marked_jobs.add(released_pod.job)
             else:
-                found.put_back()
+                released_pod.put_back()
                 log(
-                    f"pod {found.namespace}/{found.name}: {MIGRATING} was removed from the pod, "
-                    "because it named no job in this namespace"
+                    f"pod {released_pod.namespace}/{released_pod.name}: {MIGRATING} was removed "
+                    "from the pod, because it named no job in this namespace"
                 )
         except CwError as error:
             log(
-                f"pod {found.namespace}/{found.name}: the interrupted migration that set {MIGRATING} "
-                f"can't be cleaned up yet: {error.message}"
+                f"pod {released_pod.namespace}/{released_pod.name}: the interrupted migration that set "
+                f"{MIGRATING} can't be cleaned up yet: {error.message}"
             )
-    for job_id in sorted(marked):
+    for job_id in sorted(marked_jobs):
         try:
             if jobs.is_changing(job_id):
                 continue
@@ -340,13 +363,13 @@ def settle_abandoned(settings: Settings, api: KubernetesApi, log: Callable[[str]
         except CwError as error:
             log(f"{job_id}: an interrupted migration of its pods can't be cleaned up yet: {error.message}")
             continue
-        for pod, left in outcomes.items():
+        for pod, has_left in outcomes.items():
             what = (
                 "the pod's ranks have moved, and the pod was deleted"
-                if left
+                if has_left
                 else "the pod keeps its ranks, and stays in its Job"
             )
             text = f"the command that migrated pod {pod} has died; {what}"
             log(f"{job_id}: {text}")
-            reason = EventReason.MIGRATED if left else EventReason.MIGRATION_FAILED
+            reason = EventReason.MIGRATED if has_left else EventReason.MIGRATION_FAILED
             post_event(api, namespace, pod, reason, text.capitalize())

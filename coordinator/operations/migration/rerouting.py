@@ -2,13 +2,20 @@
 change in those trees' criu images, and which address translations and port redirections each tree needs. This
 module does no I/O.
 
-The peer addresses in its input have earlier translations undone already
+Terms (docs/internals/routes.md):
+
+- A *former address* is one that the job had before a restore. It leads to a present address, on all ports.
+- A *redirect* leads new connections from one port of an old address to the address that has that port now.
+- An *alias* makes a migrated UDP port appear at the address that it had before its first migration.
+- A tree's *first node* is the one on which it was started. The job knows the tree by that node's addresses.
+
+The peer addresses in the input have earlier translations undone already
 (snapshot/network/translation/real_addresses.py), so each identifies one node.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from ipaddress import ip_address
 from itertools import chain
@@ -67,21 +74,27 @@ class Rerouting:
         self._job = job
         self._moves = moves
         self._interfaces = interfaces
-        self._addresses = {n: [a for each in nics.values() for a in each] for n, nics in interfaces.items()}
+        self._addresses = {
+            node: list(chain.from_iterable(nics.values())) for node, nics in interfaces.items()
+        }
         self._table_of_source = {
             old: pair_interfaces(interfaces[old], interfaces[new]) for old, new in moves.items()
         }
-        # An address that every node has, such as docker0's, stays as it is.
-        self._new_addresses = {
-            old: new for own in self._table_of_source.values() for old, new in own.items() if old != new
-        }
-        self._arriving = taken = {address for node in moves.values() for address in self._addresses[node]}
-        self._retired = sorted(taken & set(job.former_addresses))
+        """For each source node, the table from its addresses to those of its destination."""
+        self._new_addresses: dict[str, str] = {}
+        """The new address for each one that changes. One that every node has, such as docker0's, stays."""
+        for table in self._table_of_source.values():
+            self._new_addresses |= {old: new for old, new in table.items() if old != new}
+        self._arriving = self._addresses_of(moves.values())
+        """The addresses of the destinations."""
+        self._retired = sorted(self._arriving & set(job.former_addresses))
+        """The former addresses that a destination has. They can no longer be redirected on all ports."""
         self._former = {
             address: self._new_address(to)
             for address, to in job.former_addresses.items()
-            if address not in taken
+            if address not in self._arriving
         }
+        """The table of former addresses after the migration."""
         self._former_changes = former_changes.between(job.former_addresses, self._former)
         self._former_of: dict[str, list[str]] = {}
         """The former addresses that lead to each address of a source."""
@@ -91,21 +104,29 @@ class Rerouting:
         self._cached_inputs: _RoutingInputs | None = None
         self._listeners: dict[int, Sequence[str]] = {}
 
+    def _addresses_of(self, nodes: Iterable[str]) -> set[str]:
+        return {address for node in nodes for address in self._addresses[node]}
+
     @property
     def displaced(self) -> dict[str, int]:
-        """The addresses of destinations that were the first node of a tree that stays, with that tree. A
-        restore has redirected them to it as a whole, which can't go on.
+        """Maps a destination's addresses to the tree that was started on that node, and now stays elsewhere.
+
+        A restore has redirected all ports of those addresses to that tree. That must end, since the arriving
+        tree has to be reachable there.
         """
         job = self._job
+        # Reversed, so that the lowest-numbered tree of a node gets its addresses.
         staying = reversed([(tree, node) for tree, node in enumerate(job.nodes) if node not in self._moves])
         tree_at = {address: tree for tree, node in staying for address in self._addresses[node]}
-        # If an older release has moved the job, any earlier node may be the first.
-        return {
-            address: tree
-            for address in self._retired
-            if (tree := tree_at.get(job.former_addresses[address])) is not None
-            if not job.first_nodes or address in self._addresses.get(job.first_nodes[tree], ())
-        }
+        displaced = {}
+        for address in self._retired:
+            tree = tree_at.get(job.former_addresses[address])
+            if tree is None:
+                continue
+            # If an older release has moved the job, any earlier node may be the first.
+            if not job.first_nodes or address in self._addresses.get(job.first_nodes[tree], ()):
+                displaced[address] = tree
+        return displaced
 
     @property
     def known_at_destinations(self) -> set[int]:
@@ -123,15 +144,20 @@ class Rerouting:
         self._listeners[tree] = listeners
 
     def kept_ports(self, sockets: Sockets) -> list[Redirect]:
-        """Return the redirections for :meth:`keep_ports`, but for ports that the arriving tree has."""
-        arriving = {(self._new_addresses[a], port) for kind, a, port in self._ports(sockets) if kind == "tcp"}
-        return [
-            Redirect("tcp", address, port, to)
-            for address, tree in self.displaced.items()
-            for to in [self._job.former_addresses[address]]
-            for port in sorted(listening_ports(self._listeners.get(tree, ()), [to]))
-            if (address, port) not in arriving
-        ]
+        """Return the redirects for :meth:`keep_ports`, except for ports that the arriving tree has."""
+        arriving = {
+            (self._new_addresses[address], port)
+            for kind, address, port in self._ports(sockets)
+            if kind == "tcp"
+        }
+        redirects = []
+        for address, tree in self.displaced.items():
+            target = self._job.former_addresses[address]
+            ports = sorted(listening_ports(self._listeners.get(tree, ()), [target]))
+            redirects += [
+                Redirect("tcp", address, port, target) for port in ports if (address, port) not in arriving
+            ]
+        return redirects
 
     def _new_address(self, address: str) -> str:
         return self._new_addresses.get(address, address)
@@ -148,17 +174,20 @@ class Rerouting:
         """
         nodes = self._job.nodes
         tree_at = {address: other for other, node in enumerate(nodes) for address in self._addresses[node]}
-        paths = (
-            (self._new_addresses[flow.local], tree_at[flow.remote], self._new_address(flow.remote))
-            for flow, _ in _flows(sockets[tree])
-            if flow.kind == "tcp" and flow.local in self._new_addresses
-            if flow.remote in tree_at and flow.remote not in self._addresses[nodes[tree]]
-        )
+        paths = []
+        for flow, _ in _flows(sockets[tree]):
+            if flow.kind != "tcp" or flow.local not in self._new_addresses:
+                continue
+            leads_to_other_node = flow.remote in tree_at and flow.remote not in self._addresses[nodes[tree]]
+            if leads_to_other_node:
+                paths.append(
+                    (self._new_addresses[flow.local], tree_at[flow.remote], self._new_address(flow.remote))
+                )
         return list(dict.fromkeys(paths))
 
     def used_ports(self, sockets: Sockets) -> set[int]:
         """Return the local ports of the migrating trees."""
-        return {flow.local_port for described in sockets.values() for flow, _ in _flows(described)}
+        return {flow.local_port for flow, _ in _all_flows(sockets)}
 
     def findings(self, sockets: Sockets, *, resets_idle: bool = False) -> list[Finding]:
         """Return findings about the sockets and addresses that the migration would break.
@@ -166,24 +195,34 @@ class Rerouting:
         :param resets_idle: an idle connection to a process outside the job is no refusal.
         """
         idle = _idle(sockets) if resets_idle else set()
-        found = [finding for tree in sockets for finding in self._findings(tree, sockets, idle)]
-        lost = [a for a in self._retired if self._new_address(self._job.former_addresses[a]) != a]
-        if lost:
-            ports = ", ".join(map(str, sorted({one.port for one in self.kept_ports(sockets)})))
-            unknown = 0 in self.displaced.values() and 0 not in self._listeners  # its agent is too old
-            found.append(
-                Finding(
-                    "former-node",
-                    Severity.REFUSAL if unknown else Severity.WARNING,
-                    "other ranks ran on the destination before the job was restored: new connections to "
-                    "their old address will no longer reach them"
-                    + (f", except those to TCP port {ports}" if ports else ""),
-                    ", ".join(f"{a} leads to {self._job.former_addresses[a]}" for a in lost),
-                    "if the job dials other ports of that address, for example of MASTER_ADDR, choose "
-                    "another node, or first migrate those ranks back to the destination",
-                )
-            )
-        return list(dict.fromkeys(found))
+        findings = [finding for tree in sockets for finding in self._findings(tree, sockets, idle)]
+        former = self._job.former_addresses
+        lost_addresses = [
+            address for address in self._retired if self._new_address(former[address]) != address
+        ]
+        if lost_addresses:
+            findings.append(self._lost_addresses_finding(lost_addresses, sockets))
+        return list(dict.fromkeys(findings))
+
+    def _lost_addresses_finding(self, addresses: Sequence[str], sockets: Sockets) -> Finding:
+        """Return the finding for former addresses that will no longer lead to their trees."""
+        what = (
+            "other ranks ran on the destination before the job was restored: new connections to "
+            "their old address will no longer reach them"
+        )
+        ports = sorted({redirect.port for redirect in self.kept_ports(sockets)})
+        if ports:
+            what += f", except those to TCP port {', '.join(map(str, ports))}"
+        # Tree 0 has MASTER_ADDR. If its agent is too old to list its listeners, none of its ports is kept.
+        master_is_cut_off = 0 in self.displaced.values() and 0 not in self._listeners
+        return Finding(
+            "former-node",
+            Severity.REFUSAL if master_is_cut_off else Severity.WARNING,
+            what,
+            ", ".join(f"{address} leads to {self._job.former_addresses[address]}" for address in addresses),
+            "if the job dials other ports of that address, for example of MASTER_ADDR, choose "
+            "another node, or first migrate those ranks back to the destination",
+        )
 
     def _findings(self, tree: int, sockets: Sockets, idle: Collection[Flow]) -> Iterator[Finding]:
         node = self._job.nodes[tree]
@@ -191,9 +230,10 @@ class Rerouting:
         for flow, _ in _flows(sockets[tree]):
             where = f"tree {tree}: {flow.kind} {flow.local}:{flow.local_port}"
             local = ip_address(flow.local)
-            if flow.local not in self._table_of_source[node] and not (
-                local.is_loopback or local.is_unspecified
-            ):
+            exists_at_destination = (
+                flow.local in self._table_of_source[node] or local.is_loopback or local.is_unspecified
+            )
+            if not exists_at_destination:
                 yield Finding(
                     "no-such-address",
                     Severity.REFUSAL,
@@ -206,29 +246,37 @@ class Rerouting:
                 yield _outside_finding(flow.kind, evidence, may_reset=flow in idle)
 
     def _needs_no_peer(self, flow: Flow, state: str) -> bool:
-        """One that is connecting starts over. A peer that has closed may have been a process of the job."""
+        """Return whether a connection can migrate although no tree holds its other end.
+
+        A socket that is still connecting starts over. A peer that has closed may have belonged to the job.
+        """
         peer_has_closed = flow.kind == "tcp" and state not in _RECEIVING
         peer_was_here = ip_address(flow.local).is_loopback or flow.remote in self._new_addresses
         return state == _CONNECTING or (peer_has_closed and peer_was_here)
 
     def _leading_outside(self, tree: int, sockets: Sockets) -> Iterator[Flow]:
+        """Yield a migrating tree's connections to processes outside the job."""
         nodes = self._job.nodes
-        node = self._job.nodes[tree]
-        kept = {a for n in nodes if n not in self._moves for a in self._addresses[n]}
-        kept -= set(self._addresses[node])
-        ends = {
-            f[:3]
-            for t in sockets
-            for f, _ in _flows(sockets[t])
-            if nodes[t] == node or f.local in self._new_addresses
+        node = nodes[tree]
+        staying_addresses = self._addresses_of(other for other in nodes if other not in self._moves)
+        staying_addresses -= set(self._addresses[node])
+
+        moving_ends: set[_Port] = set()
+        for other_tree, described in sockets.items():
+            for flow, _ in _flows(described):
+                # Another node's loopback and wildcard addresses can't be the peers of this tree.
+                if nodes[other_tree] == node or flow.local in self._new_addresses:
+                    moving_ends.add((flow.kind, flow.local, flow.local_port))
+        moving_ends |= set(self._ports(sockets))
+        wildcard_ports = {
+            (kind, port) for kind, address, port in moving_ends if ip_address(address).is_unspecified
         }
-        ends |= set(self._ports(sockets))
-        wild = {(kind, port) for kind, address, port in ends if ip_address(address).is_unspecified}
+
         for flow, state in _flows(sockets[tree]):
-            if not flow.remote_port or flow.remote in kept:
+            if not flow.remote_port or flow.remote in staying_addresses:
                 continue
-            peer_moves_along = (flow.kind, flow.remote, flow.remote_port) in ends or (
-                ip_address(flow.local).is_loopback and (flow.kind, flow.remote_port) in wild
+            peer_moves_along = (flow.kind, flow.remote, flow.remote_port) in moving_ends or (
+                ip_address(flow.local).is_loopback and (flow.kind, flow.remote_port) in wildcard_ports
             )
             if not (peer_moves_along or self._needs_no_peer(flow, state)):
                 yield flow
@@ -245,11 +293,11 @@ class Rerouting:
         :returns: a line for each connection to a process outside the job, which the migration would reset.
         :raises ConnectionInTransitError: a connection within the job would be lost.
         """
-        job_addresses = {address for node in self._job.nodes for address in self._addresses[node]}
+        job_addresses = self._addresses_of(self._job.nodes)
         queued = [end for end in ends if end.queued and not end.empty]
         in_transit.refuse(end for end in queued if end.within_node or end.remote in job_addresses)
         if ends:  # the trees that stay check for themselves
-            moving = {flow.local for described in sockets.values() for flow, _ in _flows(described)}
+            moving = {flow.local for flow, _ in _all_flows(sockets)}
             in_transit.refuse(in_transit.awaited(in_transit.sent_to(ends, moving), _receiving_ports(sockets)))
         outside = [flow for flows in self._inputs(sockets).outside.values() for flow in flows]
         if outside and resets_idle:
@@ -267,26 +315,34 @@ class Rerouting:
         inputs = self._inputs(sockets)
         moving = self._job.nodes[tree] in self._moves
         here = self._addresses[inputs.after.nodes[tree]]
-        own = [flow for flow, _ in _flows(sockets.get(tree, ())) if flow.remote_port]
+        own_connections = [
+            flow._replace(local=self._new_address(flow.local), remote=self._new_address(flow.remote))
+            for flow, _ in _flows(sockets.get(tree, ()))
+            if flow.remote_port
+        ]
+        # A migrating tree's images get the real addresses, so only a tree that stays has to translate.
+        to_translate: list[Flow] = []
+        retired = []
+        former = self._job.former_addresses
+        if not moving:
+            for address in here:
+                to_translate += inputs.peers.get(address, ())
+            retired = [address for address in self._retired if former[address] not in self._new_addresses]
+
         routes: RouteChanges = {
             "moves": self._new_addresses,
             "here": here,
-            "connections": [] if moving else [list(f) for a in here for f in inputs.peers.get(a, ())],
-            "own": [
-                list(f._replace(local=self._new_address(f.local), remote=self._new_address(f.remote)))
-                for f in own
-            ],
-            "outside": [[f.local_port, f.remote_port] for f in inputs.outside.get(tree, ())],
+            "connections": [list(flow) for flow in to_translate],
+            "own": [list(flow) for flow in own_connections],
+            "outside": [[flow.local_port, flow.remote_port] for flow in inputs.outside.get(tree, ())],
             "aliases": inputs.after.aliases,
             "redirects": inputs.after.redirects,
-            "retired": [
-                a
-                for a in self._retired
-                if not moving and self._job.former_addresses[a] not in self._new_addresses
-            ],
-            "former": self._former if self._job.restored_from or self._job.former_addresses else None,
+            "retired": retired,
+            "former": self._former if self._job.restored_from or former else None,
         }
-        return {**routes, "former": None, "former_changes": self._former_changes} if has_former else routes
+        if has_former:
+            return {**routes, "former": None, "former_changes": self._former_changes}
+        return routes
 
     def outside_ends(self, tree: int, sockets: Sockets) -> list[list[Any]]:
         """Return the addresses and ports of a migrating tree's connections to processes outside the job."""
@@ -303,10 +359,11 @@ class Rerouting:
         """
         if self._cached_inputs is None or self._cached_inputs.sockets != sockets:
             peers: dict[str, list[Flow]] = {}
-            for f in (flow for described in sockets.values() for flow, _ in _flows(described)):
-                if f.kind == "tcp" and f.remote_port and f.local in self._new_addresses:
-                    mirrored = Flow(f.kind, f.remote, f.remote_port, f.local, f.local_port)
-                    peers.setdefault(f.remote, []).append(mirrored)
+            for flow, _ in _all_flows(sockets):
+                is_tcp_connection = flow.kind == "tcp" and flow.remote_port
+                if is_tcp_connection and flow.local in self._new_addresses:
+                    mirrored = Flow(flow.kind, flow.remote, flow.remote_port, flow.local, flow.local_port)
+                    peers.setdefault(flow.remote, []).append(mirrored)
             ports = list(self._ports(sockets))
             after = replace(
                 self._job,
@@ -335,42 +392,56 @@ class Rerouting:
             for flow, state in _flows(described):
                 if flow.kind == "udp" or state == "listening":
                     for address in moving_addresses:
-                        if flow.local in (address, "::") or (flow.local == _ANY_IPV4 and ":" not in address):
+                        if _is_reached_at(flow.local, address):
                             yield flow.kind, address, flow.local_port
 
     def _addresses_returned_to(self) -> set[str]:
         """Return the addresses of the nodes to which a tree moves that was started there."""
         pairs = zip(self._job.first_nodes, self._job.nodes, strict=False)
         homes = (first for first, present in pairs if self._moves.get(present) == first)
-        return {address for node in homes for address in self._addresses[node]}
+        return self._addresses_of(homes)
 
     def _redirects(self, ports: Sequence[_Port]) -> Iterator[Redirect]:
-        before = [one for one in map(Redirect._make, self._job.redirects) if one.port]
-        # A UDP redirect leads to the port's alias, which never changes.
-        yield from (
-            r
-            for r in before
-            if r.kind == "udp" or not (r.to in self._new_addresses or self._is_in_the_way(r))
-        )
-        fresh = []
+        """Yield the job's redirects of single ports after the migration, oldest first."""
+        old_redirects = [redirect for redirect in map(Redirect._make, self._job.redirects) if redirect.port]
+        yield from (redirect for redirect in old_redirects if self._stays_unchanged(redirect))
+
+        new_redirects = []
         homes = self._addresses_returned_to()
         for kind, address, port in ports:
-            former = self._former_of.get(address, [])
+            former_addresses = self._former_of.get(address, [])
             if kind == "udp":
-                fresh += [Redirect(kind, a, port, address) for a in former]
+                new_redirects += [Redirect(kind, former, port, address) for former in former_addresses]
                 continue
-            known = [r.address for r in before if (r.kind, r.to, r.port) == (kind, address, port)]
-            new = self._new_addresses[address]
-            # Else it is back where the job has always known it.
-            if known[:1] != [new] or (self._job.first_nodes and new not in homes):
-                yield from (Redirect(kind, a, port, new) for a in known)
-                fresh += [Redirect(kind, a, port, new) for a in former if a in self._retired]
-                fresh.append(Redirect(kind, address, port, new))
-        yield from fresh
+            earlier_addresses = [
+                redirect.address
+                for redirect in old_redirects
+                if (redirect.kind, redirect.to, redirect.port) == (kind, address, port)
+            ]
+            target = self._new_addresses[address]
+            # A listener that is back where the job has always known it needs no redirect.
+            may_be_first_node = not self._job.first_nodes or target in homes
+            if earlier_addresses[:1] == [target] and may_be_first_node:
+                continue
+            yield from (Redirect(kind, earlier, port, target) for earlier in earlier_addresses)
+            new_redirects += [
+                Redirect(kind, former, port, target) for former in former_addresses if former in self._retired
+            ]
+            new_redirects.append(Redirect(kind, address, port, target))
+        yield from new_redirects
+
+    def _stays_unchanged(self, redirect: Redirect) -> bool:
+        # A UDP redirect leads to the port's alias, which never changes.
+        if redirect.kind == "udp":
+            return True
+        # Its tree migrates. If that still listens, the port gets a redirect to the new address.
+        if redirect.to in self._new_addresses:
+            return False
+        return not self._is_in_the_way(redirect)
 
     def _is_in_the_way(self, redirect: Redirect) -> bool:
         """Return whether a TCP redirect is for a closed listener, at a port that the kernel may give to a
-        listener of the arriving tree. That one would never be reached.
+        listener of the arriving tree. That new listener would never be reached.
         """
         if redirect.address not in self._arriving or redirect.port < FIRST_EPHEMERAL_PORT:
             return False
@@ -382,7 +453,7 @@ class Rerouting:
         )
 
     def _other_ports(self) -> Iterator[Redirect]:
-        """Yield, with port 0, where all other TCP ports lead of the addresses that migrations have left."""
+        """Yield a redirect of port 0, which means all other TCP ports, for each address left by migration."""
         job = self._job
         nodes_after = [self._moves.get(node, node) for node in job.nodes]
         targets = {address: self._new_address(to) for _, address, port, to in job.redirects if not port}
@@ -391,10 +462,11 @@ class Rerouting:
         for first, node_after in reversed(list(zip(job.first_nodes, nodes_after, strict=False))):
             if first in self._moves:
                 targets |= pair_interfaces(self._interfaces[first], self._interfaces[node_after])
-        in_use = {address for node in nodes_after for address in self._addresses[node]}
+        in_use = self._addresses_of(nodes_after)
         return (Redirect("tcp", address, 0, to) for address, to in targets.items() if address not in in_use)
 
     def _aliases(self, ports: Sequence[_Port]) -> Iterator[Redirect]:
+        """Yield the job's UDP aliases after the migration. A port keeps the address of its first alias."""
         old_aliases = [Redirect(*fields) for fields in self._job.aliases]
         yield from (alias for alias in old_aliases if alias.to not in self._new_addresses)
         known_addresses = {(alias.to, alias.port): alias.address for alias in old_aliases}
@@ -409,34 +481,43 @@ def _redirects_json(redirects: Iterator[Redirect]) -> list[list[Any]]:
     """Return the redirections of migrated ports to their new addresses, as JSON. Of two trees that had the
     same port at one address, the first keeps it.
     """
-    found: dict[_Port, Redirect] = {}
-    for each in redirects:
-        found.setdefault(each[:3], each)
-    return [list(each) for each in found.values() if each.address != each.to]
+    by_port: dict[_Port, Redirect] = {}
+    for redirect in redirects:
+        by_port.setdefault((redirect.kind, redirect.address, redirect.port), redirect)
+    return [list(redirect) for redirect in by_port.values() if redirect.address != redirect.to]
+
+
+def _is_reached_at(bound_address: str, address: str) -> bool:
+    """Return whether a socket that is bound to `bound_address` gets what is sent to `address`."""
+    if bound_address in (address, "::"):  # by default, IPv6's wildcard covers IPv4 too
+        return True
+    return bound_address == _ANY_IPV4 and ":" not in address
 
 
 def _flows(sockets: Sequence[Mapping[str, Any]]) -> Iterator[tuple[Flow, str]]:
     """Yield the open TCP and UDP sockets that have a port, with their state."""
     for described in sockets:
-        if (
-            described["kind"] in ("tcp", "udp")
-            and described["state"] != "closed"
-            and (flow := flow_of(described)).local_port
-        ):
+        if described["kind"] not in ("tcp", "udp") or described["state"] == "closed":
+            continue
+        flow = flow_of(described)
+        if flow.local_port:
             yield flow, described["state"]
+
+
+def _all_flows(sockets: Sockets) -> Iterator[tuple[Flow, str]]:
+    """Yield :func:`_flows` of all migrating trees."""
+    for described in sockets.values():
+        yield from _flows(described)
 
 
 def _receiving_ports(sockets: Sockets) -> set[tuple[int, int]]:
     """Return the local and the remote port of each connection that may still get data."""
-    flows = (
-        flow for described in sockets.values() for flow, state in _flows(described) if state in _RECEIVING
-    )
-    return {(flow.local_port, flow.remote_port) for flow in flows}
+    return {(flow.local_port, flow.remote_port) for flow, state in _all_flows(sockets) if state in _RECEIVING}
 
 
 def _idle(sockets: Sockets) -> set[Flow]:
     """Return the connections that are known to be idle. Agents of the first three releases don't say."""
-    return {flow_of(one) for described in sockets.values() for one in described if one.get("idle")}
+    return {flow_of(socket) for socket in chain.from_iterable(sockets.values()) if socket.get("idle")}
 
 
 def _outside_finding(kind: str, evidence: str, *, may_reset: bool) -> Finding:
