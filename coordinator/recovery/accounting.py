@@ -28,16 +28,16 @@ def record_recovery(
     :param waited: for how many seconds a policy had seen the job down when the recovery began.
     """
     now = runtime.time()
-    down = outage_seconds(asdict(report), waited) or 0.0
-    started = datetime.fromisoformat(job.first_started or job.started).timestamp()
+    down_seconds = outage_seconds(asdict(report), waited) or 0.0
+    started_at = datetime.fromisoformat(job.first_started or job.started).timestamp()
     recovery = PastRecovery(
         at=round(now, 3),
         job=job.id,
         nodes=len(set(job.nodes)),
         gpus=_count_gpus(settings, durable, report.notes) if durable else 0,
-        worked_seconds=round(max(0.0, now - down - started), 1),
-        lost_seconds=round(down + (report.redone_seconds or 0.0), 1),
-        same_step=same_step_costs(report, down),
+        worked_seconds=round(max(0.0, now - down_seconds - started_at), 1),
+        lost_seconds=round(down_seconds + (report.redone_seconds or 0.0), 1),
+        same_step=same_step_costs(report, down_seconds),
     )
     try:
         add_recoveries(open_store(settings), [recovery])
@@ -52,7 +52,7 @@ def same_step_costs(report: RecoverReport, down: float) -> SameStepCosts | None:
         return None
     # A job that has computed all its steps again has paid for a rollback, though it has lost none.
     rolled_back = replay.steps_lost is None or not replay.skipped_steps
-    rescue = report.phase_seconds.get("rescue", 0.0)
+    rescue_seconds = report.phase_seconds.get("rescue", 0.0)
     installed = report.death_to_first_step_seconds or 0.0
     replayed = 0.0 if rolled_back else max(0.0, installed - (report.death_to_running_seconds or 0.0))
     return SameStepCosts(
@@ -60,8 +60,8 @@ def same_step_costs(report: RecoverReport, down: float) -> SameStepCosts | None:
         skipped_steps=replay.skipped_steps,
         redone_steps=0 if rolled_back else replay.computed_steps + (replay.steps_lost or 0),
         since_snapshot_seconds=report.since_snapshot_seconds or 0.0,
-        restart_seconds=round(max(0.0, down - rescue - replayed), 3),
-        rescue_seconds=rescue,
+        restart_seconds=round(max(0.0, down - rescue_seconds - replayed), 3),
+        rescue_seconds=rescue_seconds,
         replay_seconds=round(replayed, 3),
     )
 

@@ -85,62 +85,64 @@ class Decision:
     """How long to wait, for `WAIT_FOR_LEASE`."""
 
 
-def next_action(known: Knowledge, now: float) -> Decision:
+def next_action(knowledge: Knowledge, now: float) -> Decision:
     """Return what to do next for a job, and why.
 
     :param now: the monotonic time.
     """
-    loss = known.loss
-    if known.stopping and loss.has_killed_tree and Action.RECORD_STOP not in known.done:
+    loss = knowledge.loss
+    if knowledge.stopping and loss.has_killed_tree and Action.RECORD_STOP not in knowledge.done:
         return Decision(Action.RECORD_STOP, "`take --stop` has killed it, and could not record that")
     if not loss.is_down:
         return Decision(Action.NOTHING, "it has ended" if loss.is_over else "it has lost no tree")
     if loss.unproven:
         reason = f"there is no proof that {nodes_text(loss.unproven)} is dead"
-        return Decision(Action.ASK_AGAIN if known.may_wait else Action.GIVE_UP, reason)
-    due = [step for step in _steps(known, now) if step.action not in known.done]
+        return Decision(Action.ASK_AGAIN if knowledge.may_wait else Action.GIVE_UP, reason)
+    due = [step for step in _steps(knowledge, now) if step.action not in knowledge.done]
     return due[0]
 
 
-def _steps(known: Knowledge, now: float) -> list[Decision]:
+def _steps(knowledge: Knowledge, now: float) -> list[Decision]:
     """Return the steps for a job that is down with proof, in their order. The last is `DONE`."""
     settle = Decision(Action.SETTLE, "another operation may be changing the job")
     snapshot = Decision(Action.CHOOSE_SNAPSHOT, "without a snapshot, the survivors must stay")
-    replacements = Decision(Action.CHOOSE_REPLACEMENTS, f"it has lost the trees {known.loss.lost}")
+    replacements = Decision(Action.CHOOSE_REPLACEMENTS, f"it has lost the trees {knowledge.loss.lost}")
     confirm = Decision(Action.CONFIRM, "the nodes' answers may be out of date by now")
-    if known.role is Role.PLAN:
+    if knowledge.role is Role.PLAN:
         return [snapshot, replacements, Decision(Action.DONE, "it is only a plan")]
-    if known.role is Role.STANDBY:
+    if knowledge.role is Role.STANDBY:
         # It may wait for a replacement for long, and must not read the repository at each look.
-        ending = [] if known.others_end_survivors else [snapshot, confirm, *_ending(known, now)]
+        ending = [] if knowledge.others_end_survivors else [snapshot, confirm, *_ending(knowledge, now)]
         return [settle, replacements, *ending, Decision(Action.DONE, "the standby of tree 0 restores it")]
     steps = [settle, snapshot, replacements, confirm, Decision(Action.PREPARE, "the recovery can succeed")]
-    if not known.others_end_survivors:
-        steps += _ending(known, now)
+    if not knowledge.others_end_survivors:
+        steps += _ending(knowledge, now)
     steps.append(Decision(Action.RESTORE, "no tree of it runs"))
-    if known.has_hook:
+    if knowledge.has_hook:
         steps.append(Decision(Action.REPLAY, "it has the same-step hook"))
     return [*steps, Decision(Action.DONE, "it runs again")]
 
 
-def _ending(known: Knowledge, now: float) -> list[Decision]:
+def _ending(knowledge: Knowledge, now: float) -> list[Decision]:
     """Return the steps after which no tree of the job runs anywhere."""
     steps = []
-    if known.needs_rescue:
+    if knowledge.needs_rescue:
         steps.append(Decision(Action.RESCUE, "the survivors are ahead of the snapshot"))
     # In containers, the standby that restores the job fences its lease.
-    if known.kind is JobKind.PROCESSES:
+    if knowledge.kind is JobKind.PROCESSES:
         steps.append(Decision(Action.FENCE, "a silent node must not renew the lease"))
     steps.append(Decision(Action.END_SURVIVORS, "all trees go back to one snapshot"))
-    if known.loss.dead_by_lease and Action.FENCE in known.done:
-        seconds = max(known.lease_ends[tree] for tree in _trees_out_of_reach(known)) - now
-        reason = f"the lease may let {nodes_text(known.loss.dead_by_lease)} run for {max(0.0, seconds):.1f} s"
+    if knowledge.loss.dead_by_lease and Action.FENCE in knowledge.done:
+        seconds = max(knowledge.lease_ends[tree] for tree in _trees_out_of_reach(knowledge)) - now
+        reason = (
+            f"the lease may let {nodes_text(knowledge.loss.dead_by_lease)} run for {max(0.0, seconds):.1f} s"
+        )
         steps.append(Decision(Action.WAIT_FOR_LEASE, reason, max(0.0, seconds)))
     return steps
 
 
-def _trees_out_of_reach(known: Knowledge) -> list[int]:
+def _trees_out_of_reach(knowledge: Knowledge) -> list[int]:
     """Return the trees that only their lease can end."""
     # A node that the job's record does not name may run any tree.
-    any_tree = any(node not in known.nodes for node in known.loss.dead_by_lease)
-    return [tree for tree, node in enumerate(known.nodes) if any_tree or node in known.loss.suspects]
+    any_tree = any(node not in knowledge.nodes for node in knowledge.loss.dead_by_lease)
+    return [tree for tree, node in enumerate(knowledge.nodes) if any_tree or node in knowledge.loss.suspects]

@@ -85,7 +85,7 @@ class Effects:
 
 
 def _step_for(action: Action, party: Party, get_effects: Callable[[], Effects]) -> _Step:
-    of_party: dict[Action, _Step] = {
+    party_steps: dict[Action, _Step] = {
         Action.ASK_AGAIN: party.ask_again,
         Action.GIVE_UP: party.give_up,
         Action.RECORD_STOP: party.record_stop,
@@ -93,11 +93,11 @@ def _step_for(action: Action, party: Party, get_effects: Callable[[], Effects]) 
         Action.CHOOSE_SNAPSHOT: party.choose_snapshot,
         Action.CONFIRM: party.confirm,
     }
-    if action in of_party:
-        return of_party[action]
+    if action in party_steps:
+        return party_steps[action]
     # Only now: the effects keep the survey that they are made with, and `settle` may replace it.
     effects = get_effects()
-    of_effects: dict[Action, _Step] = {
+    effect_steps: dict[Action, _Step] = {
         Action.CHOOSE_REPLACEMENTS: effects.choose_replacements,
         Action.PREPARE: effects.prepare,
         Action.RESCUE: effects.rescue,
@@ -106,7 +106,7 @@ def _step_for(action: Action, party: Party, get_effects: Callable[[], Effects]) 
         Action.RESTORE: effects.restore,
         Action.REPLAY: effects.replay,
     }
-    return of_effects[action]
+    return effect_steps[action]
 
 
 def drive(

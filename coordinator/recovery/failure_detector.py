@@ -98,35 +98,37 @@ class FailureDetector:
     broken: Collection[str]
     limit: timedelta = timedelta()
     """How long to wait for proof."""
-    _begun: float = 0.0
+    _wait_began_at: float = 0.0
     _late_since: dict[str, float] = field(default_factory=dict)
     """Since when each node's agent has been silent while its tree renews the lease."""
 
     def survey(self) -> NodeLossReport:
         """Survey the job, and begin the wait for proof."""
-        self._begun = runtime.monotonic()
+        self._wait_began_at = runtime.monotonic()
         return self._probe_nodes(0.0)
 
-    def survey_again(self, last: NodeLossReport) -> NodeLossReport:
-        runtime.sleep(max(0, last.survey.at + deadlines.NETWORK.total_seconds() - runtime.time()))
-        return self._probe_nodes(runtime.monotonic() - self._begun)
+    def survey_again(self, report: NodeLossReport) -> NodeLossReport:
+        runtime.sleep(max(0, report.survey.at + deadlines.NETWORK.total_seconds() - runtime.time()))
+        return self._probe_nodes(runtime.monotonic() - self._wait_began_at)
 
-    def waiting_line(self, last: NodeLossReport) -> str:
-        why, options = self._explain(last)
-        return f"waiting for {nodes_text(last.loss.unproven)}: {why}. If the node is off, add {options}"
+    def waiting_line(self, report: NodeLossReport) -> str:
+        why, options = self._explain(report)
+        return f"waiting for {nodes_text(report.loss.unproven)}: {why}. If the node is off, add {options}"
 
-    def refusal(self, last: NodeLossReport) -> DeathUnprovenError:
-        why, options = self._explain(last)
-        unproven = last.loss.unproven
-        evidence = [error.message for node, error in last.survey.errors.items() if node in unproven]
+    def refusal(self, report: NodeLossReport) -> DeathUnprovenError:
+        why, options = self._explain(report)
+        unproven = report.loss.unproven
+        evidence = [error.message for node, error in report.survey.errors.items() if node in unproven]
         nodes = nodes_text(unproven)
         return DeathUnprovenError(job=self.job, nodes=nodes, options=options, evidence=[*evidence, why])
 
-    def _explain(self, last: NodeLossReport) -> tuple[str, str]:
+    def _explain(self, report: NodeLossReport) -> tuple[str, str]:
         """Return why proof is lacking, and the options that would declare the nodes dead."""
-        typos = [node for node in self.assume_dead if node not in (*self.cluster.nodes, *last.loss.suspects)]
-        dead = [node for node in (*self.assume_dead, *last.loss.unproven) if node not in typos]
-        why = f"the scheduler does not say that the node is off, and {_why_no_lease_proof(last)}"
+        typos = [
+            node for node in self.assume_dead if node not in (*self.cluster.nodes, *report.loss.suspects)
+        ]
+        dead = [node for node in (*self.assume_dead, *report.loss.unproven) if node not in typos]
+        why = f"the scheduler does not say that the node is off, and {_why_no_lease_proof(report)}"
         if typos:
             why += f"; the cluster has no node {nodes_text(typos)}"
         return why, assume_dead_options(dead)
@@ -137,26 +139,26 @@ class FailureDetector:
         :param waited: for how many seconds it has been waiting for proof.
         """
         may_wait = waited < self.limit.total_seconds()
-        job, off, found = self._ask_nodes()
-        lease = self._read_lease(job, found)
+        job, off_nodes, answers = self._ask_nodes()
+        lease = self._read_lease(job, answers)
         migrating = undecided_migration_nodes(self.jobs, self.job)
-        others = migrating
-        if job is None or self._is_outdated(job, found, migrating, lease):
-            job = self._reconstruct(found, lease)
-            off = self._nodes_off(job)
-            others = list(self.cluster.nodes)  # without its record, the job may be anywhere
-        found.raise_agent_errors(job.nodes)
+        other_hosts = migrating
+        if job is None or self._is_outdated(job, answers, migrating, lease):
+            job = self._reconstruct(answers, lease)
+            off_nodes = self._nodes_off(job)
+            other_hosts = list(self.cluster.nodes)  # without its record, the job may be anywhere
+        answers.raise_agent_errors(job.nodes)
         if lease and lease.incarnation > job.incarnation and not any(lease.left_on.values()):
             # A failed restore has put the record back, and could not withdraw its own lease.
             lease = leases.lease_status(self.job, with_witnesses_of(job, self.cluster), job.incarnation)
         if lease and not _is_lease_of(job, lease):
             lease = None  # of another run
 
-        survey = JobSurvey.of_record(job, found.seen, found.awake, others)
+        survey = JobSurvey.of_record(job, answers.seen, answers.awake, other_hosts)
         late = self._late_nodes(job, lease, survey.silent) if lease and may_wait else set()
         silent = {
             node: SilentNode(
-                marked_off=node in off,
+                marked_off=node in off_nodes,
                 declared_dead=node in self.assume_dead,
                 never_leased=job.awaits_lease,
                 renews=node in late,
@@ -166,20 +168,20 @@ class FailureDetector:
         survey = replace(survey, silent=silent, broken=self.broken, migration_undecided=bool(migrating))
         if wants_same_step(job.labels) and not (job.stopped or job.stop_asked or assess(survey).lost):
             survey = replace(survey, refusing=refusing_trees(job, self.cluster))
-        survey, _ = ask_kubernetes(survey, self.settings, found.awake)
+        survey, _ = ask_kubernetes(survey, self.settings, answers.awake)
         if lease:
             paused_past_lease = bool(migrating) and waited > lease.term.total_seconds()
             survey = replace(survey, lease_left=lease.left, paused_past_lease=paused_past_lease)
         loss = assess(survey)
-        return NodeLossReport(job, found, loss, lease, causes=loss_causes(survey, loss), may_wait=may_wait)
+        return NodeLossReport(job, answers, loss, lease, causes=loss_causes(survey, loss), may_wait=may_wait)
 
     def _late_nodes(self, job: ClusterJob, lease: leases.LeaseStatus, silent: Collection[str]) -> set[str]:
         """Return the silent nodes that are worth asking again, because their trees renew the lease."""
         now = runtime.monotonic()
-        heard = [
+        renewing_trees = [
             tree for tree, quiet in lease.silent_for.items() if quiet < deadlines.SILENCE.total_seconds()
         ]
-        renewing = {job.nodes[tree] for tree in heard}
+        renewing = {job.nodes[tree] for tree in renewing_trees}
         self._late_since = {node: self._late_since.get(node, now) for node in silent if node in renewing}
         # To wait for longer than a term would cost more than to end the lease.
         patience = min(lease.term, deadlines.LATE_AGENT).total_seconds()
@@ -192,43 +194,55 @@ class FailureDetector:
             if job:
                 with dropping(MigrationUndecidedError):
                     job = current_record(self.jobs, job, self.cluster)
-            before = self.jobs.find(self.job)
-            off = self._nodes_off(job) if job else set()
-            found = survey_nodes(self.job, self.cluster, [n for n in self.cluster.nodes if n not in off])
+            record_before = self.jobs.find(self.job)
+            off_nodes = self._nodes_off(job) if job else set()
+            answers = survey_nodes(
+                self.job, self.cluster, [node for node in self.cluster.nodes if node not in off_nodes]
+            )
             # If a migration has just ended, the answers may be from before it.
-            if self.jobs.find(self.job) == before:
-                return job, off, found
+            if self.jobs.find(self.job) == record_before:
+                return job, off_nodes, answers
 
     def _nodes_off(self, job: ClusterJob) -> set[str]:
         return marked_off(self.settings, [*self.cluster.nodes, *job.nodes])
 
-    def _read_lease(self, job: ClusterJob | None, found: NodeSurvey) -> leases.LeaseStatus | None:
-        leased = with_witnesses_of(job, self.cluster)
+    def _read_lease(self, job: ClusterJob | None, answers: NodeSurvey) -> leases.LeaseStatus | None:
+        with_witnesses = with_witnesses_of(job, self.cluster)
         # Without a majority, asking would only wait for the silent witnesses.
-        has_quorum = len(leased.witnesses.keys() & found.awake) >= majority(leased.witnesses)
-        return leases.lease_status(self.job, leased) if has_quorum else None
+        has_quorum = len(with_witnesses.witnesses.keys() & answers.awake) >= majority(
+            with_witnesses.witnesses
+        )
+        return leases.lease_status(self.job, with_witnesses) if has_quorum else None
 
     def _is_outdated(
-        self, job: ClusterJob, found: NodeSurvey, migrating: Sequence[str], lease: leases.LeaseStatus | None
+        self, job: ClusterJob, answers: NodeSurvey, migrating: Sequence[str], lease: leases.LeaseStatus | None
     ) -> bool:
         """While a command changes the job, trees differ from its record for a good reason."""
         # A failed restore puts the record back and withdraws its lease, but a worker that has died in it
         # leaves its tree's record. Another machine's restore would show in a shared record, or by its lease.
         is_newest = self.jobs.shared or (lease is not None and _is_lease_of(job, lease))
         was_rolled_back = is_newest and bool(job.leaving)
-        trees = [tree for tree in found.seen if not (was_rolled_back and _was_lost_or_killed(tree))]
+        trees = [tree for tree in answers.seen if not (was_rolled_back and _was_lost_or_killed(tree))]
         return is_outdated(job, trees) and not (migrating or self.jobs.is_locked(self.job))
 
-    def _reconstruct(self, found: NodeSurvey, lease: leases.LeaseStatus | None) -> ClusterJob:
-        members = [one.node for one in found.seen if one.state != "lost"]
-        with recovery_sources(self.settings, self.cluster, self.job, found.awake, members=members) as offered:
+    def _reconstruct(self, answers: NodeSurvey, lease: leases.LeaseStatus | None) -> ClusterJob:
+        members = [tree.node for tree in answers.seen if tree.state != "lost"]
+        with recovery_sources(
+            self.settings, self.cluster, self.job, answers.awake, members=members
+        ) as offered:
             for candidate in offered.snapshots:
-                taken = summary_of(candidate.commit).get("cluster_job")
-                if taken:
-                    job = reconstruct_job(candidate.commit, found.seen)
-                    if lease and lease.incarnation == job.incarnation and lease.started >= taken["started"]:
+                snapshot_record = summary_of(candidate.commit).get("cluster_job")
+                if snapshot_record:
+                    job = reconstruct_job(candidate.commit, answers.seen)
+                    if (
+                        lease
+                        and lease.incarnation == job.incarnation
+                        and lease.started >= snapshot_record["started"]
+                    ):
                         # Witnesses know the exact start, and trees that have moved to silent nodes.
-                        silent = {t: node for t, node in lease.nodes.items() if node not in found.awake}
+                        silent = {
+                            tree: node for tree, node in lease.nodes.items() if node not in answers.awake
+                        }
                         nodes = [silent.get(tree, node) for tree, node in enumerate(job.nodes)]
                         job = replace(job, started=lease.started, nodes=nodes)
                     return job
@@ -243,9 +257,9 @@ def _is_lease_of(job: ClusterJob, lease: leases.LeaseStatus) -> bool:
     return (lease.incarnation, lease.started) == (job.incarnation, job.started)
 
 
-def _why_no_lease_proof(found: NodeLossReport) -> str:
-    job = found.job
-    lease = found.lease
+def _why_no_lease_proof(report: NodeLossReport) -> str:
+    job = report.job
+    lease = report.lease
     if lease is None:
         return "no majority of the witnesses reports the job's lease" if job.lease else "the job has no lease"
     if len(lease.left) < len(job.nodes):

@@ -19,30 +19,36 @@ def lineage(job: ClusterJob, commits: Sequence[Commit]) -> list[Commit]:
     That excludes the snapshots of an earlier job with the same id, and those that were abandoned by restoring
     an older one.
     """
-    left = [c for c in commits if len(c.nodes) == len(job.nodes) and owner_of_commit(c) == owner_of(job)]
-    left = [commit for commit in left if kind_of(commit) is EntryKind.SNAPSHOT]
-    found: list[Commit] = []
+    candidates = [
+        commit
+        for commit in commits
+        if len(commit.nodes) == len(job.nodes) and owner_of_commit(commit) == owner_of(job)
+    ]
+    candidates = [commit for commit in candidates if kind_of(commit) is EntryKind.SNAPSHOT]
+    ancestors: list[Commit] = []
     identity = (job.incarnation, job.started)
     origin = job.restored_from
     while True:
-        found += [commit for commit in left if _identity(commit) == identity]
-        left = [commit for commit in left if commit.incarnation < identity[0]]
-        if all(commit.snapshot != origin for commit in left):
-            left = [commit for commit in left if _may_precede(commit, origin, job.first_started)]
-        if not (origin and left):
-            return found
+        ancestors += [commit for commit in candidates if _identity(commit) == identity]
+        candidates = [commit for commit in candidates if commit.incarnation < identity[0]]
+        if all(commit.snapshot != origin for commit in candidates):
+            candidates = [commit for commit in candidates if _may_precede(commit, origin, job.first_started)]
+        if not (origin and candidates):
+            return ancestors
         # If its origin is gone, the newest before it is the best guess.
-        left = left[next((at for at, commit in enumerate(left) if commit.snapshot == origin), 0) :]
-        identity = _identity(left[0])
-        origin = _job_field(left[0], "restored_from")
+        candidates = candidates[
+            next((at for at, commit in enumerate(candidates) if commit.snapshot == origin), 0) :
+        ]
+        identity = _identity(candidates[0])
+        origin = _job_field(candidates[0], "restored_from")
 
 
 def is_later(snapshot: str, commit: Commit) -> bool:
     """Return whether a snapshot, known only by its id, was taken after the snapshot that `commit`
     describes.
     """
-    seen = snapshot in (commit.snapshot, *commit.before)
-    return not seen and snapshot.partition("-")[0] >= commit.snapshot.partition("-")[0]
+    is_same_or_earlier = snapshot in (commit.snapshot, *commit.before)
+    return not is_same_or_earlier and snapshot.partition("-")[0] >= commit.snapshot.partition("-")[0]
 
 
 def _may_precede(commit: Commit, origin: str, run: str) -> bool:
@@ -53,8 +59,8 @@ def _may_precede(commit: Commit, origin: str, run: str) -> bool:
     the job was first started. A commit lists only the last few snapshots before it, so the timestamps in the
     snapshot ids are compared too.
     """
-    later = origin in commit.before or commit.snapshot.partition("-")[0] > origin.partition("-")[0]
-    return not later and run in ("", first_start_of(summary_of(commit).get("cluster_job") or {}))
+    is_newer = origin in commit.before or commit.snapshot.partition("-")[0] > origin.partition("-")[0]
+    return not is_newer and run in ("", first_start_of(summary_of(commit).get("cluster_job") or {}))
 
 
 def _identity(commit: Commit) -> tuple[int, str]:

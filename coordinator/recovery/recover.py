@@ -65,7 +65,9 @@ class Recovery:
                 command.phase("first-step")
                 command.timer.await_first_step(self._effects.restored)
             if report.recovered and command.lost_job:
-                durable = (c for c in command.commits if command.level_of(c.snapshot) == "durable")
+                durable = (
+                    commit for commit in command.commits if command.level_of(commit.snapshot) == "durable"
+                )
                 record_recovery(
                     command.settings, command.lost_job, report, next(durable, None), command.waited
                 )
@@ -73,7 +75,7 @@ class Recovery:
 
     def _try_until_done(self) -> None:
         command = self._command
-        broken: list[RecoverReport] = []
+        broken_replays: list[RecoverReport] = []
         while True:
             try:
                 self._try()
@@ -83,27 +85,27 @@ class Recovery:
                     command.job, notes=["another command has changed the job"]
                 )
             except ReplayBrokenError as error:
-                broken.append(command.report)
-                command.timer.report = RecoverReport(command.job, operation=broken[-1].operation)
+                broken_replays.append(command.report)
+                command.timer.report = RecoverReport(command.job, operation=broken_replays[-1].operation)
                 if not isinstance(error, ReplayRefusedError):  # the rollback gives that as its reason
                     command.report.notes.append(f"the same-step replay was given up: {error}")
             except InterruptedBySignalError as error:
                 if not command.report.recovered:
                     error.fix = advice(error, command.job)
                 raise
-            if broken:
-                command.timer.keep_death(broken[0])
-        for earlier in reversed(broken):
+            if broken_replays:
+                command.timer.keep_death(broken_replays[0])
+        for earlier in reversed(broken_replays):
             command.report.add_earlier_try(earlier)
 
     def _try(self) -> Action:
         command = self._command
         self._effects = None
         with command.held:
-            last = drive(command.job, command, self._effects_for)
-        if last is Action.NOTHING:
+            last_action = drive(command.job, command, self._effects_for)
+        if last_action is Action.NOTHING:
             command.finish_without_loss()
-        return last
+        return last_action
 
     def _effects_for(self, kind: JobKind) -> Effects:
         if kind is JobKind.PROCESSES:

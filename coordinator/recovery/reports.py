@@ -52,8 +52,8 @@ class RecoverReport:
         self.lost_nodes = list(dict.fromkeys([*earlier.lost_nodes, *self.lost_nodes]))
         self.proofs, self.notes = earlier.proofs | self.proofs, earlier.notes + self.notes
         self.causes = earlier.causes | {node: why for node, why in self.causes.items() if why != "unfinished"}
-        for tree, before in zip(self.trees, earlier.trees, strict=False):
-            tree["from"] = before["from"]
+        for tree, earlier_tree in zip(self.trees, earlier.trees, strict=False):
+            tree["from"] = earlier_tree["from"]
 
 
 class RecoveryTimer:
@@ -67,8 +67,8 @@ class RecoveryTimer:
         self.report = report
         self._cluster = cluster
         self._pattern = pattern
-        self._died = self._lapped = runtime.time()
-        self._last: step_numbers.LastStep | None = None
+        self._died_at = self._phase_began_at = runtime.time()
+        self._last_step: step_numbers.LastStep | None = None
         self._worked_until = 0.0
         """When a surviving tree is known to have made a step, which may be long after the death."""
         self._last_output: float | None = None
@@ -83,35 +83,37 @@ class RecoveryTimer:
 
     def lap(self, phase: str) -> None:
         """Record the duration of the phase that has just ended."""
-        before = self._lapped
-        self._lapped = runtime.time()
-        self.report.phase_seconds[phase] = round(self._lapped - before, 3)
+        began_at = self._phase_began_at
+        self._phase_began_at = runtime.time()
+        self.report.phase_seconds[phase] = round(self._phase_began_at - began_at, 3)
 
-    def time_death(self, found: NodeLossReport) -> None:
+    def time_death(self, loss_report: NodeLossReport) -> None:
         """Estimate when the node died. Call this before the surviving trees are killed, since their logs are
         evidence.
         """
         if self._is_retry:
             return
-        job = found.job
+        job = loss_report.job
         report = self.report
-        survivors = {tree: node for tree, node in enumerate(job.nodes) if node in found.survey.awake}
-        self._last = last = step_numbers.last_step(job.id, survivors, self._cluster, self._pattern)
-        silent_for = found.lease.silent_for if found.lease else {}
-        heard = [seconds for tree, seconds in silent_for.items() if tree in found.loss.lost]
+        survivors = {tree: node for tree, node in enumerate(job.nodes) if node in loss_report.survey.awake}
+        self._last_step = last_step = step_numbers.last_step(job.id, survivors, self._cluster, self._pattern)
+        silent_for = loss_report.lease.silent_for if loss_report.lease else {}
+        heard = [seconds for tree, seconds in silent_for.items() if tree in loss_report.loss.lost]
         quiet = [
             s.quiet_for
-            for s in found.survey.seen
-            if last and (s.tree, s.node) == (last.tree, job.nodes[last.tree])
+            for s in loss_report.survey.seen
+            if last_step and (s.tree, s.node) == (last_step.tree, job.nodes[last_step.tree])
         ]
-        self._last_output = output = found.survey.at - quiet[0] if quiet and quiet[0] is not None else None
-        if last and last.ends_log and output:
+        self._last_output = output = (
+            loss_report.survey.at - quiet[0] if quiet and quiet[0] is not None else None
+        )
+        if last_step and last_step.ends_log and output:
             self._worked_until = output
         if heard:
-            self._died = found.at - max(heard)
+            self._died_at = loss_report.at - max(heard)
             report.death_timed_by = "lease"
-        elif output and output < self._died:
-            self._died = output
+        elif output and output < self._died_at:
+            self._died_at = output
             report.death_timed_by = "log"
         else:
             report.death_timed_by = "command"
@@ -120,12 +122,12 @@ class RecoveryTimer:
         """Count the steps that the survivors have made since :meth:`time_death`. Trees that don't wait for
         each other go on until they are killed.
         """
-        before = self._last
-        if before is not None and not self._is_retry:
-            survivor = {before.tree: job.nodes[before.tree]}
-            last = step_numbers.last_step(job.id, survivor, self._cluster, self._pattern)
-            if last and last.number != before.number:
-                self._last = last
+        earlier_step = self._last_step
+        if earlier_step is not None and not self._is_retry:
+            survivor = {earlier_step.tree: job.nodes[earlier_step.tree]}
+            last_step = step_numbers.last_step(job.id, survivor, self._cluster, self._pattern)
+            if last_step and last_step.number != earlier_step.number:
+                self._last_step = last_step
                 self._worked_until = killed_at
 
     def time_redone(self, job: ClusterJob, commit: Commit) -> None:
@@ -138,10 +140,10 @@ class RecoveryTimer:
             return
         kept_until = summary_of(commit).get("take", {}).get("paused_at") or commit.created.timestamp()
         # The job was whole in that pause, although its lease may have been renewed last before it.
-        self._died = min(max(self._died, kept_until), runtime.time())
+        self._died_at = min(max(self._died_at, kept_until), runtime.time())
         if commit.snapshot == job.restored_from and "unfinished" not in self.report.causes.values():
             kept_until = datetime.fromisoformat(job.started).timestamp()
-        until = max(self._died, self._worked_until)
+        until = max(self._died_at, self._worked_until)
         if until <= kept_until and self._last_output:
             until = self._last_output
         self.report.since_snapshot_seconds = round(max(0.0, until - kept_until), 1)
@@ -149,30 +151,33 @@ class RecoveryTimer:
 
     def time_running(self) -> None:
         self.lap("restore")
-        self.report.death_to_running_seconds = round(runtime.time() - self._died, 3)
+        self.report.death_to_running_seconds = round(runtime.time() - self._died_at, 3)
 
     def time_replay(self, replay: SameStepReport, installed_at: float) -> None:
         """Count only the computed steps as done again. The log can't tell: skipped steps print too."""
         self.lap("replay")
         report = self.report
-        again = replay.computed_steps + (replay.steps_lost or 0)
-        share = again / (again + replay.skipped_steps)
-        report.redone_steps, report.redone_seconds = again, round((report.redone_seconds or 0) * share, 1)
-        report.death_to_first_step_seconds = round(installed_at - self._died, 3)
+        redone_steps = replay.computed_steps + (replay.steps_lost or 0)
+        share = redone_steps / (redone_steps + replay.skipped_steps)
+        report.redone_steps, report.redone_seconds = (
+            redone_steps,
+            round((report.redone_seconds or 0) * share, 1),
+        )
+        report.death_to_first_step_seconds = round(installed_at - self._died_at, 3)
 
     def await_first_step(self, restored: RestoreReport) -> None:
-        last = self._last
-        if last is None:
+        last_step = self._last_step
+        if last_step is None:
             return
         first = step_numbers.first_step(
             self.report.job,
-            last.tree,
-            node=self.report.trees[last.tree]["to"],
-            offset=list(restored.node_facts.values())[last.tree]["log_begin"],
+            last_step.tree,
+            node=self.report.trees[last_step.tree]["to"],
+            offset=list(restored.node_facts.values())[last_step.tree]["log_begin"],
             cluster=self._cluster,
             pattern=self._pattern,
             limit=deadlines.FIRST_STEP,
         )
         if first is not None:
-            self.report.redone_steps = max(0, last.number - first + 1)
-            self.report.death_to_first_step_seconds = round(runtime.time() - self._died, 3)
+            self.report.redone_steps = max(0, last_step.number - first + 1)
+            self.report.death_to_first_step_seconds = round(runtime.time() - self._died_at, 3)

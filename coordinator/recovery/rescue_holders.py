@@ -50,21 +50,23 @@ class RescueHolders:
 
     def sources(self, node: str, plan: ReplayPlan, ranks: Sequence[int]) -> dict[str, list[str]]:
         """Return the files that a node lacks for these ranks, each with the nodes that send it."""
-        found = {name: self._donors(node, name, 1) for name in map(self._journal, ranks)}
+        donors_by_file = {name: self._donors(node, name, 1) for name in map(self._journal, ranks)}
         # A slot is sent whole, with its stamp.
-        most = 1 if plan.get("mirrored") else MOST_DONORS
-        found |= {name: self._donors(node, name, most) for name in tensor_files(plan, ranks)}
-        return {name: donors for name, donors in found.items() if (node, name) not in self._present}
+        max_donors = 1 if plan.get("mirrored") else MOST_DONORS
+        donors_by_file |= {name: self._donors(node, name, max_donors) for name in tensor_files(plan, ranks)}
+        return {name: donors for name, donors in donors_by_file.items() if (node, name) not in self._present}
 
     def second_copies(self, node: str, ranks: Iterable[int]) -> dict[str, list[str]]:
         """Return as :meth:`sources` the journals of those surviving ranks whose copy was on a dead node."""
-        alone = (f"journal-{rank}" for rank in ranks if f"mirror-{rank}" not in self._holders)
-        return {name: self._donors(node, name, 1) for name in alone if (node, name) not in self._present}
+        single_copies = (f"journal-{rank}" for rank in ranks if f"mirror-{rank}" not in self._holders)
+        return {
+            name: self._donors(node, name, 1) for name in single_copies if (node, name) not in self._present
+        }
 
-    def _donors(self, node: str, name: str, most: int) -> list[str]:
+    def _donors(self, node: str, name: str, max_donors: int) -> list[str]:
         holders = self._holders[name]
         first = zlib.crc32(f"{node} {name}".encode())  # so that spares, and files, use different donors
-        return [holders[(first + at) % len(holders)] for at in range(min(most, len(holders)))]
+        return [holders[(first + offset) % len(holders)] for offset in range(min(max_donors, len(holders)))]
 
     def lost_state_bytes(
         self, plan: ReplayPlan, ranks: Mapping[str, Sequence[int]], sizes: Mapping[str, Mapping[str, int]]
@@ -76,8 +78,8 @@ class RescueHolders:
         """
         return sum(
             sizes.get(node, {}).get(name, 0)
-            for node, own in ranks.items()
-            for name in tensor_files(plan, filter(self.is_lost, own))
+            for node, node_ranks in ranks.items()
+            for name in tensor_files(plan, filter(self.is_lost, node_ranks))
         )
 
 

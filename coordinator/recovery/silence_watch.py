@@ -81,31 +81,31 @@ def assuming_dead(state_dir: Path, job: str, owner: str, nodes: Sequence[str]) -
         return
     path = make_private_dir(_folder(state_dir)) / f"{job}.{runtime.time_ns()}.json"
     starter = [os.getpid(), procfs.read_stat(os.getpid()).starttime]
-    assumed = AssumedDeaths(job, owner, list(nodes), now_text(), starter, procfs.boot_id())
-    write_json(path, asdict(assumed))
+    deaths = AssumedDeaths(job, owner, list(nodes), now_text(), starter, procfs.boot_id())
+    write_json(path, asdict(deaths))
     try:
         yield
     except BaseException:
         path.unlink(missing_ok=True)
         raise
     with dropping(OSError):  # the end of this process has the same effect
-        write_json(path, asdict(replace(assumed, starter=[])))
+        write_json(path, asdict(replace(deaths, starter=[])))
 
 
 def start_watch(settings: Settings, node: str) -> None:
     """Ask the silent nodes in a thread of the agent, until this process exits."""
 
     def watch() -> None:
-        logged = ""
+        last_error = ""
         while True:
             runtime.sleep(_ROUND.total_seconds())
             try:
                 ask_silent_nodes(settings, node)
             except Exception as error:
                 log_unexpected(error)
-                if str(error) != logged:
+                if str(error) != last_error:
                     _log.warning("warning: nodes that were counted as dead can't be asked: %s", error)
-                logged = str(error)
+                last_error = str(error)
 
     runtime.start_thread(watch, name="silent nodes")
 
@@ -120,37 +120,47 @@ def ask_silent_nodes(settings: Settings, node: str) -> None:
 
     assert settings.cluster is not None
     cluster = Cluster.load(settings.cluster)
-    jobs = defaultdict[str, list[OlderCopy]](list)
-    for assumed in pending.values():
+    copies_by_node = defaultdict[str, list[OlderCopy]](list)
+    for deaths in pending.values():
         # A node that has left the cluster file is kept, since it may come back.
-        for silent in cluster.nodes.keys() & assumed.nodes:
-            jobs[silent].append(OlderCopy(job=assumed.job, owner=assumed.owner, before=assumed.began))
-    with cluster.connect(list(jobs)) as clients:
-        questions = {n: (clients[n], OlderCopiesQuestion(jobs=jobs[n], successor=node)) for n in jobs}
+        for silent in cluster.nodes.keys() & deaths.nodes:
+            copies_by_node[silent].append(OlderCopy(job=deaths.job, owner=deaths.owner, before=deaths.began))
+    with cluster.connect(list(copies_by_node)) as clients:
+        questions = {
+            silent_node: (
+                clients[silent_node],
+                OlderCopiesQuestion(jobs=copies_by_node[silent_node], successor=node),
+            )
+            for silent_node in copies_by_node
+        }
         answers = ask_each(topics.END_OLDER_COPIES, questions, _ROUND)
-    ended = {n: answer["ended"] for n, answer in answers.items() if not isinstance(answer, CwError)}
-    for path, assumed in pending.items():
-        newer = _running_tree(settings.state_dir, assumed.job)
-        for heard in ended.keys() & assumed.nodes:
-            if assumed.job in ended[heard]:
-                _report(assumed, heard, newer)
-        left = [silent for silent in assumed.nodes if silent not in ended]
-        expired = not newer and runtime.now() - datetime.fromisoformat(assumed.began) > _KEPT_FOR
-        if expired or not left:
+    ended_jobs = {
+        silent_node: answer["ended"]
+        for silent_node, answer in answers.items()
+        if not isinstance(answer, CwError)
+    }
+    for path, deaths in pending.items():
+        newer_copy = _running_tree(settings.state_dir, deaths.job)
+        for answering_node in ended_jobs.keys() & deaths.nodes:
+            if deaths.job in ended_jobs[answering_node]:
+                _report(deaths, answering_node, newer_copy)
+        still_silent = [silent for silent in deaths.nodes if silent not in ended_jobs]
+        expired = not newer_copy and runtime.now() - datetime.fromisoformat(deaths.began) > _KEPT_FOR
+        if expired or not still_silent:
             path.unlink()
-        elif left != assumed.nodes:
-            write_json(path, asdict(replace(assumed, nodes=left)))
+        elif still_silent != deaths.nodes:
+            write_json(path, asdict(replace(deaths, nodes=still_silent)))
 
 
 def _pending(state_dir: Path) -> dict[Path, AssumedDeaths]:
-    found = {}
+    pending = {}
     for path in _folder(state_dir).glob("*.json"):
         with dropping(StateDamagedError):  # one damaged file must not keep other jobs running twice
-            assumed = read_typed(path, AssumedDeaths)
-            if assumed and not assumed.is_starting:
-                found[path] = assumed
+            deaths = read_typed(path, AssumedDeaths)
+            if deaths and not deaths.is_starting:
+                pending[path] = deaths
     # A start that has failed just now has deleted its file before its process ended.
-    return {path: assumed for path, assumed in found.items() if path.exists()}
+    return {path: deaths for path, deaths in pending.items() if path.exists()}
 
 
 def _running_tree(state_dir: Path, job: str) -> JobRecord | None:
@@ -160,15 +170,15 @@ def _running_tree(state_dir: Path, job: str) -> JobRecord | None:
     return None
 
 
-def _report(assumed: AssumedDeaths, node: str, newer: JobRecord | None) -> None:
+def _report(deaths: AssumedDeaths, node: str, newer_copy: JobRecord | None) -> None:
     finding = Finding(
         RAN_TWICE,
         Severity.WARNING,
         "two copies of the job have run at once, and the older copy was ended",
-        f"{node} was counted as dead from {assumed.began} to {now_text()}",
+        f"{node} was counted as dead from {deaths.began} to {now_text()}",
         "check the files and snapshots of that time; in future, start the job with `cw-standby "
         "--require-proof` or `--lease`",
     )
-    _log.warning("warning: job %s: %s", assumed.job, finding)
-    if newer:
-        running_findings.add(newer, finding)
+    _log.warning("warning: job %s: %s", deaths.job, finding)
+    if newer_copy:
+        running_findings.add(newer_copy, finding)

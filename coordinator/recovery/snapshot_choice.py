@@ -39,11 +39,11 @@ class NothingToRecoverFromError(CwError):
 
 @contextmanager
 def offered_snapshots(
-    found: NodeLossReport, settings: Settings, cluster: Cluster
+    loss_report: NodeLossReport, settings: Settings, cluster: Cluster
 ) -> Iterator[RecoverySources]:
     """Yield the job's snapshots that can be restored from the agents' caches or from the repository."""
-    job = found.job
-    ask = partial(recovery_sources, settings, cluster, job.id, found.survey.awake, members=job.nodes)
+    job = loss_report.job
+    ask = partial(recovery_sources, settings, cluster, job.id, loss_report.survey.awake, members=job.nodes)
     with ask() as offered:
         commits = [candidate.commit for candidate in offered.snapshots]
         if offered.complete or lineage(job, commits):
@@ -69,11 +69,11 @@ def choose_snapshots(
         notes.append(f"{offered[0].snapshot} is passed over: this run of the job was not restored from it")
         explained.add(offered[0].snapshot)
     # What only dead nodes had is known to nobody else.
-    taken = last_snapshot(settings.state_dir, job.id, job.started)
-    is_missing = taken and (not commits or is_later(taken, commits[0]))
-    if is_missing and taken not in explained:
+    last_taken = last_snapshot(settings.state_dir, job.id, job.started)
+    is_missing = last_taken and (not commits or is_later(last_taken, commits[0]))
+    if is_missing and last_taken not in explained:
         notes.append(
-            f"the newest snapshot, {taken}, is out of reach: neither a living node nor the "
+            f"the newest snapshot, {last_taken}, is out of reach: neither a living node nor the "
             "repository offers it"
         )
     if not commits:

@@ -14,7 +14,7 @@ from cw_snapshot.coordinator.protocol import deadlines
 from cw_snapshot.errors import CwError
 
 DEFAULT_STEP_PATTERN = re.compile(r"(?i)\b(?:global_step|step|iteration|iter)\b[\s:='\"#\[]{1,12}([0-9]+)")
-_TAIL = 500
+_TAIL_LINES = 500
 """How many lines at the end of a job's log are searched for its last training step. There are this many
 because a crash may have printed long tracebacks after that step.
 """
@@ -54,11 +54,11 @@ def last_step(
     """
     for tree in sorted({min(survivors), max(survivors)}) if survivors else ():
         with dropping(CwError), cluster.connect([survivors[tree]]) as clients:
-            tail = clients[survivors[tree]].log(job, tree, 0, _TAIL).data
-            found = steps_in(tail, pattern)
-            if found:
+            tail = clients[survivors[tree]].log(job, tree, 0, _TAIL_LINES).data
+            steps = steps_in(tail, pattern)
+            if steps:
                 last_line = re.split(rb"[\r\n]", tail.rstrip())[-1]
-                return LastStep(tree, found[-1], bool(steps_in(last_line + b"\n", pattern)))
+                return LastStep(tree, steps[-1], bool(steps_in(last_line + b"\n", pattern)))
     return None
 
 
@@ -79,9 +79,9 @@ def first_step(
     with dropping(CwError), cluster.connect([node]) as clients:
         while runtime.monotonic() < deadline:
             block = clients[node].log(job, tree, offset, None)
-            found = steps_in(block.data, pattern)
-            if found:
-                return found[0]
+            steps = steps_in(block.data, pattern)
+            if steps:
+                return steps[0]
             if block.ended:
                 break
             offset += block.data.rfind(b"\n") + 1

@@ -28,80 +28,80 @@ class ContainerEffects(Effects):
         self._job = job = command.latest.job
         request = command.request
         silent = {*command.cluster.nodes, *command.latest.loss.suspects} - set(command.latest.survey.awake)
-        declared = RollbackOrder(dead=sorted(silent), broken=[*request.broken], spares=[*request.spares])
+        order = RollbackOrder(dead=sorted(silent), broken=[*request.broken], spares=[*request.spares])
         self._file_choices = [FilePolicy.KEEP, FilePolicy.REWIND]
         # `rewind` is what policies say by default. It leaves the standbys their own choice.
         if request.files and request.files is not FilePolicy.REWIND:
             self._file_choices = [request.files]
-            declared["files"] = request.files.for_open_files.value
+            order["files"] = request.files.for_open_files.value
         if request.files is FilePolicy.SET_ASIDE:
-            declared["sets_aside"] = True
+            order["sets_aside"] = True
         self._rollback = ContainerRollback(
-            job.id, owner_of(job), len(job.nodes), command.settings, command.jobs, command.cluster, declared
+            job.id, owner_of(job), len(job.nodes), command.settings, command.jobs, command.cluster, order
         )
-        self._before = self._now = self._rollback.survey(without=declared["dead"])
-        self._no_replay = ""
+        self._first_survey = self._latest_survey = self._rollback.survey(without=order["dead"])
+        self._why_no_replay = ""
         self._trees: list[TreeRecord] = []
 
-    def choose_replacements(self, known: Knowledge) -> Knowledge:
+    def choose_replacements(self, knowledge: Knowledge) -> Knowledge:
         command = self._command
         request = command.request
-        if self._rollback.is_restoring(self._before):
+        if self._rollback.is_restoring(self._first_survey):
             raise BusyError(job=command.job, evidence=["its containers are restoring it"])
         try:
-            chosen = self._rollback.plan(self._before)
+            replacements = self._rollback.plan(self._first_survey)
         except CwError:
             if not request.plan_only:
-                command.confirm(known)  # the containers may just have restored the job by themselves
+                command.confirm(knowledge)  # the containers may just have restored the job by themselves
             raise
-        named = {standby.node for standby in chosen.values()} & set(request.spares)
-        if request.if_idle and named:
-            require_no_other_job(command.job, command.cluster, named)
-        assert self._before.loss is not None
-        survivors = self._before.loss.survivors
-        nodes = [(chosen.get(tree) or survivors[tree]).node for tree in range(len(self._job.nodes))]
-        standbys = {tree: standby.target.placeholder.pid for tree, standby in chosen.items()}
-        places = [(node, standbys.get(tree, 0)) for tree, node in enumerate(nodes)]
+        named_spares = {standby.node for standby in replacements.values()} & set(request.spares)
+        if request.if_idle and named_spares:
+            require_no_other_job(command.job, command.cluster, named_spares)
+        assert self._first_survey.loss is not None
+        survivors = self._first_survey.loss.survivors
+        nodes = [(replacements.get(tree) or survivors[tree]).node for tree in range(len(self._job.nodes))]
+        standby_pids = {tree: standby.target.placeholder.pid for tree, standby in replacements.items()}
+        places = [(node, standby_pids.get(tree, 0)) for tree, node in enumerate(nodes)]
         command.check_files(partial(command.refused_files, places, self._file_choices))
         command.note_trees(nodes, nodes)
         command.timer.lap("spares")
-        return replace(known, needs_rescue=known.has_hook and bool(chosen))
+        return replace(knowledge, needs_rescue=knowledge.has_hook and bool(replacements))
 
-    def prepare(self, known: Knowledge) -> Knowledge:
+    def prepare(self, knowledge: Knowledge) -> Knowledge:
         self._command.begin_operation()
-        if not known.needs_rescue:
-            return known
-        still_running = self._rollback.leave_rescue_to_standby(self._before)
-        self._now = still_running or self._before
+        if not knowledge.needs_rescue:
+            return knowledge
+        still_running = self._rollback.leave_rescue_to_standby(self._first_survey)
+        self._latest_survey = still_running or self._first_survey
         if still_running is None:
             self._command.timer.lap("rescue")
-        return replace(known, others_end_survivors=still_running is None)
+        return replace(knowledge, others_end_survivors=still_running is None)
 
-    def rescue(self, known: Knowledge) -> None:
-        self._no_replay = self._rollback.rescue_survivors(self._now, self._command.commits[0])
+    def rescue(self, knowledge: Knowledge) -> None:
+        self._why_no_replay = self._rollback.rescue_survivors(self._latest_survey, self._command.commits[0])
         self._command.timer.lap("rescue")
 
-    def end_survivors(self, known: Knowledge) -> None:
-        self._rollback.end_survivors(self._now, self._no_replay)
+    def end_survivors(self, knowledge: Knowledge) -> None:
+        self._rollback.end_survivors(self._latest_survey, self._why_no_replay)
 
-    def restore(self, known: Knowledge) -> None:
+    def restore(self, knowledge: Knowledge) -> None:
         command = self._command
         command.timer.lap("stop")
         command.phase("restore")
-        self._trees = self._rollback.await_restore(self._before, command.report.trees[0]["to"])
+        self._trees = self._rollback.await_restore(self._first_survey, command.report.trees[0]["to"])
         command.timer.time_running()
         command.timer.time_redone(self._job, command.commits[0])
-        if not known.has_hook:
+        if not knowledge.has_hook:
             self._finish()
 
-    def replay(self, known: Knowledge) -> None:
+    def replay(self, knowledge: Knowledge) -> None:
         command = self._command
         command.phase("first-step")
-        self._trees, replayed = self._rollback.await_replay(self._before, self._trees)
-        command.report.same_step = replayed
+        self._trees, replay_report = self._rollback.await_replay(self._first_survey, self._trees)
+        command.report.same_step = replay_report
         self._finish()
-        if replayed.skipped_steps:
-            command.timer.time_replay(replayed, runtime.time())
+        if replay_report.skipped_steps:
+            command.timer.time_replay(replay_report, runtime.time())
 
     def _finish(self) -> None:
         """Report where the job runs, and drain the nodes that it has left."""

@@ -135,7 +135,7 @@ class RecoverCommand(Party):
         """
         latest = self.latest
         # A restore that has got its lease since the survey may run on the silent nodes.
-        before = latest.job if latest.job.awaits_lease else self.jobs.find(self.job)
+        record_before = latest.job if latest.job.awaits_lease else self.jobs.find(self.job)
         self.abort_operations()
         with self.jobs.lock(self.job):
             migration = self.jobs.open_migration(self.job)
@@ -143,7 +143,7 @@ class RecoverCommand(Party):
                 awake = self.cluster.only(latest.survey.awake)
                 settle(self.jobs, migration, awake, assume_dead=known.loss.proofs)
                 self.report.notes.append(f"settled the interrupted migration {migration.operation}")
-            elif known.loss.suspects and self.jobs.find(self.job) == before:
+            elif known.loss.suspects and self.jobs.find(self.job) == record_before:
                 return None
         # Only one side of a migration may have died, or a restore may just have finished.
         return self.survey()
@@ -151,9 +151,13 @@ class RecoverCommand(Party):
     def abort_operations(self) -> None:
         """Abort the job's takes and migrations, which would wait a long time for the dead nodes."""
         self.jobs.confirm(self.job)  # if we have lost our hold, they may be our successor's
-        ended = abort_takes_and_migrations(self.settings.state_dir, self.job, deadlines.HURRIED_ABORT)
-        ended += abort_remote_takes_and_migrations(self.settings, self.job, deadlines.HURRIED_ABORT)
-        self.report.notes += [f"aborted {name}" for name in ended]
+        aborted_operations = abort_takes_and_migrations(
+            self.settings.state_dir, self.job, deadlines.HURRIED_ABORT
+        )
+        aborted_operations += abort_remote_takes_and_migrations(
+            self.settings, self.job, deadlines.HURRIED_ABORT
+        )
+        self.report.notes += [f"aborted {name}" for name in aborted_operations]
 
     def choose_snapshot(self, known: Knowledge) -> Knowledge:
         job = self.latest.job
@@ -166,8 +170,10 @@ class RecoverCommand(Party):
         self.timer.time_death(self.latest)
         self.timer.lap("choice")
         # With `leaving`, an earlier try has killed the trees.
-        is_own = newest.snapshot != job.restored_from and newest.incarnation == job.incarnation
-        stopping = is_own and not job.leaving and summary_of(newest).get("stops_job", False)
+        is_of_this_incarnation = (
+            newest.snapshot != job.restored_from and newest.incarnation == job.incarnation
+        )
+        stopping = is_of_this_incarnation and not job.leaving and summary_of(newest).get("stops_job", False)
         hook = has_hook(newest) if job.in_containers else wants_same_step(job.labels)
         return replace(known, stopping=stopping, has_hook=hook, needs_rescue=hook)
 
@@ -177,7 +183,7 @@ class RecoverCommand(Party):
         repository = self.offered.repository
         return refused_files(commit, repository, self.cluster, places, choices, self.settings)
 
-    def check_files(self, refused: Callable[[Commit], list[str]]) -> None:
+    def check_files(self, refused_files_of: Callable[[Commit], list[str]]) -> None:
         """Pass over the newest snapshots while the files refuse them.
 
         :raises FilesDifferError: none is left. The survivors may hold the only good state of the job.
@@ -186,7 +192,9 @@ class RecoverCommand(Party):
             return
         refusals = []
         for number, commit in enumerate(self.commits):
-            lines = refused(commit) and refused(commit)  # a survivor may just have been renaming a file
+            lines = refused_files_of(commit) and refused_files_of(
+                commit
+            )  # a survivor may just have been renaming a file
             if not lines:
                 self.commits = self.commits[number:]
                 self.note_snapshot(commit.snapshot)
@@ -215,23 +223,23 @@ class RecoverCommand(Party):
         :raises JobChangedError: another command has started a tree meanwhile. It must not be killed, and an
             older agent that is told to kill incarnation 0 kills whichever it has.
         """
-        earlier = self.latest.survey
-        now = survey_nodes(self.job, self.cluster, earlier.awake)
-        if {tree.identity for tree in now.seen} - {tree.identity for tree in earlier.seen}:
+        earlier_survey = self.latest.survey
+        new_survey = survey_nodes(self.job, self.cluster, earlier_survey.awake)
+        if {tree.identity for tree in new_survey.seen} - {tree.identity for tree in earlier_survey.seen}:
             raise JobChangedError
-        on_silent_nodes = [tree for tree in earlier.seen if tree.node not in now.awake]
-        self.running = [tree for tree in (*now.seen, *on_silent_nodes) if tree.runs]
+        on_silent_nodes = [tree for tree in earlier_survey.seen if tree.node not in new_survey.awake]
+        self.running = [tree for tree in (*new_survey.seen, *on_silent_nodes) if tree.runs]
 
     def kill(self, trees: Sequence[TreeRecord]) -> None:
         """Kill these trees at once. Their nodes must answer."""
         nodes = [tree.node for tree in trees]
         epoch = fence_nodes(self.jobs, self.job, self.cluster, nodes)
         with self.cluster.connect(nodes) as clients:
-            ends = {
+            kill_calls = {
                 tree: clients[tree.node].end_call(self.job, tree.tree, timedelta(), tree.incarnation, epoch)
                 for tree in trees
             }
-            answers_of(ask_all(ends))
+            answers_of(ask_all(kill_calls))
 
     # -- the operation's record, and the report -----------------------------------------
 
@@ -269,22 +277,24 @@ class RecoverCommand(Party):
 
     def note_trees(self, chosen: Sequence[str], nodes: Sequence[str]) -> None:
         """Report the `chosen` node of each tree, and why a survivor does not stay as in `nodes`."""
-        old = self.latest.job.nodes
-        self.report.trees = [{"tree": t, "from": old[t], "to": node} for t, node in enumerate(chosen)]
+        old_nodes = self.latest.job.nodes
+        self.report.trees = [
+            {"tree": tree, "from": old_nodes[tree], "to": node} for tree, node in enumerate(chosen)
+        ]
         # A later try may choose other nodes, so its notes replace those of the try before.
-        kept = [note for note in self.report.notes if note not in self._placement_notes]
+        other_notes = [note for note in self.report.notes if note not in self._placement_notes]
         self._placement_notes = [
             f"tree {tree} returns to {node}, because the job still uses that node's address for this tree"
             for tree, node in enumerate(chosen)
-            if node != nodes[tree] == old[tree]
+            if node != nodes[tree] == old_nodes[tree]
         ]
-        self.report.notes[:] = kept + self._placement_notes
+        self.report.notes[:] = other_notes + self._placement_notes
 
     def _end_proof(self) -> None:
         if not self.request.plan_only:
             self.timer.lap("proof")
-        strangers = [node for node in self.request.broken if node not in self.latest.job.nodes]
-        self.report.notes += [f"{node} is no node of the job" for node in strangers]
+        foreign_nodes = [node for node in self.request.broken if node not in self.latest.job.nodes]
+        self.report.notes += [f"{node} is no node of the job" for node in foreign_nodes]
 
     def _report_loss(self) -> None:
         latest = self.latest
@@ -313,9 +323,9 @@ class RecoverCommand(Party):
         else:
             report.state = "finished" if loss.is_over else "running"
         stale = stale_trees(job, self.latest.survey.seen)
-        did = "still runs" if self.request.plan_only else "still ran, and was killed"
+        fate = "still runs" if self.request.plan_only else "still ran, and was killed"
         report.notes += [
-            f"{old.node}: tree {old.tree} of incarnation {old.incarnation} {did}" for old in stale
+            f"{tree.node}: tree {tree.tree} of incarnation {tree.incarnation} {fate}" for tree in stale
         ]
         if not self.request.plan_only:
             self.kill(stale)
@@ -326,6 +336,8 @@ class RecoverCommand(Party):
                 f"another machine has restored the job as {where}: take and migrate it from there"
             )
         if loss.exit_codes and loss.survivors:
-            alone = nodes_text([tree.node for tree in loss.survivors.values()])
+            surviving_nodes = nodes_text([tree.node for tree in loss.survivors.values()])
             fix = f"`cw-snapshot stop {job.id}`, then restore it"
-            report.notes.append(f"a part of the job has failed, and the rest still runs on {alone}: {fix}")
+            report.notes.append(
+                f"a part of the job has failed, and the rest still runs on {surviving_nodes}: {fix}"
+            )

@@ -52,13 +52,13 @@ class ProcessEffects(Effects):
         self._command = command
         self._progress = progress
         self._has_loss = has_loss
-        self._lost = command.latest
+        self._loss_report = command.latest
         self._job = job = command.latest.job
         self._nodes = job.nodes
         # A replay skips a save only if its files are still there.
         default = FilePolicy.REWIND if wants_same_step(job.labels) else FilePolicy.SET_ASIDE
         self._files = command.request.files or default
-        self._replay = SameStepRecovery(job.id, command.cluster, list(self._lost.survey.awake))
+        self._replay = SameStepRecovery(job.id, command.cluster, list(self._loss_report.survey.awake))
         self._replacement = NodeReplacement(
             job,
             command.jobs,
@@ -71,16 +71,18 @@ class ProcessEffects(Effects):
         self.restored: RestoreReport | None = None
         """The restore, if the job's first step is still to be awaited."""
 
-    def choose_replacements(self, known: Knowledge) -> None:
+    def choose_replacements(self, knowledge: Knowledge) -> None:
         command = self._command
         request = command.request
-        survey = self._lost.survey
-        dead, named = self._replacement.to_replace(request.broken, request.spares, survey)
+        survey = self._loss_report.survey
+        dead_nodes, named_spares = self._replacement.to_replace(request.broken, request.spares, survey)
         try:
-            spares = command.held.enter_context(self._replacement.acquire(dead, named, survey, request.drain))
+            spares = command.held.enter_context(
+                self._replacement.acquire(dead_nodes, named_spares, survey, request.drain)
+            )
         except (NoSpareError, NoSparesError):
             if not request.plan_only:
-                command.confirm(known)  # another machine may have put this very job on the spare
+                command.confirm(knowledge)  # another machine may have put this very job on the spare
             raise
         command.timer.lap("spares")
         self._nodes = [spares.get(node, node) for node in self._job.nodes]
@@ -88,7 +90,7 @@ class ProcessEffects(Effects):
             self._check_nvlink_domains()
         command.check_files(self._refused_files)
         command.note_trees(self._preferred_nodes(command.commits[0]), self._nodes)
-        if request.plan_only and known.has_hook:
+        if request.plan_only and knowledge.has_hook:
             command.report.notes.append(
                 "a same-step recovery would be tried first; the work to do again applies only if that fails"
             )
@@ -112,11 +114,11 @@ class ProcessEffects(Effects):
             )
         gpu_targets.require_nvlink_domains(domains, command.cluster, self._nodes, command.settings)
 
-    def prepare(self, known: Knowledge) -> None:
+    def prepare(self, knowledge: Knowledge) -> None:
         self._replacement.check_holds()
         self._command.begin_operation()
 
-    def rescue(self, known: Knowledge) -> None:
+    def rescue(self, knowledge: Knowledge) -> None:
         commit = self._command.commits[0]
         current = [tree for tree in self._command.running if tree.incarnation >= self._job.incarnation]
         survivors = [(tree.node, tree.tree) for tree in current]
@@ -124,27 +126,31 @@ class ProcessEffects(Effects):
         self._replay.begin_copy(self._nodes)
         self._command.timer.lap("rescue")
 
-    def fence(self, known: Knowledge) -> Knowledge:
+    def fence(self, knowledge: Knowledge) -> Knowledge:
         job = self._job
         # If we fail and the lost nodes return, the job must still be recovered.
-        self._command.jobs.mark_leaving(job, list(dict.fromkeys(job.nodes[tree] for tree in known.loss.lost)))
+        self._command.jobs.mark_leaving(
+            job, list(dict.fromkeys(job.nodes[tree] for tree in knowledge.loss.lost))
+        )
         witnesses = with_witnesses_of(job, self._command.cluster)
         end_lease = partial(leases.fence, job.id, job.incarnation, witnesses, job.started)
-        if known.loss.dead_by_lease:
-            left = end_lease().left
+        if knowledge.loss.dead_by_lease:
+            seconds_left = end_lease().left
             now = runtime.monotonic()
-            return replace(known, lease_ends={tree: now + seconds for tree, seconds in left.items()})
-        if self._lost.lease:
+            return replace(
+                knowledge, lease_ends={tree: now + seconds for tree, seconds in seconds_left.items()}
+            )
+        if self._loss_report.lease:
             with dropping(CwError):  # only in case a node was wrongly assumed dead
                 end_lease()
-        return known
+        return knowledge
 
-    def end_survivors(self, known: Knowledge) -> None:
+    def end_survivors(self, knowledge: Knowledge) -> None:
         self._command.kill(self._command.running)
         if self._command.running:
             self._command.timer.time_stop(self._job, runtime.time())
 
-    def restore(self, known: Knowledge) -> None:
+    def restore(self, knowledge: Knowledge) -> None:
         command = self._command
         command.timer.lap("stop")
         self._clear_old_stop()
@@ -165,7 +171,7 @@ class ProcessEffects(Effects):
         self._note_lost_lease()
         command.held.close()  # a replay may take long, and needs neither the caches nor the old nodes
 
-    def replay(self, known: Knowledge) -> None:
+    def replay(self, knowledge: Knowledge) -> None:
         command = self._command
         replay = self._replay
         command.phase("first-step")
@@ -182,10 +188,10 @@ class ProcessEffects(Effects):
         incarnation being recovered. Another machine has started or restored the job after that stop.
         """
         jobs = self._command.jobs
-        first = self._command.first_record
-        if first and first.stop_asked:
-            with jobs.lock(first.id):
-                if jobs.find(first.id) == first:
+        first_record = self._command.first_record
+        if first_record and first_record.stop_asked:
+            with jobs.lock(first_record.id):
+                if jobs.find(first_record.id) == first_record:
                     jobs.save(self._job)
 
     def _restore_any(self) -> tuple[Commit, RestoreReport]:
@@ -229,29 +235,29 @@ class ProcessEffects(Effects):
 
     def _restore(self, commit: Commit) -> RestoreReport:
         command = self._command
-        lost = self._lost
+        loss_report = self._loss_report
         record = command.jobs.find(command.job)
-        all_nodes = {*command.cluster.nodes, *lost.loss.suspects, *(record.nodes if record else ())}
+        all_nodes = {*command.cluster.nodes, *loss_report.loss.suspects, *(record.nodes if record else ())}
         request = RestoreRequest(
             commit.ref,
             self._files,
-            assume_dead=sorted(all_nodes - set(lost.survey.awake)),
+            assume_dead=sorted(all_nodes - set(loss_report.survey.awake)),
             replaces=self._job,
-            lease=lost.lease.term if lost.lease else None,
+            lease=loss_report.lease.term if loss_report.lease else None,
             within=command.report.operation,
             ended_by=command.ended_by,
         )
         deadline = runtime.monotonic() + deadlines.GIVE_UP.total_seconds()
-        chosen = self._preferred_nodes(commit)
+        nodes = self._preferred_nodes(commit)
         while True:
             try:
-                command.note_trees(chosen, self._nodes)
-                executor = ClusterExecutor(command.store, command.settings, chosen, command.cluster)
+                command.note_trees(nodes, self._nodes)
+                executor = ClusterExecutor(command.store, command.settings, nodes, command.cluster)
                 executor.check_holds = self._replacement.check_holds
                 return restore(request, executor, command.offered.repository, self._progress)
             except CwError as error:
-                if error.code in _NODE_DOES_NOT_FIT and chosen != self._nodes:
-                    chosen = self._nodes  # a surviving tree may need files that only its node has
+                if error.code in _NODE_DOES_NOT_FIT and nodes != self._nodes:
+                    nodes = self._nodes  # a surviving tree may need files that only its node has
                 elif error.code in ("no-majority", "too-few-witnesses") and request.lease != timedelta():
                     command.report.notes.append(f"the job has no lease any more: {error.message}")
                     request = replace(request, lease=timedelta())
@@ -262,22 +268,24 @@ class ProcessEffects(Effects):
 
     def _preferred_nodes(self, commit: Commit) -> list[str]:
         """Return the new nodes, but with each spare given to the tree that was started on it."""
-        taken = ClusterJob.of_commit(commit)
-        first = taken.start_nodes if taken else []
-        return return_to_first_nodes(first[: len(self._nodes)], self._job.nodes, self._nodes)
+        snapshot_record = ClusterJob.of_commit(commit)
+        first_nodes = snapshot_record.start_nodes if snapshot_record else []
+        return return_to_first_nodes(first_nodes[: len(self._nodes)], self._job.nodes, self._nodes)
 
     def _note_lost_lease(self) -> None:
         """If the job had a lease and has none now, keep a warning in its record, which `ps` shows."""
-        before = self._job
+        old_record = self._job
         jobs = self._command.jobs
-        if before.lease or any(finding.get("code") == leases.NO_LEASE for finding in before.start_findings):
+        if old_record.lease or any(
+            finding.get("code") == leases.NO_LEASE for finding in old_record.start_findings
+        ):
             what = "it has run without its lease since a recovery, so a silent node can't be proven dead"
             fix = "bring the witnesses back; a policy with `lease` then gives the job a new lease"
-            lost = Finding(leases.NO_LEASE, Severity.WARNING, what, "too few witnesses answered", fix)
+            warning = Finding(leases.NO_LEASE, Severity.WARNING, what, "too few witnesses answered", fix)
             with dropping(OSError, CwError):  # the report says it too
-                now = jobs.find(before.id)
-                if now and not now.lease:
-                    jobs.update(now, start_findings=[*now.start_findings, lost.to_json()])
+                new_record = jobs.find(old_record.id)
+                if new_record and not new_record.lease:
+                    jobs.update(new_record, start_findings=[*new_record.start_findings, warning.to_json()])
 
 
 def _in_short(error: CwError) -> str:
@@ -290,9 +298,9 @@ def advice(error: CwError, job: str) -> str:
     If it is unknown whether the restore resumed the job, its own advice is not used. That would be to run
     `cw-snapshot stop`, and a stopped job can't be recovered.
     """
-    again = f"`cw-snapshot recover {job}`, with the same options, tries again."
+    retry_advice = f"`cw-snapshot recover {job}`, with the same options, tries again."
     has_no_other_advice = isinstance(error, RestoreAbortedError) and error.only_needs_another_try
     if error.code == "restore-unsure" or has_no_other_advice:
-        return again
-    lacks_it = error.exit_code is ExitCode.ABORTED and again not in error.fix
-    return f"{error.fix} {again}".lstrip() if lacks_it else error.fix
+        return retry_advice
+    lacks_it = error.exit_code is ExitCode.ABORTED and retry_advice not in error.fix
+    return f"{error.fix} {retry_advice}".lstrip() if lacks_it else error.fix

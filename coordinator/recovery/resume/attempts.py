@@ -197,14 +197,14 @@ def newest_good(repository: Repository, job: str, owner: str | None = None) -> l
     :raises OtherOwnersSnapshotsError: only other owners have snapshots, so `owner` may be wrong.
     :raises WrongKindError: the id is the name of checkpoints or weights, so the job could never be taken.
     """
-    found = snapshots_of(repository, job)
-    if not found and (other := previous_commit(repository, job)):
+    snapshots = snapshots_of(repository, job)
+    if not snapshots and (other := previous_commit(repository, job)):
         require_kind(other, EntryKind.SNAPSHOT)
-    owners = sorted({one.owner for one in found})
+    owners = sorted({snapshot.owner for snapshot in snapshots})
     owner = owner or (owners[0] if len(owners) == 1 else ROOT)
     if owners and owner not in owners and not is_named_for(job, owner):
         raise OtherOwnersSnapshotsError(job=job, others=", ".join(owners), owner=owner)
-    return [one.ref for one in reversed(found) if one.good and one.owner == owner]
+    return [snapshot.ref for snapshot in reversed(snapshots) if snapshot.good and snapshot.owner == owner]
 
 
 def _is_complete(repository: Repository, ref: SnapshotRef) -> bool:

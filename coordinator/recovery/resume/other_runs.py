@@ -37,11 +37,11 @@ class NewRun:
         runs = []
         for store in (records, tree_store(records.state_dir, 0)):
             runs += [
-                (v.record.incarnation, v.exit_code == 0, v.record.command)
-                for v in read_records([job], store.find)
+                (view.record.incarnation, view.exit_code == 0, view.record.command)
+                for view in read_records([job], store.find)
             ]
-        for known in filter(None, read_records([job], records.cluster.find)):
-            runs.append((known.incarnation, known.exit_code == 0, known.command))
+        for record in filter(None, read_records([job], records.cluster.find)):
+            runs.append((record.incarnation, record.exit_code == 0, record.command))
         _, has_finished, last_command = max(runs, default=(0, False, []))
         nodes = [socket.gethostname()]
         with dropping(CwError, ValueError):  # the variable is the user's
@@ -49,17 +49,17 @@ class NewRun:
         return cls(command, with_allocation_labels({}, environment), last_command, has_finished, nodes)
 
     def is_other_runs(self, commit: Commit) -> bool:
-        taken = job_of(summary_of(commit))
-        theirs = taken.get("command")
+        snapshot_job = job_of(summary_of(commit))
+        snapshot_command = snapshot_job.get("command")
         nodes = {*self.nodes, *(tree.node for tree in commit.nodes)}
-        ours = digests_of(self.command, nodes).exact
-        if not theirs or digests_of(theirs, nodes).exact == ours:
+        own_digest = digests_of(self.command, nodes).exact
+        if not snapshot_command or digests_of(snapshot_command, nodes).exact == own_digest:
             return False
-        labels = taken.get("labels", {})
+        labels = snapshot_job.get("labels", {})
         is_same_slurm_job = labels.get(JOB_LABEL) == self.labels.get(JOB_LABEL)
         own_step = self.labels.get(STEP_LABEL)
         if own_step and is_same_slurm_job and labels.get(STEP_LABEL, own_step) != own_step:
             return True
         # Without the second, this command would get the snapshot when it is restarted before its own first.
-        was_replaced = digests_of(self.last_command, nodes).exact == ours
+        was_replaced = digests_of(self.last_command, nodes).exact == own_digest
         return self.last_has_finished or was_replaced

@@ -24,14 +24,14 @@ _FIRST_FORECAST = timedelta(seconds=10)
 """The first delay before we estimate again whether a take would fit into the grace period of a preemption.
 Jobs grow, mostly in their first minutes.
 """
-_FORECAST = timedelta(minutes=5)
+_MAX_FORECAST_INTERVAL = timedelta(minutes=5)
 """The longest interval between two estimates of whether a take would fit into the grace period of a
 preemption. The interval doubles until it gets here.
 """
 _NEXT_TRY = timedelta(seconds=1)
 _TRANSIENT_FAILURES = (ExitCode.ABORTED, ExitCode.LOST, ExitCode.UNREACHABLE)
 """The exit codes of failures that may not recur on the next take."""
-_ALLOWED = ("USR1", "USR2", "TERM", "HUP", "INT", "XCPU")
+_ALLOWED_SIGNALS = ("USR1", "USR2", "TERM", "HUP", "INT", "XCPU")
 
 
 def grace_forecast(expected: float | None, grace: timedelta) -> tuple[bool, str]:
@@ -39,17 +39,17 @@ def grace_forecast(expected: float | None, grace: timedelta) -> tuple[bool, str]
 
     :param expected: seconds until it is durable; None if unknown.
     """
-    left = grace.total_seconds()
+    period = grace.total_seconds()
     if expected is None:
         return (
             True,
             "how long a snapshot takes is not known before the first take; the notice period is "
-            f"{left:.0f} s",
+            f"{period:.0f} s",
         )
-    if expected <= left:
-        return True, f"a snapshot needs about {expected:.0f} s of the notice period of {left:.0f} s"
+    if expected <= period:
+        return True, f"a snapshot needs about {expected:.0f} s of the notice period of {period:.0f} s"
     return False, (
-        f"warning: a snapshot needs about {expected:.0f} s, but the notice period is {left:.0f} s: the "
+        f"warning: a snapshot needs about {expected:.0f} s, but the notice period is {period:.0f} s: the "
         "snapshot would come too late. Also take snapshots on a schedule: less work is then lost, and "
         "the last take has less data to upload"
     )
@@ -65,7 +65,7 @@ class PreemptionNotice:
     number: signal.Signals
     grace: timedelta
     log: Callable[[str], None]
-    _came: runtime.Event = field(default_factory=runtime.new_event)
+    _arrived: runtime.Event = field(default_factory=runtime.new_event)
 
     @classmethod
     def parse(cls, name: str, grace: str, log: Callable[[str], None]) -> PreemptionNotice:
@@ -73,11 +73,13 @@ class PreemptionNotice:
 
         :raises UsageError: a value is invalid.
         """
-        short = name.upper().removeprefix("SIG")
-        if short not in _ALLOWED:
-            raise UsageError(what=f"{name!r} is not a signal to wait for; use one of {', '.join(_ALLOWED)}")
+        short_name = name.upper().removeprefix("SIG")
+        if short_name not in _ALLOWED_SIGNALS:
+            raise UsageError(
+                what=f"{name!r} is not a signal to wait for; use one of {', '.join(_ALLOWED_SIGNALS)}"
+            )
         try:
-            return cls(signal.Signals[f"SIG{short}"], parse_duration(grace), log)
+            return cls(signal.Signals[f"SIG{short_name}"], parse_duration(grace), log)
         except ValueError as error:
             raise UsageError(what=f"--notice-period: {error}") from error
 
@@ -85,7 +87,7 @@ class PreemptionNotice:
         """Install a handler that records the arrival of the preemption signal, which would otherwise end this
         process. The signal may then come before :meth:`wait` is called, or repeatedly.
         """
-        signal.signal(self.number, lambda *_: self._came.set())
+        signal.signal(self.number, lambda *_: self._arrived.set())
 
     def wait(self, runs: Callable[[], bool], expected: Callable[[], float | None]) -> bool:
         """Wait for the signal. Return False if the job ends first.
@@ -95,18 +97,18 @@ class PreemptionNotice:
         :param runs: whether the job is running.
         :param expected: after how many seconds a snapshot would be durable.
         """
-        fitted: bool | None = None
-        forecast = runtime.monotonic()
-        distance = _FIRST_FORECAST
+        fitted_before: bool | None = None
+        next_forecast_at = runtime.monotonic()
+        interval = _FIRST_FORECAST
         while True:
-            if runtime.monotonic() >= forecast:
+            if runtime.monotonic() >= next_forecast_at:
                 fits, text = grace_forecast(expected(), self.grace)
-                if fits != fitted:
+                if fits != fitted_before:
                     self.log(text)
-                fitted = fits
-                forecast = runtime.monotonic() + distance.total_seconds()
-                distance = min(2 * distance, _FORECAST)
-            if self._came.wait(_POLL_INTERVAL.total_seconds()):
+                fitted_before = fits
+                next_forecast_at = runtime.monotonic() + interval.total_seconds()
+                interval = min(2 * interval, _MAX_FORECAST_INTERVAL)
+            if self._arrived.wait(_POLL_INTERVAL.total_seconds()):
                 return True
             if not runs():
                 return False
@@ -118,7 +120,7 @@ class PreemptionNotice:
         :param most_failures: gives up earlier. To wait for another operation is no failure.
         :raises CwError: why the last take did not succeed.
         """
-        begun = runtime.monotonic()
+        started_at = runtime.monotonic()
         last_logged = ""
         failures = 0
         while True:
@@ -135,7 +137,7 @@ class PreemptionNotice:
                 failures += not (busy or full)
                 if failures == most_failures:
                     raise
-                if not helps or runtime.monotonic() - begun >= self.grace.total_seconds():
+                if not helps or runtime.monotonic() - started_at >= self.grace.total_seconds():
                     raise
                 if error.message != last_logged:
                     self.log(f"{error.message} Trying again until the notice period ends")

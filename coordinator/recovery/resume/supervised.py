@@ -107,12 +107,12 @@ class SupervisedJob:
 
     def wait(self) -> int:
         """Wait for the job's end. Return its exit status, or 75 if `take --stop` has saved and ended it."""
-        ended = self.handle.wait()
+        job_exit = self.handle.wait()
         env = self.handle.environment
-        env.log(ended.text)
-        if ended.maybe_killed and (
-            saved := stopping_snapshot(env.settings.state_dir, self.handle.id, ended.started)
+        env.log(job_exit.text)
+        if job_exit.maybe_killed and (
+            saved := stopping_snapshot(env.settings.state_dir, self.handle.id, job_exit.started)
         ):
             env.log(f"it was saved as {saved}")
             return int(ExitCode.AGAIN)
-        return ended.exit_code
+        return job_exit.exit_code
