@@ -46,23 +46,24 @@ def record_recovery(
 
 
 def same_step_costs(report: RecoverReport, down: float) -> SameStepCosts | None:
-    """Divide the `down` seconds of a recovery into its parts. Return None if the job has no hook."""
+    """Divide the `down` seconds of a recovery into its parts; None for a job without the same-step hook."""
     replay = report.same_step
     if replay is None:
         return None
     # A job that has computed all its steps again has paid for a rollback, though it has lost none.
     rolled_back = replay.steps_lost is None or not replay.skipped_steps
     rescue_seconds = report.phase_seconds.get("rescue", 0.0)
-    installed = report.death_to_first_step_seconds or 0.0
-    replayed = 0.0 if rolled_back else max(0.0, installed - (report.death_to_running_seconds or 0.0))
+    until_first_step = report.death_to_first_step_seconds or 0.0
+    until_running = report.death_to_running_seconds or 0.0
+    replay_seconds = 0.0 if rolled_back else max(0.0, until_first_step - until_running)
     return SameStepCosts(
         rolled_back=rolled_back,
         skipped_steps=replay.skipped_steps,
         redone_steps=0 if rolled_back else replay.computed_steps + (replay.steps_lost or 0),
         since_snapshot_seconds=report.since_snapshot_seconds or 0.0,
-        restart_seconds=round(max(0.0, down - rescue_seconds - replayed), 3),
+        restart_seconds=round(max(0.0, down - rescue_seconds - replay_seconds), 3),
         rescue_seconds=rescue_seconds,
-        replay_seconds=round(replayed, 3),
+        replay_seconds=round(replay_seconds, 3),
     )
 
 

@@ -41,7 +41,7 @@ from cw_snapshot.errors import CwError, ExitCode
 from cw_snapshot.errors.handling import Blame, Retry
 from cw_snapshot.storage.format.commit import Commit
 
-_SHOWN = 8
+_MAX_SHOWN = 8
 
 
 class SurvivorsCannotStayError(CwError):
@@ -145,9 +145,9 @@ class ContainerRollback:
             questions = {node: (client, JobQuestion(job=self.job)) for node, client in clients.items()}
             answers = ask_each(topics.CONTAINERS, questions, deadlines.SILENCE, only_reads=True)
         answered = {node: answer for node, answer in answers.items() if not isinstance(answer, CwError)}
-        known = self.jobs.find(self.job)
+        job_record = self.jobs.find(self.job)
         standbys = [Standby.from_json(entry) for answer in answered.values() for entry in answer["waiting"]]
-        job = self._job_survey(answered, known)
+        job = self._job_survey(answered, job_record)
         waiting = list(filter(self._waits_for_job, standbys))
         unfit = self._lacking_gpu_verdict(job, answered, {standby.node for standby in waiting})
         return ContainerSurvey(
@@ -158,7 +158,7 @@ class ContainerRollback:
             silent=[node for node in self.cluster.nodes if node not in answered],
             errors={node: answer for node, answer in answers.items() if isinstance(answer, CwError)},
             migrating=any(answer["migrating"] for answer in answered.values()),
-            stopped_up_to=_stopped_up_to(job, answered, known),
+            stopped_up_to=_stopped_up_to(job, answered, job_record),
             unused=max((answer["unused"] for answer in answered.values()), default=0),
             rescuing=any(answer.get("rescuing") for answer in answered.values()),
         )
@@ -166,29 +166,32 @@ class ContainerRollback:
     def _lacking_gpu_verdict(
         self, job: JobSurvey, answered: Mapping[str, topics.ContainerTreesAnswer], nodes: set[str]
     ) -> dict[str, str]:
-        """Return why the restore would refuse some of these nodes. By then the survivors would be dead."""
-        checked: dict[str, list[str]] = {}
+        """Return the nodes that the restore would refuse for lack of a GPU verdict, each with the reason.
+
+        The restore itself would find that out only after the survivors are dead.
+        """
+        abilities: dict[str, list[str]] = {}
         for tree in job.trees:
             if tree.has_container:
-                checked |= answered[tree.node].get("gpu_abilities", {}).get(str(tree.tree), {})
-        # Nodes ask their drivers for that, which the polls of a healthy job must not make them do.
-        if not (checked and assess(job).is_down):
+                abilities |= answered[tree.node].get("gpu_abilities", {}).get(str(tree.tree), {})
+        # To give its verdict, a node asks its GPU driver. The polls of a healthy job must not cause that.
+        if not (abilities and assess(job).is_down):
             return {}
-        new = nodes - {tree.node for tree in job.trees if tree.has_container}
-        return gpu_nodes.lacking_verdict(checked, self.cluster, sorted(new), self.settings)
+        new_nodes = nodes - {tree.node for tree in job.trees if tree.has_container}
+        return gpu_nodes.lacking_verdict(abilities, self.cluster, sorted(new_nodes), self.settings)
 
     def _waits_for_job(self, standby: Standby) -> bool:
         return standby.target.owner == self.owner and standby.trees == self.trees
 
     def _job_survey(
-        self, answered: Mapping[str, topics.ContainerTreesAnswer], known: ClusterJob | None
+        self, answered: Mapping[str, topics.ContainerTreesAnswer], job_record: ClusterJob | None
     ) -> JobSurvey:
         records = [
             TreeRecord(node, **entry) for node, answer in answered.items() for entry in answer["trees"]
         ]
         # Only a record in a shared store can't be out of date. Without one, any node may run the job.
-        hosts_known = known is not None and self.jobs.shared and not self.jobs.outage(self.job)
-        hosts = nodes_that_may_run(self.jobs, known) if hosts_known else self.cluster.nodes
+        hosts_known = job_record is not None and self.jobs.shared and not self.jobs.outage(self.job)
+        hosts = nodes_that_may_run(self.jobs, job_record) if hosts_known else self.cluster.nodes
         return JobSurvey(
             JobKind.of_containers(self.owner),
             self.trees,
@@ -198,40 +201,43 @@ class ContainerRollback:
             order=self.declared,
         )
 
-    def plan(self, found: ContainerSurvey) -> dict[int, Standby]:
+    def plan(self, survey: ContainerSurvey) -> dict[int, Standby]:
         """Return the standby that gets each lost tree.
 
         :raises DeathUnprovenError, SurvivorsCannotStayError, NoReplacementContainerError: the job can't be
             rolled back, or not yet.
         """
-        loss = found.loss
+        loss = survey.loss
         if loss is None:
             raise SurvivorsCannotStayError(
                 job=self.job, evidence=["no container is left that has run the job"]
             )
-        self.require_proof(found)
-        faults = [f"rank {one.tree} has exited with {one.exit_code} on {one.node}" for one in loss.ended]
-        faults += [
-            f"rank {tree} on {one.node} has " + (f"--nnodes {one.trees}" if one.standby else "no --stay")
-            for tree, one in loss.survivors.items()
-            if one.trees != self.trees
-        ]
+        self.require_proof(survey)
+
+        faults = [f"rank {tree.tree} has exited with {tree.exit_code} on {tree.node}" for tree in loss.ended]
+        for rank, survivor in loss.survivors.items():
+            if survivor.trees != self.trees:
+                option = f"--nnodes {survivor.trees}" if survivor.standby else "no --stay"
+                faults.append(f"rank {rank} on {survivor.node} has {option}")
         if faults:
-            raise SurvivorsCannotStayError(job=self.job, evidence=faults[:_SHOWN])
-        chosen = choose_replacements(loss, found.waiting)
-        lacking = [str(tree) for tree in loss.lost if tree not in chosen]
-        if lacking:
+            raise SurvivorsCannotStayError(job=self.job, evidence=faults[:_MAX_SHOWN])
+        replacements = choose_replacements(loss, survey.waiting)
+        unreplaced_ranks = [str(tree) for tree in loss.lost if tree not in replacements]
+        if unreplaced_ranks:
             slurm_job = _slurm_job(loss)
-            foreign = [
-                f"rank {one.tree} on {one.node} waits in Slurm job {other}; the job runs in {slurm_job}"
-                for one in found.waiting
-                if (other := one.other_slurm_job(slurm_job))
-            ]
-            foreign += [f"a container waits on {node}, which {why}" for node, why in found.unfit.items()]
+            misfits = []
+            for standby in survey.waiting:
+                other_job = standby.other_slurm_job(slurm_job)
+                if other_job:
+                    misfits.append(
+                        f"rank {standby.tree} on {standby.node} waits in Slurm job {other_job}; "
+                        f"the job runs in {slurm_job}"
+                    )
+            misfits += [f"a container waits on {node}, which {why}" for node, why in survey.unfit.items()]
             raise NoReplacementContainerError(
-                job=self.job, ranks=", ".join(lacking[:_SHOWN]), evidence=foreign[:_SHOWN]
+                job=self.job, ranks=", ".join(unreplaced_ranks[:_MAX_SHOWN]), evidence=misfits[:_MAX_SHOWN]
             )
-        return chosen
+        return replacements
 
     def with_proofs(self, survey: ContainerSurvey) -> ContainerSurvey:
         """Return the survey with what the marks, the lease and Kubernetes say of its silent nodes."""
@@ -258,79 +264,87 @@ class ContainerRollback:
                 job=self.job,
                 nodes=nodes_text(unproven),
                 options=assume_dead_options(unproven),
-                evidence=evidence[:_SHOWN],
+                evidence=evidence[:_MAX_SHOWN],
             )
 
-    def is_restoring(self, found: ContainerSurvey) -> bool:
-        answers = describe_nodes(self.job, self.cluster.only(found.awake), found.awake).values()
+    def is_restoring(self, survey: ContainerSurvey) -> bool:
+        """Return whether a restore of the job may be running. A node that fails to answer counts as yes."""
+        answers = describe_nodes(self.job, self.cluster.only(survey.awake), survey.awake).values()
         return any(isinstance(facts, CwError) or facts.restores for facts in answers)
 
-    def mark_survivors(self, found: ContainerSurvey, no_replay: str = "") -> None:
+    def mark_survivors(self, survey: ContainerSurvey, no_replay: str = "") -> None:
         """Mark the job's trees for a rollback. A waiting standby that sees the marks ends them."""
         order = RollbackOrder()
-        marked = defaultdict[str, list[tuple[int, int]]](list)
-        order |= (found.loss and found.loss.order) or {}
+        trees_by_node = defaultdict[str, list[tuple[int, int]]](list)
+        if survey.loss and survey.loss.order:
+            order |= survey.loss.order
         order["no_replay"] = order.get("no_replay") or no_replay
-        for one in found.seen:
-            if one.has_container:
-                marked[one.node].append((one.tree, one.own_incarnation))
-        with self.cluster.connect(list(marked)) as clients:
+        for tree_record in survey.seen:
+            if tree_record.has_container:
+                trees_by_node[tree_record.node].append((tree_record.tree, tree_record.own_incarnation))
+        with self.cluster.connect(list(trees_by_node)) as clients:
             questions = {
                 node: (clients[node], RollbackQuestion(job=self.job, incarnations=trees, order=order))
-                for node, trees in marked.items()
+                for node, trees in trees_by_node.items()
             }
             answers_of(ask_each(topics.ROLL_BACK, questions))
 
-    def end_survivors(self, found: ContainerSurvey, no_replay: str = "") -> None:
+    def end_survivors(self, survey: ContainerSurvey, no_replay: str = "") -> None:
         """Mark the job's trees for a rollback, and kill them. No tree is killed before all are marked."""
-        self.mark_survivors(found, no_replay)
-        with self.cluster.connect(list({one.node for one in found.seen if one.runs})) as clients:
-            ends = {
-                (one.node, one.tree): clients[one.node].end_call(
-                    self.job, one.tree, timedelta(), one.own_incarnation
+        self.mark_survivors(survey, no_replay)
+        running = [tree for tree in survey.seen if tree.runs]
+        with self.cluster.connect(list({tree.node for tree in running})) as clients:
+            kill_calls = {
+                (tree.node, tree.tree): clients[tree.node].end_call(
+                    self.job, tree.tree, timedelta(), tree.own_incarnation
                 )
-                for one in found.seen
-                if one.runs
+                for tree in running
             }
-            answers_of(ask_all(ends))
+            answers_of(ask_all(kill_calls))
 
-    def rescue_survivors(self, found: ContainerSurvey, commit: Commit) -> str:
+    def rescue_survivors(self, survey: ContainerSurvey, commit: Commit) -> str:
         """Rescue the trees that still run. Return why the recovery will be a rollback, or ""."""
-        recovery = SameStepRecovery(self.job, self.cluster, found.awake)
-        survivors = [(one.node, one.tree) for one in found.seen if one.runs]
+        recovery = SameStepRecovery(self.job, self.cluster, survey.awake)
+        survivors = [(tree_record.node, tree_record.tree) for tree_record in survey.seen if tree_record.runs]
         recovery.rescue(survivors, commit.snapshot, restore_bytes_of(commit))
         return recovery.report.reason
 
     def leave_rescue_to_standby(self, before: ContainerSurvey) -> ContainerSurvey | None:
-        """Mark the survivors, and wait for a standby to rescue and end them. Return None once one has, or a
-        new survey if no standby is at it.
+        """Mark the survivors, and wait for a standby to rescue and end them.
 
-        A standby may have begun already. Of two parties that rescue, one ends them too early for the other.
+        A standby may have begun its rescue already. If we rescued too, one of us would end the survivors too
+        early for the other.
+
+        :returns: None once a standby has ended them, or a new survey if no standby is rescuing.
 
         :raises CwError: as :meth:`plan`, if the job can't be rolled back any more. The survivors still run.
         """
         assert before.loss is not None
         self.mark_survivors(before)
-        hosts = {one.node for one in before.seen if one.runs}
+        hosts = {tree_record.node for tree_record in before.seen if tree_record.runs}
         patience = deadlines.rescue_begin_seconds(len(self.cluster.nodes))
-        begun = active = runtime.monotonic()
+        started_at = runtime.monotonic()
+        last_active_at = started_at
         while True:
-            found = self.survey(without=before.silent)
-            running = [one.incarnation for one in found.seen if one.runs]
-            if max(running, default=0) > before.loss.incarnation or not (running or hosts - {*found.awake}):
+            survey = self.survey(without=before.silent)
+            running = [tree_record.incarnation for tree_record in survey.seen if tree_record.runs]
+            if max(running, default=0) > before.loss.incarnation:  # the job is restored already
                 return None
-            if found.rescuing and runtime.monotonic() - begun < RESCUE_LIMIT.total_seconds():
-                active = runtime.monotonic()
-            elif runtime.monotonic() - active > patience:
+            # The survivors have ended only if all their nodes say so.
+            if not running and hosts <= set(survey.awake):
+                return None
+            if survey.rescuing and runtime.monotonic() - started_at < RESCUE_LIMIT.total_seconds():
+                last_active_at = runtime.monotonic()
+            elif runtime.monotonic() - last_active_at > patience:
                 break
             raise_if_interrupted()
             runtime.sleep(deadlines.survey_poll_seconds(len(self.cluster.nodes)))
         try:
-            self.plan(found)
+            self.plan(survey)
         except CwError as error:
             error.evidence.append("the surviving ranks are marked for a rollback, but were not ended")
             raise
-        return found
+        return survey
 
     def await_restore(
         self, before: ContainerSurvey, first_node: str, ended: int | None = None
@@ -345,15 +359,22 @@ class ContainerRollback:
         deadline = runtime.monotonic() + deadlines.ROLLBACK.total_seconds()
         skipped = before.silent
         while runtime.monotonic() < deadline:
-            found = self.survey(without=skipped)
-            new = {one.tree: one for one in found.seen if one.incarnation > ended}
-            if self.is_restoring(found):
+            survey = self.survey(without=skipped)
+            new_trees = {
+                tree_record.tree: tree_record
+                for tree_record in survey.seen
+                if tree_record.incarnation > ended
+            }
+            runs_in_part = len(new_trees) < self.trees and any(tree.runs for tree in new_trees.values())
+            if self.is_restoring(survey):
                 deadline = runtime.monotonic() + deadlines.ROLLBACK.total_seconds()
-            elif len(new) == self.trees and found.seen == self.survey(without=skipped).seen:
-                return [new[tree] for tree in range(self.trees)]
-            elif skipped and len(new) < self.trees and any(tree.runs for tree in new.values()):
+            elif len(new_trees) == self.trees and survey.seen == self.survey(without=skipped).seen:
+                return [new_trees[tree] for tree in range(self.trees)]
+            elif skipped and runs_in_part:
                 skipped = []  # a silent node may have returned, and its container have got the missing tree
-            elif found.loss is None and not found.errors:  # a node that is silent may still have a container
+            elif (
+                survey.loss is None and not survey.errors
+            ):  # a node that is silent may still have a container
                 break
             runtime.sleep(deadlines.survey_poll_seconds(len(self.cluster.nodes)))
         raise RollbackFailedError(job=self.job, node=first_node)
@@ -366,15 +387,21 @@ class ContainerRollback:
 
         :raises CwError: tree 0's node has not answered for too long.
         """
-        heard = runtime.monotonic()
+        last_answer_at = runtime.monotonic()
         while True:
+            node = trees[0].node
             try:
-                with self.cluster.connect([node := trees[0].node]) as clients:
+                with self.cluster.connect([node]) as clients:
                     outcome = clients[node].ask(same_step.OUTCOME, JobQuestion(job=self.job))
-                report = outcome["report"] and outcome["report"] | outcome.get("traffic", {})
-                heard = runtime.monotonic()
+                report = outcome["report"]
+                if report:
+                    report = report | outcome.get("traffic", {})
+                last_answer_at = runtime.monotonic()
             except CwError as error:
-                if causing_signal(error) or runtime.monotonic() - heard > deadlines.ROLLBACK.total_seconds():
+                if (
+                    causing_signal(error)
+                    or runtime.monotonic() - last_answer_at > deadlines.ROLLBACK.total_seconds()
+                ):
                     error.evidence.append(
                         "the job was restored, and the outcome of its same-step replay is not known"
                     )
@@ -385,21 +412,27 @@ class ContainerRollback:
                 runtime.sleep(deadlines.RETRY.total_seconds())
                 continue
             loss = replace(self, declared=None).survey(without=before.silent).loss
-            if loss is None or (loss.incarnation == trees[0].incarnation and loss.order is None):
+            is_rolled_back_again = loss is not None and (
+                loss.incarnation != trees[0].incarnation or loss.order is not None
+            )
+            if not is_rolled_back_again:
                 return trees, SameStepReport(**report)
             trees = self.await_restore(before, node, ended=trees[0].incarnation)
 
 
 def _stopped_up_to(
-    job: JobSurvey, answered: Mapping[str, topics.ContainerTreesAnswer], known: ClusterJob | None
+    job: JobSurvey, answered: Mapping[str, topics.ContainerTreesAnswer], job_record: ClusterJob | None
 ) -> int:
+    """Return the newest incarnation that a user has stopped; -1 if none."""
     # A tree without a container may be of an earlier run, whose incarnations have other numbers.
-    marked = [
+    stopped_incarnations = [
         tree.incarnation
         for tree in job.trees
         if tree.has_container and tree.tree in answered[tree.node].get("stopped", ())
     ]
-    return max([*marked, known.incarnation if known and known.stop_asked else -1])
+    return max(
+        [*stopped_incarnations, job_record.incarnation if job_record and job_record.stop_asked else -1]
+    )
 
 
 def _slurm_job(loss: JobAssessment) -> str:
@@ -421,6 +454,12 @@ def choose_replacements(loss: JobAssessment, waiting: Sequence[Standby]) -> dict
     ]
     free.sort(key=lambda standby: (standby.tree, standby.node, standby.target.key))
     by_rank = {standby.tree: standby for standby in reversed(free)}
-    spares = (standby for standby in free if standby.spare and (not allowed or standby.node in allowed))
-    chosen = {tree: by_rank.get(tree) or next(spares, None) for tree in loss.lost}
-    return {tree: standby for tree, standby in chosen.items() if standby}
+    spares = [standby for standby in free if standby.spare]
+    unused_spares = (spare for spare in spares if not allowed or spare.node in allowed)
+
+    replacements = {}
+    for tree in loss.lost:
+        replacement = by_rank.get(tree) or next(unused_spares, None)
+        if replacement:
+            replacements[tree] = replacement
+    return replacements

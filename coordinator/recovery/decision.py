@@ -1,7 +1,7 @@
 """Decides the next action of a recovery, for `recover`, the standbys and the policy. Pure.
 
 Invariant: no tree is killed before each silent node is proven dead, a snapshot and the replacements are
-chosen, and the nodes have confirmed their answers. No tree is restored while an older one may run (P10).
+chosen, and the nodes have confirmed their answers. No tree is restored while an older one may run.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from cw_snapshot.coordinator.schedulers.host_lists import nodes_text
 
 
 class Role(Enum):
-    """Who asks."""
+    """Who asks for the next action."""
 
     COMMAND = auto()
     PLAN = auto()
@@ -63,6 +63,7 @@ class Knowledge:
     stopping: bool = False
     """Whether the record or the newest snapshot says that `take --stop` was about to kill the trees."""
     needs_rescue: bool = False
+    """Whether the survivors' newest state is to be saved before they are killed, for a same-step replay."""
     has_hook: bool = False
     """Whether the job can replay to the step at which it was rescued."""
     others_end_survivors: bool = False
@@ -91,7 +92,8 @@ def next_action(knowledge: Knowledge, now: float) -> Decision:
     :param now: the monotonic time.
     """
     loss = knowledge.loss
-    if knowledge.stopping and loss.has_killed_tree and Action.RECORD_STOP not in knowledge.done:
+    was_stopped_by_take = knowledge.stopping and loss.has_killed_tree
+    if was_stopped_by_take and Action.RECORD_STOP not in knowledge.done:
         return Decision(Action.RECORD_STOP, "`take --stop` has killed it, and could not record that")
     if not loss.is_down:
         return Decision(Action.NOTHING, "it has ended" if loss.is_over else "it has lost no tree")
@@ -111,7 +113,7 @@ def _steps(knowledge: Knowledge, now: float) -> list[Decision]:
     if knowledge.role is Role.PLAN:
         return [snapshot, replacements, Decision(Action.DONE, "it is only a plan")]
     if knowledge.role is Role.STANDBY:
-        # It may wait for a replacement for long, and must not read the repository at each look.
+        # Replacements come first: a standby may poll long for one, and must not keep reading the repository.
         ending = [] if knowledge.others_end_survivors else [snapshot, confirm, *_ending(knowledge, now)]
         return [settle, replacements, *ending, Decision(Action.DONE, "the standby of tree 0 restores it")]
     steps = [settle, snapshot, replacements, confirm, Decision(Action.PREPARE, "the recovery can succeed")]
@@ -133,11 +135,10 @@ def _ending(knowledge: Knowledge, now: float) -> list[Decision]:
         steps.append(Decision(Action.FENCE, "a silent node must not renew the lease"))
     steps.append(Decision(Action.END_SURVIVORS, "all trees go back to one snapshot"))
     if knowledge.loss.dead_by_lease and Action.FENCE in knowledge.done:
-        seconds = max(knowledge.lease_ends[tree] for tree in _trees_out_of_reach(knowledge)) - now
-        reason = (
-            f"the lease may let {nodes_text(knowledge.loss.dead_by_lease)} run for {max(0.0, seconds):.1f} s"
-        )
-        steps.append(Decision(Action.WAIT_FOR_LEASE, reason, max(0.0, seconds)))
+        last_end = max(knowledge.lease_ends[tree] for tree in _trees_out_of_reach(knowledge))
+        seconds = max(0.0, last_end - now)
+        reason = f"the lease may let {nodes_text(knowledge.loss.dead_by_lease)} run for {seconds:.1f} s"
+        steps.append(Decision(Action.WAIT_FOR_LEASE, reason, seconds))
     return steps
 
 

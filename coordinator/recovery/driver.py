@@ -20,7 +20,9 @@ class JobChangedError(Exception):
 
 
 class Party:
-    """The steps that depend on who recovers. One that learns something returns the new knowledge.
+    """The steps that depend on who recovers: the command or a standby.
+
+    A step that learns something returns the new knowledge.
 
     A step raises `CwError` to refuse, or `JobChangedError`. `next_action` asks no party for a step that its
     role lacks.
@@ -30,25 +32,25 @@ class Party:
         """Ask the nodes about the job, and gather the proofs for those that are silent."""
         raise NotImplementedError
 
-    def ask_again(self, known: Knowledge) -> Knowledge:
+    def ask_again(self, knowledge: Knowledge) -> Knowledge:
         """Wait a moment, and survey again."""
         raise NotImplementedError
 
-    def give_up(self, known: Knowledge) -> None:
+    def give_up(self, knowledge: Knowledge) -> None:
         """Raise `DeathUnprovenError`."""
         raise NotImplementedError
 
-    def record_stop(self, known: Knowledge) -> Knowledge:
+    def record_stop(self, knowledge: Knowledge) -> Knowledge:
         raise NotImplementedError
 
-    def settle(self, known: Knowledge) -> Knowledge | None:
+    def settle(self, knowledge: Knowledge) -> Knowledge | None:
         """Make sure that no take, restore or migration is changing the job. It may turn out to be whole."""
         raise NotImplementedError
 
-    def choose_snapshot(self, known: Knowledge) -> Knowledge:
+    def choose_snapshot(self, knowledge: Knowledge) -> Knowledge:
         raise NotImplementedError
 
-    def confirm(self, known: Knowledge) -> Knowledge | None:
+    def confirm(self, knowledge: Knowledge) -> Knowledge | None:
         """Ask the nodes once more, just before the survivors are touched."""
         raise NotImplementedError
 
@@ -56,30 +58,30 @@ class Party:
 class Effects:
     """The steps that depend on the kind of job, under the same rules as those of `Party`."""
 
-    def choose_replacements(self, known: Knowledge) -> Knowledge | None:
+    def choose_replacements(self, knowledge: Knowledge) -> Knowledge | None:
         """Find a place for each lost tree."""
         raise NotImplementedError
 
-    def prepare(self, known: Knowledge) -> Knowledge | None:
+    def prepare(self, knowledge: Knowledge) -> Knowledge | None:
         """Record that the recovery has begun. Until now, a refusal has left no trace."""
         raise NotImplementedError
 
-    def rescue(self, known: Knowledge) -> None:
+    def rescue(self, knowledge: Knowledge) -> None:
         """Save the survivors' newest state. They never train again."""
         raise NotImplementedError
 
-    def fence(self, known: Knowledge) -> Knowledge:
+    def fence(self, knowledge: Knowledge) -> Knowledge:
         """Have the witnesses stop renewing the job's lease."""
         raise NotImplementedError
 
-    def end_survivors(self, known: Knowledge) -> None:
+    def end_survivors(self, knowledge: Knowledge) -> None:
         """Kill the job's trees on the nodes that answer."""
         raise NotImplementedError
 
-    def restore(self, known: Knowledge) -> None:
+    def restore(self, knowledge: Knowledge) -> None:
         raise NotImplementedError
 
-    def replay(self, known: Knowledge) -> None:
+    def replay(self, knowledge: Knowledge) -> None:
         """Bring the restored job to the step at which it was rescued."""
         raise NotImplementedError
 
@@ -95,7 +97,7 @@ def _step_for(action: Action, party: Party, get_effects: Callable[[], Effects]) 
     }
     if action in party_steps:
         return party_steps[action]
-    # Only now: the effects keep the survey that they are made with, and `settle` may replace it.
+    # The effects are made this late because they keep their survey, and `settle` may replace that.
     effects = get_effects()
     effect_steps: dict[Action, _Step] = {
         Action.CHOOSE_REPLACEMENTS: effects.choose_replacements,
@@ -117,11 +119,11 @@ def drive(
     :param effects_for: is called once, when the job is known to be down.
     """
     effects = cache(effects_for)
-    known = party.survey()
+    knowledge = party.survey()
     while True:
-        decision = next_action(known, runtime.monotonic())
+        decision = next_action(knowledge, runtime.monotonic())
         action = decision.action
-        # A waiting standby gets the first two at every look.
+        # A waiting standby gets these two at every poll, which would flood its log.
         level = logging.DEBUG if action in (Action.NOTHING, Action.GIVE_UP) else logging.INFO
         _log.log(level, "job %s: %s, because %s", job, action.name.lower(), decision.reason)
         if action in (Action.NOTHING, until):
@@ -129,6 +131,7 @@ def drive(
         if action is Action.WAIT_FOR_LEASE:
             runtime.sleep(decision.seconds)
         else:
-            step = _step_for(action, party, partial(effects, known.kind))
-            known = replace(step(known) or known, done=known.done)
-        known = replace(known, done=known.done | {action})
+            step = _step_for(action, party, partial(effects, knowledge.kind))
+            new_knowledge = step(knowledge) or knowledge
+            knowledge = replace(new_knowledge, done=knowledge.done)  # a new survey knows no finished steps
+        knowledge = replace(knowledge, done=knowledge.done | {action})

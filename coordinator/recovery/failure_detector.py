@@ -1,6 +1,6 @@
 """The failure detector of `recover`: surveys a recorded job, and gathers the proofs for its silent nodes.
 
-`cluster/loss` and `decision` decide.
+It decides nothing itself: `cluster/loss` assesses the survey, and `decision` chooses the next action.
 """
 
 from __future__ import annotations
@@ -148,7 +148,7 @@ class FailureDetector:
             off_nodes = self._nodes_off(job)
             other_hosts = list(self.cluster.nodes)  # without its record, the job may be anywhere
         answers.raise_agent_errors(job.nodes)
-        if lease and lease.incarnation > job.incarnation and not any(lease.left_on.values()):
+        if lease and _is_left_by_failed_restore(job, lease):
             # A failed restore has put the record back, and could not withdraw its own lease.
             lease = leases.lease_status(self.job, with_witnesses_of(job, self.cluster), job.incarnation)
         if lease and not _is_lease_of(job, lease):
@@ -166,7 +166,9 @@ class FailureDetector:
             for node in survey.silent
         }
         survey = replace(survey, silent=silent, broken=self.broken, migration_undecided=bool(migrating))
-        if wants_same_step(job.labels) and not (job.stopped or job.stop_asked or assess(survey).lost):
+        is_stopped = job.stopped or job.stop_asked
+        may_be_replaying = wants_same_step(job.labels) and not is_stopped
+        if may_be_replaying and not assess(survey).lost:
             survey = replace(survey, refusing=refusing_trees(job, self.cluster))
         survey, _ = ask_kubernetes(survey, self.settings, answers.awake)
         if lease:
@@ -217,15 +219,19 @@ class FailureDetector:
     def _is_outdated(
         self, job: ClusterJob, answers: NodeSurvey, migrating: Sequence[str], lease: leases.LeaseStatus | None
     ) -> bool:
-        """While a command changes the job, trees differ from its record for a good reason."""
+        """Return whether the nodes show that the job's record is out of date."""
         # A failed restore puts the record back and withdraws its lease, but a worker that has died in it
         # leaves its tree's record. Another machine's restore would show in a shared record, or by its lease.
         is_newest = self.jobs.shared or (lease is not None and _is_lease_of(job, lease))
         was_rolled_back = is_newest and bool(job.leaving)
         trees = [tree for tree in answers.seen if not (was_rolled_back and _was_lost_or_killed(tree))]
-        return is_outdated(job, trees) and not (migrating or self.jobs.is_locked(self.job))
+        if not is_outdated(job, trees):
+            return False
+        # While a command changes the job, trees differ from its record for a good reason.
+        return not (migrating or self.jobs.is_locked(self.job))
 
     def _reconstruct(self, answers: NodeSurvey, lease: leases.LeaseStatus | None) -> ClusterJob:
+        """Rebuild the job's record from a snapshot, the nodes' answers and the lease."""
         members = [tree.node for tree in answers.seen if tree.state != "lost"]
         with recovery_sources(
             self.settings, self.cluster, self.job, answers.awake, members=members
@@ -234,11 +240,7 @@ class FailureDetector:
                 snapshot_record = summary_of(candidate.commit).get("cluster_job")
                 if snapshot_record:
                     job = reconstruct_job(candidate.commit, answers.seen)
-                    if (
-                        lease
-                        and lease.incarnation == job.incarnation
-                        and lease.started >= snapshot_record["started"]
-                    ):
+                    if lease and _may_be_lease_of(job, lease, snapshot_record["started"]):
                         # Witnesses know the exact start, and trees that have moved to silent nodes.
                         silent = {
                             tree: node for tree, node in lease.nodes.items() if node not in answers.awake
@@ -251,6 +253,15 @@ class FailureDetector:
 
 def _was_lost_or_killed(tree: TreeRecord) -> bool:
     return tree.state == "lost" or tree.exit_code == 128 + signal.SIGKILL
+
+
+def _is_left_by_failed_restore(job: ClusterJob, lease: leases.LeaseStatus) -> bool:
+    return lease.incarnation > job.incarnation and not any(lease.left_on.values())
+
+
+def _may_be_lease_of(job: ClusterJob, lease: leases.LeaseStatus, earliest_start: str) -> bool:
+    """As :func:`_is_lease_of`, for a rebuilt record, which may lack the exact time of its start."""
+    return lease.incarnation == job.incarnation and lease.started >= earliest_start
 
 
 def _is_lease_of(job: ClusterJob, lease: leases.LeaseStatus) -> bool:

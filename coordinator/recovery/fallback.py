@@ -26,7 +26,7 @@ _CAUSE_UNKNOWN = (Blame.UNKNOWN, Blame.OTHER_NODE)
 
 @dataclass(frozen=True, slots=True)
 class FallbackRules:
-    """All in which the callers of :func:`restore_newest` differ."""
+    """The rules in which the callers of :func:`restore_newest` differ."""
 
     tried_twice: tuple[ExitCode, ...]
     """The exit codes after which the same snapshot gets a second try."""

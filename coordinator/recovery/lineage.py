@@ -26,20 +26,24 @@ def lineage(job: ClusterJob, commits: Sequence[Commit]) -> list[Commit]:
     ]
     candidates = [commit for commit in candidates if kind_of(commit) is EntryKind.SNAPSHOT]
     ancestors: list[Commit] = []
-    identity = (job.incarnation, job.started)
+    incarnation = job.incarnation
+    started = job.started
     origin = job.restored_from
+
+    # Each round adds one incarnation's snapshots, and then goes to the one from which that was restored.
     while True:
-        ancestors += [commit for commit in candidates if _identity(commit) == identity]
-        candidates = [commit for commit in candidates if commit.incarnation < identity[0]]
-        if all(commit.snapshot != origin for commit in candidates):
+        ancestors += [commit for commit in candidates if _identity(commit) == (incarnation, started)]
+        candidates = [commit for commit in candidates if commit.incarnation < incarnation]
+        snapshots = [commit.snapshot for commit in candidates]
+        if origin in snapshots:
+            # The restore has abandoned the snapshots that are newer than its origin.
+            candidates = candidates[snapshots.index(origin) :]
+        else:
+            # If the origin is gone, the newest snapshot before it is the best guess.
             candidates = [commit for commit in candidates if _may_precede(commit, origin, job.first_started)]
         if not (origin and candidates):
             return ancestors
-        # If its origin is gone, the newest before it is the best guess.
-        candidates = candidates[
-            next((at for at, commit in enumerate(candidates) if commit.snapshot == origin), 0) :
-        ]
-        identity = _identity(candidates[0])
+        incarnation, started = _identity(candidates[0])
         origin = _job_field(candidates[0], "restored_from")
 
 
@@ -48,7 +52,12 @@ def is_later(snapshot: str, commit: Commit) -> bool:
     describes.
     """
     is_same_or_earlier = snapshot in (commit.snapshot, *commit.before)
-    return not is_same_or_earlier and snapshot.partition("-")[0] >= commit.snapshot.partition("-")[0]
+    return not is_same_or_earlier and _timestamp(snapshot) >= _timestamp(commit.snapshot)
+
+
+def _timestamp(snapshot: str) -> str:
+    """Return the first part of a snapshot's id, which sorts by time."""
+    return snapshot.partition("-")[0]
 
 
 def _may_precede(commit: Commit, origin: str, run: str) -> bool:
@@ -59,7 +68,7 @@ def _may_precede(commit: Commit, origin: str, run: str) -> bool:
     the job was first started. A commit lists only the last few snapshots before it, so the timestamps in the
     snapshot ids are compared too.
     """
-    is_newer = origin in commit.before or commit.snapshot.partition("-")[0] > origin.partition("-")[0]
+    is_newer = origin in commit.before or _timestamp(commit.snapshot) > _timestamp(origin)
     return not is_newer and run in ("", first_start_of(summary_of(commit).get("cluster_job") or {}))
 
 

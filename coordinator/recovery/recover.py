@@ -68,9 +68,8 @@ class Recovery:
                 durable = (
                     commit for commit in command.commits if command.level_of(commit.snapshot) == "durable"
                 )
-                record_recovery(
-                    command.settings, command.lost_job, report, next(durable, None), command.waited
-                )
+                newest_durable = next(durable, None)
+                record_recovery(command.settings, command.lost_job, report, newest_durable, command.waited)
         return report
 
     def _try_until_done(self) -> None:

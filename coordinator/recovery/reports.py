@@ -50,10 +50,20 @@ class RecoverReport:
     def add_earlier_try(self, earlier: RecoverReport) -> None:
         """Add the nodes that were replaced before a replay was given up."""
         self.lost_nodes = list(dict.fromkeys([*earlier.lost_nodes, *self.lost_nodes]))
-        self.proofs, self.notes = earlier.proofs | self.proofs, earlier.notes + self.notes
+        self.proofs = earlier.proofs | self.proofs
+        self.notes = earlier.notes + self.notes
         self.causes = earlier.causes | {node: why for node, why in self.causes.items() if why != "unfinished"}
         for tree, earlier_tree in zip(self.trees, earlier.trees, strict=False):
             tree["from"] = earlier_tree["from"]
+
+
+def _last_output_time(loss_report: NodeLossReport, tree: int) -> float | None:
+    """Return when a surviving tree last wrote to its log; None if its node has not said."""
+    node = loss_report.job.nodes[tree]
+    for record in loss_report.survey.seen:
+        if record.tree == tree and record.node == node:
+            return None if record.quiet_for is None else loss_report.survey.at - record.quiet_for
+    return None
 
 
 class RecoveryTimer:
@@ -96,24 +106,22 @@ class RecoveryTimer:
         job = loss_report.job
         report = self.report
         survivors = {tree: node for tree, node in enumerate(job.nodes) if node in loss_report.survey.awake}
-        self._last_step = last_step = step_numbers.last_step(job.id, survivors, self._cluster, self._pattern)
+        last_step = step_numbers.last_step(job.id, survivors, self._cluster, self._pattern)
+        self._last_step = last_step
+        output_at = _last_output_time(loss_report, last_step.tree) if last_step else None
+        self._last_output = output_at
+        last_output_is_step = last_step is not None and last_step.ends_log
+        if output_at and last_output_is_step:
+            self._worked_until = output_at
+
+        # The best evidence is when a lost tree last renewed the lease. Next is when a survivor's log stopped.
         silent_for = loss_report.lease.silent_for if loss_report.lease else {}
-        heard = [seconds for tree, seconds in silent_for.items() if tree in loss_report.loss.lost]
-        quiet = [
-            s.quiet_for
-            for s in loss_report.survey.seen
-            if last_step and (s.tree, s.node) == (last_step.tree, job.nodes[last_step.tree])
-        ]
-        self._last_output = output = (
-            loss_report.survey.at - quiet[0] if quiet and quiet[0] is not None else None
-        )
-        if last_step and last_step.ends_log and output:
-            self._worked_until = output
-        if heard:
-            self._died_at = loss_report.at - max(heard)
+        silences = [seconds for tree, seconds in silent_for.items() if tree in loss_report.loss.lost]
+        if silences:
+            self._died_at = loss_report.at - max(silences)
             report.death_timed_by = "lease"
-        elif output and output < self._died_at:
-            self._died_at = output
+        elif output_at and output_at < self._died_at:
+            self._died_at = output_at
             report.death_timed_by = "log"
         else:
             report.death_timed_by = "command"
@@ -139,9 +147,10 @@ class RecoveryTimer:
         if self._is_retry:
             return
         kept_until = summary_of(commit).get("take", {}).get("paused_at") or commit.created.timestamp()
-        # The job was whole in that pause, although its lease may have been renewed last before it.
+        # The death can't precede that pause, although the lease's last renewal may.
         self._died_at = min(max(self._died_at, kept_until), runtime.time())
         if commit.snapshot == job.restored_from and "unfinished" not in self.report.causes.values():
+            # The job did no work between the snapshot and its last restore from it.
             kept_until = datetime.fromisoformat(job.started).timestamp()
         until = max(self._died_at, self._worked_until)
         if until <= kept_until and self._last_output:
@@ -159,10 +168,8 @@ class RecoveryTimer:
         report = self.report
         redone_steps = replay.computed_steps + (replay.steps_lost or 0)
         share = redone_steps / (redone_steps + replay.skipped_steps)
-        report.redone_steps, report.redone_seconds = (
-            redone_steps,
-            round((report.redone_seconds or 0) * share, 1),
-        )
+        report.redone_steps = redone_steps
+        report.redone_seconds = round((report.redone_seconds or 0) * share, 1)
         report.death_to_first_step_seconds = round(installed_at - self._died_at, 3)
 
     def await_first_step(self, restored: RestoreReport) -> None:

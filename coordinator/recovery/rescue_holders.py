@@ -1,4 +1,9 @@
-"""Which nodes have the files of a same-step rescue, and from which of them another node gets a file. Pure."""
+"""Which nodes have the files of a same-step rescue, and from which of them another node gets a file. Pure.
+
+A rescue saves the surviving ranks' state before they are killed. Its files are `journal-RANK`, a rank's own
+journal of its steps; `mirror-RANK`, another node's copy of that journal; and `tensors-GROUP`, the state of a
+group of ranks. A donor is a node that sends a file, or a share of it.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +24,7 @@ class RescueHolders:
         self._holders: dict[str, list[str]] = defaultdict(list)
         """The nodes that can send each file."""
         self._present: set[tuple[str, str]] = set()
+        """Pairs of a node and a file that it has, whether from the rescue or fetched since."""
 
     @property
     def nodes(self) -> set[str]:
@@ -51,13 +57,13 @@ class RescueHolders:
     def sources(self, node: str, plan: ReplayPlan, ranks: Sequence[int]) -> dict[str, list[str]]:
         """Return the files that a node lacks for these ranks, each with the nodes that send it."""
         donors_by_file = {name: self._donors(node, name, 1) for name in map(self._journal, ranks)}
-        # A slot is sent whole, with its stamp.
+        # Tensors from the mirror are sent whole, with their version stamp, so one donor sends them.
         max_donors = 1 if plan.get("mirrored") else MOST_DONORS
         donors_by_file |= {name: self._donors(node, name, max_donors) for name in tensor_files(plan, ranks)}
         return {name: donors for name, donors in donors_by_file.items() if (node, name) not in self._present}
 
     def second_copies(self, node: str, ranks: Iterable[int]) -> dict[str, list[str]]:
-        """Return as :meth:`sources` the journals of those surviving ranks whose copy was on a dead node."""
+        """Like :meth:`sources`, for the journals of surviving ranks whose second copy was on a dead node."""
         single_copies = (f"journal-{rank}" for rank in ranks if f"mirror-{rank}" not in self._holders)
         return {
             name: self._donors(node, name, 1) for name in single_copies if (node, name) not in self._present
@@ -73,14 +79,14 @@ class RescueHolders:
     ) -> int:
         """Return the size of the dead ranks' state. Replicas on one node count once.
 
-        :param ranks: those of each node after the restore.
-        :param sizes: those of each node's files.
+        :param ranks: the ranks of each node after the restore.
+        :param sizes: the size of each file, by node.
         """
-        return sum(
-            sizes.get(node, {}).get(name, 0)
-            for node, node_ranks in ranks.items()
-            for name in tensor_files(plan, filter(self.is_lost, node_ranks))
-        )
+        total = 0
+        for node, node_ranks in ranks.items():
+            lost_ranks = filter(self.is_lost, node_ranks)
+            total += sum(sizes.get(node, {}).get(name, 0) for name in tensor_files(plan, lost_ranks))
+        return total
 
 
 def tensor_files(plan: ReplayPlan, ranks: Iterable[int]) -> set[str]:

@@ -2,7 +2,11 @@
 
 Invariant: whatever fails here, the job is left with the rollback that it would have had without this.
 
-Restored ranks compute a few steps until they learn what to skip.
+1. `rescue` saves the surviving ranks' tensors, and the journals of their steps, and makes a plan from them.
+2. `begin_copy` sends those files to the job's next nodes, while the caller restores the snapshot.
+3. `hand_over` gives the plan to the restored ranks, which compute their steps until they have it. They then
+   replay: they skip the steps up to the plan's target, and install the rescued state.
+4. `await_proof` waits until the ranks have verified the replay.
 """
 
 from __future__ import annotations
@@ -21,7 +25,7 @@ from cw_snapshot.coordinator.host.dropped_errors import dropping
 from cw_snapshot.coordinator.host.signals import causing_signal, raise_if_interrupted
 from cw_snapshot.coordinator.host.trusted_paths import warn_once
 from cw_snapshot.coordinator.node.same_step.plan_excerpts import excerpt_of
-from cw_snapshot.coordinator.protocol.messages import same_step as asked
+from cw_snapshot.coordinator.protocol.messages import same_step as messages
 from cw_snapshot.coordinator.protocol.messages.same_step import (
     HookAnswer,
     RescueAnswer,
@@ -37,14 +41,15 @@ from cw_snapshot.same_step.plan import RollbackNeededError, make_plan
 from cw_snapshot.same_step.slot import VersionStamp
 from cw_snapshot.storage.format.commit import Commit
 
-_QUICK = timedelta(seconds=30)
-_STOPPING = timedelta(minutes=2)
-_COPYING = timedelta(minutes=30)
-RESCUE_LIMIT = _STOPPING + _COPYING
+_QUICK_LIMIT = timedelta(seconds=30)
+_STOP_LIMIT = timedelta(minutes=2)
+_COPY_LIMIT = timedelta(minutes=30)
+RESCUE_LIMIT = _STOP_LIMIT + _COPY_LIMIT
 _STALL = timedelta(minutes=15)
 """How long a replay may make no step before `recover` stops watching it."""
 _POLL_SECONDS = 0.2
 _QUESTIONS_PER_SECOND = 200
+_MAX_REASON_LENGTH = 1000
 _WHOLE_PLANS = 3
 """How many nodes keep the whole plan, for a later `recover`. The others get an excerpt with their ranks."""
 _TOLERANT = (
@@ -52,7 +57,7 @@ _TOLERANT = (
     "compared within a tolerance"
 )
 TRAFFIC_FIELDS = ("network_bytes", "disk_bytes", "lost_state_bytes", "short_of_memory")
-"""The fields of a `SameStepReport` that 56b7c01c lacks."""
+"""The fields of a `SameStepReport` that the release 56b7c01c lacks."""
 
 
 class ReplayBrokenError(Exception):
@@ -102,31 +107,33 @@ class SameStepRecovery:
         self.report = SameStepReport()
         self.installed_at: float | None = None
         """When all ranks had the rescued state."""
-        self._kept: StoredReplayPlan | None = None
+        self._stored_plan: StoredReplayPlan | None = None
         self._holders = RescueHolders()
-        self._read_excerpts: set[str] = set()
+        self._excerpt_readers: set[str] = set()
         """The nodes whose agents need no whole plan."""
         self._ranks: dict[str, list[int]] = defaultdict(list)
-        """Those of each node after the restore. A node may have several containers of the job."""
+        """The ranks of each node after the restore. A node may have several containers of the job."""
         self._ports: dict[str, int] = {}
         self._key = runtime.token_hex(32)
-        self._early: Future[None] | None = None
+        self._early_copy: Future[None] | None = None
         self._refusal = ""
         """Why the replay that this rollback follows was refused."""
-        self._taken_at = 0
-        self._reached = 0
-        """The step of the snapshot, and the last that all restored ranks were seen to finish."""
+        self._snapshot_step = 0
+        self._reached_step = 0
+        """The last step that all restored ranks were seen to finish."""
 
     @property
     def target(self) -> int | None:
         """The step that the job is to get back; None if the recovery is a rollback."""
-        return self._kept["plan"]["target"] if self._kept else None
+        return self._stored_plan["plan"]["target"] if self._stored_plan else None
 
     def _ask(
         self, topic: Topic[QuestionT, AnswerT], questions: Mapping[str, QuestionT], limit: timedelta
     ) -> dict[str, AnswerT | CwError]:
         with self._cluster.connect(list(questions)) as clients:
-            return ask_each(topic, {node: (clients[node], one) for node, one in questions.items()}, limit)
+            return ask_each(
+                topic, {node: (clients[node], question) for node, question in questions.items()}, limit
+            )
 
     def give_up(self, error: Exception) -> None:
         """Make this recovery a rollback, with `error` as its reason."""
@@ -134,7 +141,8 @@ class SameStepRecovery:
             raise error
         if isinstance(error, _RefusedBeforeError):
             self._refusal = str(error)
-        self._kept, self.report.reason = None, error.message if isinstance(error, CwError) else str(error)
+        self._stored_plan = None
+        self.report.reason = error.message if isinstance(error, CwError) else str(error)
 
     def rescue(self, survivors: Iterable[tuple[str, int]], snapshot: str, restore_bytes: int = 0) -> None:
         """Get journals and tensors out of the survivors, or find those of an earlier rescue.
@@ -144,24 +152,27 @@ class SameStepRecovery:
         :param survivors: the node and number of each tree that runs.
         :param restore_bytes: see :func:`restore_bytes_of`.
         """
-        number = runtime.random().getrandbits(48) + 1
+        number = runtime.random().getrandbits(48) + 1  # tells this rescue from earlier ones
         trees: dict[str, list[int]] = {}
         for node, tree in survivors:
             trees.setdefault(node, []).append(tree)
         try:
-            answers, made = self._stop_and_plan(trees, number, snapshot)
-            kept = _choose(answers, trees, made, snapshot)
-            self._kept = kept
-            told = {node: one for node, one in answers.items() if not isinstance(one, CwError)}
-            self._read_excerpts = {node for node, one in told.items() if "excerpts" in one}
-            for node, answer in told.items():
-                for one in _stored_rescues(answer):
-                    self._holders.note_offered(node, one["files"] if one["number"] == kept["number"] else [])
-            if kept["number"] == number:
-                kept["restore_bytes"] = restore_bytes
-                self._save(told, trees)
+            answers, new_plan = self._stop_and_plan(trees, number, snapshot)
+            stored = _choose(answers, trees, new_plan, snapshot)
+            self._stored_plan = stored
+            rescue_answers = {
+                node: answer for node, answer in answers.items() if not isinstance(answer, CwError)
+            }
+            self._excerpt_readers = {node for node, answer in rescue_answers.items() if "excerpts" in answer}
+            for node, answer in rescue_answers.items():
+                for rescue in _stored_rescues(answer):
+                    if rescue["number"] == stored["number"]:
+                        self._holders.note_offered(node, rescue["files"])
+            if stored["number"] == number:  # the new plan was chosen, so its tensors must still be saved
+                stored["restore_bytes"] = restore_bytes
+                self._save(rescue_answers, trees)
             try:
-                self._holders.require_all(kept["plan"])
+                self._holders.require_all(stored["plan"])
             except RollbackNeededError as error:
                 raise RollbackNeededError(self.report.reason or str(error)) from error
             self.report.reason = ""
@@ -177,33 +188,35 @@ class SameStepRecovery:
         fingerprint of each parameter of each rank.
         """
         for digests in (True, False):
-            wanted = {
-                node: asked.RescueQuestion(
+            questions = {
+                node: messages.RescueQuestion(
                     job=self._job, number=number, trees=trees.get(node, []), digests=digests
                 )
                 for node in self._awake
             }
-            answers = self._ask(asked.RESCUE, wanted, _STOPPING)
-            told = [one for one in answers.values() if not isinstance(one, CwError)]
-            made = _new_plan(told, number, snapshot)
-            is_final = not any(one["reports"] for one in told)
-            if is_final or not (isinstance(made, Exception) or made["plan"]["sources"]):
+            answers = self._ask(messages.RESCUE, questions, _STOP_LIMIT)
+            rescue_answers = [answer for answer in answers.values() if not isinstance(answer, CwError)]
+            new_plan = _new_plan(rescue_answers, number, snapshot)
+            if not any(answer["reports"] for answer in rescue_answers):  # no rank has survived
                 break
-        return answers, made
+            digests_suffice = not isinstance(new_plan, Exception) and not new_plan["plan"]["sources"]
+            if digests_suffice:
+                break
+        return answers, new_plan
 
-    def _save(self, told: Mapping[str, RescueAnswer], trees: Mapping[str, list[int]]) -> None:
+    def _save(self, rescue_answers: Mapping[str, RescueAnswer], trees: Mapping[str, list[int]]) -> None:
         """Have the donors write their tensors, or the nodes link the mirror's slots."""
-        ranks = {
-            node: [one["own"]["rank"] for one in answer["reports"]]
-            + [rank for rank, _, _ in answer.get("versions", ())]
-            for node, answer in told.items()
-        }
-        plans = self._plans_for({node: own for node, own in ranks.items() if own})
-        saving = {
-            node: asked.SaveQuestion(job=self._job, kept=plan, trees=trees.get(node, []))
+        ranks = {}
+        for node, answer in rescue_answers.items():
+            surviving_ranks = [report["own"]["rank"] for report in answer["reports"]]
+            mirrored_ranks = [rank for rank, _, _ in answer.get("versions", ())]
+            ranks[node] = surviving_ranks + mirrored_ranks
+        plans = self._plans_for({node: node_ranks for node, node_ranks in ranks.items() if node_ranks})
+        questions = {
+            node: messages.SaveQuestion(job=self._job, kept=plan, trees=trees.get(node, []))
             for node, plan in plans.items()
         }
-        for node, saved in self._ask(asked.SAVE, saving, _COPYING).items():
+        for node, saved in self._ask(messages.SAVE, questions, _COPY_LIMIT).items():
             if isinstance(saved, CwError):  # another donor may do
                 self.report.reason = f"{node}: {saved.message}"
             else:
@@ -213,62 +226,71 @@ class SameStepRecovery:
                     warn_once(f"{self.report.reason}; test that node's memory")
 
     def _plan_for(self, node: str, ranks: Iterable[int]) -> StoredReplayPlan:
-        assert self._kept is not None
-        return excerpt_of(self._kept, ranks) if node in self._read_excerpts else self._kept
+        assert self._stored_plan is not None
+        return excerpt_of(self._stored_plan, ranks) if node in self._excerpt_readers else self._stored_plan
 
     def _plans_for(self, ranks: Mapping[str, Iterable[int]]) -> dict[str, StoredReplayPlan]:
         """Return the plan for each node to keep. The whole ones go to nodes that are far apart."""
-        assert self._kept is not None
-        keepers = list(ranks)[:: max(1, len(ranks) // _WHOLE_PLANS)][:_WHOLE_PLANS]
-        return {n: self._kept if n in keepers else self._plan_for(n, own) for n, own in ranks.items()}
+        assert self._stored_plan is not None
+        stride = max(1, len(ranks) // _WHOLE_PLANS)
+        keepers = list(ranks)[::stride][:_WHOLE_PLANS]
+        return {
+            node: self._stored_plan if node in keepers else self._plan_for(node, node_ranks)
+            for node, node_ranks in ranks.items()
+        }
 
     def begin_copy(self, nodes: Sequence[str]) -> None:
         """Begin to copy what was rescued to the job's next `nodes`, so that it arrives during the restore."""
-        kept = self._kept
-        if kept is None:
+        stored = self._stored_plan
+        if stored is None:
             return
-        offer = asked.OfferQuestion(job=self._job, number=kept["number"], key=self._key)
+        offer = messages.OfferQuestion(job=self._job, number=stored["number"], key=self._key)
         try:
-            offers = answers_of(self._ask(asked.OFFER, dict.fromkeys(self._holders.nodes, offer), _QUICK))
+            offers = answers_of(
+                self._ask(messages.OFFER, dict.fromkeys(self._holders.nodes, offer), _QUICK_LIMIT)
+            )
         except CwError as error:
             self.give_up(error)
             return
-        self._ports = {node: one["port"] for node, one in offers.items()}
+        self._ports = {node: answer["port"] for node, answer in offers.items()}
         # Most launchers number the ranks in the order of the trees. `hand_over` gets what is lacking.
-        share = len(kept["plan"]["groups"]) // len(nodes)
-        ranks = [range(tree * share, (tree + 1) * share) for tree in range(len(nodes))]
-        likely = defaultdict[str, dict[str, list[str]]](dict)
+        ranks_per_tree = len(stored["plan"]["groups"]) // len(nodes)
+        ranks = [range(tree * ranks_per_tree, (tree + 1) * ranks_per_tree) for tree in range(len(nodes))]
+        likely_sources = defaultdict[str, dict[str, list[str]]](dict)
         for tree, node in enumerate(nodes):
-            likely[node] |= self._holders.sources(node, kept["plan"], ranks[tree])
-            # So that the rescue outlives another death.
-            likely[node] |= self._holders.second_copies(node, ranks[tree - 1])
+            likely_sources[node] |= self._holders.sources(node, stored["plan"], ranks[tree])
+            # A second copy of the previous tree's journals lets the rescue outlive another death.
+            likely_sources[node] |= self._holders.second_copies(node, ranks[tree - 1])
 
         def copy() -> None:
             with dropping(CwError):  # `hand_over` gets what is lacking
-                self._fetch(likely)
+                self._fetch(likely_sources)
 
-        self._early = runtime.in_background(copy)
+        self._early_copy = runtime.in_background(copy)
 
     def _fetch(self, sources: Mapping[str, Mapping[str, Sequence[str]]]) -> None:
         """Have each node get its files from the nodes that are named for them."""
         hosts = {node: self._cluster.host(node) for node in self._ports}
         questions = {}
-        for node, kept in self._plans_for({node: () for node, own in sources.items() if own}).items():
+        receivers = [node for node, files in sources.items() if files]
+        for node, stored in self._plans_for(dict.fromkeys(receivers, ())).items():
             donors = {
-                name: [(hosts[at], self._ports[at]) for at in own] for name, own in sources[node].items()
+                name: [(hosts[holder], self._ports[holder]) for holder in holders]
+                for name, holders in sources[node].items()
             }
-            questions[node] = asked.FetchQuestion(
+            questions[node] = messages.FetchQuestion(
                 job=self._job,
-                number=kept["number"],
+                number=stored["number"],
                 key=self._key,
-                kept=kept,
-                sources={name: own[0] for name, own in donors.items()},
-                other_sources={name: own[1:] for name, own in donors.items()},
+                kept=stored,
+                sources={name: endpoints[0] for name, endpoints in donors.items()},
+                other_sources={name: endpoints[1:] for name, endpoints in donors.items()},
             )
-        answers = self._ask(asked.FETCH, questions, _COPYING)
+        answers = self._ask(messages.FETCH, questions, _COPY_LIMIT)
         for node, answer in answers.items():
-            self._holders.note_fetched(node, () if isinstance(answer, CwError) else sources[node])
-        answers_of(answers)
+            if not isinstance(answer, CwError):
+                self._holders.note_fetched(node, sources[node])
+        answers_of(answers)  # raises if a node has failed
 
     def hand_over_recorded(self, jobs: ClusterJobStore) -> ClusterJob | None:
         """Do :meth:`hand_over` under the job's lock, since a take must not stop ranks that have begun to
@@ -283,43 +305,48 @@ class SameStepRecovery:
                     note_refusal(jobs, job, self._refusal)
                 return job
         except CwError as error:
-            if self._kept:
+            if self._stored_plan:
                 self.give_up(error)
             return None
 
     def hand_over(self, job: ClusterJob) -> None:
         """Give the plan to the restored job, which computes its steps until then. No take may be running."""
-        kept = self._kept
-        if kept is None:
+        stored = self._stored_plan
+        if stored is None:
             return
-        if self._early is not None:
-            self._early.result()
+        if self._early_copy is not None:
+            self._early_copy.result()
         try:
             states = self._restored_states(job)
-            if not all(one["runs"] for one in states.values()):
+            if not all(state["runs"] for state in states.values()):
                 raise RollbackNeededError("the restored job has ended before it learnt which steps to skip")
-            if sum(len(one["ranks"]) for one in states.values()) < len(kept["plan"]["groups"]):
+            if sum(len(state["ranks"]) for state in states.values()) < len(stored["plan"]["groups"]):
                 raise RollbackNeededError("the snapshot was taken before the job's first step")
             for tree, state in states.items():
                 self._ranks[job.nodes[tree]] += state["ranks"]
-            self._fetch({n: self._holders.sources(n, kept["plan"], own) for n, own in self._ranks.items()})
+            self._fetch(
+                {
+                    node: self._holders.sources(node, stored["plan"], ranks)
+                    for node, ranks in self._ranks.items()
+                }
+            )
             plans = [self._plan_for(node, states[tree]["ranks"]) for tree, node in enumerate(job.nodes)]
             with self._cluster.connect(list(self._ranks)) as clients:
                 orders = {
-                    tree: (clients[node], asked.ReplayQuestion(job=job.id, tree=tree, kept=plans[tree]))
+                    tree: (clients[node], messages.ReplayQuestion(job=job.id, tree=tree, kept=plans[tree]))
                     for tree, node in enumerate(job.nodes)
                 }
                 # The nodes first read the mirror's versions for their checksums.
-                limit = _STOPPING if kept["plan"].get("mirrored") else _QUICK
-                answers_of(ask_each(asked.REPLAY, orders, limit))
+                limit = _STOP_LIMIT if stored["plan"].get("mirrored") else _QUICK_LIMIT
+                answers_of(ask_each(messages.REPLAY, orders, limit))
         except (RollbackNeededError, CwError) as error:
             self.give_up(error)
 
     def _restored_states(self, job: ClusterJob) -> dict[int, HookAnswer]:
         """Ask the hooks, and keep their steps: a job that has ended no longer tells them."""
         states = answers_of(hook_states(job, self._cluster))
-        self._taken_at = max(self._taken_at, *(one["taken_at"] for one in states.values()))
-        self._reached = max(self._reached, min(one["step"] for one in states.values()))
+        self._snapshot_step = max(self._snapshot_step, *(state["taken_at"] for state in states.values()))
+        self._reached_step = max(self._reached_step, min(state["step"] for state in states.values()))
         return states
 
     def _is_proven(self, states: Sequence[HookAnswer]) -> bool:
@@ -327,9 +354,9 @@ class SameStepRecovery:
 
         :raises ReplayBrokenError: the job does not go on.
         """
-        why = next((state["refusal"] for state in states if state["refusal"]), "")
-        if why:
-            raise ReplayRefusedError(why)
+        for state in states:
+            if state["refusal"]:
+                raise ReplayRefusedError(state["refusal"])
         phases = {phase for state in states for phase in state["phases"]}
         running = [state["runs"] for state in states]
         if phases <= {"proving", "proven"}:
@@ -351,7 +378,7 @@ class SameStepRecovery:
         step = -1
         deadline = runtime.monotonic() + _STALL.total_seconds()
         pause = 0.0
-        while self._kept:
+        while self._stored_plan:
             raise_if_interrupted()
             runtime.sleep(pause)
             pause = _POLL_SECONDS + len(job.nodes) / _QUESTIONS_PER_SECOND
@@ -362,7 +389,7 @@ class SameStepRecovery:
                     raise ReplayBrokenError(error.message) from error
                 continue
             if self._is_proven(states):
-                self._note_outcome(self._kept, states)
+                self._note_outcome(self._stored_plan, states)
                 break
             slowest = min(state["step"] for state in states)
             if slowest != step:
@@ -373,46 +400,53 @@ class SameStepRecovery:
                     f"the replay has stalled at step {step} and is not verified; see the job's log"
                 )
                 return
-        costs = self._ask(asked.DROP, dict.fromkeys(self._awake, JobQuestion(job=job.id)), _QUICK)
-        self._note_costs({node: one for node, one in costs.items() if not isinstance(one, CwError)})
+        costs = self._ask(messages.DROP, dict.fromkeys(self._awake, JobQuestion(job=job.id)), _QUICK_LIMIT)
+        self._note_costs({node: cost for node, cost in costs.items() if not isinstance(cost, CwError)})
 
-    def _note_costs(self, costs: Mapping[str, asked.RescueCosts]) -> None:
+    def _note_costs(self, costs: Mapping[str, messages.RescueCosts]) -> None:
         """Add up the nodes' counts, unless one of the job's nodes has given none."""
         report = self.report
-        report.short_of_memory = sorted(node for node, one in costs.items() if one.get("memory_was_short"))
-        if self._kept and all(costs.get(node) for node in self._ranks):
-            report.network_bytes = sum(one.get("network_bytes", 0) for one in costs.values())
-            report.disk_bytes = sum(one.get("disk_bytes", 0) for one in costs.values())
-            sizes = {node: one.get("sizes", {}) for node, one in costs.items()}
-            report.lost_state_bytes = self._holders.lost_state_bytes(self._kept["plan"], self._ranks, sizes)
+        report.short_of_memory = sorted(node for node, cost in costs.items() if cost.get("memory_was_short"))
+        if self._stored_plan and all(costs.get(node) for node in self._ranks):
+            report.network_bytes = sum(cost.get("network_bytes", 0) for cost in costs.values())
+            report.disk_bytes = sum(cost.get("disk_bytes", 0) for cost in costs.values())
+            sizes = {node: cost.get("sizes", {}) for node, cost in costs.items()}
+            report.lost_state_bytes = self._holders.lost_state_bytes(
+                self._stored_plan["plan"], self._ranks, sizes
+            )
 
-    def _note_outcome(self, kept: StoredReplayPlan, states: Sequence[HookAnswer]) -> None:
-        plan = kept["plan"]
+    def _note_outcome(self, stored: StoredReplayPlan, states: Sequence[HookAnswer]) -> None:
+        plan = stored["plan"]
         report = self.report
         report.step = plan["target"]
-        first = max(one["first_skipped"] for one in states)
-        if first:
-            report.skipped_steps = plan["target"] - first + 1
-            if plan["start"] > self._taken_at:
+        first_skipped = max(state["first_skipped"] for state in states)
+        if first_skipped:
+            report.skipped_steps = plan["target"] - first_skipped + 1
+            if plan["start"] > self._snapshot_step:
                 report.reason = f"step {plan['start']} can't be skipped: {plan['why_start']}"
             if any(state.get("tolerant") for state in states):
-                # No field of its own: an older `recover` would refuse a standby's report.
+                # Part of `reason`: an older `recover` would refuse a standby's report with a new field.
                 doubt = max(state.get("doubt", "") for state in states)
                 report.reason = "; ".join(filter(None, [report.reason, _TOLERANT, doubt]))
-        # A rank also ends its replay as `computed` when its hook turns off, at any step.
-        elif self._reached < plan["target"] and (why := max(one["obstacle"] for one in states)):
-            report.reason = f"the restored job has skipped no step: {why}"
-            return
         else:
+            # A rank also ends its replay as `computed` when its hook turns off, at any step.
+            if self._reached_step < plan["target"]:
+                obstacle = max(state["obstacle"] for state in states)
+                if obstacle:
+                    report.reason = f"the restored job has skipped no step: {obstacle}"
+                    return
             report.reason = f"the job had reached step {plan['target']} before it could skip any step"
-        behind = max(0, kept["newest_step"] - plan["target"])
+
+        behind = max(0, stored["newest_step"] - plan["target"])
         # The mirror promises no more than its newest whole version. The job computes the later steps again.
         after_version = behind if plan.get("mirrored") else 0
         report.steps_lost = behind - after_version
-        report.computed_steps = max(0, plan["target"] - report.skipped_steps - self._taken_at) + after_version
+        report.computed_steps = (
+            max(0, plan["target"] - report.skipped_steps - self._snapshot_step) + after_version
+        )
 
 
-def _stored_rescues(answer: RescueAnswer) -> list[asked.StoredRescue]:
+def _stored_rescues(answer: RescueAnswer) -> list[messages.StoredRescue]:
     return [*answer["kept"], *answer.get("excerpts", ())]
 
 
@@ -421,33 +455,36 @@ def _earlier_plans(answers: Sequence[RescueAnswer], snapshot: str) -> list[Store
 
     :raises _RefusedBeforeError: a rank has refused one, and would again.
     """
-    earlier = [kept for answer in answers for kept in _stored_rescues(answer) if kept["snapshot"] == snapshot]
-    refusal = next((kept["refusal"] for kept in earlier if kept["refusal"]), "")
-    if refusal:
-        raise _RefusedBeforeError(refusal)
+    earlier = []
+    for answer in answers:
+        earlier += [stored for stored in _stored_rescues(answer) if stored["snapshot"] == snapshot]
+    for stored in earlier:
+        if stored["refusal"]:
+            raise _RefusedBeforeError(stored["refusal"])
     return [
         StoredReplayPlan(
-            number=kept["number"],
+            number=stored["number"],
             snapshot=snapshot,
-            plan=kept["plan"],
-            newest_step=kept["newest_step"],
-            restore_bytes=kept.get("restore_bytes", 0),
+            plan=stored["plan"],
+            newest_step=stored["newest_step"],
+            restore_bytes=stored.get("restore_bytes", 0),
         )
-        for kept in earlier
-        if "parts" not in kept
+        for stored in earlier
+        if "parts" not in stored  # an excerpt is no whole plan
     ]
 
 
-def _new_plan(told: Sequence[RescueAnswer], number: int, snapshot: str) -> StoredReplayPlan | Exception:
+def _new_plan(
+    rescue_answers: Sequence[RescueAnswer], number: int, snapshot: str
+) -> StoredReplayPlan | Exception:
     """Return the plan that the survivors' reports and the mirror's versions allow, or why there is none."""
-    reports = [one for answer in told for one in answer["reports"]]
+    reports = [report for answer in rescue_answers for report in answer["reports"]]
     if not reports:
         return RollbackNeededError("no rank survived whose state could be saved")
     try:
-        plan = make_plan(
-            reports, {VersionStamp(*one) for answer in told for one in answer.get("versions", ())}
-        )
-        newest = max(int(one["step"]) for one in reports)
+        versions = {VersionStamp(*stamp) for answer in rescue_answers for stamp in answer.get("versions", ())}
+        plan = make_plan(reports, versions)
+        newest = max(int(report["step"]) for report in reports)
     except (RollbackNeededError, LookupError, TypeError, ValueError) as error:  # a job can answer anything
         return error
     return StoredReplayPlan(number=number, snapshot=snapshot, plan=plan, newest_step=newest)
@@ -456,16 +493,21 @@ def _new_plan(told: Sequence[RescueAnswer], number: int, snapshot: str) -> Store
 def _choose(
     answers: Mapping[str, RescueAnswer | CwError],
     survivors: Collection[str],
-    made: StoredReplayPlan | Exception,
+    new_plan: StoredReplayPlan | Exception,
     snapshot: str,
 ) -> StoredReplayPlan:
     """Return the plan that reaches furthest: the new one, or that of a recovery which did not finish."""
-    told = [one for one in answers.values() if not isinstance(one, CwError)]
-    plans = _earlier_plans(told, snapshot)
-    if not isinstance(made, Exception):
-        plans.append(made)
+    rescue_answers = [answer for answer in answers.values() if not isinstance(answer, CwError)]
+    plans = _earlier_plans(rescue_answers, snapshot)
+    if not isinstance(new_plan, Exception):
+        plans.append(new_plan)
     elif not plans:
-        problems = [why for answer in told for why in answer["problems"]]
-        problems += [one.message for n, one in answers.items() if isinstance(one, CwError) and n in survivors]
-        raise RollbackNeededError("; ".join([str(made), *problems[:1]])[:1000]) from made
-    return max(plans, key=lambda one: one["plan"]["target"])
+        problems = [why for answer in rescue_answers for why in answer["problems"]]
+        problems += [
+            answer.message
+            for node, answer in answers.items()
+            if isinstance(answer, CwError) and node in survivors
+        ]
+        reason = "; ".join([str(new_plan), *problems[:1]])
+        raise RollbackNeededError(reason[:_MAX_REASON_LENGTH]) from new_plan
+    return max(plans, key=lambda stored: stored["plan"]["target"])

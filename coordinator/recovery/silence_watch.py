@@ -1,6 +1,6 @@
 """Keeps asking the nodes that a container has counted as dead without proof.
 
-Invariant (P10): if such a node was only cut off, its older copy of the job ends within seconds once the node
+Invariant: if such a node was only cut off, its older copy of the job ends within seconds once the node
 answers again. The nodes to ask are in the state directory, so that this outlasts the agent.
 
 The node kills the trees of that job and owner that were started before the newer copy, by the two nodes'
@@ -64,7 +64,10 @@ class AssumedDeaths:
 
     @property
     def is_starting(self) -> bool:
-        return bool(self.starter) and process_alive(self.starter[0], self.starter[1], self.boot)
+        if not self.starter:
+            return False
+        pid, starttime, *_ = self.starter
+        return process_alive(pid, starttime, self.boot)
 
 
 def _folder(state_dir: Path) -> Path:
@@ -73,8 +76,10 @@ def _folder(state_dir: Path) -> Path:
 
 @contextmanager
 def assuming_dead(state_dir: Path, job: str, owner: str, nodes: Sequence[str]) -> Iterator[None]:
-    """Wrap a start or restore that counts `nodes` as dead. If it fails, an older copy is left alone, since
-    that may be the only one. If this process is killed, nobody knows, and the older copy ends.
+    """Wrap a start or restore that counts `nodes` as dead, and have those nodes watched afterwards.
+
+    If the start fails, an older copy of the job is left alone, since that may be the only one. If this
+    process is killed, nobody knows whether the new copy runs, so the older copy is ended.
     """
     if not nodes:
         yield
@@ -165,8 +170,10 @@ def _pending(state_dir: Path) -> dict[Path, AssumedDeaths]:
 
 def _running_tree(state_dir: Path, job: str) -> JobRecord | None:
     for store in (JobStore(state_dir), tree_store(state_dir, 0)):
-        if store.knows(job) and (view := store.find(job)).runs:
-            return view.record
+        if store.knows(job):
+            view = store.find(job)
+            if view.runs:
+                return view.record
     return None
 
 

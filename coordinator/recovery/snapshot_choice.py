@@ -68,7 +68,7 @@ def choose_snapshots(
     if offered and offered[0] not in commits:
         notes.append(f"{offered[0].snapshot} is passed over: this run of the job was not restored from it")
         explained.add(offered[0].snapshot)
-    # What only dead nodes had is known to nobody else.
+    # A snapshot that only dead nodes have cached is not offered, but our records of operations may name it.
     last_taken = last_snapshot(settings.state_dir, job.id, job.started)
     is_missing = last_taken and (not commits or is_later(last_taken, commits[0]))
     if is_missing and last_taken not in explained:

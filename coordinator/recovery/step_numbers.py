@@ -18,7 +18,7 @@ _TAIL_LINES = 500
 """How many lines at the end of a job's log are searched for its last training step. There are this many
 because a crash may have printed long tracebacks after that step.
 """
-_LONGEST = 18
+_MAX_DIGITS = 18
 
 
 def steps_in(output: bytes, pattern: re.Pattern[str]) -> list[int]:
@@ -26,8 +26,9 @@ def steps_in(output: bytes, pattern: re.Pattern[str]) -> list[int]:
     last line is skipped, since it may lack digits.
     """
     lines = re.split(r"[\r\n]", output.decode(errors="replace"))[:-1]
-    found = (match[1] or "" for line in lines if (match := pattern.search(line)))
-    return [int(text) for text in found if text.isdecimal() and len(text) <= _LONGEST]
+    matches = (pattern.search(line) for line in lines)
+    numbers = (match[1] or "" for match in matches if match)
+    return [int(text) for text in numbers if text.isdecimal() and len(text) <= _MAX_DIGITS]
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,13 +53,15 @@ def last_step(
 
     :param survivors: the node of each surviving tree, by tree number.
     """
-    for tree in sorted({min(survivors), max(survivors)}) if survivors else ():
+    if not survivors:
+        return None
+    for tree in sorted({min(survivors), max(survivors)}):
         with dropping(CwError), cluster.connect([survivors[tree]]) as clients:
             tail = clients[survivors[tree]].log(job, tree, 0, _TAIL_LINES).data
             steps = steps_in(tail, pattern)
             if steps:
                 last_line = re.split(rb"[\r\n]", tail.rstrip())[-1]
-                return LastStep(tree, steps[-1], bool(steps_in(last_line + b"\n", pattern)))
+                return LastStep(tree, steps[-1], ends_log=bool(steps_in(last_line + b"\n", pattern)))
     return None
 
 
@@ -84,6 +87,7 @@ def first_step(
                 return steps[0]
             if block.ended:
                 break
+            # An unfinished last line is read again.
             offset += block.data.rfind(b"\n") + 1
             runtime.sleep(deadlines.POLL.total_seconds())
     return None

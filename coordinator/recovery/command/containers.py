@@ -23,9 +23,12 @@ from cw_snapshot.snapshot.files.restore.rules import FilePolicy
 
 
 class ContainerEffects(Effects):
+    """The recovery's steps for a job in containers. `Effects` says what each is for."""
+
     def __init__(self, command: RecoverCommand) -> None:
         self._command = command
-        self._job = job = command.latest.job
+        job = command.latest.job
+        self._job = job
         request = command.request
         silent = {*command.cluster.nodes, *command.latest.loss.suspects} - set(command.latest.survey.awake)
         order = RollbackOrder(dead=sorted(silent), broken=[*request.broken], spares=[*request.spares])
@@ -39,7 +42,8 @@ class ContainerEffects(Effects):
         self._rollback = ContainerRollback(
             job.id, owner_of(job), len(job.nodes), command.settings, command.jobs, command.cluster, order
         )
-        self._first_survey = self._latest_survey = self._rollback.survey(without=order["dead"])
+        self._first_survey = self._rollback.survey(without=order["dead"])
+        self._latest_survey = self._first_survey
         self._why_no_replay = ""
         self._trees: list[TreeRecord] = []
 
@@ -71,11 +75,12 @@ class ContainerEffects(Effects):
         self._command.begin_operation()
         if not knowledge.needs_rescue:
             return knowledge
-        still_running = self._rollback.leave_rescue_to_standby(self._first_survey)
-        self._latest_survey = still_running or self._first_survey
-        if still_running is None:
+        new_survey = self._rollback.leave_rescue_to_standby(self._first_survey)
+        standby_has_rescued = new_survey is None
+        self._latest_survey = new_survey or self._first_survey
+        if standby_has_rescued:
             self._command.timer.lap("rescue")
-        return replace(knowledge, others_end_survivors=still_running is None)
+        return replace(knowledge, others_end_survivors=standby_has_rescued)
 
     def rescue(self, knowledge: Knowledge) -> None:
         self._why_no_replay = self._rollback.rescue_survivors(self._latest_survey, self._command.commits[0])

@@ -64,7 +64,9 @@ class RecoverCommand(Party):
     """One run of `cw-snapshot recover`, and what its steps have found."""
 
     latest: NodeLossReport
+    """The result of the latest survey of the nodes."""
     offered: RecoverySources
+    """The snapshots that the caches and the repository have."""
     commits: list[Commit]
     """The snapshots to try, newest first."""
     running: list[TreeRecord]
@@ -84,6 +86,7 @@ class RecoverCommand(Party):
         self.held = ExitStack()
         """The caches and spares of one try."""
         self.recording = ExitStack()
+        """Keeps the operation's record open over all tries."""
         self.refusals: list[str] = []
         """The scheduler's errors about releasing or draining nodes. They outlast a try."""
         self.lost_job: ClusterJob | None = None
@@ -108,7 +111,7 @@ class RecoverCommand(Party):
     def survey(self) -> Knowledge:
         return self._learn(self._detector.survey())
 
-    def ask_again(self, known: Knowledge) -> Knowledge:
+    def ask_again(self, knowledge: Knowledge) -> Knowledge:
         line = self._detector.waiting_line(self.latest)
         if line != self._logged:
             self._log(line)
@@ -119,16 +122,16 @@ class RecoverCommand(Party):
         self.latest = latest
         return replace(latest.knowledge, role=Role.PLAN if self.request.plan_only else Role.COMMAND)
 
-    def give_up(self, known: Knowledge) -> None:
+    def give_up(self, knowledge: Knowledge) -> None:
         raise self._detector.refusal(self.latest)
 
-    def record_stop(self, known: Knowledge) -> Knowledge:
+    def record_stop(self, knowledge: Knowledge) -> Knowledge:
         if not self.request.plan_only:
             self.jobs.mark_stop_requested(self.latest.job)
         self.timer.report = RecoverReport(self.job)
-        return self._learn(replace(self.latest, loss=replace(known.loss, is_over=True, is_stopped=True)))
+        return self._learn(replace(self.latest, loss=replace(knowledge.loss, is_over=True, is_stopped=True)))
 
-    def settle(self, known: Knowledge) -> Knowledge | None:
+    def settle(self, knowledge: Knowledge) -> Knowledge | None:
         """Abort the job's takes and migrations, and complete or undo a migration that was interrupted.
 
         :raises BusyError: the job is being started or restored.
@@ -139,18 +142,20 @@ class RecoverCommand(Party):
         self.abort_operations()
         with self.jobs.lock(self.job):
             migration = self.jobs.open_migration(self.job)
-            if migration and not migration.verdict and not known.loss.dead_by_lease:
+            is_undecided = migration is not None and not migration.verdict
+            can_settle = is_undecided and not knowledge.loss.dead_by_lease
+            if migration and can_settle:
                 awake = self.cluster.only(latest.survey.awake)
-                settle(self.jobs, migration, awake, assume_dead=known.loss.proofs)
+                settle(self.jobs, migration, awake, assume_dead=knowledge.loss.proofs)
                 self.report.notes.append(f"settled the interrupted migration {migration.operation}")
-            elif known.loss.suspects and self.jobs.find(self.job) == record_before:
+            elif knowledge.loss.suspects and self.jobs.find(self.job) == record_before:
                 return None
         # Only one side of a migration may have died, or a restore may just have finished.
         return self.survey()
 
     def abort_operations(self) -> None:
         """Abort the job's takes and migrations, which would wait a long time for the dead nodes."""
-        self.jobs.confirm(self.job)  # if we have lost our hold, they may be our successor's
+        self.jobs.confirm(self.job)  # if we have lost our hold, the operations may be our successor's
         aborted_operations = abort_takes_and_migrations(
             self.settings.state_dir, self.job, deadlines.HURRIED_ABORT
         )
@@ -159,7 +164,7 @@ class RecoverCommand(Party):
         )
         self.report.notes += [f"aborted {name}" for name in aborted_operations]
 
-    def choose_snapshot(self, known: Knowledge) -> Knowledge:
+    def choose_snapshot(self, knowledge: Knowledge) -> Knowledge:
         job = self.latest.job
         self._report_loss()
         self.offered = self.held.enter_context(offered_snapshots(self.latest, self.settings, self.cluster))
@@ -169,13 +174,15 @@ class RecoverCommand(Party):
         self.note_snapshot(newest.snapshot)
         self.timer.time_death(self.latest)
         self.timer.lap("choice")
-        # With `leaving`, an earlier try has killed the trees.
+
+        # The snapshot may be that of a `take --stop`, which has then killed the trees on purpose. But with
+        # `leaving`, an earlier try of a recovery has killed them.
         is_of_this_incarnation = (
             newest.snapshot != job.restored_from and newest.incarnation == job.incarnation
         )
         stopping = is_of_this_incarnation and not job.leaving and summary_of(newest).get("stops_job", False)
         hook = has_hook(newest) if job.in_containers else wants_same_step(job.labels)
-        return replace(known, stopping=stopping, has_hook=hook, needs_rescue=hook)
+        return replace(knowledge, stopping=stopping, has_hook=hook, needs_rescue=hook)
 
     def refused_files(
         self, places: Sequence[tuple[str, int]], choices: Sequence[FilePolicy], commit: Commit
@@ -184,7 +191,7 @@ class RecoverCommand(Party):
         return refused_files(commit, repository, self.cluster, places, choices, self.settings)
 
     def check_files(self, refused_files_of: Callable[[Commit], list[str]]) -> None:
-        """Pass over the newest snapshots while the files refuse them.
+        """Drop the newest snapshots until one fits the job's files as they are now.
 
         :raises FilesDifferError: none is left. The survivors may hold the only good state of the job.
         """
@@ -192,33 +199,35 @@ class RecoverCommand(Party):
             return
         refusals = []
         for number, commit in enumerate(self.commits):
-            lines = refused_files_of(commit) and refused_files_of(
-                commit
-            )  # a survivor may just have been renaming a file
+            lines = refused_files_of(commit)
+            if lines:  # ask again: a survivor may just have been renaming a file
+                lines = refused_files_of(commit)
             if not lines:
                 self.commits = self.commits[number:]
                 self.note_snapshot(commit.snapshot)
                 return
             refusals.append(lines)
             self.report.notes.append(f"the newer {commit.snapshot} can't be restored: {lines[0]}")
-        older = [
-            f"nor can {c.snapshot} be restored: {r[0]}" for c, r in zip(self.commits, refusals, strict=True)
-        ]
-        evidence = [*refusals[0], *older[1:], "the job's surviving trees were not touched"]
+
+        evidence = list(refusals[0])
+        for commit, lines in zip(self.commits[1:], refusals[1:], strict=True):
+            evidence.append(f"nor can {commit.snapshot} be restored: {lines[0]}")
+        evidence.append("the job's surviving trees were not touched")
         raise FilesDifferError(count=len(refusals[0]), evidence=evidence)
 
     @property
     def ended_by(self) -> float | None:
         """A time by which the lost incarnation had ended; None if a tree may have run until now."""
         lease = self.latest.lease
-        if self.running or not lease or len(lease.silent_for) < len(self.latest.job.nodes):
+        if self.running or not lease:
             return None
-        return min(
-            runtime.time(), self.latest.at - min(lease.silent_for.values()) + lease.term.total_seconds()
-        )
+        if len(lease.silent_for) < len(self.latest.job.nodes):  # the lease says nothing about some tree
+            return None
+        last_renewal = self.latest.at - min(lease.silent_for.values())
+        return min(runtime.time(), last_renewal + lease.term.total_seconds())
 
-    def confirm(self, known: Knowledge) -> None:
-        """Minutes may have passed since the nodes were last asked, waiting for the store or the scheduler.
+    def confirm(self, knowledge: Knowledge) -> None:
+        """Ask the nodes again which trees run. Waiting for the store or the scheduler may have taken minutes.
 
         :raises JobChangedError: another command has started a tree meanwhile. It must not be killed, and an
             older agent that is told to kill incarnation 0 kills whichever it has.
@@ -247,20 +256,23 @@ class RecoverCommand(Party):
         """Record the recovery as an operation, from now to the job's first step. Refusals leave no record: a
         policy repeats them every few seconds.
         """
-        if not self._operation:  # else the same-step replay was given up
-            job = self.lost_job = self.latest.job
+        if not self._operation:  # it exists already if a same-step replay was given up
+            job = self.latest.job
+            self.lost_job = job
             details: dict[str, object] = {"owner": owner_of(job), "snapshot": self.commits[0].snapshot}
             details["lost_nodes"] = self.report.lost_nodes
-            outage = self.request.outage
-            if outage and outage[0] == job.started:
-                self.waited = round(max(0.0, runtime.time() - outage[1]), 1)
-                details["waited_seconds"] = self.waited
+            if self.request.outage:
+                incarnation_started, down_since = self.request.outage
+                if incarnation_started == job.started:
+                    self.waited = round(max(0.0, runtime.time() - down_since), 1)
+                    details["waited_seconds"] = self.waited
             self.recording.enter_context(interruptible())
-            begun = self._operation = self.recording.enter_context(
+            record = self.recording.enter_context(
                 operation(self.settings, "recover", job.id, details, nodes=job.nodes)
             )
-            self.report.operation = begun.id
-            self.recording.callback(lambda: begun.result.update(asdict(self.report)))
+            self._operation = record
+            self.report.operation = record.id
+            self.recording.callback(lambda: record.result.update(asdict(self.report)))
         self.phase("stop")
 
     def phase(self, name: str) -> None:
@@ -276,7 +288,11 @@ class RecoverCommand(Party):
         self.report.level = self.level_of(snapshot)
 
     def note_trees(self, chosen: Sequence[str], nodes: Sequence[str]) -> None:
-        """Report the `chosen` node of each tree, and why a survivor does not stay as in `nodes`."""
+        """Report each tree's new node, with a note for each survivor that changes its node.
+
+        :param chosen: the node on which each tree is restored.
+        :param nodes: the node that each would have if only the lost nodes were replaced.
+        """
         old_nodes = self.latest.job.nodes
         self.report.trees = [
             {"tree": tree, "from": old_nodes[tree], "to": node} for tree, node in enumerate(chosen)
@@ -286,7 +302,7 @@ class RecoverCommand(Party):
         self._placement_notes = [
             f"tree {tree} returns to {node}, because the job still uses that node's address for this tree"
             for tree, node in enumerate(chosen)
-            if node != nodes[tree] == old_nodes[tree]
+            if nodes[tree] == old_nodes[tree] and node != old_nodes[tree]
         ]
         self.report.notes[:] = other_notes + self._placement_notes
 
@@ -322,6 +338,7 @@ class RecoverCommand(Party):
             report.exit_codes = loss.exit_codes
         else:
             report.state = "finished" if loss.is_over else "running"
+
         stale = stale_trees(job, self.latest.survey.seen)
         fate = "still runs" if self.request.plan_only else "still ran, and was killed"
         report.notes += [
@@ -329,6 +346,7 @@ class RecoverCommand(Party):
         ]
         if not self.request.plan_only:
             self.kill(stale)
+
         record = self.jobs.find(job.id)
         if record and job.incarnation > record.incarnation:
             where = f"incarnation {job.incarnation} on {nodes_text(job.nodes)}"

@@ -43,17 +43,22 @@ from cw_snapshot.storage.format.commit import Commit
 _NODE_DOES_NOT_FIT = ("files-differ", "restore-refused", "placement", "nvlink-domain-split")
 """The error codes of a refused restore after which a recovery leaves the surviving trees where they were."""
 _TAKEN_OVER = ("hold-lost", "old-epoch")
+"""The error codes which say that another command has taken over the job."""
 
 
 class ProcessEffects(Effects):
-    """:param has_loss: says whether the restored job has lost a tree."""
+    """The recovery's steps for a job outside containers. `Effects` says what each is for.
+
+    :param has_loss: says whether the restored job has lost a tree.
+    """
 
     def __init__(self, command: RecoverCommand, progress: ProgressSink, has_loss: Callable[[], bool]) -> None:
         self._command = command
         self._progress = progress
         self._has_loss = has_loss
         self._loss_report = command.latest
-        self._job = job = command.latest.job
+        job = command.latest.job
+        self._job = job
         self._nodes = job.nodes
         # A replay skips a save only if its files are still there.
         default = FilePolicy.REWIND if wants_same_step(job.labels) else FilePolicy.SET_ASIDE
@@ -96,7 +101,7 @@ class ProcessEffects(Effects):
             )
 
     def _refused_files(self, commit: Commit) -> list[str]:
-        """Ask about both placements that the restore would try."""
+        """Return the files that refuse a snapshot; none if either placement that the restore tries fits."""
         lines: list[str] = []
         for nodes in dict.fromkeys([tuple(self._preferred_nodes(commit)), tuple(self._nodes)]):
             lines = self._command.refused_files([(node, 0) for node in nodes], [self._files], commit)
@@ -105,7 +110,7 @@ class ProcessEffects(Effects):
         return lines
 
     def _check_nvlink_domains(self) -> None:
-        """The restore would refuse the spares only after the survivors' end."""
+        """Refuse spares outside the job's NVLink domain now. The restore would, but only after the kill."""
         command = self._command
         domains = []
         with dropping(CwError):  # the restore passes over a damaged snapshot
@@ -200,6 +205,7 @@ class ProcessEffects(Effects):
         notes = command.report.notes
 
         def use_stores_copy(commit: Commit, error: CwError) -> bool:
+            """Switch from a cached copy that may be damaged to the repository's. Return whether we did."""
             may_be_damaged = error.exit_code is ExitCode.INTEGRITY or isinstance(error, RestoreAbortedError)
             if not (may_be_damaged and command.level_of(commit.snapshot) == "durable"):
                 return False
@@ -234,6 +240,7 @@ class ProcessEffects(Effects):
         return restored
 
     def _restore(self, commit: Commit) -> RestoreReport:
+        """Restore one snapshot. If that helps, try again on other nodes, without a lease, or later."""
         command = self._command
         loss_report = self._loss_report
         record = command.jobs.find(command.job)
@@ -302,5 +309,6 @@ def advice(error: CwError, job: str) -> str:
     has_no_other_advice = isinstance(error, RestoreAbortedError) and error.only_needs_another_try
     if error.code == "restore-unsure" or has_no_other_advice:
         return retry_advice
-    lacks_it = error.exit_code is ExitCode.ABORTED and retry_advice not in error.fix
-    return f"{error.fix} {retry_advice}".lstrip() if lacks_it else error.fix
+    if error.exit_code is ExitCode.ABORTED and retry_advice not in error.fix:
+        return f"{error.fix} {retry_advice}".lstrip()
+    return error.fix

@@ -118,7 +118,7 @@ def resume(
         log(f"{ref.snapshot} failed to restore, trying once more: {error.message}")
 
     def is_own(ref: SnapshotRef) -> bool:
-        with dropping(IntegrityError, SnapshotNotFoundError):  # its restore says so
+        with dropping(IntegrityError, SnapshotNotFoundError):  # the restore will report such an error
             return not is_other_runs(repository.read_commit(ref))
         return True
 
@@ -131,7 +131,8 @@ def resume(
         on_second_try=log_second_try,
     )
     if restored:
-        snapshot = restored[0].snapshot
+        restored_ref, _ = restored
+        snapshot = restored_ref.snapshot
         failures.mark_suspects(snapshot)
         why = f"{snapshot} is the newest that can be restored" if failures.entries else "it is the newest"
         return ResumeResult(job, snapshot, why, failures.entries)
@@ -156,8 +157,10 @@ class _Failures:
     of_undamaged: list[str] = field(default_factory=list)
     """The errors of the snapshots that may be good. Any of them forbids a start from scratch."""
     _suspects: dict[SnapshotRef, dict[str, Any]] = field(default_factory=dict)
+    """The entries of the snapshots that are marked as bad only if an older one can be restored."""
 
     def add(self, ref: SnapshotRef, error: CwError) -> None:
+        # If we see all its objects, the node looks at another store, and the snapshot is not at fault.
         if error.code == _MISSING and _is_complete(self.repository, ref):
             raise error
         if self.strict:
@@ -174,9 +177,8 @@ class _Failures:
             self.of_undamaged += [f"{ref.snapshot}: {error.message}", *error.evidence]
         if error.blames == Blame.PERHAPS_SNAPSHOT or error.exit_code in _RESTORE_FAILED:
             self._suspects[ref] = entry
-        self.log(
-            f"{ref.snapshot} can't be restored{', and is marked as bad' if entry['marked'] else ''}: {error}"
-        )
+        mark = ", and is marked as bad" if entry["marked"] else ""
+        self.log(f"{ref.snapshot} can't be restored{mark}: {error}")
 
     def mark_suspects(self, restored: str) -> None:
         """Mark the snapshots whose restore has failed, now that an older one has shown the node to work."""
@@ -198,11 +200,16 @@ def newest_good(repository: Repository, job: str, owner: str | None = None) -> l
     :raises WrongKindError: the id is the name of checkpoints or weights, so the job could never be taken.
     """
     snapshots = snapshots_of(repository, job)
-    if not snapshots and (other := previous_commit(repository, job)):
-        require_kind(other, EntryKind.SNAPSHOT)
+    if not snapshots:
+        other_entry = previous_commit(repository, job)
+        if other_entry:
+            require_kind(other_entry, EntryKind.SNAPSHOT)
+
     owners = sorted({snapshot.owner for snapshot in snapshots})
-    owner = owner or (owners[0] if len(owners) == 1 else ROOT)
-    if owners and owner not in owners and not is_named_for(job, owner):
+    if not owner:
+        owner = owners[0] if len(owners) == 1 else ROOT
+    only_others_have_snapshots = owners and owner not in owners
+    if only_others_have_snapshots and not is_named_for(job, owner):
         raise OtherOwnersSnapshotsError(job=job, others=", ".join(owners), owner=owner)
     return [snapshot.ref for snapshot in reversed(snapshots) if snapshot.good and snapshot.owner == owner]
 

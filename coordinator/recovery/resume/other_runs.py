@@ -1,4 +1,4 @@
-"""Tells the snapshots of another run under the same job id, such as an earlier step of a batch script.
+"""Recognizes the snapshots of another run under the same job id, such as an earlier step of a batch script.
 
 Another command alone proves nothing: a restart may name other nodes, or a spare may have its own.
 """
@@ -42,6 +42,7 @@ class NewRun:
             ]
         for record in filter(None, read_records([job], records.cluster.find)):
             runs.append((record.incarnation, record.exit_code == 0, record.command))
+        # The last run is the one with the highest incarnation.
         _, has_finished, last_command = max(runs, default=(0, False, []))
         nodes = [socket.gethostname()]
         with dropping(CwError, ValueError):  # the variable is the user's
@@ -49,6 +50,7 @@ class NewRun:
         return cls(command, with_allocation_labels({}, environment), last_command, has_finished, nodes)
 
     def is_other_runs(self, commit: Commit) -> bool:
+        """Return whether a snapshot belongs to another run, so that this command must not resume from it."""
         snapshot_job = job_of(summary_of(commit))
         snapshot_command = snapshot_job.get("command")
         nodes = {*self.nodes, *(tree.node for tree in commit.nodes)}
@@ -58,8 +60,10 @@ class NewRun:
         labels = snapshot_job.get("labels", {})
         is_same_slurm_job = labels.get(JOB_LABEL) == self.labels.get(JOB_LABEL)
         own_step = self.labels.get(STEP_LABEL)
-        if own_step and is_same_slurm_job and labels.get(STEP_LABEL, own_step) != own_step:
+        is_other_step = own_step and labels.get(STEP_LABEL, own_step) != own_step
+        if is_same_slurm_job and is_other_step:
             return True
-        # Without the second, this command would get the snapshot when it is restarted before its own first.
+        # If the last run was this very command, it has replaced the snapshot's run already. Without this
+        # rule, it would get that snapshot when it is restarted before it has one of its own.
         was_replaced = digests_of(self.last_command, nodes).exact == own_digest
         return self.last_has_finished or was_replaced

@@ -117,7 +117,7 @@ class PreemptionNotice:
         """Call `take` and return its result. After a failure that may pass, such as a busy job or an
         unreachable store, call it again until the preemption's grace period is over.
 
-        :param most_failures: gives up earlier. To wait for another operation is no failure.
+        :param most_failures: give up after this many failures. Waiting for another operation is no failure.
         :raises CwError: why the last take did not succeed.
         """
         started_at = runtime.monotonic()
@@ -129,15 +129,15 @@ class PreemptionNotice:
             except CwError as error:
                 busy = isinstance(error, BusyError)
                 full = error.code == "limit"  # an agent has no room for the take yet
-                helps = busy or (
-                    (full or error.exit_code in _TRANSIENT_FAILURES)
-                    and error.code not in ("job-ended", "not-ended")
-                    and not causing_signal(error)
-                )
-                failures += not (busy or full)
+                is_transient = full or error.exit_code in _TRANSIENT_FAILURES
+                is_final = error.code in ("job-ended", "not-ended")
+                may_pass = is_transient and not is_final and not causing_signal(error)
+                retry_may_help = busy or may_pass
+                if not (busy or full):
+                    failures += 1
                 if failures == most_failures:
                     raise
-                if not helps or runtime.monotonic() - started_at >= self.grace.total_seconds():
+                if not retry_may_help or runtime.monotonic() - started_at >= self.grace.total_seconds():
                     raise
                 if error.message != last_logged:
                     self.log(f"{error.message} Trying again until the notice period ends")

@@ -51,7 +51,8 @@ class SupervisedJob:
         """Return the nodes that count as dead if they don't answer: after the scheduler has requeued the job,
         those outside its new allocation; otherwise none.
         """
-        if not self.requeued or (nodes := self.handle.target_nodes) is None:
+        nodes = self.handle.target_nodes
+        if not self.requeued or nodes is None:
             return []
         return [node for node in self.handle.environment.load_cluster().nodes if node not in nodes]
 
@@ -110,9 +111,9 @@ class SupervisedJob:
         job_exit = self.handle.wait()
         env = self.handle.environment
         env.log(job_exit.text)
-        if job_exit.maybe_killed and (
-            saved := stopping_snapshot(env.settings.state_dir, self.handle.id, job_exit.started)
-        ):
-            env.log(f"it was saved as {saved}")
-            return int(ExitCode.AGAIN)
+        if job_exit.maybe_killed:
+            snapshot = stopping_snapshot(env.settings.state_dir, self.handle.id, job_exit.started)
+            if snapshot:
+                env.log(f"it was saved as {snapshot}")
+                return int(ExitCode.AGAIN)
         return job_exit.exit_code

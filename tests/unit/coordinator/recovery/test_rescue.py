@@ -207,7 +207,7 @@ def test_replicas_are_found_by_digests_and_few_nodes_get_the_whole_plan():
 
 def test_single_fingerprints_are_asked_for_if_a_group_has_no_donor():
     recovery = FakeNodes([[1, 2], [1, 3], [4, 2]])
-    assert recovery._kept["plan"]["sources"] == {"0": [1, 2]}
+    assert recovery._stored_plan["plan"]["sources"] == {"0": [1, 2]}
 
 
 def test_an_older_agent_gets_the_whole_plan():
@@ -219,7 +219,7 @@ def test_an_older_agent_gets_the_whole_plan():
 def test_steps_after_the_mirrors_version_are_computed_again_and_not_lost():
     recovery = same_step.SameStepRecovery("a", None, [])
     kept = stored_plan(2, mirrored=True) | {"newest_step": 12}
-    recovery._taken_at = 4
+    recovery._snapshot_step = 4
     recovery._note_outcome(kept, [{"first_skipped": 6}])
     report = recovery.report
     assert (report.step, report.steps_lost, report.skipped_steps, report.computed_steps) == (9, 0, 4, 4)

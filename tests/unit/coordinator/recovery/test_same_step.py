@@ -36,7 +36,7 @@ def test_a_node_that_fails_to_answer_once_ends_no_replay(monkeypatch, lost):
     answers = iter([{0: UsageError(what="silent")}, {0: PROVEN}])
     monkeypatch.setattr(same_step, "hook_states", lambda *_: next(answers))
     recovery, job = same_step.SameStepRecovery("a", MagicMock(), []), ClusterJob("a", 1, ["n1"], [], "")
-    recovery._kept = {"newest_step": 9, "plan": {"start": 2, "target": 9}}
+    recovery._stored_plan = {"newest_step": 9, "plan": {"start": 2, "target": 9}}
     if lost:
         with pytest.raises(same_step.ReplayBrokenError, match="silent"):
             recovery.await_proof(job, lambda: True)
@@ -64,7 +64,7 @@ def test_steps_are_counted_in_any_order_of_events(monkeypatch, states, counts):
     answers = iter(states)
     monkeypatch.setattr(same_step, "hook_states", lambda *_: {0: next(answers)})
     recovery = same_step.SameStepRecovery("a", MagicMock(), [])
-    recovery._kept = {"newest_step": 9, "plan": {"start": 2, "target": 9, "why_start": ""}}
+    recovery._stored_plan = {"newest_step": 9, "plan": {"start": 2, "target": 9, "why_start": ""}}
     recovery.await_proof(ClusterJob("a", 1, ["n1"], [], ""), lambda: False)
     report = recovery.report
     assert (report.steps_lost, report.skipped_steps, report.computed_steps) == counts
@@ -140,7 +140,7 @@ def test_ps_and_the_report_tell_of_a_tolerance(monkeypatch, capsys, tolerant):
     assert ("within a tolerance" in said, "may be a rollback" in said) == (bool(tolerant), tolerant is None)
     monkeypatch.setattr(same_step, "hook_states", lambda *_: {0: PROVEN | told})
     recovery = same_step.SameStepRecovery("a", MagicMock(), [])
-    recovery._kept = {"newest_step": 9, "plan": {"start": 2, "target": 9}}
+    recovery._stored_plan = {"newest_step": 9, "plan": {"start": 2, "target": 9}}
     recovery.await_proof(ClusterJob("a", 1, ["n1"], [], ""), lambda: False)
     assert ("within a tolerance" in recovery.report.reason) == bool(tolerant)
 
