@@ -185,26 +185,26 @@ class ClusterFileParser:
 
         :raises ClusterFileError: the file can't be read, or is no JSON object.
         """
-        top = self._document(data)
-        self._check_schema(top)
-        for key in top:
+        document = self._document(data)
+        self._check_schema(document)
+        for key in document:
             if key not in _KEYS:
                 # Without its store, this machine would keep records that no other sees.
-                fatal = top.get("schema") == STORE_SCHEMA and "store" not in top
+                fatal = document.get("schema") == STORE_SCHEMA and "store" not in document
                 (self.errors if fatal else self.warnings).append(self._unknown_key("", key, _KEYS))
-        authority, certificate, key_file = (self._tls_file(top, "", key) for key in _TLS_KEYS)
-        nodes = self._nodes(top.get("nodes"))
+        authority, certificate, key_file = (self._tls_file(document, "", key) for key in _TLS_KEYS)
+        nodes = self._nodes(document.get("nodes"))
         spares = witnesses = states = store = None
-        if top.get("spares") is not None:
-            spares = self._names("spares", top["spares"], nodes, self.warnings)
-        if "witnesses" in top:
-            witnesses = self._names("witnesses", top["witnesses"], nodes, self.errors)
-        if "node_states" in top:
-            states = self._path("node_states", top["node_states"], self.warnings)
-        if "store" in top:
-            store = self._store(top["store"], (authority, certificate, key_file))
-        zones = self._zones(top.get("zones", {}), nodes)
-        switches = self._switches(top.get("switches", {}))
+        if document.get("spares") is not None:
+            spares = self._names("spares", document["spares"], nodes, self.warnings)
+        if "witnesses" in document:
+            witnesses = self._names("witnesses", document["witnesses"], nodes, self.errors)
+        if "node_states" in document:
+            states = self._path("node_states", document["node_states"], self.warnings)
+        if "store" in document:
+            store = self._store(document["store"], (authority, certificate, key_file))
+        zones = self._zones(document.get("zones", {}), nodes)
+        switches = self._switches(document.get("switches", {}))
         return ClusterFile(
             self.path,
             nodes,
@@ -216,20 +216,22 @@ class ClusterFileParser:
             witnesses=witnesses,
             store=store,
             warnings=tuple(self.warnings),
-            node_states_invalid="node_states" in top and states is None,
+            node_states_invalid="node_states" in document and states is None,
             zones=zones,
             switches=switches,
         )
 
     def _switches(self, value: object) -> dict[str, str]:
-        if not isinstance(value, dict) or not all(isinstance(one, list) for one in value.values()):
+        if not isinstance(value, dict) or not all(
+            isinstance(addresses, list) for addresses in value.values()
+        ):
             self.warnings.append('switches: is not an object of lists; write {"NAME": ["ADDRESS", …], …}')
             return {}
-        names: dict[str, str] = {}
+        switch_at: dict[str, str] = {}
         for name, addresses in value.items():
             for address in addresses:
                 try:
-                    first = names.setdefault(str(ip_interface(str(address).strip()).ip), name)
+                    first = switch_at.setdefault(str(ip_interface(str(address).strip()).ip), name)
                 except ValueError:
                     self.warnings.append(f"switches.{_word(name)}: {_shown(address)} is not an IP address")
                     continue
@@ -237,7 +239,7 @@ class ClusterFileParser:
                     self.warnings.append(
                         f"switches.{_word(name)}: {address} is also an address of {_word(first)}"
                     )
-        return names
+        return switch_at
 
     def _zones(self, value: object, nodes: Collection[str]) -> dict[str, str]:
         if not isinstance(value, dict) or not all(isinstance(zone, str) for zone in value.values()):
@@ -276,12 +278,14 @@ class ClusterFileParser:
             mapping[key] = value
         return mapping
 
-    def _check_schema(self, top: Mapping[str, Any]) -> None:
-        if "schema" not in top:
-            self.errors.append(f'schema: is missing; write "{STORE_SCHEMA if "store" in top else SCHEMA}"')
-        elif top["schema"] not in (SCHEMA, STORE_SCHEMA):
-            self.errors.append(f"schema: {_shown(top['schema'])} is neither {SCHEMA} nor {STORE_SCHEMA}")
-        elif "store" in top and top["schema"] == SCHEMA:
+    def _check_schema(self, document: Mapping[str, Any]) -> None:
+        if "schema" not in document:
+            self.errors.append(
+                f'schema: is missing; write "{STORE_SCHEMA if "store" in document else SCHEMA}"'
+            )
+        elif document["schema"] not in (SCHEMA, STORE_SCHEMA):
+            self.errors.append(f"schema: {_shown(document['schema'])} is neither {SCHEMA} nor {STORE_SCHEMA}")
+        elif "store" in document and document["schema"] == SCHEMA:
             self.errors.append(f'store: needs "schema": "{STORE_SCHEMA}", which older commands refuse')
 
     def _nodes(self, value: object) -> dict[str, str]:
@@ -289,7 +293,7 @@ class ClusterFileParser:
             what = "is missing" if value is None else "is not an object"
             self.errors.append(f'nodes: {what}; write {{"NAME": "HOST:PORT", …}}')
             return {}
-        first_at: dict[str, str] = {}
+        node_at: dict[str, str] = {}
         for node, address in value.items():
             place = f"nodes.{_word(node)}"
             if _RANGE.search(node):
@@ -299,7 +303,7 @@ class ClusterFileParser:
             elif not _NODE_NAME.fullmatch(node):
                 self.warnings.append(f"{place}: a name can't be empty, or have a space, slash or comma")
             if self._is_address(place, address, self.warnings):
-                first = first_at.setdefault(address.lower(), node)
+                first = node_at.setdefault(address.lower(), node)
                 if first != node:
                     self.warnings.append(f"{place}: {_word(address)} is also the address of {_word(first)}")
         return value
@@ -318,7 +322,7 @@ class ClusterFileParser:
         if not isinstance(value, list):
             mistakes.append(f"{key}: must be a list of names from `nodes`")
             return ()
-        known: dict[str, None] = {}
+        known_nodes: dict[str, None] = {}
         for entry in value:
             if self._listed[key] > node_lists.MAX_HOSTS:
                 break
@@ -336,17 +340,17 @@ class ClusterFileParser:
                 if not isinstance(name, str) or name not in nodes:
                     hint = self._suggestion(name, nodes)
                     mistakes.append(f"{key}: {_shown(name)} is not among the names from `nodes`{hint}")
-                elif name in known:
+                elif name in known_nodes:
                     self.warnings.append(f"{key}: {_word(name)} appears twice")
                 else:
-                    known[name] = None
-        return tuple(known)
+                    known_nodes[name] = None
+        return tuple(known_nodes)
 
-    def _tls_file(self, mapping: Mapping[str, Any], above: str, key: str) -> Path:
+    def _tls_file(self, mapping: Mapping[str, Any], key_prefix: str, key: str) -> Path:
         if key not in mapping:
-            self.errors.append(f"{above}{key}: is missing; write the path of a PEM file")
-        elif path := self._path(above + key, mapping[key], self.errors):
-            self.tls_files[above + key] = path
+            self.errors.append(f"{key_prefix}{key}: is missing; write the path of a PEM file")
+        elif path := self._path(key_prefix + key, mapping[key], self.errors):
+            self.tls_files[key_prefix + key] = path
             return path
         return Path()
 
@@ -359,7 +363,9 @@ class ClusterFileParser:
             mistakes.append(f"{place}: {error}")
             return None
 
-    def _store(self, value: object, own: tuple[Path, Path, Path]) -> EtcdConfig | KubernetesConfig | None:
+    def _store(
+        self, value: object, default_tls_files: tuple[Path, Path, Path]
+    ) -> EtcdConfig | KubernetesConfig | None:
         kinds = {"etcd": ("endpoints", "prefix", *_TLS_KEYS), "kubernetes": ("namespace", *_SERVER_KEYS)}
         if not isinstance(value, dict) or len(value) != 1:
             self.errors.append('store: must be either {"etcd": {…}} or {"kubernetes": {…}}')
@@ -368,16 +374,16 @@ class ClusterFileParser:
         if kind not in kinds:
             self.errors.append(self._unknown_key("store.", kind, kinds))
             return None
-        above = f"store.{kind}."
+        key_prefix = f"store.{kind}."
         if not isinstance(fields, dict):
             self.errors.append(f'store.{kind}: must be an object: {{"{kinds[kind][0]}": …}}')
             return None
         for key in fields:
             if key not in kinds[kind]:
-                self.errors.append(self._unknown_key(above, key, kinds[kind]))
-        return self._etcd(fields, own) if kind == "etcd" else self._kubernetes(fields)
+                self.errors.append(self._unknown_key(key_prefix, key, kinds[kind]))
+        return self._etcd(fields, default_tls_files) if kind == "etcd" else self._kubernetes(fields)
 
-    def _etcd(self, fields: Mapping[str, Any], own: tuple[Path, Path, Path]) -> EtcdConfig:
+    def _etcd(self, fields: Mapping[str, Any], default_tls_files: tuple[Path, Path, Path]) -> EtcdConfig:
         endpoints = fields.get("endpoints")
         if not isinstance(endpoints, list) or not endpoints:
             self.errors.append('store.etcd.endpoints: must list the members: ["HOST:PORT", …]')
@@ -388,20 +394,20 @@ class ClusterFileParser:
             if isinstance(endpoint, str) and endpoint.startswith("http://"):
                 self.errors.append(f"store.etcd.endpoints: {_shown(endpoint)}: etcd must be served with TLS")
                 continue
-            plain = endpoint.removeprefix("https://").rstrip("/") if isinstance(endpoint, str) else endpoint
-            if self._is_address("store.etcd.endpoints", plain, self.errors):
-                if plain in members:
-                    self.warnings.append(f"store.etcd.endpoints: {_word(plain)} appears twice")
-                members[plain] = None
-        given = fields.get("prefix", "/cw-snapshot")
-        prefix = "/" + given.strip("/") if isinstance(given, str) else ""
+            address = endpoint.removeprefix("https://").rstrip("/") if isinstance(endpoint, str) else endpoint
+            if self._is_address("store.etcd.endpoints", address, self.errors):
+                if address in members:
+                    self.warnings.append(f"store.etcd.endpoints: {_word(address)} appears twice")
+                members[address] = None
+        raw_prefix = fields.get("prefix", "/cw-snapshot")
+        prefix = "/" + raw_prefix.strip("/") if isinstance(raw_prefix, str) else ""
         if not _PREFIX.fullmatch(prefix):
-            self.errors.append(f"store.etcd.prefix: {_shown(given)} is not a path such as /cw-snapshot")
+            self.errors.append(f"store.etcd.prefix: {_shown(raw_prefix)} is not a path such as /cw-snapshot")
         if ("certificate" in fields) != ("key" in fields):
             self.errors.append("store.etcd: give both `certificate` and `key`, or neither")
         files = (
             self._tls_file(fields, "store.etcd.", key) if key in fields else default
-            for key, default in zip(_TLS_KEYS, own, strict=True)
+            for key, default in zip(_TLS_KEYS, default_tls_files, strict=True)
         )
         return EtcdConfig(tuple(members), prefix, *files)
 
@@ -410,26 +416,28 @@ class ClusterFileParser:
         if not isinstance(namespace, str) or not _NAMESPACE.fullmatch(namespace):
             what = "is missing" if namespace is None else f"{_shown(namespace)} is not a namespace's name"
             self.errors.append(f"store.kubernetes.namespace: {what}")
-        given = [key for key in _SERVER_KEYS if key in fields]
-        if 0 < len(given) < len(_SERVER_KEYS):
+        server_keys = [key for key in _SERVER_KEYS if key in fields]
+        if 0 < len(server_keys) < len(_SERVER_KEYS):
             self.errors.append(
                 "store.kubernetes: give `server`, `authority` and `token_file`; in a pod, give none of them"
             )
-        server = self._kubernetes_server(fields) if len(given) == len(_SERVER_KEYS) else None
+        server = self._kubernetes_server(fields) if len(server_keys) == len(_SERVER_KEYS) else None
         return KubernetesConfig(str(namespace), server)
 
     def _kubernetes_server(self, fields: Mapping[str, Any]) -> KubernetesServer | None:
-        above = "store.kubernetes."
+        key_prefix = "store.kubernetes."
         url = fields["server"]
-        authority, token = (self._path(above + key, fields[key], self.errors) for key in _SERVER_KEYS[1:])
+        authority, token = (
+            self._path(key_prefix + key, fields[key], self.errors) for key in _SERVER_KEYS[1:]
+        )
         match = _SERVER.fullmatch(url.strip()) if isinstance(url, str) else None
         if not match or not 0 < (port := int(match[3] or 443)) < 1 << 16:
-            self.errors.append(f"{above}server: {_shown(url)} is not https://HOST:PORT")
+            self.errors.append(f"{key_prefix}server: {_shown(url)} is not https://HOST:PORT")
             return None
         return KubernetesServer(match[1] or match[2], port, authority, token) if authority and token else None
 
-    def _unknown_key(self, above: str, key: str, known: Collection[str]) -> str:
-        return f"{above}{_word(key)}: there is no such key{self._suggestion(key, known)}"
+    def _unknown_key(self, key_prefix: str, key: str, known: Collection[str]) -> str:
+        return f"{key_prefix}{_word(key)}: there is no such key{self._suggestion(key, known)}"
 
     def _suggestion(self, word: object, known: Collection[str]) -> str:
         """Return "; is X meant?" if a known word is similar. The search is slow, so it is skipped for
@@ -437,8 +445,8 @@ class ClusterFileParser:
         """
         if not isinstance(word, str) or len(self.errors) + len(self.warnings) > MAX_LISTED_ERRORS:
             return ""
-        alike = get_close_matches(word[:_SHOWN_CHARACTERS].lower(), known, 1)
-        return f"; is {_word(alike[0])} meant?" if alike else ""
+        similar_words = get_close_matches(word[:_SHOWN_CHARACTERS].lower(), known, 1)
+        return f"; is {_word(similar_words[0])} meant?" if similar_words else ""
 
 
 def _syntax_error(error: JSONDecodeError) -> str:

@@ -85,5 +85,5 @@ def first_errors(mistakes: Iterable[str]) -> list[str]:
     """Shorten the errors found in an input file to the first `MAX_LISTED_ERRORS`, followed by "and more" if
     there are more. The rest of a lazy iterable is never computed.
     """
-    found = list(islice(mistakes, MAX_LISTED_ERRORS + 1))
-    return found if len(found) <= MAX_LISTED_ERRORS else [*found[:MAX_LISTED_ERRORS], "and more"]
+    errors = list(islice(mistakes, MAX_LISTED_ERRORS + 1))
+    return errors if len(errors) <= MAX_LISTED_ERRORS else [*errors[:MAX_LISTED_ERRORS], "and more"]

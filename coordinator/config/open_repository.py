@@ -47,13 +47,13 @@ def read_key_file(path: Path) -> KeyFile:
 def _read(path: Path, kind: str, *, least: int) -> bytes:
     try:
         check_file(path)
-        data = KEY.read(path)
+        content = KEY.read(path)
     except OSError as error:
         raise BadKeyFileError(kind=kind, path=path, why=error.strerror) from error
-    if len(data) < least or not data.strip(b"\r\n"):
-        why = f"it has {len(data)} bytes; {least} to {KEY.largest} are allowed"
+    if len(content) < least or not content.strip(b"\r\n"):
+        why = f"it has {len(content)} bytes; {least} to {KEY.largest} are allowed"
         raise BadKeyFileError(kind=kind, path=path, why=why)
-    secret = data.rstrip(b"\r\n")
+    secret = content.rstrip(b"\r\n")
     hide_in_logs(secret)
     return secret
 

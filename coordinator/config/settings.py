@@ -96,7 +96,7 @@ def _suggest_duration(text: str) -> str:
 
 
 def _in_one_unit(seconds: float) -> str:
-    unit = next(u for u in ("h", "m", "s") if seconds % _UNIT_SECONDS[u] == 0)
+    unit = next(unit for unit in ("h", "m", "s") if seconds % _UNIT_SECONDS[unit] == 0)
     return f"{seconds / _UNIT_SECONDS[unit]:.0f}{unit}"
 
 
@@ -168,43 +168,45 @@ def _parse_compression(text: Any) -> Compression:
         raise ValueError(f"{text!r} is not one of {', '.join(Compression)}") from None
 
 
-def _words(given: Any) -> tuple[str, ...]:
-    text = ",".join(map(str, given)) if isinstance(given, list | tuple) else str(given)
+def _words(raw_value: Any) -> tuple[str, ...]:
+    text = ",".join(map(str, raw_value)) if isinstance(raw_value, list | tuple) else str(raw_value)
     return tuple(text.replace(",", " ").split())
 
 
-def _parse_owners(given: Any) -> tuple[str, ...]:
-    for owner in (owners := _words(given)):
+def _parse_owners(raw_value: Any) -> tuple[str, ...]:
+    for owner in (owners := _words(raw_value)):
         if not re.fullmatch(r"kubernetes:[a-z0-9-]{1,63}|uid:(0|[1-9][0-9]{0,9})", owner):
             raise ValueError(f"{owner!r} is neither kubernetes:NAMESPACE nor uid:NUMBER")
     return owners
 
 
-def _parse_gpu_features(given: Any) -> tuple[str, ...] | None:
-    words = tuple(word.lower().replace("_", "-") for word in _words(given))
-    if words == ("auto",) or given == "":
+def _parse_gpu_features(raw_value: Any) -> tuple[str, ...] | None:
+    words = tuple(word.lower().replace("_", "-") for word in _words(raw_value))
+    if words == ("auto",) or raw_value == "":
         return None
     if words == ("none",):
         return ()
     if not set(words) <= {"keep-communicators", "between-steps"}:
-        raise ValueError(f"{given!r} is not auto, none, or a list of keep-communicators and between-steps")
+        raise ValueError(
+            f"{raw_value!r} is not auto, none, or a list of keep-communicators and between-steps"
+        )
     return words
 
 
-def _parse_cpu_flags(given: Any) -> tuple[str, ...]:
-    flags = tuple(flag.lower() for flag in _words(given))
+def _parse_cpu_flags(raw_value: Any) -> tuple[str, ...]:
+    flags = tuple(flag.lower() for flag in _words(raw_value))
     for flag in flags:
         if not re.fullmatch(r"\w+", flag, re.ASCII):
             raise ValueError(f"{flag!r} is not a flag of /proc/cpuinfo, such as rdseed")
     return flags
 
 
-def parse_variables(given: Any) -> tuple[str, ...]:
+def parse_variables(raw_value: Any) -> tuple[str, ...]:
     """Parse a list or comma-separated string of environment variable names, in which `*` is a wildcard.
 
     :raises ValueError: for anything else. The message leaves out what may be a secret value.
     """
-    names = _words(given)
+    names = _words(raw_value)
     if not all(re.fullmatch(r"[\w*]+", name, re.ASCII) for name in names):
         raise ValueError("takes names without values, such as AWS_PROFILE or 'AWS_*'")
     if any(name.startswith(_PREFIX) for name in names):
@@ -352,14 +354,14 @@ class Settings:
     def to_environment(self) -> dict[str, str]:
         """Return the environment variables that pass these settings to a child command."""
         variables = {}
-        for known in fields(self):
-            value = getattr(self, known.name)
+        for setting in fields(self):
+            value = getattr(self, setting.name)
             if isinstance(value, timedelta):
                 value = f"{value.total_seconds():f}"
             if isinstance(value, tuple):
-                value = ",".join(value) or ("none" if known.name == "gpu_features" else "")
+                value = ",".join(value) or ("none" if setting.name == "gpu_features" else "")
             if value is not None:
-                variables[_PREFIX + known.name.upper()] = str(value)
+                variables[_PREFIX + setting.name.upper()] = str(value)
         return variables
 
 
@@ -443,10 +445,10 @@ def given_settings(
     path = config or _config_file(environment)
     required = config is not None or "CW_SNAPSHOT_CONFIG" in environment
     values = _read_config(path, required=required)
-    for known in fields(Settings):
-        variable = _PREFIX + known.name.upper()
+    for setting in fields(Settings):
+        variable = _PREFIX + setting.name.upper()
         if variable in environment:
-            values[known.name] = environment[variable], variable
+            values[setting.name] = environment[variable], variable
     values |= {name: (value, _flag(name)) for name, value in overrides.items() if value is not None}
     return values
 
@@ -458,8 +460,10 @@ def with_container_strictness(settings: Settings, environment: Mapping[str, str]
     A container can't turn it off.
     """
     variable = f"{_PREFIX}STRICT_START"
-    asked = _parse_all({"strict_start": (environment.get(variable, ""), variable)})["strict_start"]
-    return replace(settings, strict_start=settings.strict_start or asked)
+    container_is_strict = _parse_all({"strict_start": (environment.get(variable, ""), variable)})[
+        "strict_start"
+    ]
+    return replace(settings, strict_start=settings.strict_start or container_is_strict)
 
 
 def with_jobs_gpu_features(settings: Settings, environment: Mapping[str, str]) -> Settings:
@@ -519,7 +523,7 @@ def _parse_all(values: Mapping[str, tuple[Any, str]]) -> dict[str, Any]:
     """Convert each setting's raw value to its type, and return the results by setting name. All invalid
     values are reported in one error, each with the file, variable or flag that it came from.
     """
-    found = {}
+    parsed = {}
     mistakes = []
     for name, (value, source) in values.items():
         if name not in _PARSERS:
@@ -531,9 +535,9 @@ def _parse_all(values: Mapping[str, tuple[Any, str]]) -> dict[str, Any]:
             )
             continue
         try:
-            found[name] = _PARSERS[name](value)
+            parsed[name] = _PARSERS[name](value)
         except (TypeError, ValueError) as error:
             mistakes.append(f"{source}: {name}: {error}")
     if mistakes:
         raise SettingsError(evidence=first_errors(mistakes))
-    return found
+    return parsed

@@ -24,7 +24,7 @@ _CHARACTERS_OF_A_VALUE = 64
 """How many characters of a scalar count as one more value toward the limit on a document's number of values,
 so that long strings count as large.
 """
-_KEPT = ("tag:yaml.org,2002:null", "tag:yaml.org,2002:merge")
+_IMPLICIT_TAGS = ("tag:yaml.org,2002:null", "tag:yaml.org,2002:merge")
 
 
 class _StrictLoader(yaml.SafeLoader):
@@ -36,7 +36,7 @@ class _StrictLoader(yaml.SafeLoader):
 
     def __init__(self, text: str) -> None:
         super().__init__(text)
-        self._values = self._depth = self._reached = 0
+        self._values = self._depth = self._deepest = 0
         self._sizes: dict[int, tuple[int, int]] = {}
         """For each fully parsed YAML node, by its `id()`: how many values it expands to, and how deeply they
         nest.
@@ -49,29 +49,29 @@ class _StrictLoader(yaml.SafeLoader):
             endless = (1, MAX_DEPTH + 1)  # an alias of its own parent
             self._count(event, *self._sizes.get(id(node), endless))
             return node
-        values = self._values
-        reached = self._reached
-        self._reached = self._depth
+        values_before = self._values
+        deepest_before = self._deepest
+        self._deepest = self._depth
         levels = 0 if isinstance(event, yaml.ScalarEvent) else 1
         self._count(event, 1 + len(getattr(event, "value", "")) // _CHARACTERS_OF_A_VALUE, levels)
         self._depth += levels
         node = super().compose_node(parent, index)
         self._depth -= levels
-        self._sizes[id(node)] = self._values - values, self._reached - self._depth
-        self._reached = max(reached, self._reached)
+        self._sizes[id(node)] = self._values - values_before, self._deepest - self._depth
+        self._deepest = max(deepest_before, self._deepest)
         return node
 
     def _count(self, event: yaml.Event, values: int, levels: int) -> None:
         self._values += values
-        self._reached = max(self._reached, self._depth + levels)
-        if self._reached > MAX_DEPTH or self._values > MAX_VALUES:
-            what = TOO_DEEP if self._reached > MAX_DEPTH else _TOO_MANY
+        self._deepest = max(self._deepest, self._depth + levels)
+        if self._deepest > MAX_DEPTH or self._values > MAX_VALUES:
+            what = TOO_DEEP if self._deepest > MAX_DEPTH else _TOO_MANY
             raise YamlError([(event.start_mark.line + 1 if event.start_mark else None, (), what)])
 
 
 _StrictLoader.yaml_implicit_resolvers = {
-    first: [(tag, pattern) for tag, pattern in resolvers if tag in _KEPT]
-    for first, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
+    first_character: [(tag, pattern) for tag, pattern in resolvers if tag in _IMPLICIT_TAGS]
+    for first_character, resolvers in yaml.SafeLoader.yaml_implicit_resolvers.items()
 }
 
 
@@ -129,7 +129,7 @@ _HINTS = (
 def _describe_error(error: yaml.YAMLError) -> str:
     problem = str(getattr(error, "problem", None) or error)
     context = str(getattr(error, "context", None) or "")
-    hints = [hint for sign, hint in _HINTS if sign in problem or sign in context]
+    hints = [hint for phrase, hint in _HINTS if phrase in problem or phrase in context]
     return f"{problem} ({hints[0]})" if hints else problem
 
 
@@ -137,15 +137,15 @@ def _duplicate_keys(root: yaml.Node | None) -> Iterator[tuple[int, KeyPath]]:
     """For each key that appears twice in one mapping of a YAML document, yield its line number, and the keys
     and list indexes that lead to it.
     """
-    seen: set[int] = set()
-    left: list[tuple[yaml.Node | None, list[int | str]]] = [(root, [])]
-    while left:
-        node, place = left.pop()
-        if id(node) in seen:  # an alias
+    visited: set[int] = set()
+    to_visit: list[tuple[yaml.Node | None, list[int | str]]] = [(root, [])]
+    while to_visit:
+        node, place = to_visit.pop()
+        if id(node) in visited:  # an alias
             continue
-        seen.add(id(node))
+        visited.add(id(node))
         if isinstance(node, yaml.SequenceNode):
-            left += [(entry, [*place, index]) for index, entry in enumerate(node.value)]
+            to_visit += [(entry, [*place, index]) for index, entry in enumerate(node.value)]
         elif isinstance(node, yaml.MappingNode):
             keys = set[Any]()
             for key, value in node.value:
@@ -153,4 +153,4 @@ def _duplicate_keys(root: yaml.Node | None) -> Iterator[tuple[int, KeyPath]]:
                     if key.value in keys:
                         yield key.start_mark.line + 1, [*place, key.value]
                     keys.add(key.value)
-                    left.append((value, [*place, key.value]))
+                    to_visit.append((value, [*place, key.value]))

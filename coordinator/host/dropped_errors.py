@@ -23,8 +23,8 @@ class _Dropping(AbstractContextManager[None, bool]):
         if not isinstance(error, self._kinds):
             return False
         log_dropped(error)
-        named = tuple(listed for listed in self._kinds if listed is not Exception)
-        if not isinstance(error, named):  # only the catch-all has caught it
+        specific_kinds = tuple(listed for listed in self._kinds if listed is not Exception)
+        if not isinstance(error, specific_kinds):  # only the catch-all has caught it
             log_unexpected(error, file_only=True)
         return True
 

@@ -6,7 +6,7 @@ import gc
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-_OBJECTS_A_NODE = 100
+_OBJECTS_PER_NODE = 100
 
 
 @contextmanager
@@ -14,9 +14,9 @@ def rare_collections(nodes: int) -> Iterator[None]:
     """Collect garbage less often the larger the job is. Its nodes' messages stay to the end, and each
     collection would walk them in vain.
     """
-    usual = gc.get_threshold()
-    gc.set_threshold(max(usual[0], _OBJECTS_A_NODE * nodes))
+    thresholds = gc.get_threshold()
+    gc.set_threshold(max(thresholds[0], _OBJECTS_PER_NODE * nodes))
     try:
         yield
     finally:
-        gc.set_threshold(*usual)
+        gc.set_threshold(*thresholds)

@@ -120,7 +120,7 @@ class Redactor:
         for kind, rule in _RULES:
 
             def hide(match: re.Match[str], kind: str = kind) -> str:
-                begin, end = (at - match.start() for at in match.span("secret"))
+                begin, end = (offset - match.start() for offset in match.span("secret"))
                 whole = match.group()
                 return whole[:begin] + self._hide(kind, match["secret"]) + whole[end:]
 
@@ -140,18 +140,18 @@ class Redactor:
 
     def arguments(self, words: Sequence[str]) -> list[str]:
         """Redact the arguments of a command line."""
-        out = []
-        before = ""
+        redacted = []
+        previous = ""
         for word in words:
-            if before.startswith("-") and is_secret_name(before) and not word.startswith("--"):
-                out.append(self._hide("named value", word))
-            elif before in _USER_FLAGS and ":" in word:
+            if previous.startswith("-") and is_secret_name(previous) and not word.startswith("--"):
+                redacted.append(self._hide("named value", word))
+            elif previous in _USER_FLAGS and ":" in word:
                 user, _, password = word.partition(":")
-                out.append(f"{user}:{self._hide('named value', password)}")
+                redacted.append(f"{user}:{self._hide('named value', password)}")
             else:
-                out.append(self._named(word))
-            before = "" if "=" in word else word
-        return out
+                redacted.append(self._named(word))
+            previous = "" if "=" in word else word
+        return redacted
 
     def document(self, value: Any) -> Any:
         """Return a copy of a JSON document with its secrets hidden. Lists under the keys `command` and
@@ -162,13 +162,13 @@ class Redactor:
         if isinstance(value, dict):
             return {self.text(str(key)): self._field(str(key), field) for key, field in value.items()}
         if isinstance(value, list | tuple):
-            return [self.document(item) for item in value]
+            return [self.document(element) for element in value]
         return value
 
     def _field(self, name: str, value: Any) -> Any:
         if isinstance(value, str) and is_secret_name(name):
             return self._hide("named value", value)
-        if isinstance(value, list) and all(isinstance(item, str) for item in value):
+        if isinstance(value, list) and all(isinstance(element, str) for element in value):
             if name in ("command", "cmdline"):
                 return self.arguments(value)
             if name == "environment":
@@ -177,18 +177,20 @@ class Redactor:
 
     def hide_known_secrets(self, value: Any) -> Any:
         """Hide the values that were found secret so far, in a text or a document."""
-        known = sorted(self._known, key=len, reverse=True)
-        if not known:
+        secrets = sorted(self._known, key=len, reverse=True)
+        if not secrets:
             return value
-        return self._replace(re.compile("|".join(map(re.escape, known))), value)
+        return self._replace(re.compile("|".join(map(re.escape, secrets))), value)
 
-    def _replace(self, known: re.Pattern[str], value: Any) -> Any:
+    def _replace(self, pattern: re.Pattern[str], value: Any) -> Any:
         if isinstance(value, str):
-            value, count = known.subn(HIDDEN, value)
+            value, count = pattern.subn(HIDDEN, value)
             self.counts["the same value elsewhere"] += count
             return value
         if isinstance(value, dict):
-            return {self._replace(known, key): self._replace(known, field) for key, field in value.items()}
+            return {
+                self._replace(pattern, key): self._replace(pattern, field) for key, field in value.items()
+            }
         if isinstance(value, list):
-            return [self._replace(known, item) for item in value]
+            return [self._replace(pattern, element) for element in value]
         return value

@@ -99,14 +99,14 @@ def refuse_low_limits() -> None:
 
     :raises LimitsTooLowError: a take or restore might fail partway through.
     """
-    low = []
+    low_limits = []
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if hard < _MIN_DESCRIPTORS:
-        low.append(f"open files (RLIMIT_NOFILE): {hard}; at least {_MIN_DESCRIPTORS} are needed")
+        low_limits.append(f"open files (RLIMIT_NOFILE): {hard}; at least {_MIN_DESCRIPTORS} are needed")
     with suppress(OSError, ValueError):
         resource.setrlimit(resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY, resource.RLIM_INFINITY))
     size, _ = resource.getrlimit(resource.RLIMIT_FSIZE)
     if size != resource.RLIM_INFINITY:
-        low.append(f"file size (RLIMIT_FSIZE): {size} bytes; it must be unlimited")
-    if low:
-        raise LimitsTooLowError(evidence=low)
+        low_limits.append(f"file size (RLIMIT_FSIZE): {size} bytes; it must be unlimited")
+    if low_limits:
+        raise LimitsTooLowError(evidence=low_limits)

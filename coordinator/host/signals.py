@@ -91,14 +91,14 @@ def deferring() -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    before = {number: signal.getsignal(number) for number in INTERRUPTING}
-    if _record not in before.values():
+    old_handlers = {number: signal.getsignal(number) for number in INTERRUPTING}
+    if _record not in old_handlers.values():
         _deferred.clear()  # of an earlier command in this process
     _record_signals()
     try:
         yield
     finally:
-        for number, handler in before.items():
+        for number, handler in old_handlers.items():
             signal.signal(number, handler)
 
 
@@ -161,10 +161,10 @@ def interruptible(spared: signal.Signals | None = None) -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    before = {number: signal.getsignal(number) for number in INTERRUPTING}
+    old_handlers = {number: signal.getsignal(number) for number in INTERRUPTING}
     blocked_before = signal.pthread_sigmask(signal.SIG_BLOCK, ())
 
-    def first(number: int, _: FrameType | None) -> None:
+    def on_first_signal(number: int, _: FrameType | None) -> None:
         ignore_signals()
         _deferred.clear()
         _received.append(signal.Signals(number).name)
@@ -173,20 +173,20 @@ def interruptible(spared: signal.Signals | None = None) -> Iterator[None]:
     _received.clear()
     _from_recovery.clear()
     signal.signal(_RECOVERY_SIGNAL, _on_recovery_signal)  # for good: a late one would kill the process
-    _entered.append(first)
+    _entered.append(on_first_signal)
     try:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, INTERRUPTING)  # an enclosing context may have blocked them
         for number in INTERRUPTING:
-            under_nohup = number == signal.SIGHUP and before[number] is signal.SIG_IGN
+            under_nohup = number == signal.SIGHUP and old_handlers[number] is signal.SIG_IGN
             if number != spared and not under_nohup:
-                signal.signal(number, first)
-        if _record in before.values():
+                signal.signal(number, on_first_signal)
+        if _record in old_handlers.values():
             deliver_deferred()
         yield
     finally:
-        _entered.remove(first)
+        _entered.remove(on_first_signal)
         _received.clear()
         # Before the handlers go: a signal that has been blocked is recorded now.
         signal.pthread_sigmask(signal.SIG_SETMASK, blocked_before)
-        for number, handler in before.items():
+        for number, handler in old_handlers.items():
             signal.signal(number, handler)

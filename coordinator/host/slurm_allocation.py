@@ -44,8 +44,8 @@ _REQUERY_FRACTION = 0.1
 """The fraction of an allocation's remaining time after which Slurm is asked for its end time again. The time
 limit may change, but the controller of thousands of nodes must not be polled constantly.
 """
-_SOONEST = 60.0
-_LATEST = 3600.0
+_MIN_REQUERY_SECONDS = 60.0
+_MAX_REQUERY_SECONDS = 3600.0
 
 
 def _is_well_formed(name: str, value: str) -> bool:
@@ -136,7 +136,7 @@ def query_end_time(job: str) -> float | None:
     command = ["squeue", "--noheader", f"--jobs={job}", "--format=%e"]
     environment = {**os.environ, "SLURM_TIME_FORMAT": "%s"}
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             command,
             env=environment,
             capture_output=True,
@@ -147,7 +147,7 @@ def query_end_time(job: str) -> float | None:
         )
     except (OSError, subprocess.TimeoutExpired):
         return None
-    text = done.stdout.strip()
+    text = process.stdout.strip()
     return float(text) if text.isdecimal() else math.inf if text else None
 
 
@@ -157,7 +157,7 @@ def requeue(environment: Mapping[str, str]) -> str | None:
     if job is None:
         return "this is not a Slurm job"
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             ["scontrol", "requeue", job],
             capture_output=True,
             text=True,
@@ -167,7 +167,7 @@ def requeue(environment: Mapping[str, str]) -> str | None:
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         return f"scontrol requeue {job}: {error}"
-    return done.stderr.strip() or None if done.returncode else None
+    return process.stderr.strip() or None if process.returncode else None
 
 
 class AllocationEndTimes:
@@ -184,7 +184,7 @@ class AllocationEndTimes:
         """For each Slurm job id: when to ask Slurm again, and the end time that it last gave. End times from
         our own job records are never cached, because any job can claim any Slurm job id.
         """
-        self._minute = self._waited = 0.0
+        self._window_start = self._waited = 0.0
         """The start of the current one-minute window, in which the time spent waiting for squeue is summed.
         That sum is capped, so that many jobs do not multiply the delay of the caller's polling loop.
         """
@@ -199,14 +199,16 @@ class AllocationEndTimes:
         if not _is_well_formed("SLURM_JOB_ID", job):
             return recorded_end
         now = self._clock()
-        if not 0 <= now - self._minute < _SOONEST:
-            self._minute = now
+        if not 0 <= now - self._window_start < _MIN_REQUERY_SECONDS:
+            self._window_start = now
             self._waited = 0.0
-            self._known = {key: known for key, known in self._known.items() if known[0] > now - _LATEST}
-        again, answer = self._known.get(job, (now, None))
-        if now >= again and self._waited < _ANSWER_SECONDS:
-            answer = self._ask(job) or answer
+            self._known = {
+                key: known for key, known in self._known.items() if known[0] > now - _MAX_REQUERY_SECONDS
+            }
+        ask_again_at, end = self._known.get(job, (now, None))
+        if now >= ask_again_at and self._waited < _ANSWER_SECONDS:
+            end = self._ask(job) or end
             self._waited += self._clock() - now
-            left = _SOONEST if answer is None else (answer - now) * _REQUERY_FRACTION
-            self._known[job] = now + min(max(left, _SOONEST), _LATEST), answer
-        return None if answer == math.inf else answer or recorded_end
+            interval = _MIN_REQUERY_SECONDS if end is None else (end - now) * _REQUERY_FRACTION
+            self._known[job] = now + min(max(interval, _MIN_REQUERY_SECONDS), _MAX_REQUERY_SECONDS), end
+        return None if end == math.inf else end or recorded_end

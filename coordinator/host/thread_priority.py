@@ -94,6 +94,6 @@ def set_session_nice(nice: int) -> None:
 
 
 def _set_nice(thread: int) -> None:
-    usual = os.getpriority(os.PRIO_PROCESS, os.getpid())
+    process_nice = os.getpriority(os.PRIO_PROCESS, os.getpid())
     with suppress(OSError):  # it has exited, or may not lower its nice value
-        os.setpriority(os.PRIO_PROCESS, thread, usual if _job_waits else max(usual, NICE))
+        os.setpriority(os.PRIO_PROCESS, thread, process_nice if _job_waits else max(process_nice, NICE))

@@ -34,14 +34,14 @@ class UntrustedPathError(CwError):
     exit_code = ExitCode.NOT_PERMITTED
 
 
-def other_writers(seen: os.stat_result) -> str:
+def other_writers(status: os.stat_result) -> str:
     """Describe who can write a file or folder besides root and the caller. Return "" if nobody can."""
-    if seen.st_mode & stat.S_IWOTH:
+    if status.st_mode & stat.S_IWOTH:
         return "every user"
-    if is_foreign(seen):
-        return f"uid {seen.st_uid}"
-    own_group = seen.st_gid in (0, os.getgid()) or str(seen.st_gid) == os.environ.get("SUDO_GID")
-    return f"group {seen.st_gid}" if seen.st_mode & stat.S_IWGRP and not own_group else ""
+    if is_foreign(status):
+        return f"uid {status.st_uid}"
+    own_group = status.st_gid in (0, os.getgid()) or str(status.st_gid) == os.environ.get("SUDO_GID")
+    return f"group {status.st_gid}" if status.st_mode & stat.S_IWGRP and not own_group else ""
 
 
 @cache
@@ -57,17 +57,17 @@ def check_parents(path: Path) -> Path:
     :raises UntrustedPathError: one of the links is another user's.
     :raises OSError: the path leads nowhere.
     """
-    steps = list(_path_components(path))
-    for step in steps:
-        folder = step.parent.stat()
+    components = list(_path_components(path))
+    for component in components:
+        folder = component.parent.stat()
         sticky = folder.st_mode & stat.S_ISVTX and not is_foreign(folder)
         who = other_writers(folder)
-        if who and not sticky and not _read_only(step.parent):
+        if who and not sticky and not _read_only(component.parent):
             warn_once(
-                f"{who} can write {step.parent} and so replace {path}; keep it where only root can write"
+                f"{who} can write {component.parent} and so replace {path}; keep it where only root can write"
             )
             break
-    return steps[-1] if steps else path
+    return components[-1] if components else path
 
 
 def check_file(path: Path) -> None:
@@ -77,14 +77,19 @@ def check_file(path: Path) -> None:
     :raises UntrustedPathError: any user could have written it.
     :raises OSError: it does not exist.
     """
-    real = check_parents(path)
-    seen = real.stat()
-    if stat.S_ISCHR(seen.st_mode):  # /dev/null, a terminal
+    resolved = check_parents(path)
+    status = resolved.stat()
+    if stat.S_ISCHR(status.st_mode):  # /dev/null, a terminal
         return
-    if is_foreign(seen) and real.parent.stat().st_mode & stat.S_IWOTH:
-        raise UntrustedPathError(path=path, why=f"uid {seen.st_uid} put it in a folder open to every user")
-    if stat.S_ISREG(seen.st_mode) and seen.st_nlink and (who := other_writers(seen)) and not _read_only(real):
-        if seen.st_mode & stat.S_IWOTH:
+    if is_foreign(status) and resolved.parent.stat().st_mode & stat.S_IWOTH:
+        raise UntrustedPathError(path=path, why=f"uid {status.st_uid} put it in a folder open to every user")
+    if (
+        stat.S_ISREG(status.st_mode)
+        and status.st_nlink
+        and (who := other_writers(status))
+        and not _read_only(resolved)
+    ):
+        if status.st_mode & stat.S_IWOTH:
             raise UntrustedPathError(path=path, why="every user can write it")
         warn_once(f"{who} can write {path}, which root trusts; run `chown root` and `chmod go-w` on it")
 
@@ -105,19 +110,19 @@ def _read_only(path: Path) -> bool:
 
 def _path_components(path: Path) -> Iterator[Path]:
     """Yield every path that the kernel looks up to resolve `path` (path_resolution(7))."""
-    names = list(path.absolute().parts[::-1])
-    here = Path("/")
+    remaining_names = list(path.absolute().parts[::-1])
+    current = Path("/")
     links = 0
-    while names:
-        step = Path(os.path.normpath(here / names.pop()))
-        seen = step.lstat()
-        yield step
+    while remaining_names:
+        component = Path(os.path.normpath(current / remaining_names.pop()))
+        status = component.lstat()
+        yield component
         # Links in /proc, as for `<(command)`, are the kernel's and may have no path behind them.
-        if not stat.S_ISLNK(seen.st_mode) or step.is_relative_to("/proc"):
-            here = step
-        elif is_foreign(seen):
-            raise UntrustedPathError(path=path, why=f"{step} is a symbolic link of uid {seen.st_uid}")
+        if not stat.S_ISLNK(status.st_mode) or component.is_relative_to("/proc"):
+            current = component
+        elif is_foreign(status):
+            raise UntrustedPathError(path=path, why=f"{component} is a symbolic link of uid {status.st_uid}")
         elif (links := links + 1) > _MAX_SYMLINKS:
             raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
         else:
-            names += step.readlink().parts[::-1]
+            remaining_names += component.readlink().parts[::-1]

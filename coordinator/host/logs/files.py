@@ -47,22 +47,22 @@ class LogFile(NamedTuple):
 
         :param naming: only records that contain one of these texts count.
         """
-        data = b""
+        content = b""
         for name in (f"{self.name}.1", self.name):
             with (
                 suppress(FileNotFoundError),
                 os.fdopen(os.open(state_dir / FOLDER / name, os.O_RDONLY | _FLAGS), "rb") as file,
             ):
-                data += file.read()
+                content += file.read()
         words = [word.encode(errors="replace") for word in naming]
-        chosen: list[bytes] = []
-        for record in reversed(re.findall(_RECORD, data)):
+        records: list[bytes] = []
+        for record in reversed(re.findall(_RECORD, content)):
             if any(word in record for word in words):
                 most -= len(record)
                 if most < 0:
                     break
-                chosen.append(record)
-        return b"".join(reversed(chosen)).decode(errors="replace")
+                records.append(record)
+        return b"".join(reversed(records)).decode(errors="replace")
 
 
 def _rotate(path: Path, fd: int) -> None:

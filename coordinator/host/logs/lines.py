@@ -49,7 +49,9 @@ def one_line(text: str) -> str:
     """Escape line breaks, escape sequences and other control characters, and cut the text to a line."""
     shown = text[: LONGEST_LINE + 1]
     if not shown.isprintable():
-        shown = "".join(sign if sign.isprintable() else ascii(sign)[1:-1] for sign in shown)
+        shown = "".join(
+            character if character.isprintable() else ascii(character)[1:-1] for character in shown
+        )
     return shown if len(shown) <= LONGEST_LINE else f"{shown[:LONGEST_LINE]} [cut]"
 
 
@@ -68,21 +70,21 @@ def safe_line(text: str) -> str:
 
 def traceback_lines(error: BaseException) -> Iterator[str]:
     """Yield the tracebacks of an error and its causes, the oldest first. They show no variable's value."""
-    for link in reversed(_related(error)):
+    for exception in reversed(_related(error)):
         yield "Traceback (most recent call last):"
-        for frame in traceback.extract_tb(link.__traceback__, -MOST_FRAMES):
+        for frame in traceback.extract_tb(exception.__traceback__, -MOST_FRAMES):
             yield one_line(f'  File "{frame.filename}", line {frame.lineno}, in {frame.name}')
             if frame.line:
                 yield one_line(f"    {frame.line}")
-        yield f"{one_line(type(link).__name__)}: {safe_line(_text_of(link))}"
+        yield f"{one_line(type(exception).__name__)}: {safe_line(_text_of(exception))}"
 
 
 def _related(error: BaseException) -> list[BaseException]:
     related = [error]
-    for link in related:  # the list grows meanwhile
-        context = None if link.__suppress_context__ else link.__context__
-        members = link.exceptions if isinstance(link, BaseExceptionGroup) else ()
-        for other in (link.__cause__ or context, *members):
+    for exception in related:  # the list grows meanwhile
+        context = None if exception.__suppress_context__ else exception.__context__
+        members = exception.exceptions if isinstance(exception, BaseExceptionGroup) else ()
+        for other in (exception.__cause__ or context, *members):
             if other is not None and other not in related and len(related) < MOST_EXCEPTIONS:
                 related.append(other)
     return related
