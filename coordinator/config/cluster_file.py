@@ -41,7 +41,11 @@ _RANGE = re.compile(r"\[\s*\d+\s*[-,][-,\d\s]*\]")
 _PREFIX = re.compile(r"(/[A-Za-z0-9_.-]+)+")
 _NAMESPACE = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 _SERVER_KEYS = ("server", "authority", "token_file")
-_SERVER = re.compile(r"https://(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9_.-]+))(?::([0-9]{1,5}))?/?")
+_SERVER = re.compile(
+    r"https://(?:\[(?P<ipv6>[0-9A-Fa-f:.]+)\]|(?P<host>[A-Za-z0-9_.-]+))(?::(?P<port>[0-9]{1,5}))?/?"
+)
+_VALID_PORTS = range(1, 65536)
+_HTTPS_PORT = 443
 _SHOWN_CHARACTERS = 80
 
 
@@ -164,7 +168,7 @@ class ClusterFile:
 
 @lru_cache(maxsize=1)
 def _parse_once(data: bytes, path: Path) -> ClusterFile:
-    """A recovery reads the file dozens of times, and it may list thousands of nodes."""
+    """Parse with a cache: a recovery reads the file dozens of times, and it may list thousands of nodes."""
     return ClusterFile.parse(data, path)
 
 
@@ -189,9 +193,12 @@ class ClusterFileParser:
         self._check_schema(document)
         for key in document:
             if key not in _KEYS:
-                # Without its store, this machine would keep records that no other sees.
-                fatal = document.get("schema") == STORE_SCHEMA and "store" not in document
-                (self.errors if fatal else self.warnings).append(self._unknown_key("", key, _KEYS))
+                # The key may be a mistyped `store`. Without its store, this machine would keep records that
+                # no other sees.
+                lacks_store = document.get("schema") == STORE_SCHEMA and "store" not in document
+                mistakes = self.errors if lacks_store else self.warnings
+                mistakes.append(self._unknown_key("", key, _KEYS))
+
         authority, certificate, key_file = (self._tls_file(document, "", key) for key in _TLS_KEYS)
         nodes = self._nodes(document.get("nodes"))
         spares = witnesses = states = store = None
@@ -280,9 +287,8 @@ class ClusterFileParser:
 
     def _check_schema(self, document: Mapping[str, Any]) -> None:
         if "schema" not in document:
-            self.errors.append(
-                f'schema: is missing; write "{STORE_SCHEMA if "store" in document else SCHEMA}"'
-            )
+            schema = STORE_SCHEMA if "store" in document else SCHEMA
+            self.errors.append(f'schema: is missing; write "{schema}"')
         elif document["schema"] not in (SCHEMA, STORE_SCHEMA):
             self.errors.append(f"schema: {_shown(document['schema'])} is neither {SCHEMA} nor {STORE_SCHEMA}")
         elif "store" in document and document["schema"] == SCHEMA:
@@ -309,12 +315,17 @@ class ClusterFileParser:
         return value
 
     def _is_address(self, place: str, value: object, bad_ports: list[str]) -> bool:
-        """Return whether a value is HOST:PORT, and record the mistake if not."""
-        if not isinstance(value, str) or not (match := _ADDRESS.fullmatch(value)):
+        """Return whether a value is HOST:PORT, and record the mistake if not.
+
+        :param bad_ports: the list, of errors or of warnings, that gets a port which is out of range.
+        """
+        match = _ADDRESS.fullmatch(value) if isinstance(value, str) else None
+        if not match:
             self.errors.append(f"{place}: {_shown(value)} is not HOST:PORT")
             return False
-        if not 0 < int(match[2]) < 1 << 16:
-            bad_ports.append(f"{place}: the port {match[2]} is not between 1 and 65535")
+        _, port = match.groups()
+        if int(port) not in _VALID_PORTS:
+            bad_ports.append(f"{place}: the port {port} is not between 1 and 65535")
         return True
 
     def _names(self, key: str, value: object, nodes: Collection[str], mistakes: list[str]) -> tuple[str, ...]:
@@ -349,16 +360,19 @@ class ClusterFileParser:
     def _tls_file(self, mapping: Mapping[str, Any], key_prefix: str, key: str) -> Path:
         if key not in mapping:
             self.errors.append(f"{key_prefix}{key}: is missing; write the path of a PEM file")
-        elif path := self._path(key_prefix + key, mapping[key], self.errors):
-            self.tls_files[key_prefix + key] = path
-            return path
-        return Path()
+            return Path()
+        path = self._path(key_prefix + key, mapping[key], self.errors)
+        if not path:
+            return Path()
+        self.tls_files[key_prefix + key] = path
+        return path
 
     def _path(self, place: str, value: object, mistakes: list[str]) -> Path | None:
         try:
-            if not isinstance(value, str) or not value or b"\0" in value.encode(errors="surrogateescape"):
+            text = value if isinstance(value, str) else ""
+            if not text or b"\0" in text.encode(errors="surrogateescape"):
                 raise ValueError(f"{_shown(value)} is not a path")
-            return self.path.parent / given_path(value)
+            return self.path.parent / given_path(text)
         except ValueError as error:
             mistakes.append(f"{place}: {error}")
             return None
@@ -427,14 +441,16 @@ class ClusterFileParser:
     def _kubernetes_server(self, fields: Mapping[str, Any]) -> KubernetesServer | None:
         key_prefix = "store.kubernetes."
         url = fields["server"]
-        authority, token = (
-            self._path(key_prefix + key, fields[key], self.errors) for key in _SERVER_KEYS[1:]
-        )
+        authority = self._path(key_prefix + "authority", fields["authority"], self.errors)
+        token = self._path(key_prefix + "token_file", fields["token_file"], self.errors)
         match = _SERVER.fullmatch(url.strip()) if isinstance(url, str) else None
-        if not match or not 0 < (port := int(match[3] or 443)) < 1 << 16:
+        port = int(match["port"] or _HTTPS_PORT) if match else 0
+        if not match or port not in _VALID_PORTS:
             self.errors.append(f"{key_prefix}server: {_shown(url)} is not https://HOST:PORT")
             return None
-        return KubernetesServer(match[1] or match[2], port, authority, token) if authority and token else None
+        if not authority or not token:
+            return None
+        return KubernetesServer(match["ipv6"] or match["host"], port, authority, token)
 
     def _unknown_key(self, key_prefix: str, key: str, known: Collection[str]) -> str:
         return f"{key_prefix}{_word(key)}: there is no such key{self._suggestion(key, known)}"
@@ -457,7 +473,8 @@ def _syntax_error(error: JSONDecodeError) -> str:
         return "the file is empty"
     if after.startswith(("#", "//", "/*")):
         return "JSON has no comments"
-    if "trailing comma" in error.msg or (before.endswith(",") and after.startswith(("]", "}"))):
+    comma_precedes_bracket = before.endswith(",") and after.startswith(("]", "}"))
+    if "trailing comma" in error.msg or comma_precedes_bracket:
         return "JSON allows no comma before a closing bracket"
     return error.msg
 

@@ -45,7 +45,8 @@ class InputFileKind:
         :raises OSError: it is too large.
         """
         if len(data) > self.largest:
-            size = f"{self.largest >> 10} KiB" if self.largest % (1 << 20) else f"{self.largest >> 20} MiB"
+            is_whole_mib = self.largest % (1 << 20) == 0
+            size = f"{self.largest >> 20} MiB" if is_whole_mib else f"{self.largest >> 10} KiB"
             raise OSError(errno.EFBIG, f"is larger than {size}, the limit on the size of {self.name}")
         return data
 
@@ -69,6 +70,7 @@ def read_cluster_file(source: Path | bytes, mapping: Callable[[list[tuple[str, A
         document = json.loads(data, object_pairs_hook=mapping)
     except RecursionError:
         raise ValueError(TOO_DEEP) from None
+    # Go down level by level. A list or object that is left at the end is nested too deeply.
     level = [document]
     for _ in range(MAX_DEPTH):
         level = [inner for value in level for inner in _children(value)]
@@ -78,7 +80,11 @@ def read_cluster_file(source: Path | bytes, mapping: Callable[[list[tuple[str, A
 
 
 def _children(value: object) -> Iterable[Any]:
-    return value.values() if isinstance(value, dict) else value if isinstance(value, list) else ()
+    if isinstance(value, dict):
+        return value.values()
+    if isinstance(value, list):
+        return value
+    return ()
 
 
 def first_errors(mistakes: Iterable[str]) -> list[str]:

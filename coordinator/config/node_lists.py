@@ -13,8 +13,8 @@ MAX_HOSTS = 16384
 """The most names that a list may stand for. A mistyped range must not issue a million certificates."""
 TOO_MANY = f"it has more than {MAX_HOSTS} names, the limit on hosts in a list"
 _LONGEST_NAME = 255
-"""As in DNS. A range multiplies a name's memory."""
-_RANGE = re.compile(r"\s*([0-9]{1,9})\s*(?:-\s*([0-9]{1,9})\s*)?")
+"""As in DNS. The limit bounds memory, since a range makes many copies of a name."""
+_RANGE = re.compile(r"\s*(?P<first>[0-9]{1,9})\s*(?:-\s*(?P<last>[0-9]{1,9})\s*)?")
 
 
 def parse(text: str) -> list[str]:
@@ -35,9 +35,11 @@ def split(text: str) -> list[str]:
 
     :raises ValueError: the brackets don't match.
     """
-    text = text.replace("\ufeff", " ")
-    if re.search(r"[\[\]]", re.sub(r"\[[^\[\]]*\]", "", text)):
+    text = text.replace("\ufeff", " ")  # a byte order mark
+    outside_brackets = re.sub(r"\[[^\[\]]*\]", "", text)
+    if "[" in outside_brackets or "]" in outside_brackets:
         raise ValueError("its brackets don't match")
+    # An element is a run of whole brackets and of characters that don't separate.
     return re.findall(r"(?:\[[^\]]*\]|[^\s,\[])+", text)
 
 
@@ -47,23 +49,35 @@ def expand(pattern: str) -> list[str]:
 
     :raises ValueError: a range is malformed, or there are more than `MAX_HOSTS` names.
     """
+    # Literal texts and the contents of brackets alternate: "a[1-2]b" gives ["a", "1-2", "b"].
     parts = re.split(r"\[([^\]]*)\]", pattern)
-    ranges = [_ranges(part) for part in parts[1::2]]
-    if prod(sum(len(numbers) for numbers, _ in one) for one in ranges) > MAX_HOSTS:
+    literals = parts[::2]
+    brackets = [_ranges(part) for part in parts[1::2]]
+
+    # The limits are checked before any name is built.
+    counts = [sum(len(numbers) for numbers, _ in ranges) for ranges in brackets]
+    if prod(counts) > MAX_HOSTS:
         raise ValueError(TOO_MANY)
-    longest = sum(map(len, parts[::2])) + sum(max(width for _, width in own) for own in ranges)
-    if ranges and longest > _LONGEST_NAME:
+    widths = [max(width for _, width in ranges) for ranges in brackets]
+    name_length = sum(map(len, literals)) + sum(widths)
+    if brackets and name_length > _LONGEST_NAME:
         raise ValueError(f"its names have more than {_LONGEST_NAME} characters")
-    choices = [[part] for part in parts]
-    choices[1::2] = [[f"{n:0{width}}" for numbers, width in one for n in numbers] for one in ranges]
-    return ["".join(chosen) for chosen in product(*choices)]
+
+    choices = [[literals[0]]]
+    for ranges, literal in zip(brackets, literals[1:], strict=True):
+        choices.append([f"{number:0{width}}" for numbers, width in ranges for number in numbers])
+        choices.append([literal])
+    return ["".join(pieces) for pieces in product(*choices)]
 
 
 def _ranges(text: str) -> list[tuple[range, int]]:
-    found = []
+    """Parse the content of a bracket. Return each range, with the digits to which its numbers are padded."""
+    ranges = []
     for part in text.split(","):
         match = _RANGE.fullmatch(part)
-        if not match or int(match[1]) > int(match[2] or match[1]):
+        if not match or int(match["first"]) > int(match["last"] or match["first"]):
             raise ValueError(f"{part!r} is not a number or a rising range, such as 001-128")
-        found.append((range(int(match[1]), int(match[2] or match[1]) + 1), len(match[1])))
-    return found
+        first = match["first"]
+        last = match["last"] or first
+        ranges.append((range(int(first), int(last) + 1), len(first)))
+    return ranges

@@ -65,8 +65,9 @@ def configured_keys(settings: Settings, environment: Mapping[str, str] = os.envi
         keys.append(read_key_file(settings.key_file))
     if settings.passphrase_file is not None:
         keys.append(read_passphrase(settings.passphrase_file))
+    # The variable is often filled from a file, with that file's final newline.
     text = environment.get(PASSPHRASE_VARIABLE, "").rstrip("\r\n")
-    if text:  # such secrets often come from files
+    if text:
         keys.append(Passphrase(os.fsencode(text), PASSPHRASE_VARIABLE))
     return keys
 

@@ -1,6 +1,7 @@
 """Settings: /etc/cw-snapshot/config.yaml, then CW_SNAPSHOT_* variables, then flags.
 
-Secrets never come from argv. Every command reads the settings, so they are a plain dataclass.
+Secrets never come from argv. Every command reads the settings, so they are a plain dataclass, which is quick
+to import.
 """
 
 from __future__ import annotations
@@ -70,8 +71,10 @@ def parse_duration(text: Any, longest: timedelta = _LONGEST) -> timedelta:
         raise ValueError(
             f"{text!r} is not a duration such as 500ms, 5s, 2m or 7d{_suggest_duration(str(text).strip())}"
         )
-    unit = match[2] if match[2] in _UNIT_SECONDS else match[2][0]
-    seconds = float(match[1]) * _UNIT_SECONDS[unit]
+    number, unit = match.groups()
+    if unit not in _UNIT_SECONDS:
+        unit = unit[0]  # a word, such as "days"
+    seconds = float(number) * _UNIT_SECONDS[unit]
     if seconds > longest.total_seconds():
         raise ValueError(f"{text!r} is longer than {longest.days} days")
     return timedelta(seconds=seconds)
@@ -91,7 +94,8 @@ def _suggest_duration(text: str) -> str:
         return f"; write {minutes} for hours and minutes, {seconds} for minutes and seconds"
     parts = re.findall(r"(\d{1,9})\s*(d|h|m|s)", text)
     if len(parts) > 1 and re.fullmatch(r"(\d{1,9}\s*[dhms]\s*)+", text):
-        return f"; write {_in_one_unit(sum(int(count) * _UNIT_SECONDS[unit] for count, unit in parts))}"
+        total_seconds = sum(int(count) * _UNIT_SECONDS[unit] for count, unit in parts)
+        return f"; write {_in_one_unit(total_seconds)}"
     return ""
 
 
@@ -121,7 +125,8 @@ def parse_size(text: Any) -> int:
     match = _SIZE.fullmatch(str(text).strip())
     if not match:
         raise ValueError(f"{text!r} is not a size such as 512M or 2G")
-    size = float(match.group(1)) * 1024 ** _SIZE_STEPS.index(match.group(2).upper())
+    number, unit = match.groups()
+    size = float(number) * 1024 ** _SIZE_STEPS.index(unit.upper())
     if size > _LARGEST:
         raise ValueError(f"{text!r} is larger than an exbibyte")
     return int(size)
@@ -156,7 +161,8 @@ def _parse_switch(text: Any) -> bool:
 
 def _parse_worker_size(text: Any) -> int:
     """Parse `page_worker_size`. A forgotten unit would start a process for every small file."""
-    if 0 < (size := parse_size(text)) < 1 << 20:
+    size = parse_size(text)
+    if 0 < size < 1 << 20:
         raise ValueError(f"{text!r} is less than 1M; give a unit, as in 2G, or 0 to turn this off")
     return size
 
@@ -174,7 +180,8 @@ def _words(raw_value: Any) -> tuple[str, ...]:
 
 
 def _parse_owners(raw_value: Any) -> tuple[str, ...]:
-    for owner in (owners := _words(raw_value)):
+    owners = _words(raw_value)
+    for owner in owners:
         if not re.fullmatch(r"kubernetes:[a-z0-9-]{1,63}|uid:(0|[1-9][0-9]{0,9})", owner):
             raise ValueError(f"{owner!r} is neither kubernetes:NAMESPACE nor uid:NUMBER")
     return owners
@@ -359,7 +366,9 @@ class Settings:
             if isinstance(value, timedelta):
                 value = f"{value.total_seconds():f}"
             if isinstance(value, tuple):
-                value = ",".join(value) or ("none" if setting.name == "gpu_features" else "")
+                value = ",".join(value)
+                if setting.name == "gpu_features" and not value:
+                    value = "none"  # an empty text would mean `auto`
             if value is not None:
                 variables[_PREFIX + setting.name.upper()] = str(value)
         return variables
@@ -380,9 +389,12 @@ def _optional_path(text: Any) -> Path | None:
 
 def repository_address(text: Any) -> str:
     """Leave a URL unchanged; make a path absolute, for later commands in other folders."""
-    if is_mistyped_bucket(str(text)):  # as typed, so that it is refused when it is opened
-        return str(text)
-    return str(text) if not text or "://" in str(text) else str(_absolute(str(text)))
+    address = str(text)
+    if is_mistyped_bucket(address):  # it stays as typed, so that it is refused when it is opened
+        return address
+    if not text or "://" in address:
+        return address
+    return str(_absolute(address))
 
 
 _PARSERS: dict[str, Callable[[Any], Any]] = {
@@ -504,10 +516,10 @@ def _read_config(path: Path, *, required: bool) -> dict[str, tuple[Any, str]]:
     try:
         root, values = read_yaml(text)
     except YamlError as error:
-        evidence = [
-            ": ".join(map(str, [f"{path}:{line}" if line else path, *place, what]))
-            for line, place, what in error.mistakes
-        ]
+        evidence = []
+        for line, keys, what in error.mistakes:
+            location = f"{path}:{line}" if line else str(path)
+            evidence.append(": ".join([location, *map(str, keys), what]))
         raise SettingsError(evidence=evidence) from error
     if values is None:
         return {}

@@ -36,7 +36,11 @@ class _StrictLoader(yaml.SafeLoader):
 
     def __init__(self, text: str) -> None:
         super().__init__(text)
-        self._values = self._depth = self._deepest = 0
+        self._values = 0
+        """How many values the document has so far, with its aliases expanded."""
+        self._depth = 0
+        self._deepest = 0
+        """The greatest depth reached within the node that is being parsed."""
         self._sizes: dict[int, tuple[int, int]] = {}
         """For each fully parsed YAML node, by its `id()`: how many values it expands to, and how deeply they
         nest.
@@ -46,9 +50,12 @@ class _StrictLoader(yaml.SafeLoader):
         event: yaml.Event = self.peek_event()  # type: ignore[no-untyped-call]
         if isinstance(event, yaml.AliasEvent):
             node = super().compose_node(parent, index)
-            endless = (1, MAX_DEPTH + 1)  # an alias of its own parent
+            # A node without a size is still being parsed, so this alias is inside it and would nest for ever.
+            endless = (1, MAX_DEPTH + 1)
             self._count(event, *self._sizes.get(id(node), endless))
             return node
+
+        # Measure this node by itself, so that its aliases can be counted later.
         values_before = self._values
         deepest_before = self._deepest
         self._deepest = self._depth
@@ -66,7 +73,8 @@ class _StrictLoader(yaml.SafeLoader):
         self._deepest = max(self._deepest, self._depth + levels)
         if self._deepest > MAX_DEPTH or self._values > MAX_VALUES:
             what = TOO_DEEP if self._deepest > MAX_DEPTH else _TOO_MANY
-            raise YamlError([(event.start_mark.line + 1 if event.start_mark else None, (), what)])
+            line = event.start_mark.line + 1 if event.start_mark else None
+            raise YamlError([(line, (), what)])
 
 
 _StrictLoader.yaml_implicit_resolvers = {

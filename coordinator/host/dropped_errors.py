@@ -35,7 +35,7 @@ def dropping(*kinds: type[BaseException]) -> AbstractContextManager[None, bool]:
 
 
 def log_dropped(error: BaseException) -> None:
-    """Log an error that an `except` clause goes on without."""
+    """Log an error that an `except` clause has caught, and does not pass on."""
     # The first entry of the traceback is the function that has caught the error.
     trace = error.__traceback__
     assert trace is not None

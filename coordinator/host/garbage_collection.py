@@ -1,4 +1,4 @@
-"""How often a process that calls many nodes searches for garbage."""
+"""Makes Python's garbage collector run less often in a process that calls many nodes."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ _LARGE = 100_000
 
 
 def indented_json(document: object) -> str:
-    """Return `json.dumps(document, indent=1)`. That call is five times slower than one without `indent`."""
+    """Return `json.dumps(document, indent=1)`, but faster: `indent` makes that call five times slower."""
     compact = json.dumps(document)
     if len(compact) < _LARGE:
         return json.dumps(document, indent=1)

@@ -14,8 +14,10 @@ from typing import Any
 
 
 def compile_methods_lazily() -> None:
-    """Apply to all dataclasses of cw-snapshot that are defined from now on; those of libraries stay as they
-    are. It replaces a private function of the two releases, which get only security fixes.
+    """Make the methods lazy in all dataclasses of cw-snapshot that are defined from now on.
+
+    Libraries' dataclasses stay as they are. This replaces a private function of `dataclasses`, which is safe
+    because Python 3.11 and 3.12 get only security fixes.
     """
     if sys.version_info >= (3, 13):
         return
@@ -23,7 +25,8 @@ def compile_methods_lazily() -> None:
 
     def create_lazily(name: str, *source: Any, **scope: Any) -> Callable[..., Any]:
         compiled: Callable[[], Callable[..., Any]] = cache(lambda: create(name, *source, **scope))
-        if not (scope.get("globals") or {}).get("__name__", "").startswith("cw_snapshot."):
+        module_globals = scope.get("globals") or {}
+        if not module_globals.get("__name__", "").startswith("cw_snapshot."):
             return compiled()
 
         def method(*args: Any, **kwargs: Any) -> Any:

@@ -91,6 +91,17 @@ def is_secret_name(name: str) -> bool:
     return _SECRET_NAME.search(name) is not None
 
 
+def _is_worth_remembering(kind: str, value: str) -> bool:
+    """Return whether a hidden value is also to be hidden wherever else it appears."""
+    if len(value) < _MIN_KNOWN_LENGTH or HIDDEN in value:
+        return False
+    # A file's path is no secret, whatever its variable is called.
+    if value.startswith("/"):
+        return False
+    is_plain_url_path = kind == _URL_PATH and not re.search("[0-9A-Z]", value)
+    return not is_plain_url_path
+
+
 class Redactor:
     """Hides secrets, counts them, and remembers their values for :meth:`hide_known_secrets`."""
 
@@ -109,9 +120,7 @@ class Redactor:
 
     def _hide(self, kind: str, value: str) -> str:
         self.counts[kind] += 1
-        # Don't hide files elsewhere, whatever their variable is called, nor the plain words of a URL.
-        plain = value.startswith("/") or (kind == _URL_PATH and not re.search("[0-9A-Z]", value))
-        if len(value) >= _MIN_KNOWN_LENGTH and not plain and HIDDEN not in value:
+        if _is_worth_remembering(kind, value):
             self._known.add(value)
         return HIDDEN
 
@@ -134,7 +143,8 @@ class Redactor:
     def _named(self, word: str) -> str:
         """Redact one word of the form NAME=value. If the name looks secret, all after the `=` is hidden."""
         name, equals, value = word.partition("=")
-        if equals and is_secret_name(name) and not re.search(r"\s", name):
+        is_assignment = equals and not re.search(r"\s", name)
+        if is_assignment and is_secret_name(name):
             return f"{name}={self._hide('named value', value)}"
         return self.text(word)
 
@@ -143,13 +153,15 @@ class Redactor:
         redacted = []
         previous = ""
         for word in words:
-            if previous.startswith("-") and is_secret_name(previous) and not word.startswith("--"):
+            follows_secret_option = previous.startswith("-") and is_secret_name(previous)
+            if follows_secret_option and not word.startswith("--"):
                 redacted.append(self._hide("named value", word))
             elif previous in _USER_FLAGS and ":" in word:
                 user, _, password = word.partition(":")
                 redacted.append(f"{user}:{self._hide('named value', password)}")
             else:
                 redacted.append(self._named(word))
+            # An option with `=` has its value already, so the next word is not its value.
             previous = "" if "=" in word else word
         return redacted
 

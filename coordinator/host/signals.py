@@ -24,14 +24,17 @@ _deferred: list[int] = []
 """The signals that came too late to interrupt an operation, and have not been acted on."""
 
 _RECOVERY_SIGNAL = signal.SIGRTMIN + 1
-"""What a recovery sends to the command of a take or migration of its job. The first is a SIGTERM that says
-who sent it. Each further one also interrupts the cleanup, which may be waiting for the dead node.
+"""The signal that a recovery sends to the command of a take or migration of its job. The first one acts as a
+SIGTERM, and names the recovery in the error. Each further one also interrupts the cleanup, which may be
+waiting for the dead node.
 """
 _RECOVERY_PAUSES = (0.5, 1.0, 3.0)
 """Seconds that a command gets to end after each of those further signals."""
 _KILLED_SECONDS = 5.0
 _from_recovery: list[int] = []
+"""One entry for each `_RECOVERY_SIGNAL` that the current operation has received."""
 _entered: list[object] = []
+"""One entry for each :func:`interruptible` context that is open."""
 
 
 class InterruptedBySignalError(CwError):
@@ -131,7 +134,8 @@ def _on_recovery_signal(number: int, _: FrameType | None) -> None:
     _from_recovery.append(number)
     if len(_from_recovery) > 1:
         raise _interruption(signal.SIGTERM.name)
-    if signal.getsignal(signal.SIGTERM) is not _record:  # it is about this operation, so it is not deferred
+    # A deferred SIGTERM would hit the command's next operation, but this signal is only meant for this one.
+    if signal.getsignal(signal.SIGTERM) is not _record:
         signal.raise_signal(signal.SIGTERM)
 
 
@@ -145,7 +149,10 @@ def recovery_signals(pid: int, patience: float) -> list[tuple[int, float]]:
     steps: list[tuple[int, float]] = [(signal.SIGTERM, patience)]
     with suppress(OSError), Path(f"/proc/{pid}/status").open("rb") as status:
         fields = dict(line.split()[:2] for line in status if line.startswith((b"State:", b"SigCgt:")))
-        if int(fields.get(b"SigCgt:", b"0"), 16) >> (_RECOVERY_SIGNAL - 1) & 1 and fields[b"State:"] != b"T":
+        # SigCgt is a hexadecimal mask of the signals that have a handler, with signal 1 in bit 0 (proc(5)).
+        caught_mask = int(fields.get(b"SigCgt:", b"0"), 16)
+        has_handler = caught_mask & (1 << (_RECOVERY_SIGNAL - 1))
+        if has_handler and fields[b"State:"] != b"T":  # T is stopped
             steps = [(_RECOVERY_SIGNAL, seconds) for seconds in (patience, *_RECOVERY_PAUSES)]
     return [*steps, (signal.SIGKILL, _KILLED_SECONDS)]
 
@@ -180,7 +187,7 @@ def interruptible(spared: signal.Signals | None = None) -> Iterator[None]:
             under_nohup = number == signal.SIGHUP and old_handlers[number] is signal.SIG_IGN
             if number != spared and not under_nohup:
                 signal.signal(number, on_first_signal)
-        if _record in old_handlers.values():
+        if _record in old_handlers.values():  # an enclosing context has been deferring signals
             deliver_deferred()
         yield
     finally:

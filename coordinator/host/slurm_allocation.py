@@ -84,11 +84,15 @@ def with_allocation_labels(given: Mapping[str, str], environment: Mapping[str, s
     """Return a job's labels with those that describe its Slurm allocation (Slurm job id, partition and so on)
     set from `environment`. Such labels from an earlier allocation are dropped.
     """
-    ours = {label: value for label, name in _LABELS.items() if (value := _variable(environment, name))}
-    number = _slurm_job_id(environment)
-    if number:
-        ours[JOB_LABEL] = number
-    return {key: value for key, value in given.items() if key != JOB_LABEL and key not in _LABELS} | ours
+    labels = {key: value for key, value in given.items() if key != JOB_LABEL and key not in _LABELS}
+    for label, name in _LABELS.items():
+        value = _variable(environment, name)
+        if value:
+            labels[label] = value
+    job_id = _slurm_job_id(environment)
+    if job_id:
+        labels[JOB_LABEL] = job_id
+    return labels
 
 
 def _slurm_job_id(environment: Mapping[str, str]) -> str | None:
@@ -120,7 +124,8 @@ def step_daemon(pid: int | None = None) -> int | None:
     in none of the step's process groups, so Slurm tracks it only if it uses cgroups for that
     (ProctrackType=proctrack/cgroup).
     """
-    pid = pid or (caller_context.current.pid if caller_context.current else os.getpid())
+    if not pid:
+        pid = caller_context.current.pid if caller_context.current else os.getpid()
     for ancestor in procfs.ancestors(pid):
         with suppress(procfs.ProcessGoneError):
             if procfs.read_stat(ancestor).comm == "slurmstepd":
@@ -148,7 +153,10 @@ def query_end_time(job: str) -> float | None:
     except (OSError, subprocess.TimeoutExpired):
         return None
     text = process.stdout.strip()
-    return float(text) if text.isdecimal() else math.inf if text else None
+    if not text:
+        return None
+    # Without a time limit, squeue prints a word in place of the time.
+    return float(text) if text.isdecimal() else math.inf
 
 
 def requeue(environment: Mapping[str, str]) -> str | None:
@@ -167,7 +175,9 @@ def requeue(environment: Mapping[str, str]) -> str | None:
         )
     except (OSError, subprocess.TimeoutExpired) as error:
         return f"scontrol requeue {job}: {error}"
-    return process.stderr.strip() or None if process.returncode else None
+    if process.returncode == 0:
+        return None
+    return process.stderr.strip() or None
 
 
 class AllocationEndTimes:
@@ -184,7 +194,8 @@ class AllocationEndTimes:
         """For each Slurm job id: when to ask Slurm again, and the end time that it last gave. End times from
         our own job records are never cached, because any job can claim any Slurm job id.
         """
-        self._window_start = self._waited = 0.0
+        self._waited = 0.0
+        self._window_start = 0.0
         """The start of the current one-minute window, in which the time spent waiting for squeue is summed.
         That sum is capped, so that many jobs do not multiply the delay of the caller's polling loop.
         """
@@ -202,13 +213,20 @@ class AllocationEndTimes:
         if not 0 <= now - self._window_start < _MIN_REQUERY_SECONDS:
             self._window_start = now
             self._waited = 0.0
+            # Forget the jobs that nobody has asked about for long.
             self._known = {
-                key: known for key, known in self._known.items() if known[0] > now - _MAX_REQUERY_SECONDS
+                job_id: (due_at, end)
+                for job_id, (due_at, end) in self._known.items()
+                if due_at > now - _MAX_REQUERY_SECONDS
             }
+
         ask_again_at, end = self._known.get(job, (now, None))
         if now >= ask_again_at and self._waited < _ANSWER_SECONDS:
             end = self._ask(job) or end
             self._waited += self._clock() - now
             interval = _MIN_REQUERY_SECONDS if end is None else (end - now) * _REQUERY_FRACTION
-            self._known[job] = now + min(max(interval, _MIN_REQUERY_SECONDS), _MAX_REQUERY_SECONDS), end
-        return None if end == math.inf else end or recorded_end
+            interval = min(max(interval, _MIN_REQUERY_SECONDS), _MAX_REQUERY_SECONDS)
+            self._known[job] = (now + interval, end)
+        if end == math.inf:
+            return None
+        return end or recorded_end

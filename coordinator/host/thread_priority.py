@@ -1,4 +1,6 @@
-"""Background priority: beside a job that keeps all CPUs busy, storing its pages gets about a quarter of them.
+"""Lowers the priority of the threads that store a job's pages, so that the job keeps most of the CPU time.
+
+Beside a job that keeps all CPUs busy, those threads get about a quarter of them.
 
 A smaller share delays the snapshot, and its shadows cost ever more memory meanwhile. A thread that waits for
 a CPU may also hold the GIL, which the threads that watch the job's memory and listen for an abort need.

@@ -41,7 +41,9 @@ def other_writers(status: os.stat_result) -> str:
     if is_foreign(status):
         return f"uid {status.st_uid}"
     own_group = status.st_gid in (0, os.getgid()) or str(status.st_gid) == os.environ.get("SUDO_GID")
-    return f"group {status.st_gid}" if status.st_mode & stat.S_IWGRP and not own_group else ""
+    if status.st_mode & stat.S_IWGRP and not own_group:
+        return f"group {status.st_gid}"
+    return ""
 
 
 @cache
@@ -60,11 +62,14 @@ def check_parents(path: Path) -> Path:
     components = list(_path_components(path))
     for component in components:
         folder = component.parent.stat()
-        sticky = folder.st_mode & stat.S_ISVTX and not is_foreign(folder)
-        who = other_writers(folder)
-        if who and not sticky and not _read_only(component.parent):
+        # In a sticky folder, such as /tmp, only an entry's owner and the folder's can replace the entry.
+        if folder.st_mode & stat.S_ISVTX and not is_foreign(folder):
+            continue
+        writers = other_writers(folder)
+        if writers and not _read_only(component.parent):
             warn_once(
-                f"{who} can write {component.parent} and so replace {path}; keep it where only root can write"
+                f"{writers} can write {component.parent} and so replace {path}; "
+                "keep it where only root can write"
             )
             break
     return components[-1] if components else path
@@ -81,17 +86,19 @@ def check_file(path: Path) -> None:
     status = resolved.stat()
     if stat.S_ISCHR(status.st_mode):  # /dev/null, a terminal
         return
+    # Any user could have planted the file under this name.
     if is_foreign(status) and resolved.parent.stat().st_mode & stat.S_IWOTH:
         raise UntrustedPathError(path=path, why=f"uid {status.st_uid} put it in a folder open to every user")
-    if (
-        stat.S_ISREG(status.st_mode)
-        and status.st_nlink
-        and (who := other_writers(status))
-        and not _read_only(resolved)
-    ):
-        if status.st_mode & stat.S_IWOTH:
-            raise UntrustedPathError(path=path, why="every user can write it")
-        warn_once(f"{who} can write {path}, which root trusts; run `chown root` and `chmod go-w` on it")
+    # The mode matters only for a regular file that others can open by a name: no pipe, and no deleted file.
+    if not stat.S_ISREG(status.st_mode) or status.st_nlink == 0:
+        return
+    writers = other_writers(status)
+    if not writers or _read_only(resolved):
+        return
+    if status.st_mode & stat.S_IWOTH:
+        raise UntrustedPathError(path=path, why="every user can write it")
+    # A single other user or group may be the administrator's choice.
+    warn_once(f"{writers} can write {path}, which root trusts; run `chown root` and `chmod go-w` on it")
 
 
 def refuse_foreign_links(path: Path) -> None:
@@ -110,7 +117,7 @@ def _read_only(path: Path) -> bool:
 
 def _path_components(path: Path) -> Iterator[Path]:
     """Yield every path that the kernel looks up to resolve `path` (path_resolution(7))."""
-    remaining_names = list(path.absolute().parts[::-1])
+    remaining_names = list(path.absolute().parts[::-1])  # a stack, with the next name last
     current = Path("/")
     links = 0
     while remaining_names:
@@ -120,9 +127,11 @@ def _path_components(path: Path) -> Iterator[Path]:
         # Links in /proc, as for `<(command)`, are the kernel's and may have no path behind them.
         if not stat.S_ISLNK(status.st_mode) or component.is_relative_to("/proc"):
             current = component
-        elif is_foreign(status):
+            continue
+        # Another user's link could lead root to any file.
+        if is_foreign(status):
             raise UntrustedPathError(path=path, why=f"{component} is a symbolic link of uid {status.st_uid}")
-        elif (links := links + 1) > _MAX_SYMLINKS:
+        links += 1
+        if links > _MAX_SYMLINKS:
             raise OSError(errno.ELOOP, os.strerror(errno.ELOOP), str(path))
-        else:
-            remaining_names += component.readlink().parts[::-1]
+        remaining_names += component.readlink().parts[::-1]

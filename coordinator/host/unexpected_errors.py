@@ -32,7 +32,8 @@ def log_unexpected(error: BaseException, *, file_only: bool = False) -> None:
         return
     file_only = file_only or isinstance(error, OSError)
     places = {"file"} if file_only else {"file", "stderr"}
-    if not places <= vars(error).get(_LOGGED, set()):
+    logged_places = vars(error).get(_LOGGED, set())
+    if not places.issubset(logged_places):
         vars(error)[_LOGGED] = places
         log.error(
             "unexpected %s", type(error).__name__, exc_info=error, extra=FILE_ONLY if file_only else None

@@ -15,6 +15,7 @@ from typing import NamedTuple
 FOLDER = "logs"
 _FLAGS = os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 _RECORD = rb"(?m)^\S.*\n(?: .*\n)*"
+"""Matches one record: a line that starts in column 0, and the indented lines after it."""
 
 
 class LogFile(NamedTuple):
@@ -34,7 +35,7 @@ class LogFile(NamedTuple):
             path.parent.mkdir(mode=0o700)
         fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | _FLAGS, 0o600)
         try:
-            # A process that is stopped while it rotates keeps the others from rotating.
+            # The size is capped, because a process that is stopped while it rotates keeps all from rotating.
             if os.fstat(fd).st_size < 2 * self.size:
                 os.write(fd, text.encode())
             if os.fstat(fd).st_size >= self.size:

@@ -77,12 +77,13 @@ class LogHandler(logging.Handler):
                 self._write(self._deferred.popleft())
 
     def _output_of(self, record: logging.LogRecord) -> _Output | None:
+        """Format a record. Return None if it has been repeated too often."""
         message = record.getMessage()
         error = record.exc_info[1] if record.exc_info else None
         if error is None:
             left_out = self._lines.admit(hash((current_operation(), message)), runtime.monotonic())
         else:
-            # By the place alone, because the text may differ each time.
+            # Tracebacks count as repeats by their frames alone, because the text may differ each time.
             frames = tuple((frame.f_code, line) for frame, line in traceback.walk_tb(error.__traceback__))
             left_out = self._tracebacks.admit(hash((type(error), frames)), runtime.monotonic())
         if left_out is None:
@@ -113,7 +114,8 @@ class LogHandler(logging.Handler):
                     stream.flush()
         if self.state_dir is None:
             return
-        for log in (files.ERRORS, files.EVERYTHING) if output.level >= logging.ERROR else (files.EVERYTHING,):
+        logs = (files.ERRORS, files.EVERYTHING) if output.level >= logging.ERROR else (files.EVERYTHING,)
+        for log in logs:
             with suppress(OSError):
                 log.append(self.state_dir, output.stored)
 

@@ -20,7 +20,7 @@ LONGEST_LINE = 2000
 """In characters."""
 MOST_FRAMES = 40
 MOST_EXCEPTIONS = 5
-"""Of a chain of causes, or of a group."""
+"""How many exceptions of a chain of causes, or of a group, are shown."""
 _SEARCHED = 8 * LONGEST_LINE
 """How much of a text is searched for secrets. It exceeds what is shown, so that a secret is seen whole."""
 _KEY_MATERIAL = r"""\bb'(?:[^'\\]|\\.)*'?|\bb"(?:[^"\\]|\\.)*"?|[0-9a-fA-F]{32,}"""
@@ -80,12 +80,15 @@ def traceback_lines(error: BaseException) -> Iterator[str]:
 
 
 def _related(error: BaseException) -> list[BaseException]:
+    """Return an error, its causes, and the members of exception groups, breadth first."""
     related = [error]
     for exception in related:  # the list grows meanwhile
         context = None if exception.__suppress_context__ else exception.__context__
         members = exception.exceptions if isinstance(exception, BaseExceptionGroup) else ()
         for other in (exception.__cause__ or context, *members):
-            if other is not None and other not in related and len(related) < MOST_EXCEPTIONS:
+            if other is None or other in related:
+                continue
+            if len(related) < MOST_EXCEPTIONS:
                 related.append(other)
     return related
 

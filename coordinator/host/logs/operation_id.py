@@ -13,7 +13,8 @@ _of_process: list[str] = []
 
 def current_operation() -> str:
     """Return the id of the operation that this thread works for, or ""."""
-    return _of_thread.get() or "".join(_of_process[-1:])
+    innermost = _of_process[-1:]  # a slice, since another thread may empty the list at any time
+    return _of_thread.get() or "".join(innermost)
 
 
 def set_thread_operation(operation: str) -> None:

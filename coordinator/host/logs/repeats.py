@@ -30,7 +30,8 @@ class RepeatLimit:
             left_out = max(0, period.count - self._most)
             period = _Period(now)
         period.count += 1
-        self._periods[key] = period  # last, so that the key that was not seen for longest is first
+        # The dictionary is in the order of last use, so its first key is the one to evict.
+        self._periods[key] = period
         if len(self._periods) > _MOST_KEYS:
             del self._periods[next(iter(self._periods))]
         return left_out if period.count <= self._most else None

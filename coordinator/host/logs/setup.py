@@ -40,8 +40,10 @@ def set_up_logging(
     handler.stream = stream or handler.stream
     handler.setLevel(LEVELS.get(level, logging.WARNING))
     logging.root.addHandler(handler)  # asyncio and gRPC log what escapes from our tasks and handlers
+    # NOTSET leaves the level to the root logger, whose default is `warning`.
+    logger_level = handler.level if handler.level < logging.WARNING else logging.NOTSET
     for name in OUR_LOGGERS:
-        logging.getLogger(name).setLevel(handler.level if handler.level < logging.WARNING else logging.NOTSET)
+        logging.getLogger(name).setLevel(logger_level)
     sys.excepthook = _log_uncaught
     threading.excepthook = _log_death_of_thread
 
