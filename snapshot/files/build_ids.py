@@ -73,23 +73,23 @@ class _ElfReader:
         """
         if start < 0 or size < 0 or start + size > self._size:
             return b""
-        data = os.pread(self._fd, size, start)
-        return data if len(data) == size else b""
+        content = os.pread(self._fd, size, start)
+        return content if len(content) == size else b""
 
     def build_id(self) -> str:
         magic = self._read(0, 5)
         layout = _LAYOUTS.get(magic[4]) if magic[:4] == b"\x7fELF" else None
         if layout is None or not (header := self._read(0, layout.header_bytes)):
             return ""
-        at, count = layout.segments.unpack(header)
-        for _ in range(count if at else 0):
-            entry = self._read(at, layout.segment.size)
+        offset, count = layout.segments.unpack(header)
+        for _ in range(count if offset else 0):
+            entry = self._read(offset, layout.segment.size)
             if not entry:
                 break
             kind, start, size = layout.segment.unpack(entry)
             if kind == _PT_NOTE and start and (found := self._find_note(start, size)):
                 return self._read_id(*found)
-            at += layout.segment.size
+            offset += layout.segment.size
         return ""
 
     def _find_note(self, start: int, size: int) -> tuple[int, int, int] | None:
@@ -98,21 +98,21 @@ class _ElfReader:
         """
         if size >> 63:  # in criu the end lies before the segment then
             return None
-        last = min(start + size, self._size - _NOTE.size)
-        notes = self._read(start, last + _NOTE.size - start)
-        at = 0
-        while at + _NOTE.size <= len(notes):
-            name_size, described, kind = _NOTE.unpack_from(notes, at)
+        last_note_offset = min(start + size, self._size - _NOTE.size)
+        notes = self._read(start, last_note_offset + _NOTE.size - start)
+        offset = 0
+        while offset + _NOTE.size <= len(notes):
+            name_size, description_size, kind = _NOTE.unpack_from(notes, offset)
             if kind == _NT_GNU_BUILD_ID:
-                return start + at, name_size, described
-            at += _NOTE.size + _padded(name_size) + _padded(described)
+                return start + offset, name_size, description_size
+            offset += _NOTE.size + _padded(name_size) + _padded(description_size)
         return None
 
-    def _read_id(self, note: int, name_size: int, size: int) -> str:
+    def _read_id(self, note_offset: int, name_size: int, size: int) -> str:
         if not 0 < size <= _MAX_ID_BYTES:
             return ""
-        found = self._read(note + _NOTE.size + _padded(name_size), size)
-        return found.ljust(_padded(size), b"\0").hex() if found else ""
+        id_bytes = self._read(note_offset + _NOTE.size + _padded(name_size), size)
+        return id_bytes.ljust(_padded(size), b"\0").hex() if id_bytes else ""
 
 
 def _padded(size: int) -> int:

@@ -102,38 +102,38 @@ class FileContents:
     def digest(self) -> str:
         """Return the BLAKE3 digest of the whole file, with holes read as zeros."""
         hasher = blake3()
-        at = 0
-        for start, data in [*self._parts, (self.size, b"")]:
-            while at < start:
-                zeros = _ZEROS[: start - at]
+        hashed_bytes = 0
+        for start, part in [*self._parts, (self.size, b"")]:
+            while hashed_bytes < start:
+                zeros = _ZEROS[: start - hashed_bytes]
                 hasher.update(zeros)
-                at += len(zeros)
-            hasher.update(data)
-            at += len(data)
+                hashed_bytes += len(zeros)
+            hasher.update(part)
+            hashed_bytes += len(part)
         return hasher.hexdigest()
 
     def runs(self) -> Runs:
         return [(start, -(-len(data) // STORED_PAGE) * STORED_PAGE) for start, data in self._parts]
 
     def read_into(self, start: int, buffer: memoryview) -> None:
-        done = 0
-        while done < len(buffer):
-            index = bisect_right(self._starts, start + done) - 1
-            first, data = self._parts[index]
-            part = memoryview(data)[start + done - first :][: len(buffer) - done]
+        filled = 0
+        while filled < len(buffer):
+            index = bisect_right(self._starts, start + filled) - 1
+            part_start, part_bytes = self._parts[index]
+            part = memoryview(part_bytes)[start + filled - part_start :][: len(buffer) - filled]
             if not part:  # the rest of a part's last page
                 end = self._starts[index + 1] - start if index + 1 < len(self._starts) else len(buffer)
-                part = memoryview(bytes(min(end, len(buffer)) - done))
-            buffer[done : done + len(part)] = part
-            done += len(part)
+                part = memoryview(bytes(min(end, len(buffer)) - filled))
+            buffer[filled : filled + len(part)] = part
+            filled += len(part)
 
     def finish(self) -> None:
         return
 
 
-def _next_data(fd: int, at: int) -> int | None:
+def _next_data(fd: int, offset: int) -> int | None:
     try:
-        return os.lseek(fd, at, os.SEEK_DATA)
+        return os.lseek(fd, offset, os.SEEK_DATA)
     except OSError as error:
         if error.errno == errno.ENXIO:  # only a hole is left
             return None
@@ -189,8 +189,8 @@ def writable_tmpfs_files(
     pid: int, descriptors: Sequence[OpenDescriptor], mappings: Sequence[Mapping]
 ) -> list[TmpfsFile]:
     """Return the tmpfs files that a running process can write, each one once. A take would copy them."""
-    base = procfs.PROC / str(pid)
-    found: dict[tuple[int, int], TmpfsFile] = {}
+    proc_folder = procfs.PROC / str(pid)
+    files: dict[tuple[int, int], TmpfsFile] = {}
     try:
         devices = tmpfs_devices(pid)
     except OSError:
@@ -198,19 +198,27 @@ def writable_tmpfs_files(
 
     def add(path: Path, where: str, mapped: bool) -> None:
         with suppress(OSError):  # closed or unmapped meanwhile
-            seen = path.stat()
-            if seen.st_dev in devices and stat.S_ISREG(seen.st_mode) and seen.st_nlink:
-                identity = seen.st_dev, seen.st_ino
-                made = TmpfsFile(identity, where, seen.st_size, 512 * seen.st_blocks, mapped)
-                found.setdefault(identity, made)
+            file_stat = path.stat()
+            if file_stat.st_dev in devices and stat.S_ISREG(file_stat.st_mode) and file_stat.st_nlink:
+                identity = file_stat.st_dev, file_stat.st_ino
+                file = TmpfsFile(identity, where, file_stat.st_size, 512 * file_stat.st_blocks, mapped)
+                files.setdefault(identity, file)
 
-    for m in mappings:
-        if not m.private and m.inode and m.name.startswith("/") and "w" in m.perms:
-            add(base / "map_files" / f"{m.start:x}-{m.end:x}", f"mapping {m.name}", True)
-    for d in descriptors:
-        if d.target.startswith("/") and not d.target.startswith(("/dev/null", "/proc/")):
+    for mapping in mappings:
+        if not mapping.private and mapping.inode and mapping.name.startswith("/") and "w" in mapping.perms:
+            add(
+                proc_folder / "map_files" / f"{mapping.start:x}-{mapping.end:x}",
+                f"mapping {mapping.name}",
+                True,
+            )
+    for descriptor in descriptors:
+        if descriptor.target.startswith("/") and not descriptor.target.startswith(("/dev/null", "/proc/")):
             with suppress(OSError, ValueError, IndexError):
-                info = (base / "fdinfo" / str(d.fd)).read_text()
+                info = (proc_folder / "fdinfo" / str(descriptor.fd)).read_text()
                 if int(info.partition("flags:")[2].split()[0], 8) & O_ACCMODE:
-                    add(base / "fd" / str(d.fd), f"fd {d.fd} -> {d.target}", False)
-    return list(found.values())
+                    add(
+                        proc_folder / "fd" / str(descriptor.fd),
+                        f"fd {descriptor.fd} -> {descriptor.target}",
+                        False,
+                    )
+    return list(files.values())

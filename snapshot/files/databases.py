@@ -47,7 +47,7 @@ def is_lock_table(record: FileRecord, paths: Collection[str], locked: Collection
     return (
         record.mapped
         and path in locked
-        and any(data in paths and path in _lock_tables(data) for data in candidates)
+        and any(database in paths and path in _lock_tables(database) for database in candidates)
     )
 
 
@@ -97,8 +97,10 @@ def is_written(record: FileRecord, files: Iterable[FileRecord], began: float) ->
     :param files: all the job's files.
     :param began: when the job started, in seconds since 1970.
     """
-    changed = [record]
+    data_files = [record]
     if is_manifest(record.path):
         folder = dirname(record.path)
-        changed = [r for r in files if r.path.endswith(_LEVELDB_TABLES) and dirname(r.path) == folder]
-    return any(r.size and r.mtime_ns / 1e9 >= began for r in changed)
+        data_files = [
+            file for file in files if file.path.endswith(_LEVELDB_TABLES) and dirname(file.path) == folder
+        ]
+    return any(file.size and file.mtime_ns / 1e9 >= began for file in data_files)

@@ -71,7 +71,7 @@ def build_name(files: Mapping[str, bytes]) -> str:
     """Return the name for a build of our libraries that consists of these files: a hash of their names and
     contents.
     """
-    lines = (f"{name} {blake3(data).hexdigest()}\n" for name, data in sorted(files.items()))
+    lines = (f"{name} {blake3(content).hexdigest()}\n" for name, content in sorted(files.items()))
     return blake3("".join(lines).encode()).hexdigest()
 
 
@@ -84,10 +84,10 @@ def _claimant(pid: int) -> str:
 
 
 def _link(path: Path, target: str) -> None:
-    new = path.with_name(f".{path.name}.new")
-    new.unlink(missing_ok=True)
-    new.symlink_to(target)
-    new.replace(path)
+    staged_link = path.with_name(f".{path.name}.new")
+    staged_link.unlink(missing_ok=True)
+    staged_link.symlink_to(target)
+    staged_link.replace(path)
 
 
 @contextmanager
@@ -175,9 +175,11 @@ class LibraryBuilds:
         with self._locked() as builds:
             self._remove_unused(builds, spared=build)
             if not (self._records / f"{build}.{_AGENT}").exists():
-                theirs = {c.name.partition(".")[0] for c in self._claims() if c.read_text() == owner}
-                if len(theirs - {build}) >= MAX_BUILDS_PER_OWNER:
-                    raise TooManyBuildsError(count=len(theirs), owner=owner)
+                owners_builds = {
+                    claim.name.partition(".")[0] for claim in self._claims() if claim.read_text() == owner
+                }
+                if len(owners_builds - {build}) >= MAX_BUILDS_PER_OWNER:
+                    raise TooManyBuildsError(count=len(owners_builds), owner=owner)
                 self._claim(build, pid, owner)
             else:
                 self._claim(build, pid)
@@ -198,8 +200,8 @@ class LibraryBuilds:
     def _claims(self) -> list[Path]:
         return list(self._records.glob("[0-9a-f]*.*"))
 
-    def _claim(self, build: str, pid: int, charged: str = "") -> None:
-        (self._records / f"{build}.{_claimant(pid)}").write_text(charged)
+    def _claim(self, build: str, pid: int, charged_owner: str = "") -> None:
+        (self._records / f"{build}.{_claimant(pid)}").write_text(charged_owner)
 
     def _has(self, build: str) -> bool:
         return build_name(_read(self._builds / build)) == build and (self._builds / build).is_dir()
@@ -210,9 +212,9 @@ class LibraryBuilds:
         for damaged in (_STAGING, build):
             shutil.rmtree(builds / damaged, ignore_errors=True)
         with real_folder(builds / _STAGING) as staging:
-            for name, data in files.items():
+            for name, content in files.items():
                 with (staging / name).open("xb") as file:
-                    file.write(data)
+                    file.write(content)
                     os.fchmod(file.fileno(), 0o755)
         (builds / _STAGING).rename(builds / build)
 

@@ -132,7 +132,11 @@ class FileRecord:
     def to_json(self) -> dict[str, Any]:
         # Older versions refuse a snapshot with a field that they don't know.
         left_out = () if self.settled else ("settled",)
-        return {f.name: getattr(self, f.name) for f in fields(self) if f.compare and f.name not in left_out}
+        return {
+            attribute.name: getattr(self, attribute.name)
+            for attribute in fields(self)
+            if attribute.compare and attribute.name not in left_out
+        }
 
     @classmethod
     def from_json(cls, data: dict[str, Any]) -> FileRecord:
@@ -162,7 +166,7 @@ def records_in_images(folder: Path) -> list[FileRecord]:
     opens for criu and passes to it as descriptors.
     """
     deleted = images.remapped(folder)
-    found = []
+    records = []
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
         if not entry.HasField("reg") or entry.id in deleted or entry.reg.ext:
             continue
@@ -173,10 +177,10 @@ def records_in_images(folder: Path) -> list[FileRecord]:
         if absolute(reg.name).startswith(KERNEL_FS_PREFIXES):
             continue
         build_id = b"".join(struct.pack("<I", word) for word in reg.build_id).hex()
-        found.append(
+        records.append(
             FileRecord(entry.id, absolute(reg.name), reg.flags, reg.pos, reg.size, mode, build_id=build_id)
         )
-    return found
+    return records
 
 
 def directories(folder: Path) -> list[str]:
@@ -185,8 +189,8 @@ def directories(folder: Path) -> list[str]:
     """
     deleted = images.remapped(folder)
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    found = (e.reg for e in entries if e.HasField("reg") and e.id not in deleted)
-    paths = {absolute(reg.name) for reg in found if stat.S_ISDIR(reg.mode)}
+    regs = (entry.reg for entry in entries if entry.HasField("reg") and entry.id not in deleted)
+    paths = {absolute(reg.name) for reg in regs if stat.S_ISDIR(reg.mode)}
     return sorted(path for path in paths if not path.startswith(KERNEL_FS_PREFIXES))
 
 
@@ -219,15 +223,18 @@ def is_volatile(path: str, tmpdirs: Collection[str] = ()) -> bool:
 
 def with_tmpdirs(records: Iterable[FileRecord], tmpdirs: Collection[str]) -> list[FileRecord]:
     """Return the records, with those marked that are temporary for a job with these `tmpdirs`."""
-    return [replace(r, in_tmpdir=True) if tmpdirs and is_volatile(r.path, tmpdirs) else r for r in records]
+    return [
+        replace(record, in_tmpdir=True) if tmpdirs and is_volatile(record.path, tmpdirs) else record
+        for record in records
+    ]
 
 
-def group_by_path(found: Iterable[FileRecord]) -> dict[str, list[FileRecord]]:
+def group_by_path(records: Iterable[FileRecord]) -> dict[str, list[FileRecord]]:
     """Group the records of a job's files by path. A file has one record for each time that the job
     opened it.
     """
     groups: dict[str, list[FileRecord]] = {}
-    for record in found:
+    for record in records:
         groups.setdefault(record.path, []).append(record)
     return groups
 
@@ -248,8 +255,8 @@ def primary_record(group: Sequence[FileRecord]) -> FileRecord:
     return first
 
 
-def primary_records(found: Iterable[FileRecord]) -> list[FileRecord]:
+def primary_records(records: Iterable[FileRecord]) -> list[FileRecord]:
     """Return one record for each file: of a file that is open several times, the one that decides how it is
     stored and restored (see :func:`primary_record`).
     """
-    return [primary_record(group) for group in group_by_path(found).values()]
+    return [primary_record(group) for group in group_by_path(records).values()]

@@ -18,8 +18,8 @@ class FileSink:
     """
 
     def __init__(self, target: Path | int, size: int) -> None:
-        new = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-        self.fd = os.dup(target) if isinstance(target, int) else os.open(target, new, 0o600)
+        create_flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+        self.fd = os.dup(target) if isinstance(target, int) else os.open(target, create_flags, 0o600)
         os.ftruncate(self.fd, size)
         self.whole = Destination(spans_of(0, size, 0), fd=self.fd)
 
@@ -39,26 +39,26 @@ def write_pieces(descriptor: int, pieces: Sequence[Piece]) -> None:
     """
     begin = end = 0
     parts: list[Buffer] = []
-    for offset, data in pieces:
+    for offset, piece in pieces:
         if parts and offset != end:
             write_parts(descriptor, begin, parts)
             parts = []
         if not parts:
             begin = end = offset
-        parts.append(data)
-        end += len(data)
+        parts.append(piece)
+        end += len(piece)
     write_parts(descriptor, begin, parts)
 
 
 def write_parts(descriptor: int, offset: int, parts: Sequence[Buffer]) -> None:
     """Write the buffers in `parts` to a file one after another, starting at `offset`."""
-    left = [memoryview(part) for part in parts]
+    views = [memoryview(part) for part in parts]
     first = 0
-    while first < len(left):
-        done = os.pwritev(descriptor, left[first : first + MOST_PARTS], offset)
-        offset += done
-        while first < len(left) and done >= len(left[first]):
-            done -= len(left[first])
+    while first < len(views):
+        written = os.pwritev(descriptor, views[first : first + MOST_PARTS], offset)
+        offset += written
+        while first < len(views) and written >= len(views[first]):
+            written -= len(views[first])
             first += 1
-        if done:
-            left[first] = left[first][done:]
+        if written:
+            views[first] = views[first][written:]

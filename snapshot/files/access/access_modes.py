@@ -30,7 +30,7 @@ GIVEN_VARIABLE = "CW_JOB_GIVEN_STREAMS"
 has opened as the job's stdin, stdout or stderr. The next take reads them there.
 """
 
-_BITS = {os.O_RDONLY: os.R_OK, os.O_WRONLY: os.W_OK}
+_ACCESS_BY_OPEN_MODE = {os.O_RDONLY: os.R_OK, os.O_WRONLY: os.W_OK}
 
 
 def of_flags(flags: int, *, mapped: bool = False) -> int:
@@ -41,7 +41,11 @@ def of_flags(flags: int, *, mapped: bool = False) -> int:
     """
     if mapped:
         return os.R_OK | os.W_OK
-    return os.F_OK if flags & os.O_PATH else _BITS.get(flags & images.O_ACCMODE, os.R_OK | os.W_OK)
+    return (
+        os.F_OK
+        if flags & os.O_PATH
+        else _ACCESS_BY_OPEN_MODE.get(flags & images.O_ACCMODE, os.R_OK | os.W_OK)
+    )
 
 
 def of_record(record: FileRecord) -> int:
@@ -52,19 +56,19 @@ def working_folder_ids(folder: Path) -> set[int]:
     """Return the ids, in criu's files.img, of the working directories and root directories of the job's
     processes.
     """
-    found = (fs for path in folder.glob("fs-*.img") for fs in images.load(path, "fs", "fs_entry"))
-    return {file_id for fs in found for file_id in (fs.cwd_id, fs.root_id)}
+    fs_entries = (fs for path in folder.glob("fs-*.img") for fs in images.load(path, "fs", "fs_entry"))
+    return {file_id for fs in fs_entries for file_id in (fs.cwd_id, fs.root_id)}
 
 
-def of_entry(reg: Any, working: Collection[int]) -> int:
+def of_entry(reg: Any, working_ids: Collection[int]) -> int:
     """Return the access (bits of access(2)) that the job needs to a file in criu's files.img.
 
     A working directory needs X_OK. It needs more only if it is also open as a descriptor, which shows in its
     open flags: a descriptor always has one set, if only O_LARGEFILE.
 
-    :param working: the file ids of the processes' working and root directories.
+    :param working_ids: the file ids of the processes' working and root directories.
     """
-    if reg.id in working:
+    if reg.id in working_ids:
         return os.X_OK | (of_flags(reg.flags) if reg.flags else 0)
     return of_flags(reg.flags)
 
@@ -91,18 +95,20 @@ def of_non_regular_files(folder: Path) -> dict[str, int]:
     access(2)) that the job needs to it.
     """
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    made = made_by_criu(folder, entries)
-    working = working_folder_ids(folder)
-    found = dict[str, int]()
+    created_ids = made_by_criu(folder, entries)
+    working_ids = working_folder_ids(folder)
+    access_by_path = dict[str, int]()
     for entry in entries:
         uses = [(os.fsdecode(watch.f_handle.path), os.R_OK) for watch in entry.ify.wd]
         reg = entry.reg
-        if reg.mode and not (stat.S_ISREG(reg.mode) or stat.S_ISLNK(reg.mode) or reg.ext or entry.id in made):
-            uses.append((absolute(reg.name), of_entry(reg, working)))
-        for path, wanted in uses:
+        if reg.mode and not (
+            stat.S_ISREG(reg.mode) or stat.S_ISLNK(reg.mode) or reg.ext or entry.id in created_ids
+        ):
+            uses.append((absolute(reg.name), of_entry(reg, working_ids)))
+        for path, access_bits in uses:
             if path and not path.startswith(KERNEL_FS_PREFIXES):
-                found[path] = found.get(path, 0) | wanted
-    return found
+                access_by_path[path] = access_by_path.get(path, 0) | access_bits
+    return access_by_path
 
 
 def given_streams(stdio: Mapping[str, str], init: list[str] | None, inherited: str) -> list[str]:
@@ -117,11 +123,11 @@ def given_streams(stdio: Mapping[str, str], init: list[str] | None, inherited: s
     """
     if init is None:
         return sorted({path for path in stdio.values() if path.startswith("/")})
-    before: list[str] = []
+    inherited_paths: list[str] = []
     with suppress(ValueError):  # the variables of a cw-init that `run` has started are the job's
-        before = json.loads(inherited) if init[1:2] == ["restore"] else []
+        inherited_paths = json.loads(inherited) if init[1:2] == ["restore"] else []
     options = (word.partition("=") for word in init[: init.index("--") if "--" in init else 0])
-    return sorted({*before, *(path for name, _, path in options if name in ("--stdin", "--stdout"))})
+    return sorted({*inherited_paths, *(path for name, _, path in options if name in ("--stdin", "--stdout"))})
 
 
 def given_streams_in_metadata(metadata: Mapping[str, Any], *, by_pid: bool) -> list[str]:

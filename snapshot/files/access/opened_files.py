@@ -48,46 +48,46 @@ class OpenedFiles:
         self._access = access
         self._folder = folder
         self._records = {record.id: record for record in records}
-        self._exposed: dict[int, str] = {}
+        self._redirectable_paths: dict[int, str] = {}
         """The paths that a user could point at another file during the restore, by criu's file id. Symbolic
         links that belong to root are resolved.
         """
-        self._named: dict[int, str] = {}
+        self._recheck_access_paths: dict[int, str] = {}
         """The paths of the files whose permissions are checked again after criu has opened them, by criu's
         file id.
         """
-        self._reached: dict[tuple[int, int, int], tuple[int, int]] = {}
+        self._checked_before: dict[tuple[int, int, int], tuple[int, int]] = {}
         """What we saw of each file that the job's owner could open before criu started: maps (criu's file id,
         device, inode) to (ctime, granted bits of access(2)). If both are the same after criu has opened the
         file, its permissions usually need no second check.
         """
-        self._inside: set[tuple[int, int, int]] = set()
+        self._verified_in_container: set[tuple[int, int, int]] = set()
         self._watches: dict[int, dict[int, str]] = {}
         entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-        self._fifos = {e.id: e.fifo.regf_id for e in entries if e.fifo.regf_id}
-        deleted = images.remapped(folder)
-        made = uses.made_by_criu(folder, entries)
-        plain = []
+        self._file_id_of_fifo = {entry.id: entry.fifo.regf_id for entry in entries if entry.fifo.regf_id}
+        deleted_ids = images.remapped(folder)
+        created_ids = uses.made_by_criu(folder, entries)
+        existing_files = []
         for entry in entries:
             if not entry.HasField("reg") or entry.reg.ext:
                 continue
             path = absolute(entry.reg.name)
             if access.sandbox:  # its user can mount any file of the host anywhere, also below /proc and /sys
-                self._named[entry.id] = path
+                self._recheck_access_paths[entry.id] = path
             if path.startswith(KERNEL_FS_PREFIXES):
                 continue
-            if entry.id in deleted:
-                self._check_name(str(Path(path).parent))
-            elif entry.id not in made:
-                plain.append(entry.reg)
-            elif exposed := self._check_name(path):
-                self._exposed[entry.id] = exposed
-        for place in from_images(folder, root):
-            if place.need is PathKind.SOCKET:
-                self._check_name(place.path)
-        working = uses.working_folder_ids(folder)
-        watching = self._watch_paths(entries) if access.who else []
-        access.call(lambda: self._check_names(plain, working, watching))
+            if entry.id in deleted_ids:
+                self._check_path(str(Path(path).parent))
+            elif entry.id not in created_ids:
+                existing_files.append(entry.reg)
+            elif exposed := self._check_path(path):
+                self._redirectable_paths[entry.id] = exposed
+        for required in from_images(folder, root):
+            if required.need is PathKind.SOCKET:
+                self._check_path(required.path)
+        working_ids = uses.working_folder_ids(folder)
+        watches = self._watch_paths(entries) if access.who else []
+        access.call(lambda: self._check_paths(existing_files, working_ids, watches))
 
     def _watch_paths(self, entries: Iterable[Any]) -> list[tuple[int, int, str]]:
         """Return, for each inotify watch whose path the job's owner must be able to read, criu's id of the
@@ -98,51 +98,54 @@ class OpenedFiles:
         number is given as 0, which matches no watch, because criu may put the watch on a deleted file of the
         job's instead.
         """
-        found = []
+        watches = []
         for entry in entries:
             for watch in entry.ify.wd:
                 path = os.fsdecode(watch.f_handle.path)
                 if not path.startswith((*KERNEL_FS_PREFIXES, f"{self._folder}/", SUBSTITUTE_PREFIX)):
-                    found.append((entry.id, watch.wd, path))
+                    watches.append((entry.id, watch.wd, path))
                 elif self._access.sandbox and path.startswith(SUBSTITUTE_PREFIX):
-                    found.append((entry.id, 0, path))
-        return found
+                    watches.append((entry.id, 0, path))
+        return watches
 
-    def _check_names(
-        self, regs: Iterable[Any], working: set[int], watching: Iterable[tuple[int, int, str]]
+    def _check_paths(
+        self, regs: Iterable[Any], working_ids: set[int], watches: Iterable[tuple[int, int, str]]
     ) -> None:
         for reg in regs:
             path = absolute(reg.name)
             record = self._records.get(reg.id)
             if reg.flags & _LINK_ITSELF == _LINK_ITSELF and stat.S_ISLNK(reg.mode):
-                above = self._check_name(str(Path(path).parent), wanted=os.X_OK, always=True)
-                if above:
-                    self._exposed[reg.id] = str(Path(above, Path(path).name))
-                    self._named.pop(reg.id, None)  # a link has no permissions
+                parent = self._check_path(str(Path(path).parent), wanted=os.X_OK, always=True)
+                if parent:
+                    self._redirectable_paths[reg.id] = str(Path(parent, Path(path).name))
+                    self._recheck_access_paths.pop(reg.id, None)  # a link has no permissions
                 continue
-            wanted = uses.of_record(record) if record and record.mapped else uses.of_entry(reg, working)
-            exposed = self._check_name(path, reg.id, wanted)
-            if exposed:
-                self._exposed[reg.id] = exposed
+            wanted = uses.of_record(record) if record and record.mapped else uses.of_entry(reg, working_ids)
+            resolved_path = self._check_path(path, reg.id, wanted)
+            if resolved_path:
+                self._redirectable_paths[reg.id] = resolved_path
                 if self._access.who:
-                    self._named[reg.id] = path
-        for file_id, number, path in watching:
-            if self._check_name(path, wanted=os.R_OK):
-                self._watches.setdefault(file_id, {})[number] = path
+                    self._recheck_access_paths[reg.id] = path
+        for file_id, wd, path in watches:
+            if self._check_path(path, wanted=os.R_OK):
+                self._watches.setdefault(file_id, {})[wd] = path
 
-    def _check_name(self, path: str, file_id: int = 0, wanted: int = os.F_OK, *, always: bool = False) -> str:
+    def _check_path(self, path: str, file_id: int = 0, wanted: int = os.F_OK, *, always: bool = False) -> str:
         """Raise `FilesDifferError` unless the job's owner may open a path with the `wanted` access. Returns
         the resolved path if it must be checked again after criu has opened it, because a user could redirect
         it meanwhile, or if `always`; else "".
         """
         try:
-            with self._access.hold(path, wanted, may_run=True) as held:
-                self._check_owner(file_id, held.stat)
-                self._reached[file_id, held.stat.st_dev, held.stat.st_ino] = held.stat.st_ctime_ns, wanted
+            with self._access.hold(path, wanted, may_run=True) as handle:
+                self._check_owner(file_id, handle.stat)
+                self._checked_before[file_id, handle.stat.st_dev, handle.stat.st_ino] = (
+                    handle.stat.st_ctime_ns,
+                    wanted,
+                )
                 if isinstance(self._root, ContainerRoot):
                     return "" if path.startswith(_TERMINALS) else path
-                if always or held.exposed or self._is_execute_only(held.fd, path, wanted):
-                    return os.readlink(held.path)
+                if always or handle.exposed or self._is_execute_only(handle.fd, path, wanted):
+                    return os.readlink(handle.path)
                 return ""
         except DeniedError as denied:
             raise _refusal(path, denied) from denied
@@ -161,9 +164,9 @@ class OpenedFiles:
             return True
         return False
 
-    def _check_owner(self, file_id: int, now: os.stat_result) -> None:
+    def _check_owner(self, file_id: int, file_stat: os.stat_result) -> None:
         record = self._records.get(file_id)
-        if record and (why := why_wrong_owner(record, now)):
+        if record and (why := why_wrong_owner(record, file_stat)):
             raise _refusal(record.path, why)
 
     def check(self, pids: Mapping[int, int]) -> None:
@@ -172,40 +175,45 @@ class OpenedFiles:
 
         :param pids: maps each process's pid in criu's images to its pid in this process's pid namespace.
         """
-        held: dict[tuple[int, int, int, int, bool], Path] = {}
-        watching: dict[int, str] = {}
-        for ns_pid, pid in pids.items() if self._exposed or self._named or self._watches else ():
+        links_to_recheck: dict[tuple[int, int, int, int, bool], Path] = {}
+        inotify_fdinfos: dict[int, str] = {}
+        for ns_pid, pid in (
+            pids.items() if self._redirectable_paths or self._recheck_access_paths or self._watches else ()
+        ):
             for file_id, name in self._links(ns_pid, pid) if images.has_memory(self._folder, ns_pid) else ():
                 if file_id in self._watches:
-                    watching[file_id] = procfs.fdinfo(pid, int(name.removeprefix("fd/")))
-                if file_id not in self._exposed and file_id not in self._named:
+                    inotify_fdinfos[file_id] = procfs.fdinfo(pid, int(name.removeprefix("fd/")))
+                if file_id not in self._redirectable_paths and file_id not in self._recheck_access_paths:
                     continue
                 link = procfs.PROC / str(pid) / name
-                now = link.stat()
-                path = self._exposed.get(file_id)
+                file_stat = link.stat()
+                path = self._redirectable_paths.get(file_id)
                 if path:
-                    self._check_opened(file_id, path, link, now)
-                if file_id in self._named:
-                    file = (file_id, now.st_dev, now.st_ino)
+                    self._check_opened(file_id, path, link, file_stat)
+                if file_id in self._recheck_access_paths:
+                    file = (file_id, file_stat.st_dev, file_stat.st_ino)
                     wanted = uses.of_link(link)
                     mapped = name.startswith("map_files/")
                     # A new file, mode or ACL shows in the change time. This runs in the pause of a migration.
-                    same = self._reached.get(file) == (now.st_ctime_ns, wanted)
-                    if not same or (now.st_mode & 0o111 and not mapped):
-                        held[(*file, wanted, mapped)] = link
-        if held or watching:
-            self._access.call(lambda: self._check_access(held, watching))
+                    same = self._checked_before.get(file) == (file_stat.st_ctime_ns, wanted)
+                    if not same or (file_stat.st_mode & 0o111 and not mapped):
+                        links_to_recheck[(*file, wanted, mapped)] = link
+        if links_to_recheck or inotify_fdinfos:
+            self._access.call(lambda: self._check_access(links_to_recheck, inotify_fdinfos))
 
-    def _check_opened(self, file_id: int, path: str, link: Path, now: os.stat_result) -> None:
+    def _check_opened(self, file_id: int, path: str, link: Path, file_stat: os.stat_result) -> None:
         opened = os.readlink(link)
         if opened != path:
             raise _refusal(path, f"the path led to {opened} during the restore")
-        self._check_owner(file_id, now)
-        if isinstance(self._root, ContainerRoot) and (file_id, now.st_dev, now.st_ino) not in self._inside:
-            why = self._why_not_inside(path, now)
+        self._check_owner(file_id, file_stat)
+        if (
+            isinstance(self._root, ContainerRoot)
+            and (file_id, file_stat.st_dev, file_stat.st_ino) not in self._verified_in_container
+        ):
+            why = self._why_not_inside(path, file_stat)
             if why:
                 raise _refusal(path, why)
-            self._inside.add((file_id, now.st_dev, now.st_ino))
+            self._verified_in_container.add((file_id, file_stat.st_dev, file_stat.st_ino))
 
     def _why_not_inside(self, path: str, opened: os.stat_result) -> str:
         """Return why an opened file is not the container's file at `path`, or "". Equal paths prove nothing:
@@ -220,20 +228,25 @@ class OpenedFiles:
         return "" if same else "the path led to another file during the restore"
 
     def _check_access(
-        self, held: Mapping[tuple[int, int, int, int, bool], Path], watching: Mapping[int, str]
+        self,
+        links_to_recheck: Mapping[tuple[int, int, int, int, bool], Path],
+        inotify_fdinfos: Mapping[int, str],
     ) -> None:
         """Check that the job's owner may open each file that criu has opened for the job. The check before
         criu started is not enough: even a file with the same inode number may be a new one.
         """
-        for (file_id, device, inode, wanted, mapped), link in held.items():
-            path = self._named[file_id]
+        for (file_id, device, inode, wanted, mapped), link in links_to_recheck.items():
+            path = self._recheck_access_paths[file_id]
             with as_ourselves():
                 fd = os.open(link, os.O_PATH | os.O_CLOEXEC)
             try:
                 self._access.require(fd, path, wanted, may_run=mapped)
-                if file_id in self._exposed and (file_id, device, inode) not in self._reached:
-                    with self._access.hold(path, os.F_OK) as named:
-                        if not os.path.samestat(named.stat, os.fstat(fd)):
+                if (
+                    file_id in self._redirectable_paths
+                    and (file_id, device, inode) not in self._checked_before
+                ):
+                    with self._access.hold(path, os.F_OK) as at_path:
+                        if not os.path.samestat(at_path.stat, os.fstat(fd)):
                             raise _refusal(path, "the path led to another file during the restore")
             except DeniedError as denied:
                 raise _refusal(path, denied) from denied
@@ -241,7 +254,7 @@ class OpenedFiles:
                 raise _refusal(path, f"the file can't be opened: {error.strerror}") from error
             finally:
                 os.close(fd)
-        for file_id, fdinfo in watching.items():
+        for file_id, fdinfo in inotify_fdinfos.items():
             lines = list(watch_checks.misplaced_watches(self._access, fdinfo, self._watches[file_id]))
             if lines:
                 raise FilesDifferError(count=len(lines), evidence=lines)
@@ -253,21 +266,22 @@ class OpenedFiles:
         (ids,) = images.load(self._folder / f"ids-{ns_pid}.img", "core", "task_kobj_ids_entry")
         table = self._folder / f"fdinfo-{ids.files_id}.img"
         if table.exists():
-            for one in images.load(table, "fdinfo", "fdinfo_entry"):
-                yield self._fifos.get(one.id, one.id), f"fd/{one.fd}"
+            for descriptor in images.load(table, "fdinfo", "fdinfo_entry"):
+                yield self._file_id_of_fifo.get(descriptor.id, descriptor.id), f"fd/{descriptor.fd}"
         (fs,) = images.load(self._folder / f"fs-{ns_pid}.img", "fs", "fs_entry")
         yield fs.cwd_id, "cwd"
-        if self._named.get(fs.root_id, "/") != "/":
+        if self._recheck_access_paths.get(fs.root_id, "/") != "/":
             yield fs.root_id, "root"
-        if self._named:
+        if self._recheck_access_paths:
             yield images.load(self._folder / f"mm-{ns_pid}.img", "mm", "mm_entry")[0].exe_file_id, "exe"
         of_files = images.VMA_FILE_PRIVATE | images.VMA_FILE_SHARED
         vmas = [
             v
             for v in images.vmas(self._folder, ns_pid)
-            if v.status & of_files and (v.file_id in self._exposed or v.file_id in self._named)
+            if v.status & of_files
+            and (v.file_id in self._redirectable_paths or v.file_id in self._recheck_access_paths)
         ]
         mappings = procfs.mappings(pid) if vmas else []
         for vma in vmas:  # the kernel may have merged neighbours
-            now = mappings[bisect_right(mappings, vma.start, key=lambda m: m.start) - 1]
-            yield vma.file_id, f"map_files/{now.start:x}-{now.end:x}"
+            file_stat = mappings[bisect_right(mappings, vma.start, key=lambda m: m.start) - 1]
+            yield vma.file_id, f"map_files/{file_stat.start:x}-{file_stat.end:x}"

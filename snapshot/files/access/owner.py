@@ -25,7 +25,7 @@ from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root, has_no
 from cw_snapshot.snapshot.kernel.access.trusted_paths import PathHandle, open_path
 
 _T = TypeVar("_T")
-_DENIED = (errno.EACCES, errno.EPERM, errno.EROFS)
+_DENIAL_ERRNOS = (errno.EACCES, errno.EPERM, errno.EROFS)
 _ACCESS_TEXT = {os.W_OK: " for writing", os.R_OK | os.W_OK: " for reading and writing"}
 
 
@@ -63,7 +63,7 @@ class OwnerAccess:
         elif uid and not trust:
             self.who = credentials.of_account(uid)
         self.given = frozenset(given)
-        self._log = {log, log.resolve()} if log else set()
+        self._log_paths = {log, log.resolve()} if log else set()
         self.carried: Collection[str] = ()
         """The paths of the files that the restore writes into a container from the snapshot. The job gets
         them whatever its owner's rights are.
@@ -83,16 +83,16 @@ class OwnerAccess:
         """
         with ExitStack() as stack:
             try:
-                held = stack.enter_context(open_path(path, self.root))
-                self._require(held.fd, wanted, may_run)
+                handle = stack.enter_context(open_path(path, self.root))
+                self._require(handle.fd, wanted, may_run)
             except OSError as error:
-                if error.errno not in _DENIED or self.who is None:
+                if error.errno not in _DENIAL_ERRNOS or self.who is None:
                     raise
                 if not self.is_supplied_by_root(path, wanted):
                     raise self._denied(f"open it{_ACCESS_TEXT.get(wanted & ~os.X_OK, '')}", error) from error
                 with as_ourselves():
-                    held = stack.enter_context(open_path(path, self.root))
-            yield held
+                    handle = stack.enter_context(open_path(path, self.root))
+            yield handle
 
     def require(self, fd: int, path: str, wanted: int, *, may_run: bool = False) -> None:
         """Raise :class:`DeniedError` unless the owner has the `wanted` access to the open file `fd`."""
@@ -107,17 +107,17 @@ class OwnerAccess:
             credentials.check_access(fd, wanted if self.who else os.F_OK)
         except PermissionError as error:
             assert self.who is not None
-            now = os.fstat(fd)
-            if error.errno == errno.EACCES and now.st_uid == self.who.uid:
+            file_stat = os.fstat(fd)
+            if error.errno == errno.EACCES and file_stat.st_uid == self.who.uid:
                 return  # such as a file created with mode 0400: its owner could change that
-            if not (may_run and wanted == os.R_OK and stat.S_ISREG(now.st_mode)):
+            if not (may_run and wanted == os.R_OK and stat.S_ISREG(file_stat.st_mode)):
                 raise
             credentials.check_access(fd, os.X_OK)
 
-    def _denied(self, what: str, error: OSError) -> DeniedError:
+    def _denied(self, action: str, error: OSError) -> DeniedError:
         assert self.who is not None
         fix = "give that user access" + ("" if self.sandbox else ", or have root use `restore --trust`")
-        return DeniedError(f"uid {self.who.uid} may not {what} ({error.strerror}); {fix}")
+        return DeniedError(f"uid {self.who.uid} may not {action} ({error.strerror}); {fix}")
 
     def is_supplied_by_root(self, path: str, wanted: int = os.W_OK) -> bool:
         """Return whether a file is one that root gave to the job, such as its log, its stdin or a copy of a
@@ -125,24 +125,26 @@ class OwnerAccess:
         """
         if self.who is None or self.sandbox:
             return False
-        if Path(path) in self._log or path in self.carried:
+        if Path(path) in self._log_paths or path in self.carried:
             return True
         with suppress(OSError), ExitStack() as stack:
             with as_ourselves():
-                held = stack.enter_context(open_path(path, self.root))
-            now, in_roots = held.stat, bool(held.above) and not os.fstat(held.above[-1]).st_uid
+                handle = stack.enter_context(open_path(path, self.root))
+            file_stat, in_roots = handle.stat, bool(handle.above) and not os.fstat(handle.above[-1]).st_uid
             if path in self.given:
-                return not now.st_uid or (in_roots and now.st_uid == self.who.uid)
-            if stat.S_ISDIR(now.st_mode):
+                return not file_stat.st_uid or (in_roots and file_stat.st_uid == self.who.uid)
+            if stat.S_ISDIR(file_stat.st_mode):
                 # After `run --user` in root's home: a working folder that it can't enter grants nothing.
-                return wanted == os.X_OK and not now.st_uid and not self._may_enter(held.fd)
-            ours = FileRecord(0, path, 0, 0, 0, now.st_mode, now.st_uid).is_own_binary or OLD_COPY.match(path)
+                return wanted == os.X_OK and not file_stat.st_uid and not self._may_enter(handle.fd)
+            ours = FileRecord(
+                0, path, 0, 0, 0, file_stat.st_mode, file_stat.st_uid
+            ).is_own_binary or OLD_COPY.match(path)
             return bool(ours) and in_roots and has_nodes_files(self.root) and not wanted & os.W_OK
         return False
 
-    def _may_enter(self, folder: int) -> bool:
+    def _may_enter(self, folder_fd: int) -> bool:
         with suppress(PermissionError):
-            credentials.check_access(folder, os.X_OK)
+            credentials.check_access(folder_fd, os.X_OK)
             return True
         return False
 
@@ -151,7 +153,7 @@ class OwnerAccess:
         not root's. Files in the state directory are left to root.
         """
         record = decision.record
-        above_log = any(Path(record.path) in log.parents for log in self._log)
+        above_log = any(Path(record.path) in log.parents for log in self._log_paths)
         launcher = decision.act is FileAction.REDIRECT and record.is_own_binary
         return self.who is None or not (above_log or launcher or self.is_supplied_by_root(record.path))
 
@@ -172,12 +174,14 @@ class OwnerAccess:
         """
         for folder in Path(path).parents if self.who else ():
             try:
-                with open_path(folder, self.root) as held:
-                    credentials.check_access(held.fd, os.W_OK | os.X_OK)
+                with open_path(folder, self.root) as handle:
+                    credentials.check_access(handle.fd, os.W_OK | os.X_OK)
             except FileNotFoundError:
                 continue
             except OSError as error:
-                return str(self._denied(f"create anything in {folder}", error)) * (error.errno in _DENIED)
+                return str(self._denied(f"create anything in {folder}", error)) * (
+                    error.errno in _DENIAL_ERRNOS
+                )
             break
         return ""
 

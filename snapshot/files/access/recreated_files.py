@@ -32,9 +32,9 @@ from cw_snapshot.snapshot.network.unix import diag
 from cw_snapshot.snapshot.network.unix.peer_images import EXTERNAL
 
 _INSTRUCTIONS = "as-user"
-_CHOWN = 1 << 0
+_CAP_CHOWN = 1 << 0
 """The bit of CAP_CHOWN (linux/capability.h)."""
-_TEMPORARY = ("/tmp", "/var/tmp", "/dev/shm")
+_TEMPORARY_FOLDERS = ("/tmp", "/var/tmp", "/dev/shm")
 
 
 class CriuStayedRootError(CwError):
@@ -49,7 +49,7 @@ class CriuStayedRootError(CwError):
     exit_code = ExitCode.REFUSED
 
 
-def _require_folder(path: str | Path, root: Root) -> None:
+def _require_writable_folder(path: str | Path, root: Root) -> None:
     with open_path(path, root) as folder:
         check_access(folder.fd, os.W_OK | os.X_OK)
 
@@ -70,14 +70,14 @@ def folders(folder: Path, uid: int) -> list[str]:
     """Return the folders in which a restore of criu's images in `folder` will bind a unix socket, or recreate
     a deleted file that belongs to user `uid`.
     """
-    numbers = ghosts.ghost_ids(folder)
-    found = []
+    ghost_ids = ghosts.ghost_ids(folder)
+    paths = []
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
-        if entry.id in numbers and ghosts.read_header(folder, numbers[entry.id]).uid == uid:
-            found.append(Path(absolute(entry.reg.name)))
+        if entry.id in ghost_ids and ghosts.read_header(folder, ghost_ids[entry.id]).uid == uid:
+            paths.append(Path(absolute(entry.reg.name)))
         elif entry.usk.HasField("file_perms") and not entry.usk.uflags & EXTERNAL:
-            found.append(Path("/", os.fsdecode(entry.usk.name_dir), diag.path_of(entry.usk.name)))
-    return sorted({str(path.parent) for path in found})
+            paths.append(Path("/", os.fsdecode(entry.usk.name_dir), diag.path_of(entry.usk.name)))
+    return sorted({str(path.parent) for path in paths})
 
 
 class RecreatedFiles:
@@ -93,12 +93,14 @@ class RecreatedFiles:
         self._folder = folder
         self._root = access.root
         self._who = access.who
-        self._token = f"cw-deleted.{secrets.token_hex(8)}"
+        self._fallback_name = f"cw-deleted.{secrets.token_hex(8)}"
         """The name of the temporary folder in which criu recreates, as root, the deleted files that the job's
         owner can't recreate. It is random, so that a forged snapshot can't name a path below it and have that
         created as root.
         """
-        self._spare = None if isinstance(self._root, ContainerRoot) else own.resolve() / self._token
+        self._fallback_folder = (
+            None if isinstance(self._root, ContainerRoot) else own.resolve() / self._fallback_name
+        )
 
     def adapt_images(self) -> None:
         """Edit the job's unix sockets and deleted files in criu's images so that the job's owner can create
@@ -111,59 +113,61 @@ class RecreatedFiles:
         for entry in entries:
             if entry.usk.HasField("file_perms"):
                 _assign_owner(entry.usk.file_perms, who)
-        numbers = ghosts.ghost_ids(self._folder)
-        by_ghost: dict[int, list[Any]] = {}
+        ghost_ids = ghosts.ghost_ids(self._folder)
+        regs_by_ghost: dict[int, list[Any]] = {}
         for entry in entries:
-            if entry.id in numbers and entry.HasField("reg"):
-                by_ghost.setdefault(numbers[entry.id], []).append(entry.reg)
-        for number, regs in by_ghost.items():
-            self._adapt_ghost(number, regs, who)
+            if entry.id in ghost_ids and entry.HasField("reg"):
+                regs_by_ghost.setdefault(ghost_ids[entry.id], []).append(entry.reg)
+        for ghost_id, regs in regs_by_ghost.items():
+            self._adapt_ghost(ghost_id, regs, who)
         images.store(self._folder / "files.img", entries)
 
-    def _adapt_ghost(self, number: int, regs: list[Any], who: Credentials) -> None:
+    def _adapt_ghost(self, ghost_id: int, regs: list[Any], who: Credentials) -> None:
         """Change a deleted file's owner, mode or path in criu's images so that the restore can recreate it.
         All its names change together, because criu links them to one file.
         """
-        ghost = ghosts.read_header(self._folder, number)
-        as_it_was = ghost.SerializeToString()
+        ghost = ghosts.read_header(self._folder, ghost_id)
+        original_header = ghost.SerializeToString()
         _assign_owner(ghost, who)
-        theirs = ghost.SerializeToString() == as_it_was
-        places = [self._creatable_path(absolute(reg.name), who, stat.S_ISDIR(ghost.mode)) for reg in regs]
-        if self._spare and not (theirs and all(places)):
-            self._spare.mkdir(0o700, exist_ok=True)
+        keeps_ownership = ghost.SerializeToString() == original_header
+        paths = [self._creatable_path(absolute(reg.name), who, stat.S_ISDIR(ghost.mode)) for reg in regs]
+        if self._fallback_folder and not (keeps_ownership and all(paths)):
+            self._fallback_folder.mkdir(0o700, exist_ok=True)
             for reg in regs:
-                above = self._spare / str(reg.id)
-                above.mkdir(0o700)
-                reg.name = str(above / _as_utf8(Path(absolute(reg.name)).name))
+                parent = self._fallback_folder / str(reg.id)
+                parent.mkdir(0o700)
+                reg.name = str(parent / _as_utf8(Path(absolute(reg.name)).name))
             return
-        if not all(places):  # criu sees no folder of ours in a container
+        if not all(paths):  # criu sees no folder of ours in a container
             usable = (
-                path for path in _TEMPORARY if self._creatable_path(f"{path}/{self._token}", who, False)
+                path
+                for path in _TEMPORARY_FOLDERS
+                if self._creatable_path(f"{path}/{self._fallback_name}", who, False)
             )
             folder = next(usable, "")
             if folder:
-                places = [f"{folder}/{self._token}.{reg.id}" for reg in regs]
+                paths = [f"{folder}/{self._fallback_name}.{reg.id}" for reg in regs]
                 ghost.mode &= ~(stat.S_IRWXG | stat.S_IRWXO)
-        changed = ghost.SerializeToString() != as_it_was
-        for reg, place in zip(regs, places, strict=True):
-            if place and place == _as_utf8(place):
-                reg.name = place
+        changed = ghost.SerializeToString() != original_header
+        for reg, new_path in zip(regs, paths, strict=True):
+            if new_path and new_path == _as_utf8(new_path):
+                reg.name = new_path
             if changed:
                 reg.ClearField("mode")
         if changed:
-            ghosts.replace_header(self._folder, number, ghost)
+            ghosts.replace_header(self._folder, ghost_id, ghost)
 
     def _creatable_path(self, name: str, who: Credentials, is_folder: bool) -> str:
         """Return the path at which the job's owner (`who`) can recreate the deleted file `name`; "" if they
         can't. Symbolic links that belong to root are resolved in it, since criu follows no links in a user's
         restore.
         """
-        above = ghosts.nearest_folder(Path(name), self._root)
+        parent = ghosts.nearest_folder(Path(name), self._root)
         try:
-            call_as(who, partial(_require_folder, above, self._root))
+            call_as(who, partial(_require_writable_folder, parent, self._root))
             if is_folder and exists(name, self._root):  # criu would take that one, and remove it
                 return ""
-            return str(Path(resolve(above, self._root), Path(name).relative_to(above)))
+            return str(Path(resolve(parent, self._root), Path(name).relative_to(parent)))
         except OSError:
             return ""
 
@@ -176,10 +180,13 @@ class RecreatedFiles:
         who = self._who
         if who is None:
             return
-        deleted = images.remapped(self._folder)
-        fields = [" ".join(map(str, (who.uid, who.gid, who.capabilities, *who.groups))), self._spare or ""]
+        deleted_ids = images.remapped(self._folder)
+        fields = [
+            " ".join(map(str, (who.uid, who.gid, who.capabilities, *who.groups))),
+            self._fallback_folder or "",
+        ]
         for entry in images.load(self._folder / "files.img", "fdinfo", "file_entry"):
-            if entry.id in deleted and entry.HasField("reg"):
+            if entry.id in deleted_ids and entry.HasField("reg"):
                 fields.append(entry.reg.name)
             elif name := entry.usk.name.partition(b"\0")[0]:
                 fields.append(name)
@@ -196,9 +203,9 @@ class RecreatedFiles:
         """Remove the temporary folder in which criu recreated those of the job's deleted files that the owner
         could not create in their own folders. Call it after criu has exited.
         """
-        if self._spare:
+        if self._fallback_folder:
             with suppress(OSError):
-                shutil.rmtree(self._spare)
+                shutil.rmtree(self._fallback_folder)
 
 
 def _assign_owner(perms: Any, who: Credentials) -> None:
@@ -206,7 +213,7 @@ def _assign_owner(perms: Any, who: Credentials) -> None:
     chown the file to with that user's own. If the group is replaced, it gets only the permissions of
     "others", so that nobody gains access.
     """
-    if who.capabilities & _CHOWN:
+    if who.capabilities & _CAP_CHOWN:
         return
     if perms.uid != who.uid:
         perms.uid, perms.mode = who.uid, perms.mode & ~stat.S_ISUID

@@ -26,23 +26,23 @@ def misplaced_watches(access: OwnerAccess, fdinfo: str, paths: Mapping[int, str]
     :param paths: the expected path of each watch, by its number (wd).
     """
     with as_ourselves():  # it would count against the owner's limits
-        ours = check(LIBC.inotify_init1(os.O_CLOEXEC), "inotify_init1")
+        inotify_fd = check(LIBC.inotify_init1(os.O_CLOEXEC), "inotify_init1")
     try:
-        for number, file in _WATCH.findall(fdinfo):
-            path = paths.get(int(number, 16))
+        for hex_wd, inode_and_device in _WATCH.findall(fdinfo):
+            path = paths.get(int(hex_wd, 16))
             if not path:
                 continue
             try:
-                with access.hold(path, os.R_OK) as held, as_ourselves():
-                    watch = LIBC.inotify_add_watch(ours, os.fsencode(held.path), _IN_DELETE_SELF)
-                    same = f" {file} " in procfs.fdinfo(os.getpid(), ours)
-                    LIBC.inotify_rm_watch(ours, watch)
+                with access.hold(path, os.R_OK) as handle, as_ourselves():
+                    watch = LIBC.inotify_add_watch(inotify_fd, os.fsencode(handle.path), _IN_DELETE_SELF)
+                    is_same_file = f" {inode_and_device} " in procfs.fdinfo(os.getpid(), inotify_fd)
+                    LIBC.inotify_rm_watch(inotify_fd, watch)
             except DeniedError as denied:
                 yield f"{path}: {denied}"
                 continue
             except OSError:
-                same = False
-            if not same:
+                is_same_file = False
+            if not is_same_file:
                 yield f"{path}: the path led to another file during the restore"
     finally:
-        os.close(ours)
+        os.close(inotify_fd)

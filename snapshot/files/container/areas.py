@@ -71,13 +71,13 @@ class WritableAreas:
 
     def _add_writable(self, point: str, mount: Mount, host: Sequence[Mount], *, overlay: bool) -> None:
         """Sort in a writable mount. One that the host has too is a volume, and outlasts the container."""
-        outside = [other.point for other in host if other.device == mount.device]
-        if any(_EMPTY_DIR in path for path in (outside if mount.kind == "tmpfs" else [mount.source])):
+        host_points = [other.point for other in host if other.device == mount.device]
+        if any(_EMPTY_DIR in path for path in (host_points if mount.kind == "tmpfs" else [mount.source])):
             is_wrapped_pods = WRAPPED_POD_MOUNT in self.points and mount.kind != "tmpfs"
             (self.carried if point in _STORED_EMPTY_DIRS or is_wrapped_pods else self.left_out).append(point)
         elif point == "/dev":
-            self.own_dev = _is_private(mount, outside)
-        elif _is_private(mount, outside) or (point == "/" and overlay):
+            self.own_dev = _is_private(mount, host_points)
+        elif _is_private(mount, host_points) or (point == "/" and overlay):
             self.carried.append(point)
         elif point == "/":
             self.left_out.append(point)
@@ -87,10 +87,10 @@ class WritableAreas:
         return innermost(path, self.points) in self.carried
 
 
-def _is_private(mount: Mount, outside: Collection[str]) -> bool:
-    if (mount.kind, mount.source) != ("tmpfs", "/") or _SHM in outside:
+def _is_private(mount: Mount, host_points: Collection[str]) -> bool:
+    if (mount.kind, mount.source) != ("tmpfs", "/") or _SHM in host_points:
         return False
-    return not outside or (mount.point == _SHM and any(map(_RUNTIME_SHM.search, outside)))
+    return not host_points or (mount.point == _SHM and any(map(_RUNTIME_SHM.search, host_points)))
 
 
 def of_container(root: ContainerRoot) -> WritableAreas:
@@ -104,13 +104,13 @@ def of_container(root: ContainerRoot) -> WritableAreas:
     areas = WritableAreas(mounts, host, overlay=root.upper is not None)
     devices = {mount.point: mount.device for mount in mounts}
 
-    def is_there(point: str) -> bool:
+    def is_visible(point: str) -> bool:
         """Return whether the file system mounted at `point` is still visible: a later mount may hide it."""
         with suppress(FileNotFoundError, NotADirectoryError, ForeignLinkError):
-            seen = stat_path(point, root)
-            same = devices[innermost(point, devices)] == seen.st_dev
-            return stat.S_ISDIR(seen.st_mode) and (same or point not in areas.in_memory)
+            point_stat = stat_path(point, root)
+            is_same_device = devices[innermost(point, devices)] == point_stat.st_dev
+            return stat.S_ISDIR(point_stat.st_mode) and (is_same_device or point not in areas.in_memory)
         return False
 
-    areas.carried = [point for point in areas.carried if is_there(point)]
+    areas.carried = [point for point in areas.carried if is_visible(point)]
     return areas

@@ -121,7 +121,7 @@ def streams_of(metadata: Mapping[str, Any]) -> set[str]:
     return {name for name, amount in ((LIST, summary.entries), (DATA, summary.bytes)) if amount}
 
 
-def encode(found: Iterable[tuple[ChangeEntry, FileContents | None]]) -> dict[str, FileContents]:
+def encode(changes: Iterable[tuple[ChangeEntry, FileContents | None]]) -> dict[str, FileContents]:
     """Encode the files that a container has written as two blobs: a list of their paths and attributes, and
     their concatenated contents. Returns those that are not empty, by the name under which the snapshot stores
     each.
@@ -133,15 +133,21 @@ def encode(found: Iterable[tuple[ChangeEntry, FileContents | None]]) -> dict[str
     parts = []
     end = 0
     names = [field.name for field in fields(ChangeEntry)]
-    for entry, content in found:
+    for entry, content in changes:
         extents = []
-        for offset, data in content.parts if content else ():
-            if data:
-                extents.append((offset, end, len(data)))
-                parts.append((end, data))
-                end += -(-len(data) // STORED_PAGE) * STORED_PAGE
-        values = {name: getattr(entry, name) for name in names} | {"extents": extents}
-        lines.append(json.dumps({k: v for k, v in values.items() if v}, separators=(",", ":")) + "\n")
+        for offset, part in content.parts if content else ():
+            if part:
+                extents.append((offset, end, len(part)))
+                parts.append((end, part))
+                end += -(-len(part) // STORED_PAGE) * STORED_PAGE
+        attributes = {name: getattr(entry, name) for name in names} | {"extents": extents}
+        lines.append(
+            json.dumps(
+                {name: attribute for name, attribute in attributes.items() if attribute},
+                separators=(",", ":"),
+            )
+            + "\n"
+        )
     text = "".join(lines).encode()
     streams = {LIST: FileContents([(0, text)], len(text)), DATA: FileContents(parts, end)}
     return {name: stream for name, stream in streams.items() if stream.size}
@@ -160,28 +166,28 @@ def decode(text: bytes, areas: Collection[str], data_bytes: int) -> dict[str, Ch
             entry = replace(
                 entry, type=ChangeType(entry.type), extents=tuple((a, b, c) for a, b, c in entry.extents)
             )
-            sound = _is_valid(entry, data_bytes) and _fits_earlier_entries(entry, entries, areas)
+            is_valid = _is_valid(entry, data_bytes) and _fits_earlier_entries(entry, entries, areas)
         except (ValueError, TypeError, RecursionError):
-            sound = False
-        if not sound:
+            is_valid = False
+        if not is_valid:
             raise ChangesUnreadableError(why=f"line {number} is malformed")
         entries[entry.path] = entry
     return entries
 
 
-def _is_text(found: object) -> bool:
+def _is_text(text: object) -> bool:
     try:
-        return isinstance(found, str) and "\0" not in found and os.fsdecode(os.fsencode(found)) == found
+        return isinstance(text, str) and "\0" not in text and os.fsdecode(os.fsencode(text)) == text
     except UnicodeError:
         return False
 
 
-def _is_path(found: Any) -> bool:
-    return _is_text(found) and found[:1] == "/" and found[:2] != "//" and os.path.normpath(found) == found
+def _is_path(path: Any) -> bool:
+    return _is_text(path) and path[:1] == "/" and path[:2] != "//" and os.path.normpath(path) == path
 
 
-def _in_range(most: int, *numbers: object) -> bool:
-    return all(type(number) is int and 0 <= number <= most for number in numbers)
+def _in_range(maximum: int, *numbers: object) -> bool:
+    return all(type(number) is int and 0 <= number <= maximum for number in numbers)
 
 
 def _is_valid(entry: ChangeEntry, data_bytes: int) -> bool:
@@ -203,12 +209,12 @@ def _is_valid(entry: ChangeEntry, data_bytes: int) -> bool:
 def _fits_earlier_entries(
     entry: ChangeEntry, earlier: Mapping[str, ChangeEntry], areas: Collection[str]
 ) -> bool:
-    def is_a(path: str, *types: ChangeType) -> bool:
+    def has_type(path: str, *types: ChangeType) -> bool:
         return path in earlier and earlier[path].type in types
 
     parent = entry.path.rpartition("/")[0] or "/"
     return (
         not (entry.path in earlier or entry.path in areas)
-        and (parent in areas or is_a(parent, *FOLDERS))
-        and (entry.type is not ChangeType.HARDLINK or is_a(entry.target, ChangeType.FILE))
+        and (parent in areas or has_type(parent, *FOLDERS))
+        and (entry.type is not ChangeType.HARDLINK or has_type(entry.target, ChangeType.FILE))
     )

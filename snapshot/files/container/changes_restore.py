@@ -41,8 +41,8 @@ from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, as_its_user
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 from cw_snapshot.snapshot.runtimes.injected_files import is_hook_folder
 
-_BEGUN = "trusted.cw-snapshot.begun"
-_RAN = "trusted.cw-snapshot.ran"
+_START_MARK = "trusted.cw-snapshot.begun"
+_JOB_RAN_MARK = "trusted.cw-snapshot.ran"
 _MAX_LISTED = 10
 _MAX_EXISTING = 500_000
 
@@ -69,10 +69,10 @@ class RestoredChanges:
         self._root = root
         self._policy = policy
         self._areas = of_container(root)
-        self._marked = _marked_folder(self._areas)
-        self._opened = ExitStack()
+        self._mark_folder = _marked_folder(self._areas)
+        self._open_mounts = ExitStack()
         self._writer: ChangeWriter | None = None
-        self._begun = 0
+        self._start_ns = 0
         """When this restore began to write into the container, in nanoseconds, as recorded in an extended
         attribute there; 0 if it recorded none.
         """
@@ -91,7 +91,7 @@ class RestoredChanges:
         )
         areas = (area for area in self._summary.areas if not is_hook_folder(area))  # older versions stored it
         _refuse([f"{area}: {why}" for area in areas if area not in self._areas.carried])
-        if self._read_mark(_BEGUN):
+        if self._read_mark(_START_MARK):
             what = (
                 "a failed restore has left files in this container: this restore must replace all of these "
                 "files"
@@ -115,10 +115,10 @@ class RestoredChanges:
         """
         summary = self._summary
         with (
-            _fetched(write_stored, LIST, summary.entries) as text,
-            _fetched(write_stored, DATA, summary.bytes) as data,
+            _fetched(write_stored, LIST, summary.entries) as list_file,
+            _fetched(write_stored, DATA, summary.bytes) as contents_file,
         ):
-            entries = decode(text.read(), summary.areas, os.fstat(data.fileno()).st_size)
+            entries = decode(list_file.read(), summary.areas, os.fstat(contents_file.fileno()).st_size)
             if len(entries) != summary.entries or not self.held <= entries.keys():
                 raise ChangesUnreadableError(
                     why="the list does not match its summary in the snapshot's metadata"
@@ -126,16 +126,16 @@ class RestoredChanges:
             for path in written_by_hooks(entries, self.held):
                 del entries[path]
             entries = self._outside_mounts(entries)
-            present = self._existing_changes()
-            self._refuse_leftovers(entries, present)
-            later = self._changed_later(entries, present)
+            existing = self._existing_changes()
+            self._refuse_leftovers(entries, existing)
+            changed_paths = self._changed_later(entries, existing)
             try:
                 writer = self._begin()
-                for path in later:
+                for path in changed_paths:
                     writer.rename(path, saved := backup_name(path, tag, self._root))
-                    present[f"{path.rpartition('/')[0]}/{saved}"] = present[path]
+                    existing[f"{path.rpartition('/')[0]}/{saved}"] = existing[path]
                     notes.append(f"rewrote {path}, its former content is beside it in {saved}")
-                as_its_user(self._root, lambda: writer.write(entries, data.fileno(), present))
+                as_its_user(self._root, lambda: writer.write(entries, contents_file.fileno(), existing))
             except OSError as error:
                 raise ContainerUnfitError(evidence=[f"{error.filename}: {error.strerror}"]) from error
 
@@ -162,11 +162,11 @@ class RestoredChanges:
             as_its_user(self._root, remove)
             changed = {
                 path
-                for path, seen in self._existing_changes().items()
-                if seen.stat.st_ctime_ns >= self._begun
+                for path, walked in self._existing_changes().items()
+                if walked.stat.st_ctime_ns >= self._start_ns
             }
-            if self._begun and changed <= writer.found:
-                self._mark(_BEGUN, 0)
+            if self._start_ns and changed <= writer.found:
+                self._mark(_START_MARK, 0)
 
     def end(self, *, running: bool) -> None:
         """Close our descriptors of the container's mounts. After a successful restore, also record in an
@@ -176,18 +176,19 @@ class RestoredChanges:
         :param running: the restore succeeded, and the job runs.
         """
         self._writer = None
-        self._opened.close()
+        self._open_mounts.close()
         if running:
             mark_used(self._root, self._areas)
 
     def _begin(self) -> ChangeWriter:
-        tops = {
-            area: self._opened.enter_context(open_path(area, self._root)).fd for area in self._areas.carried
+        area_fds = {
+            area: self._open_mounts.enter_context(open_path(area, self._root)).fd
+            for area in self._areas.carried
         }
-        if not self._read_mark(_BEGUN):
-            self._begun = self._next_tick()
-            self._mark(_BEGUN, self._begun)
-        self._writer = ChangeWriter(self._areas, tops)
+        if not self._read_mark(_START_MARK):
+            self._start_ns = self._next_tick()
+            self._mark(_START_MARK, self._start_ns)
+        self._writer = ChangeWriter(self._areas, area_fds)
         return self._writer
 
     def _next_tick(self) -> int:
@@ -195,12 +196,12 @@ class RestoredChanges:
         nanoseconds. Every earlier change then has a smaller ctime, so the restore's own changes can be told
         apart.
         """
-        first = now = self._mark(_BEGUN, 0)
-        while first and now == first:
+        first_ns = now_ns = self._mark(_START_MARK, 0)
+        while first_ns and now_ns == first_ns:
             time.sleep(0.001)
-            self._mark(_BEGUN, first)  # ext4 ignores a value that stays the same
-            now = self._mark(_BEGUN, 0)
-        return now
+            self._mark(_START_MARK, first_ns)  # ext4 ignores a value that stays the same
+            now_ns = self._mark(_START_MARK, 0)
+        return now_ns
 
     def _outside_mounts(self, entries: Mapping[str, ChangeEntry]) -> dict[str, ChangeEntry]:
         """Return the snapshot's list of the paths that the old container had changed, without those that a
@@ -209,7 +210,7 @@ class RestoredChanges:
         """
         points = self._areas.points
         hidden = {path for path in entries if path in points or not self._areas.is_stored(path)}
-        lost = {
+        covering_mounts = {
             innermost(path, points)
             for path in hidden
             if entries[path].type not in (*FOLDERS, ChangeType.DELETED)
@@ -217,85 +218,96 @@ class RestoredChanges:
         _refuse(
             [
                 f"{point}: the snapshot has files in this folder, but the new container mounts over it"
-                for point in lost
+                for point in covering_mounts
             ]
         )
         return {path: entry for path, entry in entries.items() if path not in hidden}
 
     def _existing_changes(self) -> dict[str, WalkedEntry]:
         """List what this container has written so far, by path."""
-        found: dict[str, WalkedEntry] = {}
+        existing: dict[str, WalkedEntry] = {}
         for area in self._areas.carried:
-            for seen in walk(self._root, self._areas, area):
-                if not stat.S_ISSOCK(seen.stat.st_mode):  # criu replaces them
-                    found[seen.path] = seen
-                if len(found) > _MAX_EXISTING:
+            for walked in walk(self._root, self._areas, area):
+                if not stat.S_ISSOCK(walked.stat.st_mode):  # criu replaces them
+                    existing[walked.path] = walked
+                if len(existing) > _MAX_EXISTING:
                     _refuse([f"{area}: the container has written more than {_MAX_EXISTING} names itself"])
-        return found
+        return existing
 
     def _refuse_leftovers(
-        self, entries: Mapping[str, ChangeEntry], present: Mapping[str, WalkedEntry]
+        self, entries: Mapping[str, ChangeEntry], existing: Mapping[str, WalkedEntry]
     ) -> None:
-        def is_replaced(seen: WalkedEntry) -> bool:
-            entry = entries.get(seen.path)
+        def is_replaced(walked: WalkedEntry) -> bool:
+            entry = entries.get(walked.path)
             if entry is None:
                 return False
             # A plain folder counts on the image's files in it.
             return entry.type is not ChangeType.FOLDER or (
-                stat.S_ISDIR(seen.stat.st_mode) and not seen.opaque
+                stat.S_ISDIR(walked.stat.st_mode) and not walked.opaque
             )
 
-        begun = self._read_mark(_BEGUN)
-        if begun:
-            left = [s.path for s in present.values() if s.stat.st_ctime_ns >= begun and not is_replaced(s)]
-            _refuse([f"{path}: a restore that failed has changed it" for path in left])
+        failed_start_ns = self._read_mark(_START_MARK)
+        if failed_start_ns:
+            leftovers = [
+                walked.path
+                for walked in existing.values()
+                if walked.stat.st_ctime_ns >= failed_start_ns and not is_replaced(walked)
+            ]
+            _refuse([f"{path}: a restore that failed has changed it" for path in leftovers])
 
     def _is_used(self) -> bool:
-        here = root_identity(self._root)
-        return bool(self._read_mark(_RAN) or (here and here == self._summary.origin))
+        identity = root_identity(self._root)
+        return bool(self._read_mark(_JOB_RAN_MARK) or (identity and identity == self._summary.origin))
 
     def _changed_later(
-        self, entries: Mapping[str, ChangeEntry], present: Mapping[str, WalkedEntry]
+        self, entries: Mapping[str, ChangeEntry], existing: Mapping[str, WalkedEntry]
     ) -> list[str]:
         """Return the files that a job has changed in this container's overlay since the snapshot, and that
         the restore would overwrite. Refuses if there are any, unless the user chose `--files rewind`.
         """
 
-        def is_lost(seen: WalkedEntry, entry: ChangeEntry) -> bool:
-            now = seen.stat
-            if stat.S_ISDIR(now.st_mode):
+        def would_lose_changes(walked: WalkedEntry, entry: ChangeEntry) -> bool:
+            file_stat = walked.stat
+            if stat.S_ISDIR(file_stat.st_mode):
                 return entry.type not in FOLDERS
             file = entries[entry.target] if entry.type is ChangeType.HARDLINK else entry
-            return stat.S_ISREG(now.st_mode) and (now.st_size, now.st_mtime_ns) != (file.size, file.mtime_ns)
+            return stat.S_ISREG(file_stat.st_mode) and (file_stat.st_size, file_stat.st_mtime_ns) != (
+                file.size,
+                file.mtime_ns,
+            )
 
         if self._root.upper is None or not self._is_used():
             return []
-        both = (path for path in entries if path in present and innermost(path, self._areas.points) == "/")
-        later = [path for path in both if is_lost(present[path], entries[path])]
+        overwritten = (
+            path for path in entries if path in existing and innermost(path, self._areas.points) == "/"
+        )
+        changed_paths = [path for path in overwritten if would_lose_changes(existing[path], entries[path])]
         if self._policy is not FilePolicy.REWIND:
             how = "`--files rewind` puts the snapshot's copy back and saves the changed file beside it"
-            _refuse([f"{path}: it has changed since the snapshot; {how}" for path in later])
-        return later
+            _refuse([f"{path}: it has changed since the snapshot; {how}" for path in changed_paths])
+        return changed_paths
 
     def _read_mark(self, name: str) -> int:
-        if self._marked is None:
+        if self._mark_folder is None:
             return 0
-        with open_path(self._marked, self._root) as folder:
+        with open_path(self._mark_folder, self._root) as folder:
             try:
                 return int(os.getxattr(folder.path, name))
             except OSError as error:
                 if error.errno == errno.ENODATA:
                     return 0
-                raise ContainerUnfitError(evidence=[f"{self._marked}: {name}: {error.strerror}"]) from error
+                raise ContainerUnfitError(
+                    evidence=[f"{self._mark_folder}: {name}: {error.strerror}"]
+                ) from error
 
-    def _mark(self, name: str, value: int) -> int:
+    def _mark(self, name: str, number: int) -> int:
         """Set an extended attribute on a top folder of the container, to record that a restore has begun or a
         job has run there. Returns the time by that file system's clock, in nanoseconds.
         """
-        if self._marked is None:
+        if self._mark_folder is None:
             return 0
-        with open_path(self._marked, self._root) as folder:
-            os.setxattr(folder.path, name, b"%d" % value)
+        with open_path(self._mark_folder, self._root) as folder:
+            os.setxattr(folder.path, name, b"%d" % number)
             return os.fstat(folder.fd).st_ctime_ns
 
 
@@ -308,11 +320,11 @@ def _marked_folder(areas: WritableAreas) -> str | None:
 def mark_used(root: ContainerRoot, areas: WritableAreas | None = None) -> None:
     """Record that a restore into a container is complete, and that its job has run there."""
     with suppress(OSError):  # the container may have ended with its job
-        marked = _marked_folder(areas or of_container(root))
-        if marked:
-            with open_path(marked, root) as folder:
-                os.setxattr(folder.path, _RAN, b"1")
-                os.setxattr(folder.path, _BEGUN, b"0")
+        mark_folder = _marked_folder(areas or of_container(root))
+        if mark_folder:
+            with open_path(mark_folder, root) as folder:
+                os.setxattr(folder.path, _JOB_RAN_MARK, b"1")
+                os.setxattr(folder.path, _START_MARK, b"0")
 
 
 def _refuse(lines: list[str]) -> None:

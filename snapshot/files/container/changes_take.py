@@ -140,15 +140,15 @@ class _ChangeScan:
             for area in areas.carried:
                 self.linked.clear()
                 in_memory = area in areas.in_memory
-                for seen in walk(root, areas, area, self._reuse_folder):
-                    self.at = seen.path
+                for walked in walk(root, areas, area, self._reuse_folder):
+                    self.at = walked.path
                     self.names += 1
                     if self.names > MAX_ENTRIES:
-                        most = _largest_folder(dict.fromkeys([*self.copies, self.at], 1))
-                        raise ChangesNotCarriedError(why=f"more than {MAX_ENTRIES} names, most in {most}")
-                    copy = self._unchanged(seen) or self._copy(seen, in_memory)
+                        largest = _largest_folder(dict.fromkeys([*self.copies, self.at], 1))
+                        raise ChangesNotCarriedError(why=f"more than {MAX_ENTRIES} names, most in {largest}")
+                    copy = self._unchanged(walked) or self._copy(walked, in_memory)
                     if copy:
-                        self.copies[seen.path] = copy
+                        self.copies[walked.path] = copy
         except OSError as error:
             raise ChangesNotCarriedError(why=f"{str(error.filename)[:200]}: {error.strerror}") from error
 
@@ -157,28 +157,28 @@ class _ChangeScan:
         will show in a ctime, and none of their files has a second hard link.
         """
         reliable = {path for path, copy in self.copies.items() if self._ctime_is_reliable(copy.stat)}
-        found = {
+        folders = {
             path: _PrefetchedFolder(self.copies[path])
             for path in reliable
             if self.copies[path].entry.type in FOLDERS
         }
         for path in self.devices:
-            found.pop(path.rpartition("/")[0], None)
+            folders.pop(path.rpartition("/")[0], None)
         for path, copy in self.copies.items():
             (parent, _, name), kind = path.rpartition("/"), copy.entry.type
-            shared = stat.S_ISREG(copy.stat.st_mode) and copy.stat.st_nlink > 1
-            if shared or path not in reliable or path in self.read_in_pause:
-                found.pop(parent, None)
-            elif folder := found.get(parent):
+            has_other_names = stat.S_ISREG(copy.stat.st_mode) and copy.stat.st_nlink > 1
+            if has_other_names or path not in reliable or path in self.read_in_pause:
+                folders.pop(parent, None)
+            elif folder := folders.get(parent):
                 folder.copies[path] = copy
                 folder.cost += len(path) + copy.cost
                 if kind is not ChangeType.DELETED:
                     folder.ctimes[os.fsencode(name)] = copy.stat.st_ctime_ns
                 if kind in FOLDERS:
                     folder.below.append((path, kind is ChangeType.OPAQUE))
-        return found
+        return folders
 
-    def _reuse_folder(self, path: str, top: int, relative: str) -> list[tuple[str, bool]] | None:
+    def _reuse_folder(self, path: str, mount_fd: int, relative: str) -> list[tuple[str, bool]] | None:
         """If a container's folder is unchanged since the scan before the pause, adopt that scan's copies of
         its files, and return its subfolders; else return None.
 
@@ -188,11 +188,14 @@ class _ChangeScan:
         folder = self.folders.get(path)
         if folder is None:
             return None
-        then = folder.itself
-        now = self.copies[path]
-        if now is not then and (_version(now.stat), now.entry) != (_version(then.stat), then.entry):
+        earlier_copy = folder.itself
+        current_copy = self.copies[path]
+        if current_copy is not earlier_copy and (_version(current_copy.stat), current_copy.entry) != (
+            _version(earlier_copy.stat),
+            earlier_copy.entry,
+        ):
             return None
-        fd = open_beneath(top, relative, os.O_PATH | os.O_DIRECTORY)
+        fd = open_beneath(mount_fd, relative, os.O_PATH | os.O_DIRECTORY)
         try:
             for name, ctime in folder.ctimes.items():
                 if os.lstat(name, dir_fd=fd).st_ctime_ns != ctime:
@@ -212,56 +215,65 @@ class _ChangeScan:
             raise PauseSpentError(path=self.at)
         if self.spent > self.most_bytes:
             costs = {path: copy.cost for path, copy in self.copies.items()}
-            most = _largest_folder(costs | {self.at: self.spent - sum(costs.values())})
-            raise ChangesNotCarriedError(why=f"more than {self.most_bytes >> 20} MiB, most in {most}")
+            largest = _largest_folder(costs | {self.at: self.spent - sum(costs.values())})
+            raise ChangesNotCarriedError(why=f"more than {self.most_bytes >> 20} MiB, most in {largest}")
 
-    def _unchanged(self, seen: WalkedEntry) -> _EntryCopy | None:
-        copy = self.earlier.get(seen.path)
-        now = seen.stat
-        if copy is None or copy.content is None or _version(copy.stat) != _version(now):
+    def _unchanged(self, walked: WalkedEntry) -> _EntryCopy | None:
+        copy = self.earlier.get(walked.path)
+        file_stat = walked.stat
+        if copy is None or copy.content is None or _version(copy.stat) != _version(file_stat):
             return None
-        if now.st_nlink > 1 and self.linked.setdefault((now.st_dev, now.st_ino), copy) is not copy:
+        if (
+            file_stat.st_nlink > 1
+            and self.linked.setdefault((file_stat.st_dev, file_stat.st_ino), copy) is not copy
+        ):
             return None
-        self._charge(len(seen.path) + copy.cost)
+        self._charge(len(walked.path) + copy.cost)
         return copy
 
-    def _copy(self, seen: WalkedEntry, in_memory: bool) -> _EntryCopy | None:
-        self._charge(len(seen.path))
-        now = seen.stat
-        if seen.deleted:
-            return _EntryCopy(ChangeEntry(seen.path, ChangeType.DELETED), now)
-        if stat.S_ISDIR(now.st_mode):
+    def _copy(self, walked: WalkedEntry, in_memory: bool) -> _EntryCopy | None:
+        self._charge(len(walked.path))
+        file_stat = walked.stat
+        if walked.deleted:
+            return _EntryCopy(ChangeEntry(walked.path, ChangeType.DELETED), file_stat)
+        if stat.S_ISDIR(file_stat.st_mode):
             return _EntryCopy(
-                _entry(seen.path, ChangeType.OPAQUE if seen.opaque else ChangeType.FOLDER, now), now
+                _entry(walked.path, ChangeType.OPAQUE if walked.opaque else ChangeType.FOLDER, file_stat),
+                file_stat,
             )
-        first = self.linked.get((now.st_dev, now.st_ino))
-        if first:
-            return _EntryCopy(ChangeEntry(seen.path, ChangeType.HARDLINK, target=first.entry.path), now)
+        first_link = self.linked.get((file_stat.st_dev, file_stat.st_ino))
+        if first_link:
+            return _EntryCopy(
+                ChangeEntry(walked.path, ChangeType.HARDLINK, target=first_link.entry.path), file_stat
+            )
         try:
-            with opened_beneath(seen.folder, seen.name, os.O_PATH) as fd:
-                return self._copy_held(seen.path, fd, in_memory)
+            with opened_beneath(walked.folder, walked.name, os.O_PATH) as fd:
+                return self._copy_opened(walked.path, fd, in_memory)
         except OSError as error:
             if error.errno in VANISHED:
                 return None
-            raise OSError(error.errno, error.strerror, seen.path) from None
+            raise OSError(error.errno, error.strerror, walked.path) from None
 
-    def _copy_held(self, path: str, fd: int, in_memory: bool) -> _EntryCopy | None:
-        now = os.fstat(fd)
-        match stat.S_IFMT(now.st_mode):
+    def _copy_opened(self, path: str, fd: int, in_memory: bool) -> _EntryCopy | None:
+        file_stat = os.fstat(fd)
+        match stat.S_IFMT(file_stat.st_mode):
             case stat.S_IFREG:
-                return self._copy_file(path, fd, now, reliable=not in_memory and self._ctime_is_reliable(now))
+                return self._copy_file(
+                    path, fd, file_stat, reliable=not in_memory and self._ctime_is_reliable(file_stat)
+                )
             case stat.S_IFLNK:
-                self._charge(now.st_size)
+                self._charge(file_stat.st_size)
                 return _EntryCopy(
-                    replace(_entry(path, ChangeType.SYMLINK, now), target=os.readlink("", dir_fd=fd)), now
+                    replace(_entry(path, ChangeType.SYMLINK, file_stat), target=os.readlink("", dir_fd=fd)),
+                    file_stat,
                 )
             case stat.S_IFIFO:
-                return _EntryCopy(_entry(path, ChangeType.FIFO, now), now)
+                return _EntryCopy(_entry(path, ChangeType.FIFO, file_stat), file_stat)
             case stat.S_IFCHR | stat.S_IFBLK:
                 self.devices.append(path)
         return None  # criu binds the job's sockets itself
 
-    def _ctime_is_reliable(self, now: os.stat_result) -> bool:
+    def _ctime_is_reliable(self, file_stat: os.stat_result) -> bool:
         """Return whether any later change to a file on a disk will show in its ctime, so that a copy made
         before the pause can be trusted while the ctime stays the same.
 
@@ -270,23 +282,23 @@ class _ChangeScan:
         which rules out stores through a newer mapping. This does not hold on a tmpfs, where even the first
         store need not set the ctime.
         """
-        return is_past(now.st_ctime_ns, self.begun_ns) and now.st_ino not in self.mapped
+        return is_past(file_stat.st_ctime_ns, self.begun_ns) and file_stat.st_ino not in self.mapped
 
-    def _copy_file(self, path: str, fd: int, now: os.stat_result, *, reliable: bool) -> _EntryCopy:
+    def _copy_file(self, path: str, fd: int, file_stat: os.stat_result, *, reliable: bool) -> _EntryCopy:
         file = Path(f"/proc/self/fd/{fd}")
-        before = self.spent
-        copy = _EntryCopy(_entry(path, ChangeType.FILE, now), now, loss=_loss(file, now))
+        spent_before = self.spent
+        copy = _EntryCopy(_entry(path, ChangeType.FILE, file_stat), file_stat, loss=_loss(file, file_stat))
         if self.reads is _ReadScope.ALL or (reliable and self.reads is _ReadScope.RELIABLE):
-            copy.content = FileContents.read(file, now.st_size, spend=self._charge)
-            if _version(os.fstat(fd)) != _version(now):
+            copy.content = FileContents.read(file, file_stat.st_size, spend=self._charge)
+            if _version(os.fstat(fd)) != _version(file_stat):
                 copy.loss = "a process outside the job changed the file while the take copied it"
         else:
-            self._charge(min(now.st_size, 512 * now.st_blocks))
-        copy.cost = self.spent - before
+            self._charge(min(file_stat.st_size, 512 * file_stat.st_blocks))
+        copy.cost = self.spent - spent_before
         if not reliable:
             self.read_in_pause[path] = copy.cost
-        if now.st_nlink > 1:
-            self.linked[now.st_dev, now.st_ino] = copy
+        if file_stat.st_nlink > 1:
+            self.linked[file_stat.st_dev, file_stat.st_ino] = copy
         return copy
 
     def losses(self) -> list[Finding]:
@@ -300,19 +312,25 @@ class _ChangeScan:
         ]
 
 
-def _version(seen: os.stat_result) -> tuple[int, int, int]:
-    return seen.st_ino, seen.st_ctime_ns, seen.st_size
+def _version(file_stat: os.stat_result) -> tuple[int, int, int]:
+    return file_stat.st_ino, file_stat.st_ctime_ns, file_stat.st_size
 
 
-def _entry(path: str, kind: ChangeType, now: os.stat_result) -> ChangeEntry:
-    mode = stat.S_IMODE(now.st_mode) & ~(0 if stat.S_ISDIR(now.st_mode) else SET_ID)
+def _entry(path: str, kind: ChangeType, file_stat: os.stat_result) -> ChangeEntry:
+    mode = stat.S_IMODE(file_stat.st_mode) & ~(0 if stat.S_ISDIR(file_stat.st_mode) else SET_ID)
     return ChangeEntry(
-        path, kind, mode, now.st_uid, now.st_gid, now.st_mtime_ns, now.st_size * (kind is ChangeType.FILE)
+        path,
+        kind,
+        mode,
+        file_stat.st_uid,
+        file_stat.st_gid,
+        file_stat.st_mtime_ns,
+        file_stat.st_size * (kind is ChangeType.FILE),
     )
 
 
-def _loss(file: Path, now: os.stat_result) -> str:
-    lost = ["its setuid or setgid bit"] if now.st_mode & SET_ID else []
+def _loss(file: Path, file_stat: os.stat_result) -> str:
+    lost = ["its setuid or setgid bit"] if file_stat.st_mode & SET_ID else []
     with suppress(OSError):  # not every file system has them
         lost += (name for name in os.listxattr(file) if name.startswith(_LOST_ATTRIBUTES))
     return f"it loses {', '.join(lost[:3])}" if lost else ""
@@ -339,23 +357,23 @@ class TakenChanges:
 
     def __init__(self, root: ContainerRoot) -> None:
         self._root = root
-        self._begun_ns = time.time_ns()
+        self._start_ns = time.time_ns()
         self._areas = of_container(root)
-        room = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
-        self._most_bytes = min(MAX_BYTES, room // _MEMORY_DIVISOR)
+        available_bytes = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
+        self._max_bytes = min(MAX_BYTES, available_bytes // _MEMORY_DIVISOR)
         self._cancelled = threading.Event()
-        self._last = self._new_scan(_ReadScope.ALL)
+        self._pause_scan = self._new_scan(_ReadScope.ALL)
         self._thread = ThreadPoolExecutor(1, "changes")
-        self._final_scan: Future[None] | None = None
+        self._pause_scan_done: Future[None] | None = None
         self._reported: list[Finding] = []
         self._data_bytes = 0
         self._survey = self._new_scan(_ReadScope.NOTHING)
 
     def _new_scan(self, reads: _ReadScope, mapped: Collection[int] = ()) -> _ChangeScan:
-        return _ChangeScan(reads, self._most_bytes, self._begun_ns, self._cancelled, mapped)
+        return _ChangeScan(reads, self._max_bytes, self._start_ns, self._cancelled, mapped)
 
-    def _run(self, one: _ChangeScan) -> None:
-        as_its_user(self._root, lambda: one.run(self._root, self._areas))
+    def _run(self, scan: _ChangeScan) -> None:
+        as_its_user(self._root, lambda: scan.run(self._root, self._areas))
 
     def preflight(self) -> list[Finding]:
         """Return findings about files that the container has written and that a snapshot can't store, or that
@@ -366,24 +384,25 @@ class TakenChanges:
             "are not stored"
         )
         fix = "if the job needs these files, the new container must have them before the restore"
-        found = [
-            Finding("container-files-left", Severity.WARNING, what, p, fix) for p in self._areas.left_out
+        findings = [
+            Finding("container-files-left", Severity.WARNING, what, point, fix)
+            for point in self._areas.left_out
         ]
         try:
             self._run(scan := self._survey)
         except ChangesNotCarriedError as error:
             what = "the snapshot can't store the files that the container has written"
             return [
-                *found,
+                *findings,
                 Finding("container-files", Severity.REFUSAL, what, str(error.fields["why"]), _FIX),
             ]
-        slow = sum(scan.read_in_pause.values())
-        if slow > _SLOW_BYTES:
+        pause_bytes = sum(scan.read_in_pause.values())
+        if pause_bytes > _SLOW_BYTES:
             what = "the container's files that are in memory, or being written, are copied in the pause"
-            evidence = f"{slow >> 20} MiB, most in {_largest_folder(scan.read_in_pause)}"
-            found.append(Finding("container-files-pause", Severity.WARNING, what, evidence, _FIX))
+            evidence = f"{pause_bytes >> 20} MiB, most in {_largest_folder(scan.read_in_pause)}"
+            findings.append(Finding("container-files-pause", Severity.WARNING, what, evidence, _FIX))
         self._reported = scan.losses()
-        return found + self._reported
+        return findings + self._reported
 
     def expected_metadata(self) -> dict[str, Any]:
         """Return what :meth:`metadata` would say of the files that :meth:`preflight` has listed."""
@@ -401,14 +420,14 @@ class TakenChanges:
             with suppress(OSError):
                 inodes.add(stat_path(path, self._root).st_ino)
         self._run(early := self._new_scan(_ReadScope.RELIABLE, inodes))
-        self._last.earlier, self._last.folders = early.copies, early.stable_folders()
+        self._pause_scan.earlier, self._pause_scan.folders = early.copies, early.stable_folders()
 
     def start_final_scan(self) -> Future[None]:
         """Start, in a thread, the last scan of the files that the container has written, and return at once.
         Call it as soon as the job has stopped.
         """
-        self._final_scan = self._final_scan or self._thread.submit(self._run, self._last)
-        return self._final_scan
+        self._pause_scan_done = self._pause_scan_done or self._thread.submit(self._run, self._pause_scan)
+        return self._pause_scan_done
 
     def wait(self, left: Callable[[], timedelta]) -> None:
         """Wait for the thread that copies the container's written files in the pause, which must end before
@@ -417,16 +436,16 @@ class TakenChanges:
         try:
             self.start_final_scan().result(min(left(), timedelta(days=1)).total_seconds())
         except TimeoutError:
-            raise PauseSpentError(path=self._last.at) from None
+            raise PauseSpentError(path=self._pause_scan.at) from None
 
     def __contains__(self, path: str) -> bool:
-        return path in self._last.copies
+        return path in self._pause_scan.copies
 
     def with_stat_at_stop(self, record: FileRecord) -> FileRecord:
         """Return the record of a file that the container has written, with the owner, mtime and inode that
         stat(2) showed in the pause.
         """
-        return with_stat(record, self._last.copies[record.path].stat)
+        return with_stat(record, self._pause_scan.copies[record.path].stat)
 
     def streams(self, held: Collection[str] = ()) -> dict[str, FileContents]:
         """Return the list and the contents of the files that the container has written, by the names under
@@ -434,12 +453,15 @@ class TakenChanges:
 
         :param held: the changed files that the job has open or mapped.
         """
-        for path in written_by_hooks({path: copy.entry for path, copy in self._last.copies.items()}, held):
-            del self._last.copies[path]
-        self._last.earlier = {}
-        self._last.folders = {}
+        for path in written_by_hooks(
+            {path: copy.entry for path, copy in self._pause_scan.copies.items()}, held
+        ):
+            del self._pause_scan.copies[path]
+        self._pause_scan.earlier = {}
+        self._pause_scan.folders = {}
         copies = sorted(
-            self._last.copies.values(), key=lambda c: (c.entry.type is ChangeType.HARDLINK, c.entry.path)
+            self._pause_scan.copies.values(),
+            key=lambda c: (c.entry.type is ChangeType.HARDLINK, c.entry.path),
         )
         streams = changes_format.encode((copy.entry, copy.content) for copy in copies)
         self._data_bytes = streams[DATA].size if DATA in streams else 0
@@ -450,14 +472,14 @@ class TakenChanges:
         exactly, such as one that loses its setuid bit. Those that :meth:`preflight` has reported are left
         out.
         """
-        return [finding for finding in self._last.losses() if finding not in self._reported]
+        return [finding for finding in self._pause_scan.losses() if finding not in self._reported]
 
     def metadata(self, held: Iterable[str]) -> dict[str, Any]:
         """Return the summary of the files that the container has written, to be added to the tree's metadata.
 
         :param held: the changed files that the job has open or mapped.
         """
-        return self._summary(self._last.copies, held, self._data_bytes)
+        return self._summary(self._pause_scan.copies, held, self._data_bytes)
 
     def _summary(self, paths: Collection[str], held: Iterable[str], size: int) -> dict[str, Any]:
         areas = sorted({innermost(path, self._areas.points) for path in paths})

@@ -72,56 +72,60 @@ def walk(
     """Yield every path that the container has created, changed or deleted on the mount at `area`, folders
     before their contents.
     """
-    with ExitStack() as opened:
-        top = opened.enter_context(open_path(area, root)).fd
-        upper = None
+    with ExitStack() as stack:
+        mount_fd = stack.enter_context(open_path(area, root)).fd
+        upper_fd = None
         if area == "/" and root.upper is not None:
-            upper = os.open(root.upper, os.O_PATH | os.O_DIRECTORY)
-            opened.callback(os.close, upper)
+            upper_fd = os.open(root.upper, os.O_PATH | os.O_DIRECTORY)
+            stack.callback(os.close, upper_fd)
         pending = [(area.rstrip("/"), False)]
         while pending:
             path, opaque = pending.pop()
             try:
-                below = known(path, top, path[len(area) :].lstrip("/"))
-                if below is not None:
-                    pending += below
+                subfolders = known(path, mount_fd, path[len(area) :].lstrip("/"))
+                if subfolders is not None:
+                    pending += subfolders
                     continue
                 with (
-                    opened_beneath(top, path[len(area) :]) as folder,
-                    opened_beneath(top if upper is None or opaque else upper, path[len(area) :]) as names,
+                    opened_beneath(mount_fd, path[len(area) :]) as folder_fd,
+                    opened_beneath(
+                        mount_fd if upper_fd is None or opaque else upper_fd, path[len(area) :]
+                    ) as listing_fd,
                 ):
-                    for seen in _list(path, folder, names, areas):
-                        if not stat.S_ISDIR(seen.stat.st_mode) or seen.deleted:
-                            yield seen
+                    for walked in _list(path, folder_fd, listing_fd, areas):
+                        if not stat.S_ISDIR(walked.stat.st_mode) or walked.deleted:
+                            yield walked
                             continue
-                        hides = opaque or (upper is not None and _hides_the_image(names, seen.name))
-                        pending.append((seen.path, hides))
-                        yield seen._replace(opaque=hides)
+                        hides_image = opaque or (
+                            upper_fd is not None and _hides_the_image(listing_fd, walked.name)
+                        )
+                        pending.append((walked.path, hides_image))
+                        yield walked._replace(opaque=hides_image)
             except OSError as error:
                 if error.errno not in VANISHED:
                     raise OSError(error.errno, error.strerror, path or "/") from None
 
 
-def _list(parent: str, folder: int, names: int, areas: WritableAreas) -> Iterator[WalkedEntry]:
-    with os.scandir(names) as entries:
+def _list(parent: str, folder_fd: int, listing_fd: int, areas: WritableAreas) -> Iterator[WalkedEntry]:
+    with os.scandir(listing_fd) as entries:
         for entry in entries:
             name = entry.name
             path = f"{parent}/{name}"
             if path in areas.points:  # not even stat: a volume may hang
                 continue
             try:
-                yield WalkedEntry(path, os.lstat(name, dir_fd=folder), folder, name)
+                yield WalkedEntry(path, os.lstat(name, dir_fd=folder_fd), folder_fd, name)
             except FileNotFoundError:
                 with suppress(FileNotFoundError):
-                    yield WalkedEntry(path, os.lstat(name, dir_fd=names), folder, name, deleted=True)
+                    yield WalkedEntry(path, os.lstat(name, dir_fd=listing_fd), folder_fd, name, deleted=True)
 
 
-def _hides_the_image(upper: int, name: str) -> bool:
+def _hides_the_image(upper_fd: int, name: str) -> bool:
     """Return whether a folder in an overlay's upper layer has replaced a folder of the container's image, or
     is such a folder under a new name.
     """
-    path = f"/proc/self/fd/{upper}/{name}"
+    path = f"/proc/self/fd/{upper_fd}/{name}"
     with suppress(FileNotFoundError):
-        marks = os.listxattr(path, follow_symlinks=False)
-        return any(mark.endswith((".overlay.opaque", ".overlay.redirect")) for mark in marks)
+        attributes = os.listxattr(path, follow_symlinks=False)
+        return any(attribute.endswith((".overlay.opaque", ".overlay.redirect")) for attribute in attributes)
     return False

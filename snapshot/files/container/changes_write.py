@@ -27,7 +27,7 @@ class ChangeWriter:
 
     def __init__(self, areas: WritableAreas, tops: Mapping[str, int]) -> None:
         self._areas = areas
-        self._tops = tops
+        self._mount_fds = tops
         self.added: list[str] = []
         """The paths that the restore has created in the container where nothing was before. A failed restore
         removes them again.
@@ -47,63 +47,69 @@ class ChangeWriter:
         parent, _, name = path.rpartition("/")
         area = innermost(parent, self._areas.points)
         try:
-            with opened_beneath(self._tops[area], parent[len(area) :], os.O_PATH | os.O_DIRECTORY) as folder:
-                yield folder, name
+            with opened_beneath(
+                self._mount_fds[area], parent[len(area) :], os.O_PATH | os.O_DIRECTORY
+            ) as parent_fd:
+                yield parent_fd, name
         except OSError as error:
             raise OSError(error.errno, error.strerror, path) from None
 
     def rename(self, path: str, new_name: str) -> None:
         """Rename the container's file at `path` to `new_name`, within the same folder."""
-        with self._parent(path) as (folder, name):
-            os.rename(name, new_name, src_dir_fd=folder, dst_dir_fd=folder)
+        with self._parent(path) as (parent_fd, name):
+            os.rename(name, new_name, src_dir_fd=parent_fd, dst_dir_fd=parent_fd)
 
-    def write(self, entries: Mapping[str, ChangeEntry], data: int, own: Collection[str]) -> None:
+    def write(self, entries: Mapping[str, ChangeEntry], contents_fd: int, own: Collection[str]) -> None:
         """Create, replace or delete each path of `entries` in the container, as the snapshot has recorded it.
 
-        :param data: a descriptor from which the files' contents are read.
+        :param contents_fd: a descriptor from which the files' contents are read.
         :param own: the paths that this container has written itself; they stay even in a folder that the
             restore otherwise empties.
         """
         for path, entry in entries.items():
-            with self._parent(path) as (folder, name):
-                if not self._make_room(entry, folder, name):
-                    self._make(entry, folder, name, data)
+            with self._parent(path) as (parent_fd, name):
+                if not self._make_room(entry, parent_fd, name):
+                    self._make(entry, parent_fd, name, contents_fd)
                 elif entry.type is ChangeType.OPAQUE:
                     for child in self._children(path):
                         if child not in entries and child not in own:
                             self.remove(child)
         for entry in reversed([entry for entry in entries.values() if entry.type in FOLDERS]):
-            with self._parent(entry.path) as (folder, name), opened_beneath(folder, name) as fd:
+            with self._parent(entry.path) as (parent_fd, name), opened_beneath(parent_fd, name) as fd:
                 _set_attributes(fd, entry)
 
-    def _make_room(self, entry: ChangeEntry, folder: int, name: str) -> bool:
+    def _make_room(self, entry: ChangeEntry, parent_fd: int, name: str) -> bool:
         """Remove whatever is at the path that is about to be restored. Returns True instead if it can stay: a
         folder where a folder belongs, or an identical symbolic link.
         """
         try:
-            now = os.lstat(name, dir_fd=folder)
+            existing = os.lstat(name, dir_fd=parent_fd)
         except FileNotFoundError:
             self.added.append(entry.path)
             return False
-        alike = (stat.S_IMODE(now.st_mode), now.st_uid, now.st_gid) == (entry.mode, entry.uid, entry.gid)
-        if entry.type in FOLDERS and stat.S_ISDIR(now.st_mode):
-            if alike:
+        same_permissions = (stat.S_IMODE(existing.st_mode), existing.st_uid, existing.st_gid) == (
+            entry.mode,
+            entry.uid,
+            entry.gid,
+        )
+        if entry.type in FOLDERS and stat.S_ISDIR(existing.st_mode):
+            if same_permissions:
                 self.found.add(entry.path)
             return True
-        both_links = entry.type is ChangeType.SYMLINK and stat.S_ISLNK(now.st_mode)
-        if both_links and alike and os.readlink(name, dir_fd=folder) == entry.target:
+        both_links = entry.type is ChangeType.SYMLINK and stat.S_ISLNK(existing.st_mode)
+        if both_links and same_permissions and os.readlink(name, dir_fd=parent_fd) == entry.target:
             return True  # runtimes make some in every container
         self.remove(entry.path)
         return False
 
-    def _make(self, entry: ChangeEntry, folder: int, name: str, data: int) -> None:
+    def _make(self, entry: ChangeEntry, parent_fd: int, name: str, contents_fd: int) -> None:
         match entry.type:
             case ChangeType.FOLDER | ChangeType.OPAQUE:
-                os.mkdir(name, 0o700, dir_fd=folder)
+                os.mkdir(name, 0o700, dir_fd=parent_fd)
             case ChangeType.FILE:
-                fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=folder)
+                fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=parent_fd)
                 try:
-                    _fill(fd, entry, data)
+                    _fill(fd, entry, contents_fd)
                     _set_attributes(fd, entry)
                     self.inodes[entry.path] = os.fstat(fd).st_ino
                 finally:
@@ -111,17 +117,17 @@ class ChangeWriter:
             case ChangeType.HARDLINK:
                 with self._parent(entry.target) as first, opened_beneath(*first, os.O_PATH) as fd:
                     _require_same_file(os.fstat(fd).st_ino == self.inodes[entry.target])
-                    os.link(f"/proc/self/fd/{fd}", name, dst_dir_fd=folder, follow_symlinks=True)
+                    os.link(f"/proc/self/fd/{fd}", name, dst_dir_fd=parent_fd, follow_symlinks=True)
                 self.inodes[entry.path] = self.inodes[entry.target]
             case ChangeType.SYMLINK:
-                os.symlink(entry.target, name, dir_fd=folder)
-                _finish_special(entry, folder, name, stat.S_IFLNK)
+                os.symlink(entry.target, name, dir_fd=parent_fd)
+                _finish_special(entry, parent_fd, name, stat.S_IFLNK)
             case ChangeType.FIFO:
-                os.mkfifo(name, 0o600, dir_fd=folder)
-                _finish_special(entry, folder, name, stat.S_IFIFO)
+                os.mkfifo(name, 0o600, dir_fd=parent_fd)
+                _finish_special(entry, parent_fd, name, stat.S_IFIFO)
 
     def _children(self, path: str) -> list[str]:
-        with self._parent(path) as (folder, name), opened_beneath(folder, name) as fd:
+        with self._parent(path) as (parent_fd, name), opened_beneath(parent_fd, name) as fd:
             return [f"{path}/{child}" for child in os.listdir(fd)]
 
     def remove(self, top: str) -> None:
@@ -135,33 +141,33 @@ class ChangeWriter:
             if path in self._areas.points:
                 continue
             try:
-                with suppress(FileNotFoundError), self._parent(path) as (folder, name):
-                    os.unlink(name, dir_fd=folder)
+                with suppress(FileNotFoundError), self._parent(path) as (parent_fd, name):
+                    os.unlink(name, dir_fd=parent_fd)
             except IsADirectoryError:
                 folders.append(path)
                 pending += self._children(path)
         for path in reversed(folders):
             if not any(is_within(point, path) for point in self._areas.points):
-                with self._parent(path) as (folder, name):
-                    os.rmdir(name, dir_fd=folder)
+                with self._parent(path) as (parent_fd, name):
+                    os.rmdir(name, dir_fd=parent_fd)
 
 
-def _require_same_file(ours: bool) -> None:
-    if not ours:
+def _require_same_file(is_same: bool) -> None:
+    if not is_same:
         raise OSError(errno.ESTALE, "the file was replaced while it was being created")
 
 
-def _fill(fd: int, entry: ChangeEntry, data: int) -> None:
+def _fill(fd: int, entry: ChangeEntry, contents_fd: int) -> None:
     os.ftruncate(fd, entry.size)
-    for offset, at, length in entry.extents:
+    for offset, stored_offset, length in entry.extents:
         os.lseek(fd, offset, os.SEEK_SET)
-        done = 0
-        while done < length:  # the list was checked against the size of `data`
-            done += os.sendfile(fd, data, at + done, length - done)
+        copied = 0
+        while copied < length:  # the list was checked against the size of `data`
+            copied += os.sendfile(fd, contents_fd, stored_offset + copied, length - copied)
 
 
-def _finish_special(entry: ChangeEntry, folder: int, name: str, kind: int) -> None:
-    with opened_beneath(folder, name, os.O_PATH) as fd:
+def _finish_special(entry: ChangeEntry, parent_fd: int, name: str, kind: int) -> None:
+    with opened_beneath(parent_fd, name, os.O_PATH) as fd:
         _require_same_file(stat.S_IFMT(os.fstat(fd).st_mode) == kind)
         # The kernel jumps to the inode itself and stops there, even at a link (fs/namei.c, nd_jump_link).
         _set_attributes(Path(f"/proc/self/fd/{fd}"), entry)

@@ -22,25 +22,25 @@ def written_by_hooks(entries: Mapping[str, ChangeEntry], held: Collection[str]) 
 
     :param held: the files that the job has open or mapped. They must be restored, whoever wrote them.
     """
-    found = {
+    hook_paths = {
         path
         for path, entry in entries.items()
         if injected_files.is_hook_file(path, entry.target if entry.type is ChangeType.SYMLINK else "")
     }
-    if not found:
-        return found
-    times = [entries[path].mtime_ns for path in found]
-    inputs = [
-        e.mtime_ns
-        for path, e in entries.items()
-        if path not in found and injected_files.is_linker_input(path)
+    if not hook_paths:
+        return hook_paths
+    hook_times = [entries[path].mtime_ns for path in hook_paths]
+    job_input_times = [
+        entry.mtime_ns
+        for path, entry in entries.items()
+        if path not in hook_paths and injected_files.is_linker_input(path)
     ]
     # A job that has run ldconfig itself needs the result, or its programs won't find their libraries.
-    found |= {
+    hook_paths |= {
         path
         for path in filter(injected_files.is_linker_cache, entries)
-        if any(abs(entries[path].mtime_ns - time) < _HOOKS_NS for time in times)
-        and all(entries[path].mtime_ns < time for time in inputs)
+        if any(abs(entries[path].mtime_ns - time) < _HOOKS_NS for time in hook_times)
+        and all(entries[path].mtime_ns < time for time in job_input_times)
     }
     needed = {*held, *(entry.target for entry in entries.values() if entry.type is ChangeType.HARDLINK)}
-    return {path for path in found if path not in needed or injected_files.is_hook_folder(path)}
+    return {path for path in hook_paths if path not in needed or injected_files.is_hook_folder(path)}

@@ -72,8 +72,8 @@ def stored_builds(metadata: Mapping[str, Any]) -> list[StoredBuild]:
     snapshot stores. Raises :class:`ChangesUnreadableError`.
     """
 
-    def parse(one: object) -> StoredBuild:
-        match one:
+    def parse(entry: object) -> StoredBuild:
+        match entry:
             case {"folder": str(folder), "name": str(name), "sizes": dict(sizes)} if (
                 re.fullmatch(NAME, name)
                 and sizes
@@ -112,14 +112,14 @@ def take(
 
 def _read(folder: str, root: ContainerRoot) -> dict[str, bytes]:
     files = {}
-    left = MAX_BUILD_BYTES
+    bytes_left = MAX_BUILD_BYTES
     for name in STORED_LIBRARIES:
         with suppress(OSError), open_path(f"{folder}/{name}", root) as file:
-            if stat.S_ISREG(file.stat.st_mode) and 0 < file.stat.st_size <= left:
-                left -= file.stat.st_size
+            if stat.S_ISREG(file.stat.st_mode) and 0 < file.stat.st_size <= bytes_left:
+                bytes_left -= file.stat.st_size
                 with file.path.open("rb") as content:
                     files[name] = content.read(file.stat.st_size)
-    return {name: data for name, data in files.items() if data}
+    return {name: content for name, content in files.items() if content}
 
 
 class RestoredStandbyLibraries:
@@ -146,21 +146,21 @@ class RestoredStandbyLibraries:
         """The ids, in criu's files.img, of our NCCL and RDMA libraries that :meth:`supply` installs from the
         snapshot. The restore need not check that these files are unchanged.
         """
-        carried = {build.folder: build for build in stored_builds(metadata)}
+        stored_by_folder = {build.folder: build for build in stored_builds(metadata)}
         for record, folder, name in _own_libraries(records):
-            top = _standby_folder(folder)
-            builds = LibraryBuilds.mounted_at(registry, top, root)
-            if not builds:
+            standby_folder = _standby_folder(folder)
+            node_builds = LibraryBuilds.mounted_at(registry, standby_folder, root)
+            if not node_builds:
                 continue
-            build = carried.get(folder)
+            build = stored_by_folder.get(folder)
             if build and name in build.sizes:
-                self._needed[folder] = build, builds
+                self._needed[folder] = build, node_builds
                 self.supplied.add(record.id)
-                self.moved[record.path] = f"{top}/{BUILDS}/{build.name}/{name}"
-            elif folder == top and _leads_to_current(record.path, root):
+                self.moved[record.path] = f"{standby_folder}/{BUILDS}/{build.name}/{name}"
+            elif folder == standby_folder and _leads_to_current(record.path, root):
                 # An earlier release's snapshot has no digest. Only the agent's own build may stand in: any
                 # other may be a stranger's, with a forged build-id.
-                self.moved[record.path] = f"{top}/{BUILDS}/{builds.current}/{name}"
+                self.moved[record.path] = f"{standby_folder}/{BUILDS}/{node_builds.current}/{name}"
 
     def supply(self, write_stored: WriteStoredFile) -> dict[int, ImageEdit]:
         """Install from the snapshot the builds of our libraries that the job needs and the node lacks, and
@@ -170,12 +170,12 @@ class RestoredStandbyLibraries:
         """
         pid = self._root.pid
         owner = container.owner if self._needed and (container := lookup.of_pid(pid)) else "nobody"
-        for build, builds in self._needed.values():
-            if not builds.claim(build.name, pid, owner):
+        for build, node_builds in self._needed.values():
+            if not node_builds.claim(build.name, pid, owner):
                 files = {
                     name: _fetch(write_stored, build.stream(name), size) for name, size in build.sizes.items()
                 }
-                if not builds.claim(build.name, pid, owner, files):
+                if not node_builds.claim(build.name, pid, owner, files):
                     raise ChangesUnreadableError(
                         why=f"the libraries in the snapshot do not match build {build.name}"
                     )
@@ -183,9 +183,9 @@ class RestoredStandbyLibraries:
 
 
 def _leads_to_current(path: str, root: ContainerRoot) -> bool:
-    place = PurePosixPath(path)
-    with suppress(OSError), open_path(str(place.parent), root) as folder:
-        return os.readlink(place.name, dir_fd=folder.fd) == f"{BUILDS}/{CURRENT}/{place.name}"
+    library = PurePosixPath(path)
+    with suppress(OSError), open_path(str(library.parent), root) as folder:
+        return os.readlink(library.name, dir_fd=folder.fd) == f"{BUILDS}/{CURRENT}/{library.name}"
     return False
 
 

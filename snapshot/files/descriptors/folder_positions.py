@@ -57,22 +57,22 @@ def to_metadata(folder: Path, root: Root) -> dict[str, list[FolderPosition]]:
         for entry in images.load(folder / "files.img", "fdinfo", "file_entry")
         if stat.S_ISDIR(entry.reg.mode) and entry.reg.pos and not entry.reg.flags & os.O_PATH
     }
-    found = []
+    records = []
     for path, position in sorted(positions):
         if path.startswith(KERNEL_FS_PREFIXES):
             continue
-        with suppress(OSError), open_path(path, root) as held:  # a deleted folder has no entries
-            names = _names_from(held.path, position, RECORDED_NAMES)
-            found.append(FolderPosition(path=path, position=position, names=names))
-    return {KEY: found} if found else {}
+        with suppress(OSError), open_path(path, root) as handle:  # a deleted folder has no entries
+            names = _names_from(handle.path, position, RECORDED_NAMES)
+            records.append(FolderPosition(path=path, position=position, names=names))
+    return {KEY: records} if records else {}
 
 
-def _names_from(folder: Path, position: int, most: int) -> list[str]:
+def _names_from(folder: Path, position: int, max_names: int) -> list[str]:
     fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         os.lseek(fd, position, os.SEEK_SET)
         with os.scandir(fd) as entries:
-            return [entry.name for entry in islice(entries, most)]
+            return [entry.name for entry in islice(entries, max_names)]
     finally:
         os.close(fd)
 
@@ -87,8 +87,8 @@ def compare(recorded: Sequence[str], existing: Sequence[str], now: Sequence[str]
     if not all(name in rest for name in existing):
         return NameComparison.WRONG
     # If the take saw the folder's end, nothing may follow. With no name left, nothing can be compared.
-    whole = len(recorded) < RECORDED_NAMES or not existing
-    compared = now if whole else now[: len(existing)]
+    compare_all = len(recorded) < RECORDED_NAMES or not existing
+    compared = now if compare_all else now[: len(existing)]
     return NameComparison.SAME if list(compared) == list(existing) else NameComparison.UNPROVEN
 
 
@@ -100,21 +100,21 @@ def findings(metadata: Mapping[str, Any], root: Root, *, keep: bool) -> list[Fin
     return [finding for one in metadata.get(KEY, ()) for finding in _check(one, root, keep)]
 
 
-def _check(one: FolderPosition, root: Root, keep: bool) -> Iterator[Finding]:
+def _check(recorded: FolderPosition, root: Root, keep: bool) -> Iterator[Finding]:
     try:
-        with open_path(one["path"], root) as held:
-            now = _names_from(held.path, one["position"], _COMPARED_NAMES)
-            existing = [name for name in one["names"] if os.path.lexists(held.path / name)]
+        with open_path(recorded["path"], root) as handle:
+            names_now = _names_from(handle.path, recorded["position"], _COMPARED_NAMES)
+            existing = [name for name in recorded["names"] if os.path.lexists(handle.path / name)]
     except OSError:
         return  # the checks of the job's paths refuse a folder that is missing or closed to its owner
-    comparison = compare(one["names"], existing, now)
+    comparison = compare(recorded["names"], existing, names_now)
     if comparison is NameComparison.UNPROVEN:
         what = (
             "the job is listing a folder that has more entries now; unless these entries are new, the job "
             "reads them twice"
         )
         fix = "if this is a copy of the folder, check what the job reads"
-        yield Finding(CODE, Severity.WARNING, what, one["path"], fix)
+        yield Finding(CODE, Severity.WARNING, what, recorded["path"], fix)
     elif comparison is NameComparison.WRONG:
         what = (
             "the job is listing a folder whose order differs here; the job repeats some entries and skips "
@@ -124,4 +124,4 @@ def _check(one: FolderPosition, root: Root, keep: bool) -> Iterator[Finding]:
             "use a node with the same file system, or accept that with `restore --files keep`. A job that "
             "lists the folder at once, as with os.listdir(), can be restored on any node"
         )
-        yield Finding(CODE, Severity.WARNING if keep else Severity.REFUSAL, what, one["path"], fix)
+        yield Finding(CODE, Severity.WARNING if keep else Severity.REFUSAL, what, recorded["path"], fix)

@@ -54,22 +54,24 @@ def findings(folder: Path, forced: Collection[str]) -> list[Finding]:
     :param forced: the codes of the preflight refusals that the user has overridden with `--force`. They cause
         no warning if a restore may work despite them.
     """
-    found = []
+    warnings = []
     for row, evidence in _rows(folder):
         refused = row.refusal
         if refused and not (row.forcible and refused.code in forced):
-            found.append(replace(refused, code=NOT_RESTORABLE, severity=Severity.WARNING, evidence=evidence))
-    return found
+            warnings.append(
+                replace(refused, code=NOT_RESTORABLE, severity=Severity.WARNING, evidence=evidence)
+            )
+    return warnings
 
 
 def _rows(folder: Path) -> Iterator[tuple[DescriptorType, str]]:
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     tasks = images.tasks(folder)
-    maps = images.memory_maps(folder)
+    memory_maps = images.memory_maps(folder)
     pids = {0, *(number for task in tasks for number in (task.pgid, *task.threads))}
     spaces = {
         number
-        for pid in maps
+        for pid in memory_maps
         for field, number in images.ids(folder, pid).ListFields()
         if field.name.endswith("_ns_id")
     }
@@ -77,7 +79,7 @@ def _rows(folder: Path) -> Iterator[tuple[DescriptorType, str]]:
     held = images.holders(folder) if refused else {}
     yield from ((row, held.get(file, row.name)) for file, row in refused.items())
     memfds = {entry.id for entry in entries if entry.HasField("memfd")}
-    for pid, mm in maps.items():
+    for pid, mm in memory_maps.items():
         if mm.exe_file_id in memfds:
             yield table.MEMFD_PROGRAM, f"the job's pid {pid}"
         for vma in mm.vmas:
@@ -86,14 +88,14 @@ def _rows(folder: Path) -> Iterator[tuple[DescriptorType, str]]:
                 yield row, f"the job's pid {pid} mapping {vma.start:x}-{vma.end:x}"
 
 
-def _row_of(entry: Any, pids: Collection[int], spaces: Collection[int]) -> DescriptorType:
-    fields = {field.name: value for field, value in entry.ListFields() if field.message_type}
+def _row_of(entry: Any, pids: Collection[int], namespace_ids: Collection[int]) -> DescriptorType:
+    fields = {field.name: message for field, message in entry.ListFields() if field.message_type}
     if len(fields) != 1:
         return table.UNKNOWN
     ((name, file),) = fields.items()
     if hasattr(file, "fown") and file.fown.pid not in pids:
         return table.OTHER_OWNER
-    if name == "nsf" and file.ns_id not in spaces:
+    if name == "nsf" and file.ns_id not in namespace_ids:
         return table.OTHER_NAMESPACE
     if name == "reg" and stat.S_ISREG(file.mode) and absolute(file.name).startswith("/dev/mqueue/"):
         return table.QUEUE

@@ -67,28 +67,28 @@ class _Classifier:
         self._file_systems: dict[int, int] = {}
         self._mapped: dict[tuple[str, int, str], DescriptorType] = {}
 
-    def descriptor(self, pid: int, one: procfs.OpenDescriptor) -> DescriptorType:
-        link = f"/proc/{pid}/fd/{one.fd}"
-        seen = self._inspect(one.target, link)
-        if one.target.startswith(table.PIDFD_NAMES):
-            seen = replace(seen, outside=self._leads_outside(procfs.fdinfo(pid, one.fd)))
-        elif seen.file_system == table.NSFS:
-            kind = one.target.partition(":")[0]
-            own = kind.isalpha() and os.readlink(f"/proc/{pid}/ns/{kind}") == one.target
-            seen = replace(seen, outside=not own)
-        elif stat.S_ISREG(seen.mode) and _WRITE_LEASE.search(procfs.fdinfo(pid, one.fd)):
+    def descriptor(self, pid: int, descriptor: procfs.OpenDescriptor) -> DescriptorType:
+        link = f"/proc/{pid}/fd/{descriptor.fd}"
+        info = self._inspect(descriptor.target, link)
+        if descriptor.target.startswith(table.PIDFD_NAMES):
+            info = replace(info, outside=self._leads_outside(procfs.fdinfo(pid, descriptor.fd)))
+        elif info.file_system == table.NSFS:
+            kind = descriptor.target.partition(":")[0]
+            is_jobs_namespace = kind.isalpha() and os.readlink(f"/proc/{pid}/ns/{kind}") == descriptor.target
+            info = replace(info, outside=not is_jobs_namespace)
+        elif stat.S_ISREG(info.mode) and _WRITE_LEASE.search(procfs.fdinfo(pid, descriptor.fd)):
             return table.WRITE_LEASE
-        return table.classify(seen)
+        return table.classify(info)
 
-    def mapping(self, one: ProcessInfo, m: procfs.Mapping) -> DescriptorType:
-        if m.name.startswith("socket:["):  # a packet socket's ring: its descriptor decides
+    def mapping(self, process: ProcessInfo, mapping: procfs.Mapping) -> DescriptorType:
+        if mapping.name.startswith("socket:["):  # a packet socket's ring: its descriptor decides
             return table.RAW
-        if not m.name.startswith("/") or m.name.startswith("/SYSV"):
-            return table.classify(DescriptorInfo(m.name, outside=not one.own_ipc))
-        key = (m.device, m.inode, m.name)
+        if not mapping.name.startswith("/") or mapping.name.startswith("/SYSV"):
+            return table.classify(DescriptorInfo(mapping.name, outside=not process.own_ipc))
+        key = (mapping.device, mapping.inode, mapping.name)
         if key not in self._mapped:
-            link = f"/proc/{one.member.pid}/map_files/{m.start:x}-{m.end:x}"
-            self._mapped[key] = table.classify(self._inspect(m.name, link))
+            link = f"/proc/{process.member.pid}/map_files/{mapping.start:x}-{mapping.end:x}"
+            self._mapped[key] = table.classify(self._inspect(mapping.name, link))
         return self._mapped[key]
 
     def _inspect(self, name: str, link: str) -> DescriptorInfo:
@@ -97,15 +97,17 @@ class _Classifier:
                 return DescriptorInfo(
                     name, protocol=os.getxattr(link, "system.sockprotoname").rstrip(b"\0").decode()
                 )
-            file = Path(link).stat()
+            file_stat = Path(link).stat()
         except _GONE:
             raise
         except OSError:
             return DescriptorInfo(name)
         # A file system on a disk (major number not 0) is never one of the special ones.
-        if not os.major(file.st_dev) and not self._file_systems.get(file.st_dev):
-            self._file_systems[file.st_dev] = _file_system_magic(link)
-        return DescriptorInfo(name, file.st_mode, file.st_rdev, self._file_systems.get(file.st_dev, 0))
+        if not os.major(file_stat.st_dev) and not self._file_systems.get(file_stat.st_dev):
+            self._file_systems[file_stat.st_dev] = _file_system_magic(link)
+        return DescriptorInfo(
+            name, file_stat.st_mode, file_stat.st_rdev, self._file_systems.get(file_stat.st_dev, 0)
+        )
 
     def _leads_outside(self, fdinfo: str) -> bool:
         """Return whether a pidfd refers to a thread, or to a process outside the job.
@@ -126,6 +128,6 @@ def _file_system_magic(path: str) -> int:
     """Return the file system's magic number (f_type of statfs(2), which os.statvfs omits), or 0 on
     failure.
     """
-    answer = (ctypes.c_long * 32)()
-    LIBC.statfs(os.fsencode(path), answer)
-    return int(answer[0])
+    statfs_buffer = (ctypes.c_long * 32)()
+    LIBC.statfs(os.fsencode(path), statfs_buffer)
+    return int(statfs_buffer[0])

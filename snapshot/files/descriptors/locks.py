@@ -90,7 +90,7 @@ def findings(locks: Iterable[JobFileLock], root: Root) -> Iterator[Finding]:
             if lock.path not in refused and _is_taken(lock, file):
                 refused.add(lock.path)
                 others = holders.of_file(lock.path, file.stat)
-                others = (one for one in others if lock.conflicts(procfs.fdinfo(one.pid, one.fd)))
+                others = (holder for holder in others if lock.conflicts(procfs.fdinfo(holder.pid, holder.fd)))
                 who = holders.describe_first(
                     others, "a process on another node, or a process that cw-snapshot can't see"
                 )
@@ -110,11 +110,11 @@ def lease_findings(records: Iterable[FileRecord], root: Root) -> Iterator[Findin
     for record in primary_records(records) if inodes else ():
         with suppress(OSError):
             file = stat_path(record.path, root)
-            for one in holders.of_file(record.path, file) if file.st_ino in inodes else ():
-                held = {line[:2] for line in _LINE.findall(procfs.fdinfo(one.pid, one.fd))}
+            for holder in holders.of_file(record.path, file) if file.st_ino in inodes else ():
+                held = {line[:2] for line in _LINE.findall(procfs.fdinfo(holder.pid, holder.fd))}
                 if ("LEASE", "WRITE") in held or (("LEASE", "READ") in held and record.writable):
                     yield _refusal(
-                        "another process has a lease on a file of the job", record.path, f"by {one}"
+                        "another process has a lease on a file of the job", record.path, f"by {holder}"
                     )
 
 

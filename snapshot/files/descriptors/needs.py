@@ -58,37 +58,45 @@ class NodeNeeds:
     """
 
     def to_json(self) -> dict[str, Any]:
-        return {name: value for name, value in asdict(self).items() if value}
+        return {name: need for name, need in asdict(self).items() if need}
 
 
 def from_metadata(metadata: Mapping[str, Any]) -> NodeNeeds:
     """Read from a tree's metadata what its descriptors and mappings need of a node. Fields that a later
     version adds are skipped.
     """
-    data = metadata.get(KEY, {})
-    known = {f.name: data[f.name] for f in fields(NodeNeeds) if f.name in data}
-    return NodeNeeds(**{**known, "locks": [JobFileLock(**lock) for lock in data.get("locks", ())]})
+    document = metadata.get(KEY, {})
+    known_fields = {
+        known_field.name: document[known_field.name]
+        for known_field in fields(NodeNeeds)
+        if known_field.name in document
+    }
+    return NodeNeeds(**{**known_fields, "locks": [JobFileLock(**lock) for lock in document.get("locks", ())]})
 
 
 def from_images(folder: Path) -> NodeNeeds:
     """Derive from criu's images in `folder` what a tree's descriptors and mappings need of a node."""
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     needs = NodeNeeds(file_locks.from_images(folder))
-    regs = {e.id: e.reg for e in entries if e.HasField("reg") and not e.reg.ext}
-    deleted = images.remapped(folder)
-    gone = {absolute(regs[file].name) for file in deleted if file in regs}
+    regs = {entry.id: entry.reg for entry in entries if entry.HasField("reg") and not entry.reg.ext}
+    deleted_ids = images.remapped(folder)
+    deleted_paths = {absolute(regs[file_id].name) for file_id in deleted_ids if file_id in regs}
     needs.deleted_in.extend(
-        sorted({str(Path(path).parent) for path in gone if not path.startswith(KERNEL_FS_PREFIXES)})
+        sorted({str(Path(path).parent) for path in deleted_paths if not path.startswith(KERNEL_FS_PREFIXES)})
     )
-    for file in deleted | {e.tty.regf_id or e.id for e in entries if e.HasField("tty")}:
+    for file in deleted_ids | {entry.tty.regf_id or entry.id for entry in entries if entry.HasField("tty")}:
         regs.pop(file, None)  # criu creates those itself
     needs.special_files.extend(_special_files(regs.values()))
-    fifos = {e.fifo.pipe_id: e.fifo.regf_id or e.id for e in entries if e.HasField("fifo")}
-    if fifos:
-        filled = (fifos.get(pipe) for pipe in images.filled_pipes(folder / "fifo-data.img"))
-        needs.filled_fifos.extend(absolute(regs[file].name) for file in filled if file in regs)
+    file_id_by_pipe = {
+        entry.fifo.pipe_id: entry.fifo.regf_id or entry.id for entry in entries if entry.HasField("fifo")
+    }
+    if file_id_by_pipe:
+        filled_ids = (file_id_by_pipe.get(pipe) for pipe in images.filled_pipes(folder / "fifo-data.img"))
+        needs.filled_fifos.extend(absolute(regs[file_id].name) for file_id in filled_ids if file_id in regs)
     _add_sockets(needs, entries)
-    needs.huge_pages.extend({"exponent": e, "bytes": size} for e, size in _huge_bytes(folder).items())
+    needs.huge_pages.extend(
+        {"exponent": exponent, "bytes": size} for exponent, size in _huge_bytes(folder).items()
+    )
     return needs
 
 
@@ -105,14 +113,14 @@ def _huge_bytes(folder: Path) -> Counter[int]:
     page size. Of a shared file, only the largest mapping counts, so this is a lower bound.
     """
     total = Counter[int]()
-    shared = Counter[int]()
+    counted_by_file = Counter[int]()
     for pid in (task.ns_pid for task in images.tasks(folder) if images.has_memory(folder, task.ns_pid)):
         for vma in images.vmas(folder, pid):
             if vma.hugetlb and not vma.flags & images.MAP_NORESERVE:
                 size = vma.end - vma.start
                 if not vma.flags & images.MAP_PRIVATE:
-                    size = max(0, size - shared[vma.file_id])
-                    shared[vma.file_id] += size
+                    size = max(0, size - counted_by_file[vma.file_id])
+                    counted_by_file[vma.file_id] += size
                 total[vma.flags >> _HUGE_SHIFT] += size
     return total
 

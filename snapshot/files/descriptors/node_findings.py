@@ -50,8 +50,8 @@ def findings(needs: NodeNeeds, root: Root) -> Iterator[Finding]:
             yield refusal("no-such-interface", what, interface, f"add the interface, {_ELSEWHERE}")
     for kind, _, port in (one.partition(":") for one in needs.dual_stack):
         yield from bound_ports.findings([{"kind": kind, "state": "listening", "local": f"0.0.0.0:{port}"}])
-    for one in needs.huge_pages:
-        yield from _check_huge_pages(one["exponent"], one["bytes"])
+    for huge_pages in needs.huge_pages:
+        yield from _check_huge_pages(huge_pages["exponent"], huge_pages["bytes"])
 
 
 def _difference(path: str, mode: int, root: Root) -> str:
@@ -60,10 +60,14 @@ def _difference(path: str, mode: int, root: Root) -> str:
     open_path).
     """
     try:
-        now = (lstat_path if stat.S_ISLNK(mode) else stat_path)(path, root).st_mode
+        current_mode = (lstat_path if stat.S_ISLNK(mode) else stat_path)(path, root).st_mode
     except OSError as error:
         return str(error.strerror)
-    return "" if now == mode else f"its mode is {stat.filemode(now)}, and was {stat.filemode(mode)}"
+    return (
+        ""
+        if current_mode == mode
+        else f"its mode is {stat.filemode(current_mode)}, and was {stat.filemode(mode)}"
+    )
 
 
 def _why_not_writable(path: Path, root: Root) -> str:
@@ -72,15 +76,15 @@ def _why_not_writable(path: Path, root: Root) -> str:
     create_ghost).
     """
     for nearest in (path, *path.parents):
-        with suppress(OSError), open_path(nearest, root) as found:
-            if not stat.S_ISDIR(found.stat.st_mode):
+        with suppress(OSError), open_path(nearest, root) as handle:
+            if not stat.S_ISDIR(handle.stat.st_mode):
                 return f"{nearest}: it is not a folder"
-            return f"{nearest}: it is read-only" if os.fstatvfs(found.fd).f_flag & os.ST_RDONLY else ""
+            return f"{nearest}: it is read-only" if os.fstatvfs(handle.fd).f_flag & os.ST_RDONLY else ""
     return ""
 
 
-def _check_abstract_name(typed: str) -> Iterator[Finding]:
-    kind, _, digits = typed.partition(":")
+def _check_abstract_name(type_and_name: str) -> Iterator[Finding]:
+    kind, _, digits = type_and_name.partition(":")
     name = bytes.fromhex(digits)
     try:
         with socket.socket(socket.AF_UNIX, int(kind)) as probe:
@@ -103,21 +107,21 @@ def _check_abstract_name(typed: str) -> Iterator[Finding]:
 
 def _check_huge_pages(exponent: int, size: int) -> Iterator[Finding]:
     """Yield a refusal if too few huge pages are free (Documentation/admin-guide/mm/hugetlbpage.rst)."""
-    page = 1 << exponent if exponent else procfs.meminfo().get("Hugepagesize", 1 << 21)
-    pool = _HUGE_PAGES / f"hugepages-{page >> 10}kB"
+    page_bytes = 1 << exponent if exponent else procfs.meminfo().get("Hugepagesize", 1 << 21)
+    pool = _HUGE_PAGES / f"hugepages-{page_bytes >> 10}kB"
     free = 0
     if not _HUGE_PAGES.parent.exists():
         return  # no sysfs to ask
     with suppress(OSError):
         count = {
-            n: int((pool / f"{n}_hugepages").read_text())
-            for n in ("free", "resv", "surplus", "nr_overcommit")
+            counter: int((pool / f"{counter}_hugepages").read_text())
+            for counter in ("free", "resv", "surplus", "nr_overcommit")
         }
         free = count["free"] - count["resv"] + max(0, count["nr_overcommit"] - count["surplus"])
-    if free < size // page:
+    if free < size // page_bytes:
         yield refusal(
             "huge-pages",
             "this node has too few free huge pages for the job",
-            f"{size // page} of {page >> 10} KiB needed, {free} free",
+            f"{size // page_bytes} of {page_bytes >> 10} KiB needed, {free} free",
             f"raise {pool}/nr_hugepages, {_ELSEWHERE}",
         )

@@ -15,7 +15,7 @@ from cw_snapshot.snapshot.findings import Finding, Severity
 from cw_snapshot.snapshot.kernel import holders, procfs
 from cw_snapshot.snapshot.kernel.process_info import ProcessInfo
 
-_BOTH = stat.S_IRUSR | stat.S_IWUSR
+_BOTH_ENDS = stat.S_IRUSR | stat.S_IWUSR
 _FIFO = Finding(
     "fifo-outside",
     Severity.WARNING,
@@ -44,7 +44,9 @@ def findings(facts: Sequence[ProcessInfo], stdio_of: Collection[int]) -> Iterato
             with suppress(OSError):
                 first.pop(os.readlink(f"/proc/{pid}/fd/{fd}"), None)
     halves = {
-        name for name, (one, fd) in first.items() if ends[name] != _BOTH and _has_peer(one.member.pid, fd)
+        name
+        for name, (one, fd) in first.items()
+        if ends[name] != _BOTH_ENDS and _has_peer(one.member.pid, fd)
     }
     pids = {one.member.pid for one in facts}
     for other in holders.find(halves.__contains__) if halves else ():
@@ -63,7 +65,7 @@ def _ends(link: str) -> int:
     """Return which ends of a pipe a descriptor has open, as S_IRUSR and S_IWUSR. The permissions of its link
     in /proc show that (fs/proc/fd.c, tid_fd_update_inode).
     """
-    return os.lstat(link).st_mode & _BOTH
+    return os.lstat(link).st_mode & _BOTH_ENDS
 
 
 def _has_peer(pid: int, fd: int) -> bool:

@@ -50,9 +50,9 @@ def add_inherited(folder: Path, members: Sequence[TreeProcess]) -> None:
         return
     sharers: dict[int, dict[TreeProcess, int]] = {}
     for member in members:
-        for one in images.descriptors(folder, member.ns_pid):
-            if one.type == _REGULAR and one.fd > 2:
-                sharers.setdefault(one.id, {}).setdefault(member, one.fd)
+        for descriptor in images.descriptors(folder, member.ns_pid):
+            if descriptor.type == _REGULAR and descriptor.fd > 2:
+                sharers.setdefault(descriptor.id, {}).setdefault(member, descriptor.fd)
     shared = (one for group in sharers.values() if len(group) > 1 for one in group.items())
     found = [lock for member, fd in shared for lock in _locks_of(member, fd)]
     if found:

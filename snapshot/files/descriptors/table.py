@@ -290,34 +290,34 @@ _PTS_MAJOR = 136
 PIDFD_NAMES = ("anon_inode:[pidfd]", "pidfd:[")
 
 
-def classify(seen: DescriptorInfo) -> DescriptorType:
+def classify(info: DescriptorInfo) -> DescriptorType:
     """Return the type of a descriptor or mapping, which says what a restore needs for it or why it is
     refused.
     """
-    name = seen.name
+    name = info.name
     if name.startswith("/anon_inode:"):  # as some kernels name it in maps
         name = name[1:]
     row = _BY_NAME.get(name) or next((r for p, r in _BY_PREFIX.items() if name.startswith(p)), None)
     if row:
         return row
     if name.startswith(PIDFD_NAMES):
-        return OTHER_PIDFD if seen.outside else PIDFD
+        return OTHER_PIDFD if info.outside else PIDFD
     if name.startswith("/SYSV"):
-        return HOST_SYSV if seen.outside else SYSV
-    if seen.file_system == NSFS:
-        return OTHER_NAMESPACE if seen.outside else NAMESPACE
+        return HOST_SYSV if info.outside else SYSV
+    if info.file_system == NSFS:
+        return OTHER_NAMESPACE if info.outside else NAMESPACE
     if name.startswith("socket:["):
-        return _BY_PROTOCOL.get(seen.protocol.removesuffix("v6"), UNKNOWN)
-    return _classify_path(seen, name) if name.startswith("/") else UNKNOWN
+        return _BY_PROTOCOL.get(info.protocol.removesuffix("v6"), UNKNOWN)
+    return _classify_path(info, name) if name.startswith("/") else UNKNOWN
 
 
-def _classify_path(seen: DescriptorInfo, name: str) -> DescriptorType:
-    kind = stat.S_IFMT(seen.mode)
+def _classify_path(info: DescriptorInfo, name: str) -> DescriptorType:
+    kind = stat.S_IFMT(info.mode)
     if kind == stat.S_IFCHR:
-        return TERMINAL if os.major(seen.device) == _PTS_MAJOR else _BY_DEVICE.get(seen.device, OTHER_DEVICE)
+        return TERMINAL if os.major(info.device) == _PTS_MAJOR else _BY_DEVICE.get(info.device, OTHER_DEVICE)
     if kind == stat.S_IFBLK:
         return OTHER_DEVICE
-    if kind == stat.S_IFREG and (row := _BY_FILE_SYSTEM.get(seen.file_system)):
+    if kind == stat.S_IFREG and (row := _BY_FILE_SYSTEM.get(info.file_system)):
         return row
     row = _BY_MODE.get(kind, UNKNOWN) if kind else FILE  # FUSE and NFS may hide a file from root
     return DELETED if row in (FILE, FOLDER) and name.endswith(" (deleted)") else row

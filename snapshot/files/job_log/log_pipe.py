@@ -20,7 +20,7 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
 _INHERITED = "/proc/cw-log"
-_OPTION = b"--stdout="
+_STDOUT_OPTION = b"--stdout="
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,14 +44,16 @@ def of_root(pid: int) -> LogPipe | None:
     """
     with suppress(procfs.ProcessGoneError, OSError):
         init = procfs.read_stat(pid).ppid
-        base = procfs.PROC / str(init)
+        proc_folder = procfs.PROC / str(init)
         if procfs.read_stat(init).comm != "cw-init" or set(procfs.status(init)["Uid"].split()) != {"0"}:
             return None
-        pipe = os.readlink(base / "fd/0")
-        words = (base / "cmdline").read_bytes().partition(b"\0--\0")[0].split(b"\0")
-        path = next((word.removeprefix(_OPTION) for word in words if word.startswith(_OPTION)), None)
-        if path and pipe.startswith("pipe:[") and (base / "root").samefile("/"):
-            return LogPipe(init, pipe, os.fsdecode(path), (base / "fd/1").stat())
+        pipe = os.readlink(proc_folder / "fd/0")
+        words = (proc_folder / "cmdline").read_bytes().partition(b"\0--\0")[0].split(b"\0")
+        path = next(
+            (word.removeprefix(_STDOUT_OPTION) for word in words if word.startswith(_STDOUT_OPTION)), None
+        )
+        if path and pipe.startswith("pipe:[") and (proc_folder / "root").samefile("/"):
+            return LogPipe(init, pipe, os.fsdecode(path), (proc_folder / "fd/1").stat())
     return None
 
 
@@ -60,7 +62,7 @@ def to_file(folder: Path, log: LogPipe) -> list[FileRecord]:
     a file record for each open file that was replaced.
     """
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    found = {}
+    records = {}
     for entry in entries:
         if entry.HasField("pipe") and f"pipe:[{entry.pipe.pipe_id}]" == log.pipe:
             flags = entry.pipe.flags & ~os.O_NONBLOCK | os.O_APPEND
@@ -72,11 +74,11 @@ def to_file(folder: Path, log: LogPipe) -> list[FileRecord]:
             entry.CopyFrom(
                 type(entry)(type=images.FD_REG, id=entry.id, reg={**reg, "size": size, "mode": mode})
             )
-            found[entry.id] = with_stat(FileRecord(entry.id, log.path, flags, size, size, mode), log.file)
-    if found:
+            records[entry.id] = with_stat(FileRecord(entry.id, log.path, flags, size, size, mode), log.file)
+    if records:
         images.store(folder / "files.img", entries)
-        images.set_descriptor_type(folder, found, images.FD_REG)
-    return list(found.values())
+        images.set_descriptor_type(folder, records, images.FD_REG)
+    return list(records.values())
 
 
 def to_pipe(folder: Path, log: Path) -> dict[str, int]:
@@ -84,17 +86,17 @@ def to_pipe(folder: Path, log: Path) -> dict[str, int]:
     the pipe to the new cw-init. Return a map for criu's option `inherit_fd`, from the pipe's name in the
     images to 1 (stdout); empty if the job has no such descriptor.
     """
-    names = {str(log), os.path.realpath(log)}
+    log_paths = {str(log), os.path.realpath(log)}
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    found = False
+    has_changed = False
     deleted = images.remapped(folder)
     for entry in entries:
         writes = entry.HasField("reg") and entry.reg.flags & images.O_ACCMODE == os.O_WRONLY
-        if writes and absolute(entry.reg.name) in names and entry.id not in deleted:
+        if writes and absolute(entry.reg.name) in log_paths and entry.id not in deleted:
             entry.reg.name = _INHERITED
             entry.reg.ext = True
-            found = True
-    if not found:
+            has_changed = True
+    if not has_changed:
         return {}
     images.store(folder / "files.img", entries)
     return {_INHERITED[1:]: 1}
@@ -105,12 +107,18 @@ def is_watched_by_epoll(folder: Path, logs: Collection[str]) -> bool:
     only if the log is restored as a pipe, not as a regular file.
     """
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    files = {e.id for e in entries if stat.S_ISREG(e.reg.mode) and absolute(e.reg.name) in logs}
-    sets = {e.id: {target.tfd for target in e.epfd.tfd} for e in entries if e.HasField("epfd")}
+    log_ids = {
+        entry.id for entry in entries if stat.S_ISREG(entry.reg.mode) and absolute(entry.reg.name) in logs
+    }
+    watched_by_epoll = {
+        entry.id: {target.tfd for target in entry.epfd.tfd} for entry in entries if entry.HasField("epfd")
+    }
     for pid in sorted(t.ns_pid for t in images.tasks(folder) if images.has_memory(folder, t.ns_pid)):
         table = images.descriptors(folder, pid)
-        targets = {fd for one in table for fd in sets.pop(one.id, ())}  # its first holder fills a set
-        if any(one.fd in targets and one.id in files for one in table):
+        targets = {
+            fd for one in table for fd in watched_by_epoll.pop(one.id, ())
+        }  # its first holder fills a set
+        if any(one.fd in targets and one.id in log_ids for one in table):
             return True
     return False
 

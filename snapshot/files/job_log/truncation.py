@@ -43,7 +43,7 @@ class LogTruncation:
 
 def read(log: Path) -> LogTruncation:
     try:
-        at, rest, shift, _ = map(int, Path(f"{log}.cut").read_bytes().split())
+        notice_position, rest_position, shift, _ = map(int, Path(f"{log}.cut").read_bytes().split())
     except (OSError, ValueError):
         return LogTruncation()
-    return LogTruncation(at, rest, shift)
+    return LogTruncation(notice_position, rest_position, shift)

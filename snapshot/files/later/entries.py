@@ -82,14 +82,16 @@ class PostSnapshotSearch:
         for tops, depth in ((job["outputs"], MOST_DEPTH), (usual, MOST_DEPTH), ([*written, *near], 1)):
             self._search(deque((top, depth) for top in tops))
         entries = (
-            e for e in self._entries.values() if e.is_checkpoint or dirname(e.path) not in self._entries
+            entry
+            for entry in self._entries.values()
+            if entry.is_checkpoint or dirname(entry.path) not in self._entries
         )
         return sorted(entries, key=lambda entry: (not entry.is_checkpoint, entry.created, entry.path))
 
     def _is_skipped(self, folder: str) -> bool:
         return any(is_within(folder, skipped) for skipped in self._skipped)
 
-    def _is_spent(self) -> bool:
+    def _is_over_budget(self) -> bool:
         return self._names_left <= 0 or time.monotonic() > self._deadline
 
     def _search(self, pending: deque[tuple[str, int]]) -> None:
@@ -97,56 +99,58 @@ class PostSnapshotSearch:
             folder, depth = pending.popleft()
             if folder in self._listed or self._is_skipped(folder):
                 continue
-            if self._is_spent():
+            if self._is_over_budget():
                 self.unfinished.append(folder)
                 return
             self._listed.add(folder)
             self._names_left -= _FOLDER_COST
             with suppress(OSError):  # it is gone, or closed to the user
                 for name, is_new in self._list(folder):
-                    is_likely = _HOLDS_CHECKPOINTS.fullmatch(name)
-                    if is_likely or depth > 1:
+                    holds_checkpoints = _HOLDS_CHECKPOINTS.fullmatch(name)
+                    if holds_checkpoints or depth > 1:
                         # Ahead of the thousand folders of a data set.
-                        add = pending.appendleft if is_likely or is_new else pending.append
+                        add = pending.appendleft if holds_checkpoints or is_new else pending.append
                         add((f"{folder}/{name}", depth - 1))
 
     def _list(self, folder: str) -> Iterator[tuple[str, bool]]:
         """Note a folder's new entries. Yield the name of each subfolder to search, and whether it is new."""
-        with open_path(folder, self._root) as held:
-            if self._devices is not None and held.stat.st_dev not in self._devices:
+        with open_path(folder, self._root) as handle:
+            if self._devices is not None and handle.stat.st_dev not in self._devices:
                 return
-            has_new_entries = held.stat.st_ctime > self._since
-            with os.scandir(held.path) as names:
-                for count, name in enumerate(names):
-                    if count == MOST_NAMES_OF_FOLDER or self._is_spent():
+            has_new_entries = handle.stat.st_ctime > self._since
+            with os.scandir(handle.path) as listing:
+                for count, entry in enumerate(listing):
+                    if count == MOST_NAMES_OF_FOLDER or self._is_over_budget():
                         self.unfinished += [folder] if has_new_entries else []
                         return
                     self._names_left -= 1
-                    path = f"{folder}/{name.name}"
-                    if _NOT_OUTPUT.fullmatch(name.name):
+                    path = f"{folder}/{entry.name}"
+                    if _NOT_OUTPUT.fullmatch(entry.name):
                         continue
                     if has_new_entries:
                         with suppress(OSError):  # removed meanwhile
-                            self._note(path, name)
-                    if name.is_dir(follow_symlinks=False) and not is_checkpoint_folder(path):
-                        yield name.name, path in self._entries
+                            self._record_if_new(path, entry)
+                    if entry.is_dir(follow_symlinks=False) and not is_checkpoint_folder(path):
+                        yield entry.name, path in self._entries
 
-    def _note(self, path: str, name: os.DirEntry[str]) -> None:
-        seen = name.stat(follow_symlinks=False)
-        if seen.st_uid not in self._uids or seen.st_ctime <= self._since:
+    def _record_if_new(self, path: str, entry: os.DirEntry[str]) -> None:
+        entry_stat = entry.stat(follow_symlinks=False)
+        if entry_stat.st_uid not in self._uids or entry_stat.st_ctime <= self._since:
             return
-        is_folder = stat.S_ISDIR(seen.st_mode)
-        created = birth_time(Path(name.path)) or self._oldest_time(path, seen)
+        is_folder = stat.S_ISDIR(entry_stat.st_mode)
+        created = birth_time(Path(entry.path)) or self._oldest_time(path, entry_stat)
         if self._since < created <= self._until:
             self._entries[path] = PostSnapshotEntry(
-                path, created, seen.st_ino, is_folder and is_checkpoint_folder(path)
+                path, created, entry_stat.st_ino, is_folder and is_checkpoint_folder(path)
             )
 
-    def _oldest_time(self, path: str, seen: os.stat_result) -> float:
+    def _oldest_time(self, path: str, entry_stat: os.stat_result) -> float:
         """NFS tells no creation time. A folder is at least as old as the files that were written in it."""
-        times = [seen.st_mtime]
-        if stat.S_ISDIR(seen.st_mode):
-            with open_path(path, self._root) as held, os.scandir(held.path) as names:
-                times += (name.stat(follow_symlinks=False).st_mtime for name in islice(names, _SAMPLED_FILES))
+        times = [entry_stat.st_mtime]
+        if stat.S_ISDIR(entry_stat.st_mode):
+            with open_path(path, self._root) as handle, os.scandir(handle.path) as listing:
+                times += (
+                    entry.stat(follow_symlinks=False).st_mtime for entry in islice(listing, _SAMPLED_FILES)
+                )
         self._names_left -= len(times)
         return min(times)

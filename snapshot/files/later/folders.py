@@ -59,14 +59,14 @@ def of_commands(
             outputs += paths if _OUTPUT_OPTION.fullmatch(option) else []
     return {
         "working": working,
-        "named": _first([*outputs, *named]),
-        "outputs": _first(outputs),
-        "written": _first(written),
-        "mentioned": _first(mentioned),
+        "named": _unique_limited([*outputs, *named]),
+        "outputs": _unique_limited(outputs),
+        "written": _unique_limited(written),
+        "mentioned": _unique_limited(mentioned),
     }
 
 
-def _first(paths: Iterable[str]) -> list[str]:
+def _unique_limited(paths: Iterable[str]) -> list[str]:
     return list(dict.fromkeys(paths))[:_MOST_PATHS]
 
 
@@ -81,13 +81,13 @@ def of_tree(metadata: Mapping[str, Any]) -> JobFolders:
 
 def merged(taken: JobFolders, recorded: JobFolders | None) -> JobFolders:
     """Return all that a job's snapshot and its record say."""
-    more = recorded or taken
+    from_record = recorded or taken
     return {
-        "working": _first([*taken["working"], *more["working"]]),
-        "named": _first([*taken["named"], *more["named"]]),
-        "outputs": _first([*taken["outputs"], *more["outputs"]]),
+        "working": _unique_limited([*taken["working"], *from_record["working"]]),
+        "named": _unique_limited([*taken["named"], *from_record["named"]]),
+        "outputs": _unique_limited([*taken["outputs"], *from_record["outputs"]]),
         "written": taken["written"],
-        "mentioned": _first([*taken.get("mentioned", ()), *more.get("mentioned", ())]),
+        "mentioned": _unique_limited([*taken.get("mentioned", ()), *from_record.get("mentioned", ())]),
     }
 
 
@@ -95,7 +95,7 @@ def resolved(folders: JobFolders, real_folder: Callable[[str], str]) -> JobFolde
     """:param real_folder: returns a path without symbolic links; "" if it is no folder."""
 
     def existing(paths: Iterable[str]) -> list[str]:
-        return _first(filter(None, map(real_folder, paths)))
+        return _unique_limited(filter(None, map(real_folder, paths)))
 
     return {
         "working": [real_folder(path) or path for path in folders["working"]],
@@ -107,8 +107,8 @@ def resolved(folders: JobFolders, real_folder: Callable[[str], str]) -> JobFolde
 
 def covers(folders: Iterable[str], path: str) -> bool:
     """Return whether a path is one of these folders, or lies not too far below one. `/` covers nothing."""
-    around = (folder for folder in folders if f"{path}/".startswith(f"{folder}/"))
-    return any(path.count("/") - folder.count("/") <= MOST_DEPTH for folder in around)
+    enclosing = (folder for folder in folders if f"{path}/".startswith(f"{folder}/"))
+    return any(path.count("/") - folder.count("/") <= MOST_DEPTH for folder in enclosing)
 
 
 def may_use(job: JobFolders, checkpoint: str) -> bool:

@@ -31,13 +31,13 @@ def path_variables(environment: Mapping[str, str], working: str, root: str = "")
     :param root: our path to the job's root folder.
     """
     paths = {}
-    for name, value in environment.items():
-        if _SET_FOR_EVERY_JOB.fullmatch(name) or not value.startswith(("/", "../")) or len(value) > 1024:
+    for name, text in environment.items():
+        if _SET_FOR_EVERY_JOB.fullmatch(name) or not text.startswith(("/", "../")) or len(text) > 1024:
             continue
-        path = normpath(join(working, value))
+        path = normpath(join(working, text))
         # A secret key may begin with a slash too, and must not get into a record.
-        top = path.split("/")[1] if path.startswith("/") else ""
-        if top and os.path.lexists(f"{root}/{top}"):
+        top_folder = path.split("/")[1] if path.startswith("/") else ""
+        if top_folder and os.path.lexists(f"{root}/{top_folder}"):
             paths[name] = path
     return dict(islice(paths.items(), _MOST_VARIABLES))
 
@@ -46,8 +46,10 @@ def links_in(folders: Iterable[str], root: Root) -> list[str]:
     """Return the symbolic links that lie directly in these folders. Call it as the job's user."""
     links = []
     for folder in (folder for folder in folders if folder not in NOBODYS):
-        with suppress(OSError), open_path(folder, root) as held, os.scandir(held.path) as names:
-            links += [f"{folder}/{name.name}" for name in islice(names, _MOST_NAMES) if name.is_symlink()]
+        with suppress(OSError), open_path(folder, root) as handle, os.scandir(handle.path) as listing:
+            links += [
+                f"{folder}/{entry.name}" for entry in islice(listing, _MOST_NAMES) if entry.is_symlink()
+            ]
     return links
 
 

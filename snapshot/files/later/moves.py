@@ -70,32 +70,40 @@ class CheckpointMoves:
         self._name = f".cw-set-aside-{job}"
         self._root = root
         self._who = who
-        known = folders.of_commands(working, [command])
-        self._homes = [*known["working"], *known["named"], *map(dirname, known["named"])]
+        job_folders = folders.of_commands(working, [command])
+        self._journal_parents = [
+            *job_folders["working"],
+            *job_folders["named"],
+            *map(dirname, job_folders["named"]),
+        ]
         """The folders that may have a journal."""
         if isinstance(root, ContainerRoot) and not root.is_nodes:  # its working folder may vanish with it
             points = (mount.point for mount in parse_mounts(root.mountinfo) if not mount.read_only)
-            self._homes += [point for point in points if not point.startswith(("/proc", "/sys", "/dev"))]
+            self._journal_parents += [
+                point for point in points if not point.startswith(("/proc", "/sys", "/dev"))
+            ]
         self._pending: list[PendingMove] = []
         self._opened = ExitStack()
-        self._folders: dict[str, int] = {}
+        self._private_folder_fds: dict[str, int] = {}
 
-    def _real_homes(self) -> list[str]:
-        return list(dict.fromkeys(filter(None, (real_folder(home, self._root) for home in self._homes))))
+    def _existing_journal_parents(self) -> list[str]:
+        return list(
+            dict.fromkeys(filter(None, (real_folder(folder, self._root) for folder in self._journal_parents)))
+        )
 
-    def _open_own(self, parent: str, *, make: bool) -> int:
+    def _open_private_folder(self, parent: str, *, make: bool) -> int:
         """Return a descriptor of the job's private folder in `parent`. Another user's is not believed."""
-        if parent not in self._folders:
-            with open_path(parent, self._root) as above:
+        if parent not in self._private_folder_fds:
+            with open_path(parent, self._root) as handle:
                 if make:
                     with suppress(FileExistsError):
-                        os.mkdir(self._name, stat.S_IRWXU, dir_fd=above.fd)
-                fd = os.open(self._name, _AS_FOLDER, dir_fd=above.fd)
+                        os.mkdir(self._name, stat.S_IRWXU, dir_fd=handle.fd)
+                fd = os.open(self._name, _AS_FOLDER, dir_fd=handle.fd)
             self._opened.callback(os.close, fd)
             if os.fstat(fd).st_uid != os.geteuid():
                 raise PermissionError(errno.EACCES, f"{join(parent, self._name)} is another user's")
-            self._folders[parent] = fd
-        return self._folders[parent]
+            self._private_folder_fds[parent] = fd
+        return self._private_folder_fds[parent]
 
     # -- setting aside ------------------------------------------------------------------
 
@@ -111,14 +119,19 @@ class CheckpointMoves:
         records = []
 
         def record_all() -> None:
-            homes = self._real_homes()
+            journal_parents = self._existing_journal_parents()
             for path, inode, created in checkpoints:
                 try:
                     records.append(
-                        self._record(path, inode, created, self._journal_homes(homes, path, is_lasting))
+                        self._record(
+                            path,
+                            inode,
+                            created,
+                            self._choose_journal_parents(journal_parents, path, is_lasting),
+                        )
                     )
                 except OSError as error:
-                    lines.extend(self._failure(path, error))
+                    lines.extend(self._failure_lines(path, error))
 
         def move_all() -> None:
             for record, move in zip(records, list(self._pending), strict=True):
@@ -128,7 +141,7 @@ class CheckpointMoves:
                     os.rename(move.name, move.new_name, src_dir_fd=move.origin, dst_dir_fd=move.aside)
                     lines.append(f"set {record.origin} aside, as {record.aside}")
                 except OSError as error:
-                    lines.extend(self._failure(record.origin, error))
+                    lines.extend(self._failure_lines(record.origin, error))
                     move.undo()
                     self._pending.remove(move)
 
@@ -138,49 +151,57 @@ class CheckpointMoves:
             call_as(self._who, move_all)
         return lines
 
-    def _failure(self, path: str, error: OSError) -> list[str]:
+    def _failure_lines(self, path: str, error: OSError) -> list[str]:
         # Else another tree of the job has moved it.
         return [f"{path} is not set aside: {error.strerror}"] if exists(path, self._root) else []
 
-    def _journal_homes(self, homes: Sequence[str], path: str, is_lasting: Callable[[str], bool]) -> list[str]:
+    def _choose_journal_parents(
+        self, journal_parents: Sequence[str], path: str, is_lasting: Callable[[str], bool]
+    ) -> list[str]:
         """Return the first folder, and the closest above a checkpoint. A new start may share only one."""
         device = lstat_path(path, self._root).st_dev
-        place = self._place_for(dirname(path))
-        above = sorted((home for home in homes if folders.covers([home], place)), key=len)
-        chosen = dict.fromkeys([*homes[:1], *above[-1:]])
-        return [home for home in chosen if is_lasting(home) or stat_path(home, self._root).st_dev == device]
+        aside_parent = self._aside_parent(dirname(path))
+        enclosing = sorted(
+            (folder for folder in journal_parents if folders.covers([folder], aside_parent)), key=len
+        )
+        chosen = dict.fromkeys([*journal_parents[:1], *enclosing[-1:]])
+        return [
+            folder
+            for folder in chosen
+            if is_lasting(folder) or stat_path(folder, self._root).st_dev == device
+        ]
 
-    def _record(self, path: str, inode: int, created: float, homes: Sequence[str]) -> MoveRecord:
-        journals = []
-        for home in homes:
+    def _record(self, path: str, inode: int, created: float, journal_parents: Sequence[str]) -> MoveRecord:
+        journal_fds = []
+        for folder in journal_parents:
             with suppress(OSError):  # the other one is enough
-                journals.append(self._open_own(home, make=True))
-        if not journals:
+                journal_fds.append(self._open_private_folder(folder, make=True))
+        if not journal_fds:
             why = "that can't be recorded in the job's working folder, nor in a folder that its command names"
             raise OSError(errno.EACCES, why)
         with open_path(dirname(path), self._root) as parent:
-            origin = os.dup(parent.fd)
-        self._opened.callback(os.close, origin)
-        place = self._place_for(dirname(path))
-        aside = self._open_own(place, make=True)
+            origin_fd = os.dup(parent.fd)
+        self._opened.callback(os.close, origin_fd)
+        aside_parent = self._aside_parent(dirname(path))
+        aside_fd = self._open_private_folder(aside_parent, make=True)
         new_name = f"{basename(path)}.{secrets.token_hex(4)}"
-        record = MoveRecord(path, join(place, self._name, new_name), inode, created, time.time())
-        for journal in journals:
-            fd = os.open(new_name + _PENDING, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=journal)
+        record = MoveRecord(path, join(aside_parent, self._name, new_name), inode, created, time.time())
+        for journal_fd in journal_fds:
+            fd = os.open(new_name + _PENDING, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=journal_fd)
             with os.fdopen(fd, "wb") as file:
                 file.write(json.dumps(asdict(record)).encode())
                 file.flush()
                 os.fsync(fd)
-            os.fsync(journal)
+            os.fsync(journal_fd)
         self._pending.append(
-            PendingMove(origin, basename(path), aside, new_name, journals, new_name + _PENDING)
+            PendingMove(origin_fd, basename(path), aside_fd, new_name, journal_fds, new_name + _PENDING)
         )
         return record
 
-    def _place_for(self, parent: str) -> str:
+    def _aside_parent(self, parent: str) -> str:
         """Return the folder above `parent` if it is the user's. accelerate deletes what is in `parent`."""
-        above = stat_path(dirname(parent), self._root)
-        is_users = above.st_uid == os.geteuid() and not above.st_mode & stat.S_ISVTX
+        grandparent = stat_path(dirname(parent), self._root)
+        is_users = grandparent.st_uid == os.geteuid() and not grandparent.st_mode & stat.S_ISVTX
         is_same_mount = _mount_of(parent, self._root) == _mount_of(dirname(parent), self._root)
         return dirname(parent) if is_users and is_same_mount else parent
 
@@ -190,7 +211,7 @@ class CheckpointMoves:
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             stderr=subprocess.DEVNULL,
-            pass_fds=[*self._folders.values(), *(move.origin for move in self._pending)],
+            pass_fds=[*self._private_folder_fds.values(), *(move.origin for move in self._pending)],
             cwd="/",
             start_new_session=True,
         )
@@ -208,21 +229,23 @@ class CheckpointMoves:
                 if not job_runs:
                     move.undo()
                     continue
-                for journal in move.journals:
+                for journal_fd in move.journals:
                     with suppress(OSError):  # the next restore then puts it back, and moves it again
-                        os.rename(move.record, move.new_name + _FINAL, src_dir_fd=journal, dst_dir_fd=journal)
+                        os.rename(
+                            move.record, move.new_name + _FINAL, src_dir_fd=journal_fd, dst_dir_fd=journal_fd
+                        )
             self._remove_empty()
 
-        if self._folders:
+        if self._private_folder_fds:
             call_as(self._who, conclude)
         self._pending = []
-        self._folders = {}
+        self._private_folder_fds = {}
         self._opened.close()
 
     def _remove_empty(self) -> None:
-        for parent in self._folders:
-            with suppress(OSError), open_path(parent, self._root) as above:
-                os.rmdir(self._name, dir_fd=above.fd)
+        for parent in self._private_folder_fds:
+            with suppress(OSError), open_path(parent, self._root) as handle:
+                os.rmdir(self._name, dir_fd=handle.fd)
 
     # -- putting back -------------------------------------------------------------------
 
@@ -236,12 +259,12 @@ class CheckpointMoves:
         def undo_all() -> list[str]:
             lines = []
             # Of two checkpoints with one name, the first move had the one that was saved first.
-            for record, journal, name in sorted(self._read_journals(), key=lambda read: read[0].moved):
+            for record, journal_fd, name in sorted(self._read_journals(), key=lambda read: read[0].moved):
                 is_due = (
                     taken_at is None or name.endswith(_PENDING) or record.created < taken_at < record.moved
                 )
                 if is_due:
-                    lines += self._put_back(record, journal, name)
+                    lines += self._put_back(record, journal_fd, name)
             return list(dict.fromkeys(lines))
 
         try:
@@ -250,29 +273,29 @@ class CheckpointMoves:
             self.finish(job_runs=False)
 
     def _read_journals(self) -> Iterator[tuple[MoveRecord, int, str]]:
-        for home in self._real_homes():
+        for folder in self._existing_journal_parents():
             with suppress(OSError):  # it has none
-                journal = self._open_own(home, make=False)
-                with os.scandir(journal) as entries:
+                journal_fd = self._open_private_folder(folder, make=False)
+                with os.scandir(journal_fd) as entries:
                     names = [entry.name for entry in islice(entries, _MOST_RECORDS)]
                 for name in (name for name in names if name.endswith((_PENDING, _FINAL))):
                     # A record that was cut short has had no move.
                     with suppress(OSError, ValueError, TypeError, KeyError, OverflowError, RecursionError):
-                        yield _read_record(journal, name), journal, name
+                        yield _read_record(journal_fd, name), journal_fd, name
 
-    def _put_back(self, record: MoveRecord, journal: int, name: str) -> list[str]:
+    def _put_back(self, record: MoveRecord, journal_fd: int, name: str) -> list[str]:
         lines = []
         try:
             if exists(record.aside, self._root):
-                aside = self._open_own(dirname(dirname(record.aside)), make=False)
+                aside_fd = self._open_private_folder(dirname(dirname(record.aside)), make=False)
                 with open_path(dirname(record.origin), self._root) as origin:
                     # No folder with contents is replaced (rename(2)).
-                    old = basename(record.aside) + "/"
-                    os.rename(old, basename(record.origin), src_dir_fd=aside, dst_dir_fd=origin.fd)
+                    aside_name = basename(record.aside) + "/"
+                    os.rename(aside_name, basename(record.origin), src_dir_fd=aside_fd, dst_dir_fd=origin.fd)
                 lines.append(f"put {record.origin} back, which a restore had set aside")
             # Else it may be on another node's own disk.
             if lstat_path(record.origin, self._root).st_ino == record.inode:
-                os.unlink(name, dir_fd=journal)
+                os.unlink(name, dir_fd=journal_fd)
         except OSError as error:
             if exists(record.aside, self._root):
                 is_saved_again = error.errno in (errno.ENOTEMPTY, errno.EEXIST)
@@ -287,12 +310,12 @@ class CheckpointMoves:
 
 def _mount_of(folder: str, root: Root) -> str:
     """No rename crosses a mount, even between two of one file system."""
-    with open_path(folder, root) as held, as_ourselves():
-        return procfs.fdinfo(os.getpid(), held.fd).partition("mnt_id:")[2].partition("\n")[0]
+    with open_path(folder, root) as handle, as_ourselves():
+        return procfs.fdinfo(os.getpid(), handle.fd).partition("mnt_id:")[2].partition("\n")[0]
 
 
-def _read_record(journal: int, name: str) -> MoveRecord:
-    fd = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=journal)
+def _read_record(journal_fd: int, name: str) -> MoveRecord:
+    fd = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK, dir_fd=journal_fd)
     try:
         is_users = os.fstat(fd).st_uid == os.geteuid()
         fields = json.loads(os.read(fd, _RECORD_BYTES))

@@ -44,47 +44,57 @@ class PostSnapshotFiles:
         self._metadata = metadata
         self._root = root
         self._who = OwnerAccess(root, owner).who
-        self._since = metadata.get(STOPPED_KEY, 0) / 1000 or paused_at
+        self._snapshot_time = metadata.get(STOPPED_KEY, 0) / 1000 or paused_at
         self._real_folder = cache(partial(real_folder, root=root))
-        self._own = folders.of_tree(metadata)
-        self.moves = CheckpointMoves(job, [working or self._own["working"][0]], command, root, self._who)
+        self._job_folders = folders.of_tree(metadata)
+        self.moves = CheckpointMoves(
+            job, [working or self._job_folders["working"][0]], command, root, self._who
+        )
         self.entries: list[PostSnapshotEntry] = []
         self.unfinished: list[str] = []
         """Folders that were too large to search."""
 
     def put_back(self) -> list[str]:
         """Undo those moves of earlier restores that don't fit this snapshot, and return a line about each."""
-        return self.moves.put_back(self._since)
+        return self.moves.put_back(self._snapshot_time)
 
     def search(self, until: float, skipped: Collection[str], *, only_local: bool) -> None:
         """Find what the job's user has made until the job's end.
 
         :param only_local: another tree searches the shared file systems.
         """
-        if until <= self._since:
+        if until <= self._snapshot_time:
             return
         devices = devices_below(self._root, NODE_LOCAL) if only_local else None
         users = {process["uid"] for process in self._metadata["processes"] if "uid" in process}
-        search = PostSnapshotSearch(self._root, users, self._since, until, skipped, devices)
-        self._own = call_as(self._who, self._own_folders)
-        self.entries = call_as(self._who, partial(search.run, self._own))
+        search = PostSnapshotSearch(self._root, users, self._snapshot_time, until, skipped, devices)
+        self._job_folders = call_as(self._who, self._resolve_job_folders)
+        self.entries = call_as(self._who, partial(search.run, self._job_folders))
         self.unfinished = search.unfinished
 
-    def _own_folders(self) -> JobFolders:
+    def _resolve_job_folders(self) -> JobFolders:
         """Add where a variable or a link that is named like an output leads, as `out -> /scratch/run`."""
-        own = self._own
-        leads = {link: link for link in mentions.links_in(own["working"], self._root)}
-        leads |= self._metadata.get(folders.VARIABLES_KEY, {})
-        outputs = [path for name, path in leads.items() if folders.OUTPUT_NAME.fullmatch(name)]
-        return folders.resolved({**own, "named": [*outputs, *own["named"]]}, self._real_folder)
+        job_folders = self._job_folders
+        paths_by_name = {link: link for link in mentions.links_in(job_folders["working"], self._root)}
+        paths_by_name |= self._metadata.get(folders.VARIABLES_KEY, {})
+        outputs = [path for name, path in paths_by_name.items() if folders.OUTPUT_NAME.fullmatch(name)]
+        return folders.resolved(
+            {**job_folders, "named": [*outputs, *job_folders["named"]]}, self._real_folder
+        )
 
-    def _folders_of(self, other: JobFolders) -> JobFolders:
+    def _resolve_other_job(self, other: JobFolders) -> JobFolders:
         """Add where another job may write by a link, a variable, or its configuration."""
         mentioned = [*other.get("mentioned", ()), *mentions.paths_in_files(other, self._root)]
-        ours = [*self._own["working"], *self._own["named"], *(dirname(entry.path) for entry in self.entries)]
+        our_folders = [
+            *self._job_folders["working"],
+            *self._job_folders["named"],
+            *(dirname(entry.path) for entry in self.entries),
+        ]
         # A folder above all of ours, such as $SCRATCH, says nothing about who writes into ours.
-        close = [path for path in map(self._real_folder, mentioned) if folders.covers(ours, path)]
-        written = [*close, *other["written"], *mentions.links_in(other["working"], self._root)]
+        within_ours = [
+            path for path in map(self._real_folder, mentioned) if folders.covers(our_folders, path)
+        ]
+        written = [*within_ours, *other["written"], *mentions.links_in(other["working"], self._root)]
         return folders.resolved({**other, "written": written}, self._real_folder)
 
     def _choose(self, others: Mapping[str, JobFolders]) -> tuple[list[PostSnapshotEntry], list[str]]:
@@ -95,7 +105,10 @@ class PostSnapshotFiles:
         checkpoints = [entry for entry in self.entries if entry.is_checkpoint]
         if not checkpoints:
             return [], []
-        others = {job: call_as(self._who, partial(self._folders_of, known)) for job, known in others.items()}
+        others = {
+            job: call_as(self._who, partial(self._resolve_other_job, other_folders))
+            for job, other_folders in others.items()
+        }
         reasons = {entry: self._why_it_stays(entry.path, others) for entry in checkpoints[:MOST_MOVES]}
         lines = [f"{entry.path} is not set aside: {why}" for entry, why in reasons.items() if why]
         if len(checkpoints) > MOST_MOVES:
@@ -107,10 +120,10 @@ class PostSnapshotFiles:
         chosen, lines = self._choose(others)
         if not chosen:
             return lines
-        own = areas.of_container(self._root) if isinstance(self._root, ContainerRoot) else None
+        container_areas = areas.of_container(self._root) if isinstance(self._root, ContainerRoot) else None
 
         def is_lasting(folder: str) -> bool:
-            return not (is_volatile(f"{folder}/") or (own and own.is_stored(folder)))
+            return not (is_volatile(f"{folder}/") or (container_areas and container_areas.is_stored(folder)))
 
         lines += self.moves.set_aside(
             [(entry.path, entry.inode, entry.created) for entry in chosen], is_lasting
@@ -123,19 +136,19 @@ class PostSnapshotFiles:
         lines = []
         for path in (f"{parent}/{name}" for parent in parents for name in _POINTERS):
             with suppress(OSError):
-                if lstat_path(path, self._root).st_mtime > self._since:
+                if lstat_path(path, self._root).st_mtime > self._snapshot_time:
                     lines.append(f"{path} may name a checkpoint that is set aside, until the job saves again")
         return lines
 
     def _why_it_stays(self, checkpoint: str, others: Mapping[str, JobFolders]) -> str:
-        for job, known in others.items():
-            if folders.may_use(known, checkpoint):
+        for job, other_folders in others.items():
+            if folders.may_use(other_folders, checkpoint):
                 return f"job {job} may write there too"
-        outputs = self._own["outputs"]
+        outputs = self._job_folders["outputs"]
         if outputs and not folders.covers(outputs, checkpoint):
             return f"the job was told to write to {outputs[0]}"
         # An earlier restore has made that folder again, so it only looks new.
-        held = [*self._metadata["files"], *self._metadata.get("places", ())]
-        if any(is_within(file["path"], checkpoint) for file in held):
+        open_at_snapshot = [*self._metadata["files"], *self._metadata.get("places", ())]
+        if any(is_within(file["path"], checkpoint) for file in open_at_snapshot):
             return "the job was using it at the snapshot"
         return ""

@@ -30,7 +30,9 @@ class ContainerInputCopies:
     def __init__(self, metadata: Mapping[str, Any], root: ContainerRoot, access: OwnerAccess) -> None:
         streams = metadata.get(small_inputs.KEY, {})
         # By id, because the path of a ConfigMap's file differs in each pod.
-        self._streams = {f["id"]: streams[f["path"]] for f in metadata["files"] if f["path"] in streams}
+        self._streams = {
+            file["id"]: streams[file["path"]] for file in metadata["files"] if file["path"] in streams
+        }
         self._began = metadata.get("began", 0)
         self._root = root
         self._access = access
@@ -45,10 +47,14 @@ class ContainerInputCopies:
             record = decision.record
             if decision.act is not FileAction.REFUSE or record.id not in self._streams:
                 return decision
-            now = inspect_file(record, self._root)
+            current = inspect_file(record, self._root)
             # Even for a script, a missing folder is a volume that the container lacks.
-            will_do = not now.folder_gone and small_inputs.copy_will_do(record, now, self._began)
-            return replace(decision, act=FileAction.OLD_COPY) if will_do and self._folder() else decision
+            copy_suffices = not current.folder_gone and small_inputs.copy_will_do(
+                record, current, self._began
+            )
+            return (
+                replace(decision, act=FileAction.OLD_COPY) if copy_suffices and self._folder() else decision
+            )
 
         return list(map(amended, decisions))
 

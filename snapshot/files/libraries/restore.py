@@ -63,20 +63,22 @@ class LibraryCopies:
     def __init__(self, own: Path) -> None:
         self._folder = own.resolve() / OLD_COPIES
         self._streams: dict[_Version, str] = {}
-        self._decided: dict[_Version, tuple[FileAction, str]] = {}
-        self._made: dict[_Version, Path] = {}
-        self._supplied = False
-        self._inputs: set[str] = set()
-        self._began = 0.0
+        self._decisions: dict[_Version, tuple[FileAction, str]] = {}
+        self._copy_paths: dict[_Version, Path] = {}
+        self._has_written = False
+        self._input_paths: set[str] = set()
+        self._job_start = 0.0
 
     def add_metadata(self, metadata: Mapping[str, Any], records: Sequence[FileRecord]) -> None:
         """Remember which libraries the snapshot has copies of, according to a tree's metadata. A migration
         calls this more than once, and the copies of earlier calls stay available.
         """
         copies = copies_of(metadata)
-        self._inputs.update(metadata.get(small_inputs.KEY, ()))
-        self._began = metadata.get("began", 0)
-        self._streams |= {_version(r): copies[r.path] for r in records if r.path in copies}
+        self._input_paths.update(metadata.get(small_inputs.KEY, ()))
+        self._job_start = metadata.get("began", 0)
+        self._streams |= {
+            _version(record): copies[record.path] for record in records if record.path in copies
+        }
 
     def substitute_copies(self, decisions: Sequence[FileDecision]) -> list[FileDecision]:
         """Return a restore's decisions about the job's files, using the snapshot's copy of a library wherever
@@ -97,16 +99,18 @@ class LibraryCopies:
             or not (refused or original_path(record) != record.path)
         ):
             return decision
-        if version not in self._decided:  # a migration compares contents only before its pause
-            self._decided[version] = self._decide(record)
-        return FileDecision(record, *self._decided[version])
+        if version not in self._decisions:  # a migration compares contents only before its pause
+            self._decisions[version] = self._decide(record)
+        return FileDecision(record, *self._decisions[version])
 
     def _decide(self, record: FileRecord) -> tuple[FileAction, str]:
-        loaded = replace(record, path=original_path(record), carried="")
-        now = inspect_file(loaded)
-        why = decide(loaded, now, FilePolicy.REFUSE).why.partition(";")[0]
-        if record.path in self._inputs:
-            will_do = loaded.path != record.path or small_inputs.copy_will_do(record, now, self._began)
+        original = replace(record, path=original_path(record), carried="")
+        current = inspect_file(original)
+        why = decide(original, current, FilePolicy.REFUSE).why.partition(";")[0]
+        if record.path in self._input_paths:
+            will_do = original.path != record.path or small_inputs.copy_will_do(
+                record, current, self._job_start
+            )
             return FileAction.OLD_COPY if will_do else FileAction.REFUSE, why
         if lacks_folder(record):
             return FileAction.REFUSE, why
@@ -126,10 +130,10 @@ class LibraryCopies:
         unless they are there already, and point criu's images at them.
         """
         edits = {}
-        for record in (d.record for d in decisions if d.act is FileAction.OLD_COPY):
+        for record in (decision.record for decision in decisions if decision.act is FileAction.OLD_COPY):
             version = _version(record)
-            if version not in self._made:
-                self._supplied = True
+            if version not in self._copy_paths:
+                self._has_written = True
                 self._folder.mkdir(mode=stat.S_IRWXU, exist_ok=True)
                 copy = replace(
                     record,
@@ -138,15 +142,17 @@ class LibraryCopies:
                     carried=self._streams[version],
                 )
                 # Numbered: a job's older and newer processes may have two builds from one path.
-                path = redirected_path(copy, self._folder / str(len(self._made)))
+                path = redirected_path(copy, self._folder / str(len(self._copy_paths)))
                 create(ROOT, path, copy, partial(write_stored, copy))
-                self._made[version] = path
-            edits[record.id] = ImageEdit(name=str(self._made[version]), any_size=bool(record.mode & SET_ID))
+                self._copy_paths[version] = path
+            edits[record.id] = ImageEdit(
+                name=str(self._copy_paths[version]), any_size=bool(record.mode & SET_ID)
+            )
         edit_images(images, edits)
 
     def remove(self) -> None:
         """Delete the library copies that this restore has written, because the job will not run."""
-        if self._supplied:
+        if self._has_written:
             shutil.rmtree(self._folder, ignore_errors=True)
 
 
@@ -154,7 +160,13 @@ def missed_updates(decisions: Sequence[FileDecision]) -> list[str]:
     """Return a note for the user that lists the libraries for which the restored job uses the snapshot's
     copy, and so misses this node's updates. The list is empty if there are none.
     """
-    paths = sorted({original_path(d.record) for d in decisions if d.act is FileAction.OLD_COPY and d.why})
+    paths = sorted(
+        {
+            original_path(decision.record)
+            for decision in decisions
+            if decision.act is FileAction.OLD_COPY and decision.why
+        }
+    )
     what = (
         "until it is restarted, the job runs on the snapshot's copies of these files, which have changed "
         "or are gone"

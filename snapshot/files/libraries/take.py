@@ -61,26 +61,26 @@ class LibrarySource:
         return [(0, -(-self.size // STORED_PAGE) * STORED_PAGE)]
 
     def read_into(self, start: int, buffer: memoryview) -> None:
-        done = 0
+        filled = 0
         with suppress(OSError):
-            while done < len(buffer) and (count := os.preadv(self._fd, [buffer[done:]], start + done)):
-                done += count
-        self._failed |= done != min(len(buffer), self.size - start)
-        buffer[done:] = bytes(len(buffer) - done)
+            while filled < len(buffer) and (count := os.preadv(self._fd, [buffer[filled:]], start + filled)):
+                filled += count
+        self._failed |= filled != min(len(buffer), self.size - start)
+        buffer[filled:] = bytes(len(buffer) - filled)
 
     def finish(self) -> None:
         with suppress(OSError):
-            now = os.fstat(self._fd)
-            unchanged = (now.st_size, now.st_mtime_ns) == (self.size, self._opened.st_mtime_ns)
+            file_stat = os.fstat(self._fd)
+            unchanged = (file_stat.st_size, file_stat.st_mtime_ns) == (self.size, self._opened.st_mtime_ns)
             self.intact = unchanged and not self._failed
         self.close()
 
     def in_memory(self) -> FileContents:
         """Read the whole library into memory, and close it."""
-        data = bytearray(self.size)
-        self.read_into(0, memoryview(data))
+        content = bytearray(self.size)
+        self.read_into(0, memoryview(content))
         self.finish()
-        return FileContents([(0, bytes(data))], self.size)
+        return FileContents([(0, bytes(content))], self.size)
 
     def close(self) -> None:
         if self._fd >= 0:
@@ -102,8 +102,12 @@ class TakenLibraries:
 
         :param folder: criu's images.
         """
-        files = {r.path: r for r in primary_records(records) if not (r.writable or r.is_own_binary)}
-        paths = {r.id: r.path for r in records if r.path in files}
+        files = {
+            record.path: record
+            for record in primary_records(records)
+            if not (record.writable or record.is_own_binary)
+        }
+        paths = {record.id: record.path for record in records if record.path in files}
         mappings: dict[str, list[tuple[int, images.Vma]]] = {}
         for member in members:
             for vma in images.vmas(folder, member.ns_pid):
@@ -115,10 +119,10 @@ class TakenLibraries:
             )
             for path, found in mappings.items()
         ]
-        for one in choose(mapped, budget):
-            source = _open(files[one.path], mappings[one.path], one.old_copy)
+        for library in choose(mapped, budget):
+            source = _open(files[library.path], mappings[library.path], library.old_copy)
             if source:
-                self._opened[one.path] = f"library/{len(self._opened)}", source
+                self._opened[library.path] = f"library/{len(self._opened)}", source
         return dict(self._opened.values())
 
     def open_inputs(self, records: Iterable[FileRecord], access: OwnerAccess) -> dict[str, LibrarySource]:
@@ -158,17 +162,23 @@ def predicted_copies(mappings: Mapping[int, Iterable[procfs.Mapping]], budget: i
     :param mappings: the mappings of the job's processes, by pid.
     """
     links: dict[str, str] = {}
-    code = set()
+    executable_paths = set()
     for pid, found in mappings.items():
         for m in (m for m in found if m.name.startswith("/") and m.inode):
             links.setdefault(m.name, f"{procfs.PROC}/{pid}/map_files/{m.start:x}-{m.end:x}")
             if "x" in m.perms:
-                code.add(m.name)
+                executable_paths.add(m.name)
     mapped = []
     for path, link in links.items():
-        if (path in code or is_system(path) or is_old_copy(path)) and not path.endswith(" (deleted)"):
+        if (path in executable_paths or is_system(path) or is_old_copy(path)) and not path.endswith(
+            " (deleted)"
+        ):
             with suppress(OSError):  # unmapped meanwhile
-                mapped.append(MappedLibrary(path, Path(link).stat().st_size, path in code, is_old_copy(path)))
+                mapped.append(
+                    MappedLibrary(
+                        path, Path(link).stat().st_size, path in executable_paths, is_old_copy(path)
+                    )
+                )
     return choose(mapped, budget)
 
 
@@ -182,13 +192,18 @@ def is_old_copy(path: str) -> bool:
         match = OLD_COPY.fullmatch(path)
         if match:
             with open_path(match["folder"]) as folder:
-                both = folder.stat, os.fstat(folder.above[-1])
-            return all((seen.st_uid, stat.S_IMODE(seen.st_mode)) == (0, stat.S_IRWXU) for seen in both)
+                folder_stats = folder.stat, os.fstat(folder.above[-1])
+            return all(
+                (folder_stat.st_uid, stat.S_IMODE(folder_stat.st_mode)) == (0, stat.S_IRWXU)
+                for folder_stat in folder_stats
+            )
     return False
 
 
-def _open(record: FileRecord, mappings: Iterable[tuple[int, images.Vma]], old: bool) -> LibrarySource | None:
-    for fd in _candidates(record.path, mappings, old):
+def _open(
+    record: FileRecord, mappings: Iterable[tuple[int, images.Vma]], is_restored_copy: bool
+) -> LibrarySource | None:
+    for fd in _candidates(record.path, mappings, is_restored_copy):
         with suppress(OSError):
             if _matches_record(record, held := Path(f"/proc/self/fd/{fd}")):
                 return LibrarySource(os.open(held, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
@@ -205,7 +220,9 @@ def _open_input(record: FileRecord, root: Root) -> LibrarySource | None:
     return None
 
 
-def _candidates(path: str, mappings: Iterable[tuple[int, images.Vma]], old: bool) -> Iterator[int]:
+def _candidates(
+    path: str, mappings: Iterable[tuple[int, images.Vma]], is_restored_copy: bool
+) -> Iterator[int]:
     """Yield O_PATH descriptors that may refer to the library which the job has mapped from `path`: first
     through /proc/PID/map_files, then through the path. Each is closed when the next is requested.
     """
@@ -217,15 +234,19 @@ def _candidates(path: str, mappings: Iterable[tuple[int, images.Vma]], old: bool
             finally:
                 os.close(fd)
     with suppress(OSError), open_path(path) as file:
-        if old or (not file.exposed and file.stat.st_mode & stat.S_IROTH):
+        if is_restored_copy or (not file.exposed and file.stat.st_mode & stat.S_IROTH):
             yield file.fd
 
 
 def _matches_record(record: FileRecord, file: Path) -> bool:
     """Return whether a file is the one that the job had mapped at the snapshot."""
-    now = file.stat()
-    if not stat.S_ISREG(now.st_mode) or now.st_size != record.size:
+    file_stat = file.stat()
+    if not stat.S_ISREG(file_stat.st_mode) or file_stat.st_size != record.size:
         return False
     if record.build_id:
         return build_id(file) == record.build_id
-    return (now.st_dev, now.st_ino, now.st_mtime_ns) == (record.dev, record.ino, record.mtime_ns)
+    return (file_stat.st_dev, file_stat.st_ino, file_stat.st_mtime_ns) == (
+        record.dev,
+        record.ino,
+        record.mtime_ns,
+    )

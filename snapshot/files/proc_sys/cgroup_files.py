@@ -18,19 +18,21 @@ TOP = -1
 however deep the job's cgroup is.
 """
 
-_RENAMED = {
+_NAME_IN_OTHER_VERSION = {
     "memory.current": "memory.usage_in_bytes",
     "memory.peak": "memory.max_usage_in_bytes",
     "cpuset.cpus.effective": "cpuset.effective_cpus",
     "cpuset.mems.effective": "cpuset.effective_mems",
     "cgroup.threads": "tasks",
 }
-_RENAMED |= {old: new for new, old in _RENAMED.items()}
-_RENAMED |= {name: name for name in ("", "cgroup.procs", "pids.max", "pids.current", "cpuset.cpus")}
+_NAME_IN_OTHER_VERSION |= {old: new for new, old in _NAME_IN_OTHER_VERSION.items()}
+_NAME_IN_OTHER_VERSION |= {
+    name: name for name in ("", "cgroup.procs", "pids.max", "pids.current", "cpuset.cpus")
+}
 """Files with the same format and meaning in both versions; the empty name is the folder."""
 
 _V1_UNLIMITED = (1 << 63) - procfs.PAGE_SIZE
-_PERIOD = "100000"
+_DEFAULT_PERIOD_US = "100000"
 
 ReadText = Callable[[Path], str | None]
 """A callback that returns a file's text, or None if there is no such file."""
@@ -64,7 +66,7 @@ class CgroupView:
         """Return the folders in the cgroup file system of one process's cgroup and of its ancestors, for one
         controller and cgroup version. The process is the first of those that this view was made for.
         """
-        mounted = [h for h in self.mounted if h.version == version]
+        mounted = [hierarchy for hierarchy in self.mounted if hierarchy.version == version]
         return cgroups.group_folders(controller, mounted, "".join(self.memberships[:1]))
 
     def locate(self, path: str) -> CgroupFile | None:
@@ -100,9 +102,11 @@ def of_processes(pids: Iterable[int]) -> CgroupView:
     with cgroups.node_cgroup_view():  # the kernel writes both files for the reader's cgroup namespace
         for pid in pids:
             with suppress(OSError):
-                base = procfs.PROC / str(pid)
-                mounted = mounted or cgroups.hierarchies(os.fsdecode((base / "mountinfo").read_bytes()))
-                memberships.append(os.fsdecode((base / "cgroup").read_bytes()))
+                proc_folder = procfs.PROC / str(pid)
+                mounted = mounted or cgroups.hierarchies(
+                    os.fsdecode((proc_folder / "mountinfo").read_bytes())
+                )
+                memberships.append(os.fsdecode((proc_folder / "cgroup").read_bytes()))
     return CgroupView(tuple(mounted), tuple(dict.fromkeys(memberships)))
 
 
@@ -113,18 +117,18 @@ def candidates(file: CgroupFile, groups: CgroupView) -> Iterator[Path]:
     folders = _from_level(file, groups.folders(file.controller, file.version))
     # Version 2 has a controller's files only where it is enabled. The next group above then sets the limit.
     yield from (folder / file.name for folder in folders[: None if file.name in _LIMITS else 1])
-    if file.name in _RENAMED:
+    if file.name in _NAME_IN_OTHER_VERSION:
         controller = file.controller if "." in file.name and file.controller != "cgroup" else "memory"
         for folder in _from_level(file, groups.folders(controller, 3 - file.version))[:1]:
-            yield folder / _RENAMED[file.name]
+            yield folder / _NAME_IN_OTHER_VERSION[file.name]
 
 
 def limit_text(file: CgroupFile, groups: CgroupView, read: ReadText) -> str | None:
     """Return the text that a CPU or memory limit file, such as `cpu.max`, would have in the restored job's
     cgroups (`groups`), which lack that file; None for other files.
     """
-    form = _LIMITS.get(file.name)
-    if form is None:
+    format_limit = _LIMITS.get(file.name)
+    if format_limit is None:
         return None
 
     def words(version: int, name: str) -> list[str]:
@@ -132,10 +136,13 @@ def limit_text(file: CgroupFile, groups: CgroupView, read: ReadText) -> str | No
         return next(filter(None, (read(folder / name) for folder in folders)), "").split()
 
     cpu = words(2, "cpu.max") or words(1, "cpu.cfs_quota_us") + words(1, "cpu.cfs_period_us")
-    quota, period = cpu if len(cpu) == 2 else ("max", _PERIOD)
+    quota, period = cpu if len(cpu) == 2 else ("max", _DEFAULT_PERIOD_US)
     memory = [*words(2, "memory.max"), *words(1, "memory.limit_in_bytes"), "max"][0]
     unlimited = ("max", "-1", str(_V1_UNLIMITED))
-    return form(None if quota in unlimited else quota, period, None if memory in unlimited else memory) + "\n"
+    return (
+        format_limit(None if quota in unlimited else quota, period, None if memory in unlimited else memory)
+        + "\n"
+    )
 
 
 _LIMITS: dict[str, Callable[[str | None, str, str | None], str]] = {

@@ -56,15 +56,15 @@ class LocalKernelView:
     def why_denied(self, path: str, *, writes: bool) -> str:
         user = self._user
 
-        def ask() -> None:
-            with open_path(path, self._root_for(path)) as held:
-                if writes and os.fstatvfs(held.fd).f_flag & os.ST_RDONLY:
+        def check_access() -> None:
+            with open_path(path, self._root_for(path)) as handle:
+                if writes and os.fstatvfs(handle.fd).f_flag & os.ST_RDONLY:
                     raise OSError(errno.EROFS, "it is mounted read-only")
                 if user:
-                    credentials.check_access(held.fd, os.W_OK if writes else os.R_OK)
+                    credentials.check_access(handle.fd, os.W_OK if writes else os.R_OK)
 
         try:
-            credentials.call_as(user, ask)
+            credentials.call_as(user, check_access)
         except PermissionError:
             return f"uid {user.uid if user else 0} may not {'write to' if writes else 'read'} it"
         except OSError as error:
@@ -75,10 +75,14 @@ class LocalKernelView:
         """Return the text of a cgroup file; None if it is missing, or is not really on a cgroup file system.
         A user with a mount namespace of their own could have mounted a secret file at that path.
         """
-        with suppress(OSError), open_path(path, self._root) as held:
-            kinds = {m.kind for m in visible_to(self._member).values() if m.device == held.stat.st_dev}
-            if kinds & {"cgroup", "cgroup2"} and held.path.readlink().name == path.name:
-                return held.path.read_text()
+        with suppress(OSError), open_path(path, self._root) as handle:
+            kinds = {
+                mount.kind
+                for mount in visible_to(self._member).values()
+                if mount.device == handle.stat.st_dev
+            }
+            if kinds & {"cgroup", "cgroup2"} and handle.path.readlink().name == path.name:
+                return handle.path.read_text()
         return None
 
     def device(self, kind: str, name: str) -> str:

@@ -91,9 +91,11 @@ class KernelFileImages:
             return
         entries = images.load(folder / "files.img", "fdinfo", "file_entry")
         regs = [
-            e.reg for e in entries if not e.reg.ext and absolute(e.reg.name).startswith(KERNEL_FS_PREFIXES)
+            entry.reg
+            for entry in entries
+            if not entry.reg.ext and absolute(entry.reg.name).startswith(KERNEL_FS_PREFIXES)
         ]
-        handles = [w.f_handle for e in entries for w in e.ify.wd]
+        handles = [w.f_handle for entry in entries for w in entry.ify.wd]
         handles = [h for h in handles if os.fsdecode(h.path).startswith(KERNEL_FS_PREFIXES)]
         if not (regs or handles):
             return
@@ -107,7 +109,7 @@ class KernelFileImages:
             below = match[3] or "" if match else ""
             if below.startswith("net/") and kind_of(path, threads, fds) is not KernelFileKind.PROCESS:
                 path = reg.name = f"/proc/{tasks[0].ns_pid}/{below}"  # it outlives the task that opened it
-            held = KernelFile(
+            file = KernelFile(
                 path,
                 kind_of(path, threads, fds),
                 writes=reg.flags & images.O_ACCMODE != os.O_RDONLY,
@@ -115,7 +117,7 @@ class KernelFileImages:
                 pinned=reg.id in pinned or reg.id not in self.descriptors,
                 denied=self._is_denied(folder, reg, threads),
             )
-            self.files.append((reg, held))
+            self.files.append((reg, file))
         for handle in handles:
             path = os.fsdecode(handle.path)
             self.watches.append((handle, KernelFile(path, kind_of(path, threads, fds), watch=True)))
@@ -139,7 +141,11 @@ class KernelFileImages:
         """Read two things from criu's images: the descriptor numbers of each process, by pid; and criu's ids
         of the files that are mapped or in an epoll set.
         """
-        polled = {e.id: {target.tfd for target in e.epfd.tfd} for e in self.entries if e.HasField("epfd")}
+        polled = {
+            entry.id: {target.tfd for target in entry.epfd.tfd}
+            for entry in self.entries
+            if entry.HasField("epfd")
+        }
         fds = {}
         pinned = set()
         for pid in (t.ns_pid for t in images.tasks(folder) if images.has_memory(folder, t.ns_pid)):
@@ -171,12 +177,12 @@ def kind_of(
     process = next((leader for leader, tids in threads.items() if pid in tids), 0)
     if tid not in threads.get(process, ()):
         return KernelFileKind.ENDED
-    top, _, below = name.partition("/")
-    if top in ("fd", "fdinfo") and below:
-        return KernelFileKind.THREAD if below in map(str, fds.get(process, ())) else KernelFileKind.ENDED
+    subfolder, _, entry_name = name.partition("/")
+    if subfolder in ("fd", "fdinfo") and entry_name:
+        return KernelFileKind.THREAD if entry_name in map(str, fds.get(process, ())) else KernelFileKind.ENDED
     return (
         KernelFileKind.PROCESS
-        if process == pid == tid and not (top == "map_files" and below)
+        if process == pid == tid and not (subfolder == "map_files" and entry_name)
         else KernelFileKind.THREAD
     )
 
@@ -187,18 +193,18 @@ def from_images(folder: Path, root: CgroupView, pids: Iterable[int]) -> list[Ker
     :param root: the cgroups of the job's root process.
     :param pids: the job's processes, which may be in other cgroups.
     """
-    found = KernelFileImages(folder)
-    different = dict.fromkeys(held for _, held in (*found.files, *found.watches))
-    others = of_processes(pids).memberships if different else ()
-    groups = replace(root, memberships=(*root.memberships, *others))
-    return [replace(held, group=groups.locate(held.path)) for held in different]
+    file_images = KernelFileImages(folder)
+    distinct_files = dict.fromkeys(file for _, file in (*file_images.files, *file_images.watches))
+    memberships = of_processes(pids).memberships if distinct_files else ()
+    groups = replace(root, memberships=(*root.memberships, *memberships))
+    return [replace(file, group=groups.locate(file.path)) for file in distinct_files]
 
 
 def to_metadata(files: list[KernelFile]) -> dict[str, Any]:
-    def plain(held: KernelFile) -> dict[str, Any]:
-        return {name: value for name, value in asdict(held).items() if value} | {"kind": held.kind.value}
+    def to_json(file: KernelFile) -> dict[str, Any]:
+        return {name: value for name, value in asdict(file).items() if value} | {"kind": file.kind.value}
 
-    return {KEY: [plain(held) for held in files]} if files else {}
+    return {KEY: [to_json(file) for file in files]} if files else {}
 
 
 def from_metadata(metadata: Mapping[str, Any]) -> list[KernelFile]:

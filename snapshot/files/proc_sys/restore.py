@@ -77,9 +77,9 @@ def findings(decisions: Iterable[KernelFileDecision]) -> list[Finding]:
     with inotify causes none: the job sees a deletion instead.
     """
     lines = {
-        (d.act, f"{d.held.path}: {d.text}"): None
-        for d in decisions
-        if d.act in _REFUSALS and not d.held.watch
+        (decision.act, f"{decision.held.path}: {decision.text}"): None
+        for decision in decisions
+        if decision.act in _REFUSALS and not decision.held.watch
     }
     return [
         Finding(_REFUSALS[act][0], Severity.REFUSAL, _REFUSALS[act][1], line, _REFUSALS[act][2])
@@ -108,44 +108,44 @@ class RestoredKernelFiles:
         """Return a refusal for each file of /proc or /sys in the snapshot's metadata that can't be restored
         on this node. Nothing is changed.
         """
-        return findings(decide(held, self._node, trust=self._trust) for held in self._recorded)
+        return findings(decide(file, self._node, trust=self._trust) for file in self._recorded)
 
     def adapt_images(self, folder: Path, notes: list[str]) -> list[Finding]:
         """Point the files of /proc and /sys in criu's images at their counterparts on this node, and return a
         refusal for each that can't be restored. Unlike :meth:`plan`, it checks the files that criu will
         really open, not the list in the snapshot's metadata.
         """
-        found = KernelFileImages(folder)
+        file_images = KernelFileImages(folder)
         decisions = []
-        groups = {held.path: held.group for held in self._recorded}
+        groups = {file.path: file.group for file in self._recorded}
 
-        def decided(held: KernelFile) -> KernelFileDecision:
+        def decide_and_record(file: KernelFile) -> KernelFileDecision:
             decisions.append(
-                decide(replace(held, group=groups.get(held.path)), self._node, trust=self._trust)
+                decide(replace(file, group=groups.get(file.path)), self._node, trust=self._trust)
             )
             return decisions[-1]
 
-        for handle, held in found.watches:
-            decision = decided(held)
-            if decision.act is not KernelFileAction.OPEN or decision.path != held.path:
-                handle.path = decision.path if decision.act is KernelFileAction.OPEN else _NO_TASK + held.path
-        for reg, held in found.files:
-            decision = decided(held)
-            if decision.act is KernelFileAction.OPEN and decision.path != held.path:
+        for handle, file in file_images.watches:
+            decision = decide_and_record(file)
+            if decision.act is not KernelFileAction.OPEN or decision.path != file.path:
+                handle.path = decision.path if decision.act is KernelFileAction.OPEN else _NO_TASK + file.path
+        for reg, file in file_images.files:
+            decision = decide_and_record(file)
+            if decision.act is KernelFileAction.OPEN and decision.path != file.path:
                 reg.name = decision.path
             elif decision.act in (KernelFileAction.REOPEN, KernelFileAction.CONSTANT):
-                self._defer(reg, decision, found)
-        _store(folder, found)
+                self._defer(reg, decision, file_images)
+        _store(folder, file_images)
         notes += [
-            f"this control group has no {d.path}: the job's descriptor of that file reads "
-            f"{d.text.strip()!r}, and won't follow later changes"
-            for d in decisions
-            if d.act is KernelFileAction.CONSTANT and not d.held.watch
+            f"this control group has no {decision.path}: the job's descriptor of that file reads "
+            f"{decision.text.strip()!r}, and won't follow later changes"
+            for decision in decisions
+            if decision.act is KernelFileAction.CONSTANT and not decision.held.watch
         ]
         return findings(decisions)
 
-    def _defer(self, reg: Any, decision: KernelFileDecision, found: KernelFileImages) -> None:
-        for one in found.descriptors[reg.id]:
+    def _defer(self, reg: Any, decision: KernelFileDecision, file_images: KernelFileImages) -> None:
+        for one in file_images.descriptors[reg.id]:
             flags = reg.flags & ~(os.O_CLOEXEC | os.O_CREAT | os.O_TRUNC) | os.O_CLOEXEC * one.cloexec
             numbers = map(str, (one.fd, flags, reg.pos))
             self.deferred[one.ns_pid] += *numbers, decision.path, decision.text
@@ -158,11 +158,11 @@ class RestoredKernelFiles:
         for them. Call it when criu has detached and left them stopped.
         """
         pids = {member.ns_pid: member.pid for member in stopped.members}
-        for ns_pid, words in self.deferred.items():
+        for ns_pid, arguments in self.deferred.items():
             pid = pids[ns_pid]
             code = [m for m in procfs.mappings(pid) if m.private and "x" in m.perms]
             stub = min(code, key=lambda mapping: not mapping.name.startswith("/")).start
-            command = [program("cw-reopen"), str(pid), str(stub), *words]
+            command = [program("cw-reopen"), str(pid), str(stub), *arguments]
             try:
                 subprocess.run(command, check=True, capture_output=True, timeout=limit.total_seconds())
             except subprocess.SubprocessError as error:
@@ -174,26 +174,28 @@ def for_plain_criu(folder: Path) -> list[KernelFile]:
     """Adapt the files of /proc and /sys in criu's images for an export to plain criu, making only the edits
     that do not depend on the node. Returns the files that criu will open.
     """
-    _store(folder, found := KernelFileImages(folder))
-    return [held for _, held in found.files if held.kind is not KernelFileKind.ENDED]
+    _store(folder, file_images := KernelFileImages(folder))
+    return [file for _, file in file_images.files if file.kind is not KernelFileKind.ENDED]
 
 
-def _store(folder: Path, found: KernelFileImages) -> None:
-    if not found.entries:
+def _store(folder: Path, file_images: KernelFileImages) -> None:
+    if not file_images.entries:
         return
-    for reg, _ in found.files:  # sizes and modes differ between kernels and groups
+    for reg, _ in file_images.files:  # sizes and modes differ between kernels and groups
         reg.ClearField("size")
         if not stat.S_ISDIR(reg.mode) or reg.name == os.devnull:
             reg.ClearField("mode")
     remaps = list(
-        _remap_to_dead_process(folder, [pair for pair in found.files if pair[1].kind is KernelFileKind.ENDED])
+        _remap_to_dead_process(
+            folder, [pair for pair in file_images.files if pair[1].kind is KernelFileKind.ENDED]
+        )
     )
     if remaps:
         path = folder / "remap-fpath.img"
         if not path.exists():
             path.write_bytes(_REMAP_HEAD)
         images.store(path, [*images.load(path, "remap_file_path", "remap_file_path_entry"), *remaps])
-    images.store(folder / "files.img", found.entries)
+    images.store(folder / "files.img", file_images.entries)
 
 
 def _remap_to_dead_process(folder: Path, files: Sequence[tuple[Any, KernelFile]]) -> Iterator[Any]:
@@ -205,17 +207,17 @@ def _remap_to_dead_process(folder: Path, files: Sequence[tuple[Any, KernelFile]]
     is privileged or would not exist is replaced with its `stat`.
     """
     tasks = images.tasks(folder) if files else []
-    used = {1, *(pid for task in tasks for pid in (*task.threads, task.pgid, task.sid))}
-    spare = next(pid for pid in count(2) if pid not in used)
-    for reg, held in files:
-        match = TASK_PATH.fullmatch(held.path)
+    used_pids = {1, *(pid for task in tasks for pid in (*task.threads, task.pgid, task.sid))}
+    unused_pid = next(pid for pid in count(2) if pid not in used_pids)
+    for reg, file in files:
+        match = TASK_PATH.fullmatch(file.path)
         assert match is not None
         pid = int(match[2] or match[1])
         name = match[3] or ""
-        pid = pid if pid and pid not in used else spare
+        pid = pid if pid and pid not in used_pids else unused_pid
         name = (
             ""
-            if held.folder
+            if file.folder
             else name
             if UNPRIVILEGED_TASK_FILE.fullmatch(name) and "/" not in name
             else "stat"

@@ -95,17 +95,17 @@ def decide(held: KernelFile, node: KernelView, *, trust: bool = False) -> Kernel
         return KernelFileDecision(held, KernelFileAction.REFUSE, text="the file's path is not normalized")
     if held.kind is KernelFileKind.ENDED:
         return KernelFileDecision(held, KernelFileAction.END)
-    task = TASK_PATH.fullmatch(held.path)
-    name = (task[3] or "") if task else ""
+    task_match = TASK_PATH.fullmatch(held.path)
+    name = (task_match[3] or "") if task_match else ""
     path = held.path
-    if not task or name.startswith("net/"):
-        places = [f"/proc/thread-self/{name}"] if task else _candidate_paths(held, node)
-        here = next((place for place in places if not node.why_missing(place)), "")
-        if not here:
-            return _decide_missing(held, node, places)
-        path = path if task else here
+    if not task_match or name.startswith("net/"):
+        candidates = [f"/proc/thread-self/{name}"] if task_match else _candidate_paths(held, node)
+        existing_path = next((candidate for candidate in candidates if not node.why_missing(candidate)), "")
+        if not existing_path:
+            return _decide_missing(held, node, candidates)
+        path = path if task_match else existing_path
         trust &= path == held.path
-        why = node.why_denied(here, writes=held.writes)
+        why = node.why_denied(existing_path, writes=held.writes)
         if why:
             if not (node.privileged or trust) and path == held.path:
                 return KernelFileDecision(held, KernelFileAction.CONSENT, text=why)
@@ -113,7 +113,7 @@ def decide(held: KernelFile, node: KernelView, *, trust: bool = False) -> Kernel
                 return KernelFileDecision(
                     held, KernelFileAction.REFUSE, text=f"the file is {path} on this node, and {why}"
                 )
-    return _decide_opener(held, path, name if task else None, as_root=node.privileged or trust)
+    return _decide_opener(held, path, name if task_match else None, as_root=node.privileged or trust)
 
 
 def _decide_opener(
@@ -160,15 +160,17 @@ def _candidate_paths(held: KernelFile, node: KernelView) -> list[str]:
     return [held.path]
 
 
-def _decide_missing(held: KernelFile, node: KernelView, places: list[str]) -> KernelFileDecision:
+def _decide_missing(held: KernelFile, node: KernelView, candidates: list[str]) -> KernelFileDecision:
     if not held.group:
-        return KernelFileDecision(held, KernelFileAction.REFUSE, text=node.why_missing(places[0]))
+        return KernelFileDecision(held, KernelFileAction.REFUSE, text=node.why_missing(candidates[0]))
     if not (held.writes or held.pinned) and (
         text := cgroup_files.limit_text(held.group, node.groups, node.read)
     ):
         return KernelFileDecision(held, KernelFileAction.CONSTANT, held.group.name, text)
     where = (
-        f"there is no {places[0]}" if places else f"cgroup v{held.group.version} is not mounted for the job"
+        f"there is no {candidates[0]}"
+        if candidates
+        else f"cgroup v{held.group.version} is not mounted for the job"
     )
     return KernelFileDecision(
         held, KernelFileAction.REFUSE, text=f"the file belongs to the job's control group, and {where}"

@@ -41,14 +41,14 @@ def decide(place: RequiredPath, mode: int | None, *, busy: bool = False) -> tupl
     :param mode: the mode of what is there now; None if nothing is.
     :param busy: a process listens on a unix socket at that path.
     """
-    is_right, kind = _KINDS[place.need]
+    has_right_type, kind = _KINDS[place.need]
     if mode is None:
         if place.need is PathKind.SOCKET:
             return FileAction.USE, ""
         if place.volatile and place.made:
             return FileAction.CREATE, f"it is gone{_lost_entries_text(place)}"
         return FileAction.REFUSE, f"the {kind} does not exist{_lost_entries_text(place)}"
-    if not is_right(mode):
+    if not has_right_type(mode):
         return FileAction.REFUSE, f"the path is not a {kind} now"
     if busy:
         return FileAction.REFUSE, "a process outside this job listens there; kill that process"
@@ -70,11 +70,11 @@ def decide_all(places: Iterable[RequiredPath], root: Root = ROOT, owner: int = 0
     decisions = []
     for place in places:
         try:
-            now = stat_path(place.path, root)
-            act, why = decide(place, now.st_mode, busy=place.path in listeners)
-            if place.mode and now.st_uid not in (0, place.uid, owner):
+            path_stat = stat_path(place.path, root)
+            act, why = decide(place, path_stat.st_mode, busy=place.path in listeners)
+            if place.mode and path_stat.st_uid not in (0, place.uid, owner):
                 act = FileAction.REFUSE
-                why = f"the path belongs to uid {now.st_uid}, and belonged to uid {place.uid}"
+                why = f"the path belongs to uid {path_stat.st_uid}, and belonged to uid {place.uid}"
         except FileNotFoundError:
             act, why = decide(place, None)
         except OSError as error:
@@ -105,15 +105,15 @@ def create_missing(
     :param notes: receives a line for the user right after each is created, so that it is reported even if the
         next one fails.
     """
-    decided = {decision.record.path: decision for decision in decisions}
+    decision_by_path = {decision.record.path: decision for decision in decisions}
     for place in sorted(places, key=lambda place: place.path):  # folders before what is in them
-        decision = decided.get(place.path)
+        decision = decision_by_path.get(place.path)
         if decision and decision.act is FileAction.CREATE:
             path = Path(place.path)
             with open_path(path.parent, root, make=0o755) as parent, suppress(FileExistsError):
                 _create_one(place, parent.fd, path.name)
-                outer = decided.get(str(path.parent))
-                is_implied = outer and outer.creates and place.need is PathKind.ABOVE
+                parent_decision = decision_by_path.get(str(path.parent))
+                is_implied = parent_decision and parent_decision.creates and place.need is PathKind.ABOVE
                 if not is_implied:
                     notes.append(f"made {place.path} again, which was gone{_lost_entries_text(place)}")
 
@@ -150,7 +150,7 @@ def resolve_socket_names(folder: Path, root: Root) -> None:
     images.store(path, entries)
 
 
-def _create_one(place: RequiredPath, parent: int, name: str) -> None:
+def _create_one(place: RequiredPath, parent_fd: int, name: str) -> None:
     """Create a folder or FIFO, and give it its name only when it has its owner and mode.
 
     The restore of another tree may need the same folder, and begins to fill it as soon as it exists.
@@ -158,26 +158,26 @@ def _create_one(place: RequiredPath, parent: int, name: str) -> None:
     draft = f".cw-snapshot-{secrets.token_hex(8)}"
     is_fifo = place.need is PathKind.FIFO
     if is_fifo:
-        os.mkfifo(draft, 0o600, dir_fd=parent)
+        os.mkfifo(draft, 0o600, dir_fd=parent_fd)
     else:
-        os.mkdir(draft, 0o700, dir_fd=parent)
+        os.mkdir(draft, 0o700, dir_fd=parent_fd)
     try:
-        _give_to_owner(place, parent, draft)
-        rename_if_absent(parent, draft, name)
+        _give_to_owner(place, parent_fd, draft)
+        rename_if_absent(parent_fd, draft, name)
     except OSError:
         remove = os.unlink if is_fifo else os.rmdir
         with suppress(OSError):  # the first error is the cause
-            remove(draft, dir_fd=parent)
+            remove(draft, dir_fd=parent_fd)
         raise
 
 
-def _give_to_owner(place: RequiredPath, parent: int, name: str) -> None:
+def _give_to_owner(place: RequiredPath, parent_fd: int, name: str) -> None:
     flags = os.O_RDWR | os.O_NONBLOCK if place.need is PathKind.FIFO else os.O_RDONLY | os.O_DIRECTORY
-    made = os.open(name, flags | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
+    fd = os.open(name, flags | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent_fd)
     try:
-        now = os.fstat(made)
-        if now.st_uid != os.geteuid() or not (stat.S_ISFIFO(now.st_mode) or os.listdir(made) == []):
+        path_stat = os.fstat(fd)
+        if path_stat.st_uid != os.geteuid() or not (stat.S_ISFIFO(path_stat.st_mode) or os.listdir(fd) == []):
             raise OSError(errno.ESTALE, "the path was replaced while it was being created", place.path)
-        set_owner_and_mode(made, place.uid, place.gid, place.mode or 0o700)
+        set_owner_and_mode(fd, place.uid, place.gid, place.mode or 0o700)
     finally:
-        os.close(made)
+        os.close(fd)

@@ -31,16 +31,18 @@ def with_input_folders(
     :return: all decisions, and the folders to recreate first.
     """
     places = map(RequiredPath.from_json, metadata.get(own_inputs.FOLDERS_KEY, ()))
-    removable = {place.path: place for place in places}
+    recorded_folders = {place.path: place for place in places}
     amended = []
-    needed = dict[str, RequiredPath]()
+    to_recreate = dict[str, RequiredPath]()
     for decision in decisions:
         record = decision.record
         if decision.act is FileAction.REFUSE and record.carried and not record.writable:
-            gone = [str(one) for one in PurePosixPath(record.path).parents if _is_missing(one, root)]
-            if gone and removable.keys() >= set(gone):
-                needed |= {path: removable[path] for path in gone}
+            missing_folders = [
+                str(folder) for folder in PurePosixPath(record.path).parents if _is_missing(folder, root)
+            ]
+            if missing_folders and recorded_folders.keys() >= set(missing_folders):
+                to_recreate |= {path: recorded_folders[path] for path in missing_folders}
                 amended.append(FileDecision(record, FileAction.CREATE, f"{_GONE}, with its folder"))
                 continue
         amended.append(decision)
-    return amended, list(needed.values())
+    return amended, list(to_recreate.values())

@@ -26,14 +26,14 @@ def new_paths(paths: Iterable[str], root: ContainerRoot) -> dict[str, str]:
     """Map each of `paths` that lies in a ConfigMap, Secret or projected volume to its path in this container.
     The kubelet names their real folder after the time, so it differs in every pod.
     """
-    found = {}
+    renamed = {}
     for path in paths:
         if path.isprintable() and (match := _PATH.fullmatch(path)):  # criu's images hold UTF-8 only
             volume, rest = match.groups()
             with suppress(OSError), open_path(volume, root) as folder:
                 if re.fullmatch(_DATED, now := os.readlink("..data", dir_fd=folder.fd), re.ASCII):
-                    found[path] = f"{volume}/{now}{rest}"
-    return found
+                    renamed[path] = f"{volume}/{now}{rest}"
+    return renamed
 
 
 def rename(folder: Path, paths: Mapping[str, str]) -> None:
@@ -44,7 +44,7 @@ def rename(folder: Path, paths: Mapping[str, str]) -> None:
         return
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     for entry in entries:
-        new = paths.get(absolute(entry.reg.name))
-        if new:
-            entry.reg.name = new
+        new_path = paths.get(absolute(entry.reg.name))
+        if new_path:
+            entry.reg.name = new_path
     images.store(folder / "files.img", entries)

@@ -153,8 +153,13 @@ class FileDecision:
         """Whether the decision makes the restore create a new file, with the owner and mode that the job's
         file had at the snapshot.
         """
-        new = (FileAction.CREATE, FileAction.CREATE_EMPTY, FileAction.REWRITE, FileAction.REDIRECT)
-        return self.act in new or (self.act is FileAction.KEEP and not self.inode)
+        creating_actions = (
+            FileAction.CREATE,
+            FileAction.CREATE_EMPTY,
+            FileAction.REWRITE,
+            FileAction.REDIRECT,
+        )
+        return self.act in creating_actions or (self.act is FileAction.KEEP and not self.inode)
 
     def to_json(self) -> dict[str, Any]:
         record = self.record
@@ -316,13 +321,13 @@ def _decide_rewind(record: FileRecord, now: CurrentFile, kind: FileKind, why: st
 
 
 def _why_no_copy(record: FileRecord, now: CurrentFile) -> str:
-    lack = "the snapshot has no copy of what was overwritten"
+    reason = "the snapshot has no copy of what was overwritten"
     if now.exists and now.same_prefix is None and now.size >= record.size:
-        lack = (
+        reason = (
             f"the job may have overwritten some of the file's first {record.size} bytes, which were not "
             "copied"
         )
-    return f"{lack}: restore another snapshot, and raise the setting `carry_size` for later takes"
+    return f"{reason}: restore another snapshot, and raise the setting `carry_size` for later takes"
 
 
 def _only_grew(record: FileRecord, now: CurrentFile, kind: FileKind) -> bool:

@@ -23,7 +23,7 @@ _EFFECTS = {
     FileAction.REDIRECT: "gives the job a copy as of the snapshot",
     FileAction.KEEP: "leaves the file as it is, though it no longer fits the job's memory",
 }
-_KEPT = {
+_EFFECTS_OF_KEEP = {
     FileKind.LOG: "continues this log at its end",
     FileKind.IDLE_SQLITE: "continues on the changed database, and the job repeats its later transactions",
 }
@@ -65,5 +65,7 @@ def _effect(decision: FileDecision, kind: FileKind) -> str:
     if decision.act is not FileAction.KEEP:
         return _EFFECTS.get(decision.act, "accepts it")
     return (
-        _EFFECTS[FileAction.CREATE_EMPTY] if decision.creates else _KEPT.get(kind, _EFFECTS[FileAction.KEEP])
+        _EFFECTS[FileAction.CREATE_EMPTY]
+        if decision.creates
+        else _EFFECTS_OF_KEEP.get(kind, _EFFECTS[FileAction.KEEP])
     )

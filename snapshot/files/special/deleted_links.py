@@ -104,53 +104,71 @@ def find(pid: int, descriptors: Sequence[OpenDescriptor], mappings: Sequence[Map
     """Return the files that a running process holds by a deleted name and that have another name, each one
     once.
     """
-    base = PROC / str(pid)
-    found: dict[InodeId, LinkedFile] = {}
+    proc_folder = PROC / str(pid)
+    by_inode: dict[InodeId, LinkedFile] = {}
 
     def add(name: str, where: str, path: Path, written: bool, read: bool) -> None:
-        seen = path.stat()
-        if stat.S_ISREG(seen.st_mode) and seen.st_nlink and not _has_literal_name(pid, name, seen):
-            identity = seen.st_dev, seen.st_ino
-            one = LinkedFile(
+        file_stat = path.stat()
+        if (
+            stat.S_ISREG(file_stat.st_mode)
+            and file_stat.st_nlink
+            and not _has_literal_name(pid, name, file_stat)
+        ):
+            identity = file_stat.st_dev, file_stat.st_ino
+            linked_file = LinkedFile(
                 identity,
                 name.removesuffix(_DELETED),
                 where,
                 path,
-                seen.st_size,
-                seen.st_mtime_ns,
+                file_stat.st_size,
+                file_stat.st_mtime_ns,
                 written,
                 read,
             )
-            before = found.get(identity, one)
-            found[identity] = replace(before, written=before.written or written, read=before.read or read)
+            earlier = by_inode.get(identity, linked_file)
+            by_inode[identity] = replace(
+                earlier, written=earlier.written or written, read=earlier.read or read
+            )
 
-    for d in descriptors:
-        if _is_deleted(d.target):
+    for descriptor in descriptors:
+        if _is_deleted(descriptor.target):
             with suppress(OSError, ValueError, IndexError):  # closed meanwhile
-                info = (base / "fdinfo" / str(d.fd)).read_text()
+                info = (proc_folder / "fdinfo" / str(descriptor.fd)).read_text()
                 writes = int(info.partition("flags:")[2].split()[0], 8) & O_ACCMODE != os.O_RDONLY
-                add(d.target, f"fd {d.fd} -> {d.target}", base / "fd" / str(d.fd), writes, True)
-    for m in mappings:
-        if m.inode and _is_deleted(m.name):
+                add(
+                    descriptor.target,
+                    f"fd {descriptor.fd} -> {descriptor.target}",
+                    proc_folder / "fd" / str(descriptor.fd),
+                    writes,
+                    True,
+                )
+    for mapping in mappings:
+        if mapping.inode and _is_deleted(mapping.name):
             with suppress(OSError):
-                path = base / "map_files" / f"{m.start:x}-{m.end:x}"
-                add(m.name, f"mapping {m.name}", path, not m.private and "w" in m.perms, False)
-    return list(found.values())
+                path = proc_folder / "map_files" / f"{mapping.start:x}-{mapping.end:x}"
+                add(
+                    mapping.name,
+                    f"mapping {mapping.name}",
+                    path,
+                    not mapping.private and "w" in mapping.perms,
+                    False,
+                )
+    return list(by_inode.values())
 
 
 def _is_deleted(name: str) -> bool:
     return name.startswith("/") and name.endswith(_DELETED)
 
 
-def _has_literal_name(pid: int, name: str, seen: os.stat_result) -> bool:
+def _has_literal_name(pid: int, name: str, file_stat: os.stat_result) -> bool:
     """Return whether a path from /proc that ends in " (deleted)" is really the file's name, and the suffix
     was not added by the kernel to mark a deleted file.
     """
     try:
-        now = lstat_path(name, of_process(pid))
+        name_stat = lstat_path(name, of_process(pid))
     except (OSError, ProcessGoneError):
         return False
-    return (now.st_dev, now.st_ino) == (seen.st_dev, seen.st_ino)
+    return (name_stat.st_dev, name_stat.st_ino) == (file_stat.st_dev, file_stat.st_ino)
 
 
 def other_name(root: Root, deleted: str, identity: InodeId) -> str | None:
@@ -160,19 +178,19 @@ def other_name(root: Root, deleted: str, identity: InodeId) -> str | None:
     :param root: our path to the job's file system root.
     """
     folder = str(Path(deleted).parent)
-    with suppress(OSError), open_path(folder, root) as held, os.scandir(held.path) as entries:
+    with suppress(OSError), open_path(folder, root) as handle, os.scandir(handle.path) as entries:
         for entry in entries:
             if entry.inode() != identity[1] or not _is_utf8(entry.name):
                 continue
-            now = entry.stat(follow_symlinks=False)
-            if (now.st_dev, now.st_ino) == identity:
+            name_stat = entry.stat(follow_symlinks=False)
+            if (name_stat.st_dev, name_stat.st_ino) == identity:
                 return str(Path(folder, entry.name))
     return None
 
 
-def _other_name_for(pid: int, one: LinkedFile) -> str | None:
+def _other_name_for(pid: int, linked_file: LinkedFile) -> str | None:
     try:
-        return other_name(of_process(pid), one.deleted, one.identity)
+        return other_name(of_process(pid), linked_file.deleted, linked_file.identity)
     except (OSError, ProcessGoneError):
         return None
 
@@ -192,43 +210,43 @@ def findings(
     all in other folders, where we can't find them. It is a refusal if the snapshot can't store a copy
     instead, and a warning if a descriptor would be restored on that copy.
     """
-    for one in find(pid, descriptors, mappings):
-        if _other_name_for(pid, one) is not None:
+    for linked_file in find(pid, descriptors, mappings):
+        if _other_name_for(pid, linked_file) is not None:
             continue
-        if not _can_be_copied(one):
+        if not _can_be_copied(linked_file):
             yield Finding(
                 "deleted-link",
                 Severity.REFUSAL,
                 "the name by which a file was opened is deleted. The file has another hard link, but in "
                 "another folder, where a restore could not find it",
-                f"{who} {one.where}",
-                f"give the file a name in its old folder: {_link_command(pid, one)}",
+                f"{who} {linked_file.where}",
+                f"give the file a name in its old folder: {_link_command(pid, linked_file)}",
             )
-        elif one.read:
+        elif linked_file.read:
             yield Finding(
                 "deleted-link",
                 Severity.WARNING,
                 "the name of a file that the job reads is deleted, and the file has no other hard link in "
                 "that folder: a restored job reads a copy as of the snapshot",
-                f"{who} {one.where}",
+                f"{who} {linked_file.where}",
             )
 
 
-def _can_be_copied(one: LinkedFile) -> bool:
-    return not one.written and one.size <= procfs.meminfo()["MemAvailable"] // _MEMORY_DIVISOR
+def _can_be_copied(linked_file: LinkedFile) -> bool:
+    return not linked_file.written and linked_file.size <= procfs.meminfo()["MemAvailable"] // _MEMORY_DIVISOR
 
 
-def _link_command(pid: int, one: LinkedFile) -> str:
+def _link_command(pid: int, linked_file: LinkedFile) -> str:
     """Return a shell command, for the fix in a finding, that gives a file a new hard link in the folder of
     its deleted name. Its source and target both go through /proc/PID, because the kernel links only within
     one mount.
     """
     root = PROC / str(pid) / "root"
-    target = path_under(root, one.deleted)
-    if exists(one.deleted, root):
-        target = target.with_name(f"{target.name}.{one.identity[1]}")
-    command = f"ln -L {one.path} {shlex.quote(str(target))}"
-    if exists(Path(one.deleted).parent, root):
+    target = path_under(root, linked_file.deleted)
+    if exists(linked_file.deleted, root):
+        target = target.with_name(f"{target.name}.{linked_file.identity[1]}")
+    command = f"ln -L {linked_file.path} {shlex.quote(str(target))}"
+    if exists(Path(linked_file.deleted).parent, root):
         return command
     return f"mkdir -p {shlex.quote(str(target.parent))} && {command}"
 
@@ -239,24 +257,29 @@ def prepare(folder: Path, members: Iterable[TreeProcess]) -> None:
 
     :param folder: where criu's images will be.
     """
-    found: dict[InodeId, tuple[LinkedFile, int]] = {}
+    by_inode: dict[InodeId, tuple[LinkedFile, int]] = {}
     for member in members:
         with suppress(ProcessGoneError):
-            for one in find(member.pid, procfs.descriptors(member.pid), procfs.mappings(member.pid)):
-                before, _ = found.get(one.identity, (one, 0))
-                found[one.identity] = replace(before, written=before.written or one.written), member.pid
+            for linked_file in find(member.pid, procfs.descriptors(member.pid), procfs.mappings(member.pid)):
+                earlier, _ = by_inode.get(linked_file.identity, (linked_file, 0))
+                by_inode[linked_file.identity] = (
+                    replace(earlier, written=earlier.written or linked_file.written),
+                    member.pid,
+                )
     number = _FIRST_COPY
-    with (folder / LINKS_FILE).open("w", encoding="utf-8") as notes:
-        for identity, (one, pid) in found.items():
+    with (folder / LINKS_FILE).open("w", encoding="utf-8") as links_file:
+        for identity, (linked_file, pid) in by_inode.items():
             device, inode = identity
-            name = _other_name_for(pid, one)
+            name = _other_name_for(pid, linked_file)
             if name is not None:
-                notes.write(_named_line(identity, name, written=one.written))
-            elif not one.written:
+                links_file.write(_named_line(identity, name, written=linked_file.written))
+            elif not linked_file.written:
                 number += 1
                 with suppress(FileNotFoundError):  # the process has exited, or closed it
-                    _copy(folder, number, one.path, identity)
-                    notes.write(f"copied {device} {inode} {one.size} {one.mtime_ns} {number}\n")
+                    _copy(folder, number, linked_file.path, identity)
+                    links_file.write(
+                        f"copied {device} {inode} {linked_file.size} {linked_file.mtime_ns} {number}\n"
+                    )
 
 
 def _copy(folder: Path, number: int, file: Path, identity: InodeId) -> None:
@@ -266,8 +289,8 @@ def _copy(folder: Path, number: int, file: Path, identity: InodeId) -> None:
     """
     fd = os.open(file, os.O_PATH | os.O_CLOEXEC)
     try:
-        seen = os.fstat(fd)
-        if (seen.st_dev, seen.st_ino) != identity or not stat.S_ISREG(seen.st_mode):
+        file_stat = os.fstat(fd)
+        if (file_stat.st_dev, file_stat.st_ino) != identity or not stat.S_ISREG(file_stat.st_mode):
             raise FileNotFoundError(f"{file} has been replaced")
         ghosts.write_image(folder, number, PROC / "self/fd" / str(fd))
     finally:
@@ -298,11 +321,11 @@ class _LinksFile:
                 if written == "1":
                     self.written.add(name)
             elif kind == "copied":
-                *file, number = map(int, rest.split())
-                self.copies[tuple(file)] = number
+                *version, number = map(int, rest.split())
+                self.copies[tuple(version)] = number
             elif kind == "link":
-                link, *file = map(int, rest.split())
-                self.links[link] = tuple(file)
+                link, *version = map(int, rest.split())
+                self.links[link] = tuple(version)
 
     def next_copy(self) -> int:
         return max(self.copies.values(), default=_FIRST_COPY) + 1
@@ -317,68 +340,76 @@ def patch_images(folder: Path, root: Root, members: Sequence[TreeProcess] = ()) 
     :param members: the stopped processes, for files that they have opened or changed since :func:`prepare`.
     :raises NamelessFileError: a file has no reachable name, and the job can change it.
     """
-    remapped = folder / "remap-fpath.img"
-    if not remapped.exists():
+    remap_image = folder / "remap-fpath.img"
+    if not remap_image.exists():
         return []
-    remaps = images.load(remapped, "remap_file_path", "remap_file_path_entry")
-    linked = {entry.orig_id: entry for entry in remaps if entry.remap_type == _LINKED}
-    if not linked:
+    remaps = images.load(remap_image, "remap_file_path", "remap_file_path_entry")
+    link_remaps = {entry.orig_id: entry for entry in remaps if entry.remap_type == _LINKED}
+    if not link_remaps:
         return []
-    notes = _LinksFile(folder)
+    links_file = _LinksFile(folder)
     files = images.load(folder / "files.img", "fdinfo", "file_entry")
     for file in files:
-        remap = linked.get(file.id)
+        remap = link_remaps.get(file.id)
         if remap is None:
             continue
-        seen = notes.links.get(remap.remap_id, (0, 0))
+        version = links_file.links.get(remap.remap_id, (0, 0))
         deleted = absolute(file.reg.name)
         if _DELETED_ON_NFS.fullmatch(Path(deleted).name):
-            if seen not in notes.copies:
-                notes.copies[seen] = _copy_nfs_file(folder, notes, root, deleted, (seen[0], seen[1]))
-            remap.remap_type, remap.remap_id = _GHOST, notes.copies[seen]
-        elif name := _name_of(notes, root, deleted, (seen[0], seen[1])):
+            if version not in links_file.copies:
+                links_file.copies[version] = _copy_nfs_file(
+                    folder, links_file, root, deleted, (version[0], version[1])
+                )
+            remap.remap_type, remap.remap_id = _GHOST, links_file.copies[version]
+        elif name := _name_of(links_file, root, deleted, (version[0], version[1])):
             file.reg.name = name
         else:
-            if seen not in notes.copies:
-                notes.copies[seen] = _copy_in_pause(folder, notes, members, deleted, (seen[0], seen[1]))
-            remap.remap_type, remap.remap_id = _GHOST, notes.copies[seen]
-    links = set(notes.links)
-    images.store(folder / "files.img", [file for file in files if file.id not in links])
-    images.store(remapped, [entry for entry in remaps if entry.remap_type != _LINKED])
+            if version not in links_file.copies:
+                links_file.copies[version] = _copy_in_pause(
+                    folder, links_file, members, deleted, (version[0], version[1])
+                )
+            remap.remap_type, remap.remap_id = _GHOST, links_file.copies[version]
+    link_ids = set(links_file.links)
+    images.store(folder / "files.img", [file for file in files if file.id not in link_ids])
+    images.store(remap_image, [entry for entry in remaps if entry.remap_type != _LINKED])
     return []
 
 
 def _copy_in_pause(
-    folder: Path, notes: _LinksFile, members: Sequence[TreeProcess], file: str, identity: InodeId
+    folder: Path, links_file: _LinksFile, members: Sequence[TreeProcess], deleted: str, identity: InodeId
 ) -> int:
-    linked = (one for m in members for one in find(m.pid, procfs.descriptors(m.pid), procfs.mappings(m.pid)))
-    held = [one for one in linked if one.identity == identity]
+    linked = (
+        linked_file
+        for m in members
+        for linked_file in find(m.pid, procfs.descriptors(m.pid), procfs.mappings(m.pid))
+    )
+    held = [linked_file for linked_file in linked if linked_file.identity == identity]
     if not held or not all(map(_can_be_copied, held)):
-        raise NamelessFileError(path=file)
-    _copy(folder, number := notes.next_copy(), held[0].path, identity)
+        raise NamelessFileError(path=deleted)
+    _copy(folder, number := links_file.next_copy(), held[0].path, identity)
     return number
 
 
-def _copy_nfs_file(folder: Path, notes: _LinksFile, root: Root, file: str, identity: InodeId) -> int:
-    number = notes.next_copy()
+def _copy_nfs_file(folder: Path, links_file: _LinksFile, root: Root, deleted: str, identity: InodeId) -> int:
+    number = links_file.next_copy()
     try:
-        with open_path(file, root) as held:
-            _copy(folder, number, held.path, identity)
+        with open_path(deleted, root) as handle:
+            _copy(folder, number, handle.path, identity)
     except OSError as error:  # root may be nobody there
-        raise NamelessFileError(path=file, evidence=[str(error)]) from error
+        raise NamelessFileError(path=deleted, evidence=[str(error)]) from error
     return number
 
 
-def _name_of(notes: _LinksFile, root: Root, deleted: str, identity: InodeId) -> str | None:
-    name = notes.names.get(identity)
+def _name_of(links_file: _LinksFile, root: Root, deleted: str, identity: InodeId) -> str | None:
+    name = links_file.names.get(identity)
     if name is not None:
         with suppress(OSError):
-            now = lstat_path(name, root)
-            if (now.st_dev, now.st_ino) == identity:
+            name_stat = lstat_path(name, root)
+            if (name_stat.st_dev, name_stat.st_ino) == identity:
                 return name
     name = other_name(root, deleted, identity)
     if name is not None:
-        notes.names[identity] = name  # of all who have it open
+        links_file.names[identity] = name  # of all who have it open
     return name
 
 

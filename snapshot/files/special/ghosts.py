@@ -42,11 +42,11 @@ def write_image(folder: Path, number: int, file: Path) -> None:
     :param file: the source of its bytes, owner, mode and times.
     """
     with file.open("rb") as source:
-        seen = os.fstat(source.fileno())
+        file_stat = os.fstat(source.fileno())
         entry = images.message("ghost_file", "ghost_file_entry")(
-            uid=seen.st_uid, gid=seen.st_gid, mode=seen.st_mode
+            uid=file_stat.st_uid, gid=file_stat.st_gid, mode=file_stat.st_mode
         )
-        for time, nanoseconds in ((entry.atim, seen.st_atime_ns), (entry.mtim, seen.st_mtime_ns)):
+        for time, nanoseconds in ((entry.atim, file_stat.st_atime_ns), (entry.mtim, file_stat.st_mtime_ns)):
             time.tv_sec = nanoseconds // 10**9
             time.tv_usec = nanoseconds % 10**9 // 1000
         _write(_image(folder, number), entry, source)
@@ -57,9 +57,9 @@ def _image(folder: Path, number: int) -> Path:
 
 
 def _write(path: Path, entry: Any, content: BinaryIO) -> None:
-    first = entry.SerializeToString()
+    header = entry.SerializeToString()
     with path.open("xb") as image:
-        image.write(_MAGIC + _SIZE.pack(len(first)) + first)
+        image.write(_MAGIC + _SIZE.pack(len(header)) + header)
         shutil.copyfileobj(content, image)
 
 
@@ -83,7 +83,7 @@ def ghost_ids(folder: Path) -> dict[int, int]:
     """
     path = folder / "remap-fpath.img"
     remaps = images.load(path, "remap_file_path", "remap_file_path_entry") if path.exists() else []
-    return {e.orig_id: e.remap_id for e in remaps if e.remap_type == _GHOST}
+    return {entry.orig_id: entry.remap_id for entry in remaps if entry.remap_type == _GHOST}
 
 
 def temporary_names(folder: Path, root: Root = ROOT) -> list[Path]:
@@ -95,9 +95,9 @@ def temporary_names(folder: Path, root: Root = ROOT) -> list[Path]:
         return []
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     paths = (
-        Path(f"{absolute(e.reg.name)}.cr.{remaps[e.id]:x}.ghost")
-        for e in entries
-        if e.id in remaps and e.HasField("reg")
+        Path(f"{absolute(entry.reg.name)}.cr.{remaps[entry.id]:x}.ghost")
+        for entry in entries
+        if entry.id in remaps and entry.HasField("reg")
     )
     return [nearest_folder(path, root) / path.name for path in paths]
 
@@ -112,7 +112,7 @@ def make_names_unique(folder: Path, tree: int) -> None:
         return
     suffix = f".tree{tree}"
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    for reg in (e.reg for e in entries if e.id in deleted and stat.S_ISREG(e.reg.mode)):
+    for reg in (entry.reg for entry in entries if entry.id in deleted and stat.S_ISREG(entry.reg.mode)):
         # A name that is not UTF-8 comes as bytes, and can't be written back.
         if isinstance(reg.name, str) and not absolute(reg.name).startswith(KERNEL_FS_PREFIXES):
             reg.name = reg.name.removesuffix(suffix) + suffix
@@ -139,9 +139,9 @@ def remove(ghosts: Iterable[Path], root: Root = ROOT, who: Credentials | None = 
     No restore of the same images may be running.
     """
 
-    def each() -> None:
+    def unlink_all() -> None:
         for ghost in ghosts:
             with suppress(OSError), open_path(ghost.parent, root) as folder:  # usually absent
                 os.unlink(ghost.name, dir_fd=folder.fd)
 
-    call_as(who, each)
+    call_as(who, unlink_all)

@@ -41,17 +41,19 @@ _LOSSES = {
 }
 
 
-def findings(one: ProcessInfo) -> Iterator[Finding]:
+def findings(process: ProcessInfo) -> Iterator[Finding]:
     """Before a take, warn about each eventfd of a process that has EFD_SEMAPHORE, because criu restores it
     without that flag. Linux shows the flag since 6.5.
     """
-    for d in one.descriptors:
-        if d.target == "anon_inode:[eventfd]" and "semaphore: 1" in procfs.fdinfo(one.member.pid, d.fd):
+    for descriptor in process.descriptors:
+        if descriptor.target == "anon_inode:[eventfd]" and "semaphore: 1" in procfs.fdinfo(
+            process.member.pid, descriptor.fd
+        ):
             yield Finding(
                 "eventfd-semaphore",
                 Severity.WARNING,
                 "criu restores an eventfd without EFD_SEMAPHORE: one read then takes its whole count",
-                f"{one.who} fd {d.fd}",
+                f"{process.who} fd {descriptor.fd}",
                 "if the count can exceed 1, use a pipe or a POSIX semaphore",
             )
 
@@ -61,13 +63,13 @@ def findings_after_dump(folder: Path) -> list[Finding]:
     UDP datagrams. It reads criu's images and log in `folder`.
     """
     log = (folder / "dump.log").read_text(errors="replace")
-    events, datagrams = ({int(n, 16) for n in line.findall(log)} for line in (_EVENTS, _DATAGRAMS))
+    inotify_ids, socket_inodes = ({int(n, 16) for n in line.findall(log)} for line in (_EVENTS, _DATAGRAMS))
     files = images.load(folder / "files.img", "fdinfo", "file_entry")
-    lost = [(code, entry.id) for entry in files for code in _losses(entry, events, datagrams)]
+    lost = [(code, entry.id) for entry in files for code in _losses(entry, inotify_ids, socket_inodes)]
     holders = images.holders(folder) if lost else {}
-    found = [_warning(code, holders.get(file, "")) for code, file in lost]
+    warnings = [_warning(code, holders.get(file_id, "")) for code, file_id in lost]
     terminals = {*_TERMINALS.findall(log), *_ENDS_OF_FILE.findall(log)}
-    return found + [_warning("terminal-unread", name) for name in sorted(terminals)]
+    return warnings + [_warning("terminal-unread", name) for name in sorted(terminals)]
 
 
 def unread_terminals(folder: Path) -> list[str]:
@@ -81,10 +83,10 @@ def _warning(code: str, evidence: str) -> Finding:
     return Finding(code, Severity.WARNING, what, evidence, fix)
 
 
-def _losses(entry: Any, events: set[int], datagrams: set[int]) -> Iterator[str]:
-    if entry.id in events:
+def _losses(entry: Any, inotify_ids: set[int], socket_inodes: set[int]) -> Iterator[str]:
+    if entry.id in inotify_ids:
         yield "inotify-unread"
-    if entry.HasField("isk") and entry.isk.ino in datagrams:
+    if entry.HasField("isk") and entry.isk.ino in socket_inodes:
         yield "udp-unread"
     if any(watch.mask & _IN_ONESHOT for watch in entry.ify.wd):  # criu/fsnotify.c, restore_one_inotify
         yield "inotify-oneshot"

@@ -32,43 +32,47 @@ def findings(facts: Sequence[ProcessInfo], replaced: Collection[str] = ()) -> It
 
     :param replaced: the terminals for which a restore gives the job another output.
     """
-    own = {
+    job_terminals = {
         f"/dev/pts/{number}"
         for one in facts
         for d in one.descriptors
         if d.target in _MASTERS
         for number in re.findall(r"tty-index:\s*(\d+)", procfs.fdinfo(one.member.pid, d.fd))
     }
-    for one in facts:
-        used = {d.target for d in one.descriptors if d.target.startswith(("/dev/pts/", "/dev/tty"))}
-        if "/dev/tty" in used and _controlling_terminal(one.member.pid) in own:
-            used.remove("/dev/tty")
+    for process in facts:
+        open_terminals = {
+            descriptor.target
+            for descriptor in process.descriptors
+            if descriptor.target.startswith(("/dev/pts/", "/dev/tty"))
+        }
+        if "/dev/tty" in open_terminals and _controlling_terminal(process.member.pid) in job_terminals:
+            open_terminals.remove("/dev/tty")
             yield Finding(  # criu/tty.c, tty_verify_ctty
                 "terminal",
                 Severity.REFUSAL,
                 "criu can't dump /dev/tty when another process holds the terminal's master",
-                f"{one.who} -> /dev/tty",
+                f"{process.who} -> /dev/tty",
                 "quit this program before the take (a pager or a password prompt, for example); as an "
                 "interactive shell use bash, not dash",
             )
-        outside = used - own - {*_MASTERS, *replaced}
+        outside = open_terminals - job_terminals - {*_MASTERS, *replaced}
         if outside:
             yield Finding(
                 "terminal",
                 Severity.REFUSAL,
                 "the job is attached to a terminal outside of the job, which won't exist at restore",
-                f"{one.who} -> {min(outside)}",
+                f"{process.who} -> {min(outside)}",
                 "detach from the job's tmux or screen, or kill the process that holds this terminal"
-                if own
+                if job_terminals
                 else "start the job with `cw-snapshot run`, or with `setsid` and its output in files; start "
                 "a container without a terminal (-t, `tty: true`)",
             )
-    if len(own) > _MAX_INDEX_GAP:
+    if len(job_terminals) > _MAX_INDEX_GAP:
         yield Finding(
             "too-many-terminals",
             Severity.REFUSAL,
             f"criu can restore at most {_MAX_INDEX_GAP} pseudo-terminals",
-            f"{len(own)} in the tree of {facts[0].who}",
+            f"{len(job_terminals)} in the tree of {facts[0].who}",
             "close some pseudo-terminals before the take",
         )
 
@@ -102,17 +106,17 @@ def renumber(folder: Path, root: Root = ROOT) -> list[str]:
         return []
     ends = images.load(path, "tty", "tty_info_entry")
     ptys = [end for end in ends if end.HasField("pty")]
-    own = {end.pty.index for end in ptys if end.id & 1}  # masters (criu/tty.c, tty_gen_id)
-    taken: set[int] = set()
+    job_numbers = {end.pty.index for end in ptys if end.id & 1}  # masters (criu/tty.c, tty_gen_id)
+    used_numbers: set[int] = set()
     with suppress(OSError), open_path("/dev/pts", root) as terminals:
-        taken = {int(name) for name in os.listdir(terminals.path) if name.isdecimal()}
-    moved = new_numbers(own, taken)
-    if not moved:
+        used_numbers = {int(name) for name in os.listdir(terminals.path) if name.isdecimal()}
+    renumbered = new_numbers(job_numbers, used_numbers)
+    if not renumbered:
         return []
     for end in ptys:
-        end.pty.index = moved.get(end.pty.index, end.pty.index)
+        end.pty.index = renumbered.get(end.pty.index, end.pty.index)
     images.store(path, ends)
-    names = {f"/dev/pts/{old}": f"/dev/pts/{new}" for old, new in moved.items()}
+    names = {f"/dev/pts/{old}": f"/dev/pts/{new}" for old, new in renumbered.items()}
     files = images.load(folder / "files.img", "fdinfo", "file_entry")
     for file in files:
         if file.reg.name in names:

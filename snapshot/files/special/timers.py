@@ -39,13 +39,13 @@ def patch_timer(timer: Any) -> bool:
     (criu/pie/restorer.c, timerfd_arm). We make it relative, unless it has TFD_TIMER_CANCEL_ON_SET, which
     works only on an absolute timer.
     """
-    left = (timer.vsec, timer.vnsec)
+    remaining = (timer.vsec, timer.vnsec)
     period = (timer.isec, timer.insec)
-    unread = timer.ticks > 0 and not any(left) and any(period)
-    if unread:
+    looks_disarmed = timer.ticks > 0 and not any(remaining) and any(period)
+    if looks_disarmed:
         timer.vsec, timer.vnsec = period
-    watches_clock = timer.settime_flags & _CANCEL_ON_SET and any(left)
-    absolute = bool(timer.settime_flags & _ABSOLUTE) and not watches_clock
-    if absolute:
+    watches_clock = timer.settime_flags & _CANCEL_ON_SET and any(remaining)
+    make_relative = bool(timer.settime_flags & _ABSOLUTE) and not watches_clock
+    if make_relative:
         timer.settime_flags &= ~_ABSOLUTE
-    return unread or absolute
+    return looks_disarmed or make_relative

@@ -74,12 +74,12 @@ def parse(fdinfo: str) -> list[InotifyWatch]:
     ]
 
 
-def _handle(kind: int, data: bytes) -> bytes:
-    return struct.pack("=II", len(data), kind) + data
+def _handle(kind: int, handle_bytes: bytes) -> bytes:
+    return struct.pack("=II", len(handle_bytes), kind) + handle_bytes
 
 
 def _watches(pid: int, descriptors: Sequence[OpenDescriptor]) -> dict[InotifyWatch, int]:
-    fds = [d.fd for d in descriptors if d.target == "anon_inode:inotify"]
+    fds = [descriptor.fd for descriptor in descriptors if descriptor.target == "anon_inode:inotify"]
     return {watch: fd for fd in fds for watch in parse(procfs.fdinfo(pid, fd))}
 
 
@@ -100,9 +100,9 @@ class _MountView:
         """
         for point in self.mounts_of(watch) if watch.handle else ():
             with suppress(OSError), open_path(point, self._root) as top:
-                mount = os.open(top.path, os.O_RDONLY | os.O_DIRECTORY)
-                fd = LIBC.open_by_handle_at(mount, watch.handle, os.O_PATH | os.O_CLOEXEC)
-                os.close(mount)
+                mount_fd = os.open(top.path, os.O_RDONLY | os.O_DIRECTORY)
+                fd = LIBC.open_by_handle_at(mount_fd, watch.handle, os.O_PATH | os.O_CLOEXEC)
+                os.close(mount_fd)
                 if fd >= 0:
                     try:
                         return os.readlink(f"/proc/self/fd/{fd}")
@@ -115,48 +115,48 @@ class _MountView:
         directory, and return the path found for each watch. The search gives up after a fixed number of
         files, so some watches may be left out.
         """
-        wanted = {(w.st_dev, w.inode): w for w in watches if w.handle}
-        found: dict[InotifyWatch, str] = {}
-        if not wanted:
-            return found
-        devices = {device for device, _ in wanted}
+        unresolved = {(watch.st_dev, watch.inode): watch for watch in watches if watch.handle}
+        paths: dict[InotifyWatch, str] = {}
+        if not unresolved:
+            return paths
+        devices = {device for device, _ in unresolved}
         points = [point for device in devices for point in self._mounts.get(device, [])]
         for top in dict.fromkeys([os.readlink(self._proc / "cwd"), *points]):
-            for path, seen in islice(self._walk(top, devices), _MAX_SEARCHED):
-                watch = wanted.pop((seen.st_dev, seen.st_ino), None)
+            for path, file_stat in islice(self._walk(top, devices), _MAX_SEARCHED):
+                watch = unresolved.pop((file_stat.st_dev, file_stat.st_ino), None)
                 if watch:
-                    found[watch] = path
-                if not wanted:
-                    return found
-        return found
+                    paths[watch] = path
+                if not unresolved:
+                    return paths
+        return paths
 
     def _walk(self, top: str, devices: set[int]) -> Iterator[tuple[str, os.stat_result]]:
         """Yield the path and lstat(2) of everything below the folder `top`, breadth first. Only the file
         systems with these device numbers are entered, since another one may hang.
         """
-        ours = {point for device in devices for point in self._mounts.get(device, [])}
-        foreign = {point for points in self._mounts.values() for point in points} - ours
+        searched_mounts = {point for device in devices for point in self._mounts.get(device, [])}
+        other_mounts = {point for points in self._mounts.values() for point in points} - searched_mounts
         queue = deque([(str(Path(top).parent), [Path(top).name])])
         while queue:
             parent, names = queue.popleft()
             with suppress(OSError), open_path(parent, self._root) as folder:
                 for name in names or os.listdir(folder.path):
                     path = f"{parent.rstrip('/')}/{name}"
-                    if path in foreign or not path.isprintable():  # criu's images hold UTF-8 only
+                    if path in other_mounts or not path.isprintable():  # criu's images hold UTF-8 only
                         continue
                     with suppress(OSError):
-                        seen = os.lstat(name or ".", dir_fd=folder.fd)
-                        yield path, seen
-                        if stat.S_ISDIR(seen.st_mode) and seen.st_dev in devices:
+                        file_stat = os.lstat(name or ".", dir_fd=folder.fd)
+                        yield path, file_stat
+                        if stat.S_ISDIR(file_stat.st_mode) and file_stat.st_dev in devices:
                             queue.append((path, []))
 
 
-def findings(one: ProcessInfo) -> Iterator[Finding]:
+def findings(process: ProcessInfo) -> Iterator[Finding]:
     """Yield a refusal for each inotify watch of a process that criu could not dump: the watched file's path
     can't be found, or it is a deleted file on a tmpfs.
     """
-    pid = one.member.pid
-    watches = _watches(pid, one.descriptors)
+    pid = process.member.pid
+    watches = _watches(pid, process.descriptors)
     if not watches:
         return
     try:
@@ -166,7 +166,7 @@ def findings(one: ProcessInfo) -> Iterator[Finding]:
     except (ProcessGoneError, OSError):
         return
     # Read again: a watch ends with its file, which may have been deleted while we looked.
-    for watch, fd in _watches(pid, one.descriptors).items():
+    for watch, fd in _watches(pid, process.descriptors).items():
         if paths.get(watch) == "":
             point = next(iter(view.mounts_of(watch)), "/")
             yield Finding(
@@ -174,7 +174,7 @@ def findings(one: ProcessInfo) -> Iterator[Finding]:
                 Severity.REFUSAL,
                 "criu can't locate a watched file, because its file system (overlayfs, for example) does "
                 "not open file handles",
-                f"{one.who} fd {fd} watches inode {watch.inode} below {point}",
+                f"{process.who} fd {fd} watches inode {watch.inode} below {point}",
                 "keep the watched files on a volume or a tmpfs, or turn the program's file watching off "
                 "(auto-reload, for example)",
             )
@@ -183,7 +183,7 @@ def findings(one: ProcessInfo) -> Iterator[Finding]:
                 "inotify-watch",
                 Severity.REFUSAL,
                 "criu can't dump a watch on a deleted file of a tmpfs",
-                f"{one.who} fd {fd} watches {paths[watch]}",
+                f"{process.who} fd {fd} watches {paths[watch]}",
                 "close the deleted file before the take",
             )
 
@@ -192,16 +192,18 @@ def prepare(folder: Path, members: Iterable[TreeProcess]) -> None:
     """Before the pause, search for the watched files that criu can't find by their file handles, and write
     their paths to criu's irmap-cache in `folder`. criu verifies them.
     """
-    found: dict[InotifyWatch, str] = {}
+    paths: dict[InotifyWatch, str] = {}
     for member in members:
         with suppress(ProcessGoneError, OSError):
-            watches = _watches(member.pid, procfs.descriptors(member.pid)).keys() - found.keys()
+            watches = _watches(member.pid, procfs.descriptors(member.pid)).keys() - paths.keys()
             if watches:
                 view = _MountView(member.pid)
-                found |= view.search(watch for watch in watches if not view.path_by_handle(watch))
-    if found:
-        entry = images.message("fh", "irmap_cache_entry")
-        entries = [entry(dev=watch.device, inode=watch.inode, path=path) for watch, path in found.items()]
+                paths |= view.search(watch for watch in watches if not view.path_by_handle(watch))
+    if paths:
+        entry_class = images.message("fh", "irmap_cache_entry")
+        entries = [
+            entry_class(dev=watch.device, inode=watch.inode, path=path) for watch, path in paths.items()
+        ]
         images.create_service(folder / "irmap-cache", _IRMAP_CACHE_MAGIC, entries)
 
 
@@ -214,10 +216,10 @@ def substitute_missing(folder: Path, root: Root = ROOT) -> list[str]:
     :returns: notes for the user.
     """
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    gone = [watch for entry in entries for watch in entry.ify.wd if not _exists(watch, root)]
+    orphaned_watches = [watch for entry in entries for watch in entry.ify.wd if not _exists(watch, root)]
     # One without a path had been deleted before the take. If the job holds it open, criu prefers its copy.
-    paths = sorted({os.fsdecode(watch.f_handle.path) for watch in gone} - {""})
-    for number, watch in enumerate(gone):
+    paths = sorted({os.fsdecode(watch.f_handle.path) for watch in orphaned_watches} - {""})
+    for number, watch in enumerate(orphaned_watches):
         if isinstance(root, ContainerRoot):  # criu does not see `folder` there
             substitute = Path(SUBSTITUTE_PREFIX + secrets.token_hex(8))
             with open_path(substitute.parent, root) as parent:
@@ -226,7 +228,7 @@ def substitute_missing(folder: Path, root: Root = ROOT) -> list[str]:
             substitute = folder / f"watched-{number}"
             substitute.touch(0o600)
         watch.f_handle.path = str(substitute)
-    if gone:
+    if orphaned_watches:
         images.store(folder / "files.img", entries)
     if not paths:
         return []

@@ -95,12 +95,12 @@ def digest(path: Path, size: int, *, sampled: bool, valid: Callable[[], bool] = 
         step = (size - _SAMPLE_BYTES) // (_SAMPLES - 1)
         spans = [(index * step, _SAMPLE_BYTES) for index in range(_SAMPLES)]
     else:
-        spans = [(at, min(_READ_BYTES, size - at)) for at in range(0, size, _READ_BYTES)]
+        spans = [(offset, min(_READ_BYTES, size - offset)) for offset in range(0, size, _READ_BYTES)]
     hasher = blake3()
     try:
         with path.open("rb") as file:
-            for at, count in spans:
-                file.seek(at)
+            for offset, count in spans:
+                file.seek(offset)
                 block = file.read(count)
                 if len(block) < count or not valid():
                     return ""
@@ -137,7 +137,7 @@ def copied_after_pause(records: Sequence[FileRecord], inputs: OwnInputs | None =
     wanted.sort(key=lambda r: (not r.is_own_binary, r.append, -r.mtime_ns))
     volatile = copy_selection.within_budget(wanted, _VOLATILE_TOTAL_BYTES)
     chosen = {record.path for record in volatile}
-    others = (r for r in records if not r.is_own_binary and r.path not in chosen)
+    others = (record for record in records if not record.is_own_binary and record.path not in chosen)
     return volatile + (inputs.to_copy(others) if inputs else [])
 
 
@@ -146,7 +146,7 @@ def _unlimited() -> timedelta:
 
 
 def capture_in_pause(
-    found: Sequence[FileRecord],
+    job_files: Sequence[FileRecord],
     root: Root,
     mapped: Collection[str],
     left: Callable[[], timedelta] = _unlimited,
@@ -163,7 +163,9 @@ def capture_in_pause(
     :param holding: owns the descriptors that we keep open to copy files after the pause.
     :raises PauseSpentError: reading would make the pause too long.
     """
-    groups = group_by_path(replace(r, mapped=True) if r.path in mapped else r for r in found)
+    groups = group_by_path(
+        replace(record, mapped=True) if record.path in mapped else record for record in job_files
+    )
     for path, group in groups.items():
         if primary_record(group).writable or not group[0].build_id:  # a library can wait
             groups[path] = _with_current_stat(group, root)
@@ -176,14 +178,14 @@ def capture_in_pause(
         in_time()
         with suppress(OSError), open_path(record.path, root) as file:  # on NFS root may be nobody
             if record.is_same_file(file.stat):
-                data = FileContents.read(
+                contents = FileContents.read(
                     file.path, record.size, in_time, buffer=large.buffer_for(record.path)
                 )
-                groups[record.path] = _attach_copy(groups[record.path], data, captured.carried)
-    now = time.time_ns()
+                groups[record.path] = _attach_copy(groups[record.path], contents, captured.carried)
+    now_ns = time.time_ns()
     for record in (r for r in primary_records(_inspected(groups)) if r.in_place and not r.carried):
         protected = not record.mapped or (record.dev, record.ino, record.mtime_ns) in large.protected
-        if protected and mtimes.is_past(record.mtime_ns, now):
+        if protected and mtimes.is_past(record.mtime_ns, now_ns):
             _update(groups, record, settled=True)
     if holding is not None:
         for record in copied_after_pause(_inspected(groups), inputs)[:_HELD_FILES]:
@@ -201,7 +203,7 @@ def _inspected(groups: dict[str, list[FileRecord]]) -> list[FileRecord]:
 
 
 def _update(groups: dict[str, list[FileRecord]], record: FileRecord, **facts: Any) -> None:
-    groups[record.path] = [replace(r, **facts) for r in groups[record.path]]
+    groups[record.path] = [replace(member, **facts) for member in groups[record.path]]
 
 
 def _check_deadline(left: Callable[[], timedelta], path: str) -> None:
@@ -214,39 +216,41 @@ def _flatten(groups: dict[str, list[FileRecord]]) -> list[FileRecord]:
 
 
 def _attach_copy(
-    group: list[FileRecord], data: FileContents, carried: dict[str, FileContents]
+    group: list[FileRecord], contents: FileContents, carried: dict[str, FileContents]
 ) -> list[FileRecord]:
     stream = f"file/{len(carried)}"
-    carried[stream] = data
+    carried[stream] = contents
     return [replace(record, carried=stream) for record in group]
 
 
 def _with_current_stat(group: list[FileRecord], root: Root) -> list[FileRecord]:
     try:
-        now = stat_path(group[0].path, root)
+        file_stat = stat_path(group[0].path, root)
     except OSError:
         return group
-    return [with_stat(record, now) for record in group] if stat.S_ISREG(now.st_mode) else group
+    return [with_stat(record, file_stat) for record in group] if stat.S_ISREG(file_stat.st_mode) else group
 
 
 def _hash_outputs(
     groups: dict[str, list[FileRecord]], root: Root, outputs: Collection[str], began: float
 ) -> None:
     """Record a digest of what the job has written so far to the files that the snapshot does not store."""
-    growing = []
+    overwritable = []
     for record in primary_records(_flatten(groups)):
         if not record.writable or record.mapped or record.carried:
             continue
         kind = kind_of(record, paths=groups, outputs=outputs, sqlite=False, locked=())
         if kind is FileKind.LOG or not record.in_place:
             sampled = not temporary_kind(record)  # two checkpoints may differ in a few bytes
-            content = _digest_of_prefix(record, root, sampled=sampled, unchanged=False)
-            if content:
-                _update(groups, record, digest=content, sampled=sampled)
+            file_digest = _digest_of_prefix(record, root, sampled=sampled, unchanged=False)
+            if file_digest:
+                _update(groups, record, digest=file_digest, sampled=sampled)
         elif record.settled and kind is not FileKind.DATABASE and record.mtime_ns / 1e9 >= began:
-            growing.append(record)
+            overwritable.append(record)
     # The job's next write makes the digest worthless, so the small ones go first.
-    for record in copy_selection.within_budget(sorted(growing, key=lambda r: r.size), _PROVEN_TOTAL_BYTES):
+    for record in copy_selection.within_budget(
+        sorted(overwritable, key=lambda r: r.size), _PROVEN_TOTAL_BYTES
+    ):
         _update(groups, record, digest=_digest_of_prefix(record, root, sampled=False, unchanged=True))
 
 
@@ -270,8 +274,8 @@ def capture_after_pause(
     groups = group_by_path(captured.records)
     carried = dict(captured.carried)
     in_memory = tmpfs_below(root)
-    for path, known in groups.items():
-        groups[path] = known if known[0].ino else _with_current_stat(known, root)
+    for path, group in groups.items():
+        groups[path] = group if group[0].ino else _with_current_stat(group, root)
         record = primary_record(groups[path])
         if record.in_place and not record.carried:
             if record.mapped and record.dev in in_memory:
@@ -294,9 +298,9 @@ def _copy_vanishing(
         with suppress(OSError), ExitStack() as stack:
             path = held.get(record.path) or stack.enter_context(open_path(record.path, root)).path
             if _unchanged(record, path):
-                data = FileContents.read(path, record.size)
+                contents = FileContents.read(path, record.size)
                 if _unchanged(record, path):
-                    groups[record.path] = _attach_copy(groups[record.path], data, carried)
+                    groups[record.path] = _attach_copy(groups[record.path], contents, carried)
 
 
 def complete_from_precopy(
@@ -308,19 +312,21 @@ def complete_from_precopy(
 
     :param earlier: the records of the job's files that were made during the pre-copy.
     """
-    known = {record.path: record for record in primary_records(earlier) if not record.writable}
+    precopied = {record.path: record for record in primary_records(earlier) if not record.writable}
     groups = {}
     carried = dict(captured.carried)
-    same = list[FileRecord]()
+    unchanged_records = list[FileRecord]()
     for path, group in group_by_path(captured.records).items():
-        now = primary_record(group)
-        then = known.get(path)
-        if then is not None and not now.writable and _version(now) == _version(then):
-            same += (replace(then, id=r.id, flags=r.flags, pos=r.pos) for r in group)
+        current = primary_record(group)
+        previous = precopied.get(path)
+        if previous is not None and not current.writable and _version(current) == _version(previous):
+            unchanged_records += (
+                replace(previous, id=record.id, flags=record.flags, pos=record.pos) for record in group
+            )
         else:
-            groups[path] = group if now.ino else _with_current_stat(group, root)
+            groups[path] = group if current.ino else _with_current_stat(group, root)
     _copy_vanishing(groups, root, carried, captured.held, None)
-    return CapturedFiles(same + _flatten(groups), carried)
+    return CapturedFiles(unchanged_records + _flatten(groups), carried)
 
 
 def _version(record: FileRecord) -> object:
@@ -365,17 +371,20 @@ def add_digests(captured: CapturedFiles, root: Root) -> list[FileRecord]:
     groups = group_by_path(captured.records)
     for path, group in groups.items():
         record = primary_record(group)
-        content = ""
+        file_digest = ""
         sampled = not record.carried and record.size > _FULL_DIGEST_BYTES
         if record.carried:
-            content = captured.carried[record.carried].digest()
+            file_digest = captured.carried[record.carried].digest()
         elif not record.build_id and record.mtime_is_reliable and (record.sampled or not record.digest):
-            content = _digest_of_prefix(record, root, sampled=sampled, unchanged=True)
-        if content:
-            groups[path] = [replace(r, digest=content, sampled=sampled) for r in group]
+            file_digest = _digest_of_prefix(record, root, sampled=sampled, unchanged=True)
+        if file_digest:
+            groups[path] = [replace(member, digest=file_digest, sampled=sampled) for member in group]
     return _flatten(groups)
 
 
-def _unchanged(record: FileRecord, held: Path) -> bool:
-    now = held.stat()
-    return record.is_same_file(now) and (now.st_size, now.st_mtime_ns) == (record.size, record.mtime_ns)
+def _unchanged(record: FileRecord, file: Path) -> bool:
+    file_stat = file.stat()
+    return record.is_same_file(file_stat) and (file_stat.st_size, file_stat.st_mtime_ns) == (
+        record.size,
+        record.mtime_ns,
+    )

@@ -34,8 +34,8 @@ def copy_budget(carry_size: int) -> int:
     """Return how many bytes of a job's large writable files a take may copy in the pause: the setting
     `carry_size`, limited by our available memory.
     """
-    room = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
-    return min(carry_size, room // _MEMORY_DIVISOR)
+    available_bytes = min(group.headroom for group in cgroups.memory_of([os.getpid()]))
+    return min(carry_size, available_bytes // _MEMORY_DIVISOR)
 
 
 class LargeFiles:
@@ -102,9 +102,9 @@ class LargeFiles:
         return self._buffers.pop(path, None)
 
 
-def writable_files(one: ProcessInfo) -> Iterator[FileRecord]:
+def writable_files(process: ProcessInfo) -> Iterator[FileRecord]:
     """Yield a record for each file that a running process has open or mapped for writing."""
-    base = procfs.PROC / str(one.member.pid)
+    proc_folder = procfs.PROC / str(process.member.pid)
 
     def if_writable(name: str, link: Path) -> Iterator[FileRecord]:
         # The link's own permissions show how the file is open (fs/proc/fd.c, tid_fd_update_inode).
@@ -113,14 +113,14 @@ def writable_files(one: ProcessInfo) -> Iterator[FileRecord]:
         if writable and stat.S_ISREG((seen := link.stat()).st_mode) and seen.st_nlink:
             yield with_stat(FileRecord(0, name, os.O_RDONLY, 0, 0, 0), seen)
 
-    for d in one.descriptors:
+    for descriptor in process.descriptors:
         with suppress(OSError, ValueError):  # closed meanwhile
-            for found in if_writable(d.target, base / "fd" / str(d.fd)):
+            for record in if_writable(descriptor.target, proc_folder / "fd" / str(descriptor.fd)):
                 # After the size, so that a writer is still at the end. "pos: N flags: N" (proc_pid_fdinfo(5))
-                _, pos, _, flags, *_ = (base / "fdinfo" / str(d.fd)).read_bytes().split()
-                yield replace(found, flags=int(flags, 8), pos=int(pos))
-    for m in one.mappings:
-        if not m.private:
+                _, pos, _, flags, *_ = (proc_folder / "fdinfo" / str(descriptor.fd)).read_bytes().split()
+                yield replace(record, flags=int(flags, 8), pos=int(pos))
+    for mapping in process.mappings:
+        if not mapping.private:
             with suppress(OSError):
-                link = base / "map_files" / f"{m.start:x}-{m.end:x}"
-                yield from (replace(found, mapped=True) for found in if_writable(m.name, link))
+                link = proc_folder / "map_files" / f"{mapping.start:x}-{mapping.end:x}"
+                yield from (replace(record, mapped=True) for record in if_writable(mapping.name, link))

@@ -55,15 +55,15 @@ def write_protect(mapped: Iterable[str], root: Root, devices: Collection[int]) -
     budget = _FLUSHED_BYTES
     for path in sorted(mapped):
         with suppress(OSError), open_path(path, root) as file:
-            seen, now = file.stat, time.time_ns()
-            dirty = seen.st_size if now - seen.st_mtime_ns < _WRITTEN_BACK else 0
-            known = seen.st_dev in devices and stat.S_ISREG(seen.st_mode)
-            if known and dirty <= budget and is_past(seen.st_mtime_ns, now):
+            file_stat, now = file.stat, time.time_ns()
+            dirty = file_stat.st_size if now - file_stat.st_mtime_ns < _WRITTEN_BACK else 0
+            known = file_stat.st_dev in devices and stat.S_ISREG(file_stat.st_mode)
+            if known and dirty <= budget and is_past(file_stat.st_mtime_ns, now):
                 budget -= dirty
                 fd = os.open(file.path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
                 try:
                     os.fdatasync(fd)
                 finally:
                     os.close(fd)
-                protected.add((seen.st_dev, seen.st_ino, seen.st_mtime_ns))
+                protected.add((file_stat.st_dev, file_stat.st_ino, file_stat.st_mtime_ns))
     return protected

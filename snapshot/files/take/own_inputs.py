@@ -69,15 +69,19 @@ class OwnInputs:
         stored = [PurePosixPath(one.path) for one in records if one.carried and self.includes(one)]
         kept = {str(path) for file in stored for path in (file, *file.parents)}
         parents = {file.parent for file in stored}
-        found = {place.path: place for parent in parents for place in self._removable(parent, root, kept)}
+        found = {
+            place.path: place for parent in parents for place in self._recreatable_folders(parent, root, kept)
+        }
         return sorted(found.values(), key=lambda place: place.path)
 
-    def _removable(self, parent: PurePosixPath, root: Root, kept: Collection[str]) -> Iterator[RequiredPath]:
+    def _recreatable_folders(
+        self, parent: PurePosixPath, root: Root, stored_paths: Collection[str]
+    ) -> Iterator[RequiredPath]:
         for path in (parent, *parent.parents[:-1]):
             try:
                 with open_path(str(path), root) as folder:
                     now, is_new = folder.stat, (birth_time(folder) or 0) >= self.began
-                    is_whole = is_new and not any(lost_entries(folder.path, str(path), kept))
+                    is_whole = is_new and not any(lost_entries(folder.path, str(path), stored_paths))
             except OSError:
                 return
             is_checkpoint = path == parent and _CHECKPOINT_FOLDER.match(path.name)

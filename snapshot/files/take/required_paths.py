@@ -110,18 +110,20 @@ def from_images(folder: Path, root: Root = ROOT) -> list[RequiredPath]:
     Deleted ones are omitted, since criu creates those itself for a moment.
     """
     deleted = images.remapped(folder)
-    found: dict[str, RequiredPath] = {}
+    by_path: dict[str, RequiredPath] = {}
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
         if entry.HasField("reg") and entry.id not in deleted and not entry.reg.ext:
             reg = entry.reg
             path = absolute(reg.name)
             need = {stat.S_IFDIR: PathKind.FOLDER, stat.S_IFIFO: PathKind.FIFO}.get(stat.S_IFMT(reg.mode))
             if need and not path.startswith(KERNEL_FS_PREFIXES):
-                found[path] = RequiredPath(path, need, stat.S_IMODE(reg.mode))
+                by_path[path] = RequiredPath(path, need, stat.S_IMODE(reg.mode))
         elif entry.HasField("usk") and (path := _bound_path(entry.usk, root)):
             perms = entry.usk.file_perms
-            found[path] = RequiredPath(path, PathKind.SOCKET, stat.S_IMODE(perms.mode), perms.uid, perms.gid)
-    return list(found.values())
+            by_path[path] = RequiredPath(
+                path, PathKind.SOCKET, stat.S_IMODE(perms.mode), perms.uid, perms.gid
+            )
+    return list(by_path.values())
 
 
 def _bound_path(usk: Any, root: Root) -> str:
@@ -158,11 +160,11 @@ def _with_parents(
     for place in places:
         earlier = by_path.get(place.path)
         by_path[place.path] = replace(earlier, need=place.need) if earlier and earlier.listed else place
-    below: list[RequiredPath | FileRecord] = [
+    children: list[RequiredPath | FileRecord] = [
         *by_path.values(),
-        *(r for r in files if r.carried or r.writable),
+        *(record for record in files if record.carried or record.writable),
     ]
-    for entry in below:
+    for entry in children:
         needs_parent = isinstance(entry, RequiredPath) and entry.need in (PathKind.FIFO, PathKind.SOCKET)
         for number, parent in enumerate(map(str, PurePosixPath(entry.path).parents)):
             if parent in by_path:
@@ -193,35 +195,39 @@ def inspect_paths(
     :param shared: folders whose other contents are not the job's, however new they are.
     """
     by_path = _with_parents(places, files, tmpdirs)
-    kept = {*(record.path for record in files if record.carried), *closed, *by_path}
+    stored_paths = {*(record.path for record in files if record.carried), *closed, *by_path}
     known = (
-        place if place.listed else _inspect(place, root, math.inf if path in shared else began, kept)
+        place if place.listed else _inspect(place, root, math.inf if path in shared else began, stored_paths)
         for path, place in by_path.items()
     )
     # A folder that the job is filling may be a checkpoint: half of it must not replace a whole one.
-    filled = {str(PurePosixPath(r.path).parent) for r in files if r.sequential and not r.append}
+    filled = {
+        str(PurePosixPath(record.path).parent) for record in files if record.sequential and not record.append
+    }
     known = (replace(p, made=False) if p.entries and p.path in filled else p for p in known)
     return sorted(known, key=lambda place: place.path)
 
 
-def _inspect(place: RequiredPath, root: Root, began: float, kept: Collection[str]) -> RequiredPath:
+def _inspect(place: RequiredPath, root: Root, began: float, stored_paths: Collection[str]) -> RequiredPath:
     try:
-        with open_path(place.path, root) as held:
-            return _with_stat(place, held, began, kept)
+        with open_path(place.path, root) as handle:
+            return _with_stat(place, handle, began, stored_paths)
     except OSError:  # the running job may have just removed it
         return place
 
 
-def _with_stat(place: RequiredPath, held: PathHandle, began: float, kept: Collection[str]) -> RequiredPath:
-    now = held.stat
-    place = replace(place, mode=stat.S_IMODE(now.st_mode), uid=now.st_uid, gid=now.st_gid)
+def _with_stat(
+    place: RequiredPath, handle: PathHandle, began: float, stored_paths: Collection[str]
+) -> RequiredPath:
+    path_stat = handle.stat
+    place = replace(place, mode=stat.S_IMODE(path_stat.st_mode), uid=path_stat.st_uid, gid=path_stat.st_gid)
     if not place.volatile or place.need in (PathKind.FIFO, PathKind.SOCKET):
         return replace(place, made=place.need is not PathKind.FOLDER)
-    own = (birth_time(held) or 0) >= began
-    if place.need is PathKind.ABOVE and not own:
+    job_created_it = (birth_time(handle) or 0) >= began
+    if place.need is PathKind.ABOVE and not job_created_it:
         return place  # the rest of it is not the job's
-    entries = sum(1 for _ in lost_entries(held.path, place.path, kept))
-    return replace(place, made=own or not entries, entries=entries)
+    entries = sum(1 for _ in lost_entries(handle.path, place.path, stored_paths))
+    return replace(place, made=job_created_it or not entries, entries=entries)
 
 
 def lost_entries(path: Path, name: str, kept: Collection[str]) -> Iterator[str]:
@@ -253,8 +259,8 @@ def birth_time(file: Path | PathHandle) -> float | None:
     at, name = (file.fd, b"") if isinstance(file, PathHandle) else (_AT_FDCWD, os.fsencode(file))
     if LIBC.statx(at, name, _AT_SYMLINK_NOFOLLOW | _AT_EMPTY_PATH, _STATX_BTIME, buffer):
         return None
-    known, seconds, nanoseconds = _BIRTH.unpack_from(buffer)
-    return seconds + nanoseconds / 1e9 if known & _STATX_BTIME else None
+    valid_fields, seconds, nanoseconds = _BIRTH.unpack_from(buffer)
+    return seconds + nanoseconds / 1e9 if valid_fields & _STATX_BTIME else None
 
 
 def tmpdirs_of(metadata: Mapping[str, Any]) -> list[str]:
@@ -274,12 +280,12 @@ def from_metadata(metadata: Mapping[str, Any]) -> list[RequiredPath]:
     if "places" in metadata:
         tmpdirs = tmpdirs_of(metadata)
         return [RequiredPath.from_json(place).with_tmpdirs(tmpdirs) for place in metadata["places"]]
-    found = {path: RequiredPath(path, PathKind.FOLDER) for path in metadata["directories"]}
+    by_path = {path: RequiredPath(path, PathKind.FOLDER) for path in metadata["directories"]}
     uid = metadata["processes"][0].get("uid", 0)
     for socket in metadata["sockets"]:
         above = str(
             PurePosixPath(_resolved(socket["local"], uid) if socket["local"][:1] == "/" else "").parent
         )
         if socket["kind"] == "unix" and is_volatile(above):  # whether criu needs it is not known
-            found.setdefault(above, RequiredPath(above, PathKind.ABOVE, uid=uid, made=True))
-    return list(found.values())
+            by_path.setdefault(above, RequiredPath(above, PathKind.ABOVE, uid=uid, made=True))
+    return list(by_path.values())

@@ -38,10 +38,12 @@ _MEMORY = NodeFactCache("file-digests", 16384)
 def of_inputs(records: Iterable[FileRecord], root: Root, limit: timedelta) -> dict[str, str]:
     """Return the hashes, by path, of those large inputs that are known or can be read within `limit`."""
     large = [record for record in primary_records(records) if record.sampled and not record.writable]
-    local = devices_below(root, NODE_LOCAL) if large else set()
+    local_devices = devices_below(root, NODE_LOCAL) if large else set()
     deadline = time.monotonic() + limit.total_seconds()
     digests = {}
-    for record in sorted((r for r in large if r.dev in local), key=lambda record: record.size):
+    for record in sorted(
+        (record for record in large if record.dev in local_devices), key=lambda record: record.size
+    ):
         with suppress(OSError), open_path(record.path, root) as file:
             is_unchanged = (file.stat.st_size, file.stat.st_mtime_ns) == (record.size, record.mtime_ns)
             if is_unchanged and record.is_same_file(file.stat):
@@ -52,7 +54,10 @@ def of_inputs(records: Iterable[FileRecord], root: Root, limit: timedelta) -> di
 def attach(records: Iterable[FileRecord], metadata: Mapping[str, Any]) -> list[FileRecord]:
     """Return the records with the hashes that a tree's metadata has for them."""
     digests = metadata.get(KEY, {})
-    return [replace(r, whole_digest=digests[r.path]) if r.path in digests else r for r in records]
+    return [
+        replace(record, whole_digest=digests[record.path]) if record.path in digests else record
+        for record in records
+    ]
 
 
 def of_file(file: PathHandle, deadline: float = float("inf")) -> str:

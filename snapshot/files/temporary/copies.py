@@ -29,8 +29,8 @@ class _TemporaryCopy:
     """Set once it is in a stream."""
 
 
-def _version(seen: os.stat_result) -> tuple[int, ...]:
-    return seen.st_dev, seen.st_ino, seen.st_size, seen.st_mtime_ns, seen.st_ctime_ns
+def _version(file_stat: os.stat_result) -> tuple[int, ...]:
+    return file_stat.st_dev, file_stat.st_ino, file_stat.st_size, file_stat.st_mtime_ns, file_stat.st_ctime_ns
 
 
 class TemporaryCopies:
@@ -39,7 +39,7 @@ class TemporaryCopies:
     def __init__(self, root: Root) -> None:
         self._root = root
         self._copies: dict[str, _TemporaryCopy] = {}
-        self._streams = 0
+        self._stream_count = 0
 
     def has(self, entry: ListedEntry) -> bool:
         copy = self._copies.get(entry.path)
@@ -73,7 +73,7 @@ class TemporaryCopies:
         Small files share a stream, since each stream costs a restore a request. A record's `pos` is its place
         there. The oldest come first, so that they keep their places and are stored only once.
         """
-        shared = self._new_stream()
+        shared_stream = self._new_stream()
         streams: dict[str, FileContents] = {}
         parts: list[Part] = []
         end = 0
@@ -85,22 +85,29 @@ class TemporaryCopies:
                 copy.record = _record(entry, contents, self._new_stream(), 0)
                 streams[copy.record.carried] = contents
             elif copy.record is None:
-                copy.record = _record(entry, contents, shared if contents.size else "", end)
-                parts += [(end + at, data) for at, data in contents.parts]
+                copy.record = _record(entry, contents, shared_stream if contents.size else "", end)
+                parts += [(end + offset, part) for offset, part in contents.parts]
                 end += -(-contents.size // STORED_PAGE) * STORED_PAGE
             records.append(copy.record)
         if end:
-            streams[shared] = FileContents(parts, end)
+            streams[shared_stream] = FileContents(parts, end)
         return records, streams
 
     def _new_stream(self) -> str:
-        self._streams += 1
-        return f"file/temporary-{self._streams}"
+        self._stream_count += 1
+        return f"file/temporary-{self._stream_count}"
 
 
-def _record(entry: ListedEntry, contents: FileContents, stream: str, at: int) -> FileRecord:
-    seen = entry.stat
-    identity = (seen.st_mode, seen.st_uid, seen.st_gid, seen.st_mtime_ns, seen.st_dev, seen.st_ino)
+def _record(entry: ListedEntry, contents: FileContents, stream: str, offset: int) -> FileRecord:
+    file_stat = entry.stat
+    identity = (
+        file_stat.st_mode,
+        file_stat.st_uid,
+        file_stat.st_gid,
+        file_stat.st_mtime_ns,
+        file_stat.st_dev,
+        file_stat.st_ino,
+    )
     return FileRecord(
-        0, entry.path, os.O_RDONLY, at, contents.size, *identity, digest=contents.digest(), carried=stream
+        0, entry.path, os.O_RDONLY, offset, contents.size, *identity, digest=contents.digest(), carried=stream
     )

@@ -17,8 +17,8 @@ _MEMORY = NodeFactCache("left-files", 256)
 _VERSION = struct.Struct("=QQq")
 
 
-def version_of(seen: os.stat_result) -> tuple[int, ...]:
-    return seen.st_dev, seen.st_ino, seen.st_ctime_ns
+def version_of(file_stat: os.stat_result) -> tuple[int, ...]:
+    return file_stat.st_dev, file_stat.st_ino, file_stat.st_ctime_ns
 
 
 def _name(uid: int, began_ms: int) -> str:
@@ -28,7 +28,9 @@ def _name(uid: int, began_ms: int) -> str:
 
 def remember(uid: int, began_ms: int, files: Iterable[os.stat_result]) -> None:
     """:param began_ms: when the tree was first started."""
-    _MEMORY.write(_name(uid, began_ms), b"".join(_VERSION.pack(*version_of(seen)) for seen in files))
+    _MEMORY.write(
+        _name(uid, began_ms), b"".join(_VERSION.pack(*version_of(file_stat)) for file_stat in files)
+    )
 
 
 def versions(uid: int, began_ms: int) -> set[tuple[int, ...]]:

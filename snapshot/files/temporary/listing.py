@@ -39,17 +39,17 @@ class FolderReader:
     def entries(self, folder: str, skipped: Container[tuple[str, int]] = ()) -> Iterator[ListedEntry]:
         """:param skipped: paths with their inode numbers."""
         try:
-            with open_path(folder, self._root) as held, os.scandir(held.path) as names:
-                for name in names:
+            with open_path(folder, self._root) as handle, os.scandir(handle.path) as listing:
+                for entry in listing:
                     self.names_left -= 1
                     if self.names_left < 0:
                         self.unfinished.append(folder)
                         return
-                    path = f"{folder}/{name.name}"
-                    if (path, name.inode()) in skipped or _OURS.match(name.name):
+                    path = f"{folder}/{entry.name}"
+                    if (path, entry.inode()) in skipped or _OURS.match(entry.name):
                         continue
                     with suppress(OSError):  # removed meanwhile
-                        yield ListedEntry(path, name.stat(follow_symlinks=False))
+                        yield ListedEntry(path, entry.stat(follow_symlinks=False))
         except (FileNotFoundError, NotADirectoryError):
             return
         except OSError:

@@ -56,18 +56,20 @@ def locations_of(environments: Iterable[Mapping[str, str]], root: Root) -> list[
     """
     locations = {path: TemporaryLocation(path, basename(path)) for path in (SHARED_MEMORY, "/tmp")}
     by_tmpdir = {os.path.normpath(variables.get("TMPDIR", "")): variables for variables in environments}
-    for given, variables in list(by_tmpdir.items())[:_MOST_TMPDIRS]:
+    for tmpdir, variables in list(by_tmpdir.items())[:_MOST_TMPDIRS]:
         # A home holds all that its user has, and outlasts the job.
-        if not given.startswith("/") or is_within(variables.get("HOME", "/"), given):
+        if not tmpdir.startswith("/") or is_within(variables.get("HOME", "/"), tmpdir):
             continue
         with suppress(OSError):  # the job can't use it either
-            path = resolve(given, root)
+            path = resolve(tmpdir, root)
             if path != "/" and not f"{path}/".startswith(KERNEL_FS_PREFIXES):
-                locations.setdefault(path, TemporaryLocation(path, basename(given), _has_id(path, variables)))
+                locations.setdefault(
+                    path, TemporaryLocation(path, basename(tmpdir), _has_batch_job_id(path, variables))
+                )
     return list(locations.values())
 
 
-def _has_id(path: str, variables: Mapping[str, str]) -> bool:
-    numbers = {variables.get(name, "").partition(".")[0] for name in _BATCH_IDS}
+def _has_batch_job_id(path: str, variables: Mapping[str, str]) -> bool:
+    job_ids = {variables.get(name, "").partition(".")[0] for name in _BATCH_IDS}
     # Not after any letters: /scratch/user33 is not of job 33.
-    return not numbers.isdisjoint(re.findall(r"(?:[/._-]j?|job|jobid|slurm)(\d+)(?![^/._-])", path))
+    return not job_ids.isdisjoint(re.findall(r"(?:[/._-]j?|job|jobid|slurm)(\d+)(?![^/._-])", path))

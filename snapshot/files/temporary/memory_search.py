@@ -73,22 +73,22 @@ class NameSearch:
     def search_bytes(self, piece: bytes) -> None:
         for prefix, missing in list(self._missing.items()):
             self._spent += len(piece)
-            at = piece.find(prefix)
-            while at >= 0 and self._spent <= self._budget:
+            offset = piece.find(prefix)
+            while offset >= 0 and self._spent <= self._budget:
                 self._spent += _STEP_COST
-                name = self._name_at(piece, at)
+                name = self._name_at(piece, offset)
                 if name in missing:
                     missing.remove(name)
                     self.known.add(os.fsdecode(name))
-                at = piece.find(prefix, at + 1)
+                offset = piece.find(prefix, offset + 1)
             if not missing:
                 del self._missing[prefix]
 
-    def _name_at(self, piece: bytes, at: int) -> bytes:
+    def _name_at(self, piece: bytes, offset: int) -> bytes:
         """Return the longest name that begins here, unless it seems to be only the beginning of another."""
-        beginnings = (piece[at : at + length] for length in self._lengths)
+        beginnings = (piece[offset : offset + length] for length in self._lengths)
         name = next((text for text in beginnings if text in self._names), b"")
-        following = piece[at + len(name) : at + len(name) + 1]
+        following = piece[offset + len(name) : offset + len(name) + 1]
         # Any byte may follow a string of Go or Rust, so a distinct name needs no terminator.
         is_short = len(name.rpartition(b"/")[2]) < DISTINCT_LENGTH
         continues_word = is_short and _NAME_BYTE.match(following)
@@ -104,15 +104,18 @@ class NameSearch:
                 high = min(end, low + _SCAN_BYTES)
                 self._spent += (high - low) // _SCAN_COST
                 yield b""  # so that the budget is checked
-                for first, size in pagemap.private_pages(low, high):
-                    for at in range(first, first + size, _PIECE_BYTES):
-                        count = min(_PIECE_BYTES + _OVERLAP_BYTES, first + size - at)
-                        yield self._read(memory.fileno(), at, count)
+                for run_start, size in pagemap.private_pages(low, high):
+                    for address in range(run_start, run_start + size, _PIECE_BYTES):
+                        count = min(_PIECE_BYTES + _OVERLAP_BYTES, run_start + size - address)
+                        yield self._read(memory.fileno(), address, count)
 
-    def _read(self, memory: int, at: int, count: int) -> bytes:
+    def _read(self, memory_fd: int, address: int, count: int) -> bytes:
         if self._spent > _THOROUGH_BYTES and count >= _PIECE_BYTES:
             self._spent += 2 * _STEP_COST
-            samples = (os.pread(memory, _SAMPLE_BYTES, place) for place in (at, at + count - _SAMPLE_BYTES))
+            samples = (
+                os.pread(memory_fd, _SAMPLE_BYTES, place)
+                for place in (address, address + count - _SAMPLE_BYTES)
+            )
             if not any(len(_POINTER.findall(sample)) > 2 for sample in samples):
                 return b""
-        return os.pread(memory, count, at)
+        return os.pread(memory_fd, count, address)

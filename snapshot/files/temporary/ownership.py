@@ -55,7 +55,7 @@ class TemporaryFileOwnership:
         self.locations = locations
         self._root = root
         self._uid = uid
-        self._began = began
+        self._job_start = began
         self._shared = shared
         self._folders = {location: [location.path] for location in locations}
         """Where new entries are looked for."""
@@ -85,8 +85,8 @@ class TemporaryFileOwnership:
         # A restore has made the copies of old libraries, in a state folder that may lie below /tmp.
         temporary = (path for path in paths if path.startswith(prefixes) and not OLD_COPY.fullmatch(path))
         folders = {PurePosixPath(dirname(path)) for path in temporary}
-        above = {str(path) for folder in folders for path in (folder, *folder.parents)}
-        for path in sorted(path for path in above if path.startswith(prefixes)):
+        enclosing = {str(path) for folder in folders for path in (folder, *folder.parents)}
+        for path in sorted(path for path in enclosing if path.startswith(prefixes)):
             if not self.is_own(path) and self._is_new_folder(path):
                 self.own.add(path)
 
@@ -100,18 +100,18 @@ class TemporaryFileOwnership:
                     continue
                 for entry in reader.entries(folder, self._foreign):
                     if entry.path not in held:
-                        self._sort_in(entry, location)
+                        self._classify(entry, location)
             if most_names == MOST_NAMES:
                 self.too_full.update(reader.unfinished[:1] if reader.names_left < 0 else ())
         # Each is walked as a whole from now on.
         for folders in self._folders.values():
             folders[:] = [folder for folder in folders if not self.is_own(folder)]
 
-    def _sort_in(self, entry: ListedEntry, location: TemporaryLocation) -> None:
+    def _classify(self, entry: ListedEntry, location: TemporaryLocation) -> None:
         path = entry.path
         mode = entry.stat.st_mode
         is_users = entry.stat.st_uid == self._uid and not stat.S_ISSOCK(mode)
-        has_changed = is_users and entry.stat.st_ctime >= self._began
+        has_changed = is_users and entry.stat.st_ctime >= self._job_start
         is_header = is_users and basename(dirname(path)) == _HEADERS
         if is_users and COMPILE_CACHE.fullmatch(path):
             self._look_into(f"{path}/{_HEADERS}", location)
@@ -139,7 +139,7 @@ class TemporaryFileOwnership:
         """:param needs_birth: on a file system without creation times, don't go by the last change."""
         with suppress(OSError), open_path(path, self._root) as folder:
             created = birth_time(folder) or (0 if needs_birth else folder.stat.st_ctime)
-            is_new = created >= self._began and path not in self._shared
+            is_new = created >= self._job_start and path not in self._shared
             return is_new and folder.stat.st_uid == self._uid
         return False
 
@@ -152,14 +152,18 @@ class TemporaryFileOwnership:
         :param queued: the contents of the job's pipes and sockets at that instant.
         """
         entries = [entry for entry in self.candidates.values() if not self.is_own(entry.path)]
-        by_path = {name: entry.path for entry in entries for name in self._spellings(entry.path)}
-        paths_complete = self._claim(by_path, pids, budget, queued)
+        path_by_spelling = {name: entry.path for entry in entries for name in self._spellings(entry.path)}
+        paths_complete = self._claim_if_in_memory(path_by_spelling, pids, budget, queued)
         # shm_open(3) takes a name without a folder. A folder's name alone may be a word, such as "datasets".
-        files = [e.path for e in entries if stat.S_ISREG(e.stat.st_mode) and e.path not in self.own]
-        bare = {
+        files = [
+            entry.path for entry in entries if stat.S_ISREG(entry.stat.st_mode) and entry.path not in self.own
+        ]
+        path_by_basename = {
             basename(path): path for path in files if len(basename(path)) >= memory_search.DISTINCT_LENGTH
         }
-        names_complete = self._claim(bare, pids, min(budget, _BARE_NAMES_BYTES), queued)
+        names_complete = self._claim_if_in_memory(
+            path_by_basename, pids, min(budget, _BARE_NAMES_BYTES), queued
+        )
         self.candidates = {}
         for entry in (entry for entry in entries if not self.is_own(entry.path)):
             is_shared_block = dirname(entry.path) == SHARED_MEMORY and stat.S_ISREG(entry.stat.st_mode)
@@ -171,20 +175,20 @@ class TemporaryFileOwnership:
             if not paths_complete or (is_shared_block and not names_complete):
                 self.undecided.add(entry.path)
 
-    def _claim(
+    def _claim_if_in_memory(
         self, paths: dict[str, str], pids: Collection[int], budget: int, queued: Sequence[bytes]
     ) -> bool:
         """Note the paths whose keys the job knows, and return whether the search was complete."""
         search = NameSearch(paths, budget)
-        for data in queued:
-            search.search_bytes(data)
+        for contents in queued:
+            search.search_bytes(contents)
         is_complete = search.search_memory(pids)
         self.own.update(paths[name] for name in search.known)
         return is_complete
 
     def _spellings(self, path: str) -> list[str]:
         """Return how the end of a path reads in the job's memory. TMPDIR may end with a slash."""
-        around = (place for place in self.locations if is_within(dirname(path), place.path))
-        location = max(around, key=lambda place: len(place.path))
+        enclosing = (place for place in self.locations if is_within(dirname(path), place.path))
+        location = max(enclosing, key=lambda place: len(place.path))
         rest = path.removeprefix(location.path)
         return [f"{location.name}{rest}", f"{location.name}/{rest}"][: 1 + location.is_tmpdir]

@@ -42,7 +42,7 @@ _NOT_MADE = Finding(
     "a temporary file or folder of the job can't be recreated",
     fix="create its folder, and let the job's user write to it",
 )
-_TAKEN = Finding(
+_NAME_TAKEN = Finding(
     LEFT_BEHIND,
     Severity.WARNING,
     "another file has the name of one of the job's temporary files, and stays as it is",
@@ -90,7 +90,9 @@ class RestoredTemporaryFiles:
         records = map(FileRecord.from_json, closed_files_of(metadata))
         self._records = [record for record in records if is_volatile(record.path, tmpdirs_of(metadata))]
         began_ms = metadata.get(TEMPORARY_KEY, {}).get("began_ms", 0)
-        self._left = left_files.versions(self._records[0].uid, began_ms) if self._records else set()
+        self._left_behind_versions = (
+            left_files.versions(self._records[0].uid, began_ms) if self._records else set()
+        )
         self._access = access
         self._root = access.root
         self.decisions: list[FileDecision] = []
@@ -103,7 +105,7 @@ class RestoredTemporaryFiles:
         needed = [place.path for place in places if place.need is not PathKind.ABOVE]
         needed += [record.path for record in files]
         optional = {place.path for place in places if place.in_tmpdir}
-        kept = []
+        remaining = []
         for decision in decisions:
             path = decision.record.path
             is_denied = decision.act is FileAction.REFUSE and path in optional
@@ -111,16 +113,16 @@ class RestoredTemporaryFiles:
             if is_missing and not any(is_within(inner, path) for inner in needed):
                 self._warn(path, decision.why)
             else:
-                kept.append(decision)
-        return kept
+                remaining.append(decision)
+        return remaining
 
     def plan(self, places: Iterable[FileDecision]) -> None:
         """:param places: the decisions about the job's folders."""
-        coming = {decision.record.path for decision in places if decision.creates}
+        folders_to_create = {decision.record.path for decision in places if decision.creates}
 
         @cache
-        def why_not_in(folder: str) -> str:
-            if folder in coming:
+        def why_cannot_create_in(folder: str) -> str:
+            if folder in folders_to_create:
                 return ""
             # It is not made up: the snapshot does not know who may enter it.
             is_missing = not exists(folder, self._root)
@@ -132,8 +134,8 @@ class RestoredTemporaryFiles:
             for record in self._records:
                 if exists(record.path, self._root):
                     self._compare(record)
-                elif why_not_in(dirname(record.path)):
-                    self._warn(record.path, why_not_in(dirname(record.path)))
+                elif why_cannot_create_in(dirname(record.path)):
+                    self._warn(record.path, why_cannot_create_in(dirname(record.path)))
                 else:
                     self.decisions.append(FileDecision(record, FileAction.CREATE, "it is gone"))
 
@@ -149,20 +151,23 @@ class RestoredTemporaryFiles:
         if stat.S_ISLNK(record.mode) or COMPILE_CACHE.match(record.path):
             return
         with suppress(OSError), open_path(record.path, self._root) as file:
-            now = file.stat
-            if now.st_mtime_ns < record.mtime_ns and left_files.version_of(now) in self._left:
+            file_stat = file.stat
+            if (
+                file_stat.st_mtime_ns < record.mtime_ns
+                and left_files.version_of(file_stat) in self._left_behind_versions
+            ):
                 why = "the job has left an older version here"
-                self.decisions.append(FileDecision(record, FileAction.CREATE, why, inode=now.st_ino))
+                self.decisions.append(FileDecision(record, FileAction.CREATE, why, inode=file_stat.st_ino))
                 return
-            may_be_equal = stat.S_ISREG(now.st_mode) and (now.st_size, now.st_uid) == (
+            may_be_equal = stat.S_ISREG(file_stat.st_mode) and (file_stat.st_size, file_stat.st_uid) == (
                 record.size,
                 record.uid,
             )
-            if _is_same(record, file) or (may_be_equal and now.st_mtime_ns == record.mtime_ns):
+            if _is_same(record, file) or (may_be_equal and file_stat.st_mtime_ns == record.mtime_ns):
                 return
             if may_be_equal and FileContents.read(file.path, record.size).digest() == record.digest:
                 return
-        self.findings.append(replace(_TAKEN, evidence=record.path))
+        self.findings.append(replace(_NAME_TAKEN, evidence=record.path))
 
     def write(self, write_stored: WriteStoredFile, notes: list[str]) -> None:
         """Create the missing files. Their folders must exist."""
@@ -173,44 +178,44 @@ class RestoredTemporaryFiles:
 
         def create_all() -> None:
             with ExitStack() as opened:
-                name = ""
-                stream = -1
+                stream_name = ""
+                stream_fd = -1
                 for record in records:
-                    if record.carried != name:
+                    if record.carried != stream_name:
                         opened.close()
-                        name = record.carried
-                        stream = os.memfd_create("temporary-files")
-                        opened.callback(os.close, stream)
+                        stream_name = record.carried
+                        stream_fd = os.memfd_create("temporary-files")
+                        opened.callback(os.close, stream_fd)
                         with as_ourselves():
-                            write_stored(record, stream)
+                            write_stored(record, stream_fd)
                     with suppress(FileExistsError):  # another tree, or another program, has made it meanwhile
-                        self._create(record, stream, overwrite=record.path in outdated)
+                        self._create(record, stream_fd, overwrite=record.path in outdated)
 
         if records:
             self._access.call(create_all)
             notes.append(f"created {first_names(sorted(record.path for record in records), _NAMED_FILES)}")
         notes += map(str, self.findings)
 
-    def _create(self, record: FileRecord, stream: int, *, overwrite: bool) -> None:
+    def _create(self, record: FileRecord, stream_fd: int, *, overwrite: bool) -> None:
         if not stat.S_ISLNK(record.mode):
             create(
                 self._root,
                 Path(record.path),
                 record,
-                partial(_copy_part, record, stream),
+                partial(_copy_part, record, stream_fd),
                 overwrite=overwrite,
             )
             return
         with open_path(dirname(record.path), self._root) as folder:
             name = basename(record.path)
-            os.symlink(os.pread(stream, record.size, record.pos), name, dir_fd=folder.fd)
+            os.symlink(os.pread(stream_fd, record.size, record.pos), name, dir_fd=folder.fd)
             os.chown(name, record.uid, -1, dir_fd=folder.fd, follow_symlinks=False)
 
 
-def _copy_part(record: FileRecord, stream: int, target: int) -> None:
-    done = 0
-    while done < record.size:
-        count = os.sendfile(target, stream, record.pos + done, record.size - done)
+def _copy_part(record: FileRecord, stream_fd: int, target: int) -> None:
+    copied = 0
+    while copied < record.size:
+        count = os.sendfile(target, stream_fd, record.pos + copied, record.size - copied)
         if not count:
             raise OSError(0, "the snapshot's copy is shorter than its record", record.path)
-        done += count
+        copied += count

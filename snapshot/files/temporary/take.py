@@ -90,15 +90,15 @@ class TemporaryFiles:
         self.access = OwnerAccess(root, uid)
         locations = self.access.call(partial(locations_of, [*map(environment_of, pids)], root))
         if isinstance(root, ContainerRoot):  # a container's own files are all stored
-            own = areas.of_container(root)
-            locations = [location for location in locations if not own.is_stored(location.path)]
+            container_areas = areas.of_container(root)
+            locations = [location for location in locations if not container_areas.is_stored(location.path)]
         self.tmpdirs = [location.path for location in locations if location.is_tmpdir]
-        self._owner = TemporaryFileOwnership(locations, root, uid, began, shared)
+        self._ownership = TemporaryFileOwnership(locations, root, uid, began, shared)
         self._copies = TemporaryCopies(root)
         self._listing = TemporaryListing()
-        self._listed: Future[None] | None = None
+        self._listing_done: Future[None] | None = None
         self._held: Collection[str] = ()
-        self._named: set[str] = set()
+        self._argument_paths: set[str] = set()
         """The paths below a TMPDIR in the job's arguments, as of a data set that was copied there for it."""
         self._records: list[FileRecord] = []
         self._budget: int | None = None
@@ -116,24 +116,26 @@ class TemporaryFiles:
         :param held: the paths that the job has open or mapped.
         """
         self._held = held
-        working = []
+        working_folders = []
         prefixes = tuple(f"{tmpdir}/" for tmpdir in self.tmpdirs)
         for pid in pids:
             with suppress(OSError):  # it has exited
-                working.append(os.readlink(procfs.PROC / str(pid) / "cwd") + "/.")
+                working_folders.append(os.readlink(procfs.PROC / str(pid) / "cwd") + "/.")
                 command = os.fsdecode((procfs.PROC / str(pid) / "cmdline").read_bytes())
                 words = (word.rpartition("=")[2] for word in command.split("\0"))
-                self._named.update(os.path.normpath(word) for word in words if word.startswith(prefixes))
+                self._argument_paths.update(
+                    os.path.normpath(word) for word in words if word.startswith(prefixes)
+                )
 
         def find_candidates() -> None:
-            self._owner.add_private_tmpdirs()
-            self._owner.add_held([*held, *working])
-            self._owner.list_candidates(ownership.MOST_NAMES, held)
+            self._ownership.add_private_tmpdirs()
+            self._ownership.add_held([*held, *working_folders])
+            self._ownership.list_candidates(ownership.MOST_NAMES, held)
 
         self.access.call(find_candidates)
-        self._owner.search(pids, memory_search.BUDGET_BYTES, is_stopped=False)
+        self._ownership.search(pids, memory_search.BUDGET_BYTES, is_stopped=False)
         self.access.call(self._walk)
-        self._conclude(self._chosen())
+        self._record_outcome(self._chosen())
 
     def prefetch(self) -> None:
         self._copies.drop_outdated(self._listing.entries.values())
@@ -145,24 +147,26 @@ class TemporaryFiles:
         """List the stopped job's folders in the background, while criu dumps it."""
 
         def list_again() -> None:
-            self._owner.list_candidates(ownership.MOST_NAMES_IN_PAUSE)
+            self._ownership.list_candidates(ownership.MOST_NAMES_IN_PAUSE)
             self._walk()
 
-        self._listed = in_daemon_thread(partial(self.access.call, list_again))
+        self._listing_done = in_daemon_thread(partial(self.access.call, list_again))
 
     def at_stop(self, held: Collection[str], left: Callable[[], timedelta]) -> None:
         """Copy the files that have changed, and those that may be the job's."""
-        assert self._listed is not None, "start_listing() comes first"
+        assert self._listing_done is not None, "start_listing() comes first"
         try:
-            self._listed.result(min(left(), _LONGEST_WAIT).total_seconds())
+            self._listing_done.result(min(left(), _LONGEST_WAIT).total_seconds())
         except TimeoutError as error:
             raise PauseSpentError(path="the job's temporary folders") from error
         self._held = held
         files = self._closed_files()
         self._copies.drop_outdated(files)
-        wanted = self._chosen() + [entry for entry in files if not self._owner.is_own(entry.path)]
+        to_store = self._chosen() + [entry for entry in files if not self._ownership.is_own(entry.path)]
         # A store through a mapping leaves no trace in the times of a file on a tmpfs.
-        changing = [e for e in wanted if is_within(e.path, SHARED_MEMORY) or not self._copies.has(e)]
+        changing = [
+            entry for entry in to_store if is_within(entry.path, SHARED_MEMORY) or not self._copies.has(entry)
+        ]
 
         def copy() -> None:
             for entry in _within(sorted(changing, key=self._copies.has), IN_PAUSE_BYTES)[:IN_PAUSE_FILES]:
@@ -182,16 +186,16 @@ class TemporaryFiles:
         :param in_pause: the job waits for this, as in a migration, so less is searched.
         """
         for path in self._held:
-            self._owner.candidates.pop(path, None)
-        if self._owner.candidates:
-            self.access.call(partial(self._owner.add_held, self._held))
+            self._ownership.candidates.pop(path, None)
+        if self._ownership.candidates:
+            self.access.call(partial(self._ownership.add_held, self._held))
             queued = [(images / name).read_bytes() for name in _QUEUES if (images / name).exists()]
             budget = _SEARCH_IN_PAUSE_BYTES if in_pause else memory_search.BUDGET_BYTES
-            self._owner.search(pids, budget, is_stopped=True, queued=queued)
+            self._ownership.search(pids, budget, is_stopped=True, queued=queued)
         chosen = self._chosen()
         self._read_missing(chosen)
         copied = list(filter(self._copies.has, chosen))
-        self._conclude(copied)
+        self._record_outcome(copied)
         self._records, streams = self._copies.pack(copied)
         if copied:
             left_files.remember(self._uid, self._began_ms, (entry.stat for entry in copied))
@@ -215,7 +219,7 @@ class TemporaryFiles:
 
     def metadata(self, places: Iterable[RequiredPath]) -> dict[str, Any]:
         """:param places: all that a restore may make again."""
-        shared = [place.path for place in places if place.volatile and not self._owner.is_own(place.path)]
+        shared = [place.path for place in places if place.volatile and not self._ownership.is_own(place.path)]
         return {
             TEMPORARY_KEY: {
                 "tmpdirs": self.tmpdirs,
@@ -228,23 +232,29 @@ class TemporaryFiles:
     # -- steps --------------------------------------------------------------------------
 
     def _walk(self) -> None:
-        own = sorted(self._owner.own)
+        own = sorted(self._ownership.own)
         caches = [path for path in own if COMPILE_CACHE.fullmatch(path)]
-        groups = [path for path in own if path not in caches], list(self._owner.candidates), caches
+        groups = [path for path in own if path not in caches], list(self._ownership.candidates), caches
         self._listing = listing.walk(groups, self._root, self._uid)
 
     def _closed_files(self) -> list[ListedEntry]:
         """Return the listed files and links that the job does not hold, the smallest first."""
         entries = (entry for entry in self._listing.entries.values() if entry.path not in self._held)
-        files = (e for e in entries if stat.S_IFMT(e.stat.st_mode) in (stat.S_IFREG, stat.S_IFLNK))
+        files = (
+            entry for entry in entries if stat.S_IFMT(entry.stat.st_mode) in (stat.S_IFREG, stat.S_IFLNK)
+        )
         return sorted(files, key=lambda entry: entry.stat.st_size)
 
     def _chosen(self) -> list[ListedEntry]:
-        own = [e for e in self._closed_files() if self._owner.is_own(e.top) and not e.stat.st_mode & SET_ID]
-        own.sort(key=lambda entry: _is_cached(entry.path))
-        if own and self._budget is None:
+        job_files = [
+            entry
+            for entry in self._closed_files()
+            if self._ownership.is_own(entry.top) and not entry.stat.st_mode & SET_ID
+        ]
+        job_files.sort(key=lambda entry: _is_dispensable(entry.path))
+        if job_files and self._budget is None:
             self._budget = copy_budget(MOST_BYTES)
-        return _within(own, self._budget or 0)
+        return _within(job_files, self._budget or 0)
 
     def _read_missing(self, entries: Iterable[ListedEntry]) -> None:
         missing = [entry for entry in entries if not self._copies.has(entry)]
@@ -256,24 +266,30 @@ class TemporaryFiles:
         if missing:
             self.access.call(read)
 
-    def _conclude(self, stored: Sequence[ListedEntry]) -> None:
+    def _record_outcome(self, stored: Sequence[ListedEntry]) -> None:
         """Note the folders and the findings of a snapshot that has these closed files."""
-        is_own = self._owner.is_own
+        is_own = self._ownership.is_own
         self._stored = {entry.path for entry in stored}
-        lacking = [e for e in self._closed_files() if is_own(e.top) and e.path not in self._stored]
+        unstored = [
+            entry for entry in self._closed_files() if is_own(entry.top) and entry.path not in self._stored
+        ]
         unfinished = {path: top for path, top in self._listing.unfinished.items() if is_own(top)}
-        lost = Counter([*(dirname(entry.path) for entry in lacking), *unfinished])
+        lost_count = Counter([*(dirname(entry.path) for entry in unstored), *unfinished])
         kinds = {stat.S_IFDIR: PathKind.ABOVE, stat.S_IFIFO: PathKind.FIFO}
-        outer = {dirname(entry.path) for entry in stored if entry.path == entry.top}
-        places = {path: _place(path, self._uid) for path in outer if is_volatile(path, self.tmpdirs)}
-        places |= {path: _place(path, self._uid) for path in self._users_tmpdirs()}
-        for path, seen, top in self._listing.entries.values():
-            kind = kinds.get(stat.S_IFMT(seen.st_mode))
+        top_parents = {dirname(entry.path) for entry in stored if entry.path == entry.top}
+        places = {
+            path: _private_folder(path, self._uid) for path in top_parents if is_volatile(path, self.tmpdirs)
+        }
+        places |= {path: _private_folder(path, self._uid) for path in self._users_tmpdirs()}
+        for path, entry_stat, top in self._listing.entries.values():
+            kind = kinds.get(stat.S_IFMT(entry_stat.st_mode))
             if kind and is_own(top):
-                rights = (stat.S_IMODE(seen.st_mode), seen.st_uid, seen.st_gid)
-                places[path] = RequiredPath(path, kind, *rights, made=True, entries=lost[path], listed=True)
+                mode_and_owner = (stat.S_IMODE(entry_stat.st_mode), entry_stat.st_uid, entry_stat.st_gid)
+                places[path] = RequiredPath(
+                    path, kind, *mode_and_owner, made=True, entries=lost_count[path], listed=True
+                )
         self._places = list(places.values())
-        self.findings = _left_behind(lacking, unfinished) + self._doubts()
+        self.findings = _left_behind(unstored, unfinished) + self._doubt_findings()
 
     def _users_tmpdirs(self) -> list[str]:
         """Return each TMPDIR of the user's, and the user's folders above it on the same file system."""
@@ -281,36 +297,42 @@ class TemporaryFiles:
         for tmpdir in map(PurePosixPath, self.tmpdirs):
             with suppress(OSError):
                 for folder in (tmpdir, *tmpdir.parents[:-1]):
-                    seen = stat_path(str(folder), self._root)
-                    is_mount = seen.st_dev != stat_path(str(folder.parent), self._root).st_dev
-                    if seen.st_uid != self._uid or (is_mount and folder != tmpdir):
+                    entry_stat = stat_path(str(folder), self._root)
+                    is_mount = entry_stat.st_dev != stat_path(str(folder.parent), self._root).st_dev
+                    if entry_stat.st_uid != self._uid or (is_mount and folder != tmpdir):
                         break
                     folders.append(str(folder))
         return folders
 
-    def _doubts(self) -> list[Finding]:
-        owner = self._owner
-        lines = [f"{folder} is too full to search" for folder in sorted(owner.too_full - owner.own)]
+    def _doubt_findings(self) -> list[Finding]:
+        entries = self._ownership
+        lines = [f"{folder} is too full to search" for folder in sorted(entries.too_full - entries.own)]
         # Root's files may be those of any service. A job that has its own TMPDIR uses that, and not /tmp.
-        has_own_tmpdir = not owner.own.isdisjoint(self.tmpdirs)
-        doubtful = [path for path in owner.undecided if is_within(path, SHARED_MEMORY) or not has_own_tmpdir]
+        has_own_tmpdir = not entries.own.isdisjoint(self.tmpdirs)
+        doubtful = [
+            path for path in entries.undecided if is_within(path, SHARED_MEMORY) or not has_own_tmpdir
+        ]
         lines += sorted(doubtful)[:_MOST_WARNINGS] if self._uid else []
-        staged = [path for path in sorted(self._named)[:_MOST_WARNINGS] if not owner.is_own(path)]
-        closed = [path for path in staged if path not in self._held and path not in self.tmpdirs]
+        foreign_arguments = [
+            path for path in sorted(self._argument_paths)[:_MOST_WARNINGS] if not entries.is_own(path)
+        ]
+        closed = [path for path in foreign_arguments if path not in self._held and path not in self.tmpdirs]
         lines += [path for path in closed if self.access.call(partial(exists, path, self._root))]
-        passing = (location.path for location in owner.locations if location.of_batch_job)
-        denied = [path for path in passing if self.access.call(partial(self.access.why_cannot_create, path))]
+        batch_tmpdirs = (location.path for location in entries.locations if location.of_batch_job)
+        denied = [
+            path for path in batch_tmpdirs if self.access.call(partial(self.access.why_cannot_create, path))
+        ]
         return [
             *(replace(_UNKNOWN, evidence=line) for line in lines),
             *(replace(_NOT_REMADE, evidence=path) for path in denied),
         ]
 
 
-def _place(path: str, uid: int) -> RequiredPath:
+def _private_folder(path: str, uid: int) -> RequiredPath:
     return RequiredPath(path, PathKind.ABOVE, stat.S_IRWXU, uid, made=True)
 
 
-def _is_cached(path: str) -> bool:
+def _is_dispensable(path: str) -> bool:
     """Return whether the job can do without a file or folder."""
     return bool(COMPILE_CACHE.match(path)) and not path.endswith(".h")
 
@@ -324,12 +346,14 @@ def _within(entries: Iterable[ListedEntry], budget: int) -> list[ListedEntry]:
     return chosen
 
 
-def _left_behind(lacking: Iterable[ListedEntry], unfinished: dict[str, str]) -> list[Finding]:
+def _left_behind(unstored: Iterable[ListedEntry], unfinished: dict[str, str]) -> list[Finding]:
     """Return a warning for each of the job's outermost entries that is not stored whole."""
     sizes: dict[str, list[int]] = {}
-    for entry in lacking:
-        if not _is_cached(entry.path):
+    for entry in unstored:
+        if not _is_dispensable(entry.path):
             sizes.setdefault(entry.top, []).append(entry.stat.st_size)
     reasons = {top: f"{len(files)} file(s) with {sum(files)} bytes" for top, files in sizes.items()}
-    reasons |= {top: "not all could be listed" for path, top in unfinished.items() if not _is_cached(path)}
+    reasons |= {
+        top: "not all could be listed" for path, top in unfinished.items() if not _is_dispensable(path)
+    }
     return [replace(_LACKING, evidence=f"{top}: {reasons[top]}") for top in sorted(reasons)[:_MOST_WARNINGS]]
