@@ -42,6 +42,7 @@ _LAYOUTS = {
     1: _ElfLayout(52, struct.Struct("<28xI12xH6x"), struct.Struct("<II8xI12x")),
     2: _ElfLayout(64, struct.Struct("<32xQ16xH6x"), struct.Struct("<I4xQ16xQ16x")),
 }
+"""The layouts by the file's fifth byte (EI_CLASS): 1 for 32 bits, 2 for 64."""
 
 
 def build_id(path: Path) -> str:
@@ -71,7 +72,8 @@ class _ElfReader:
         """Read a range of the ELF file. The result is empty unless the whole range is within the file's first
         MiB, which is all that criu reads.
         """
-        if start < 0 or size < 0 or start + size > self._size:
+        is_visible = start >= 0 and size >= 0 and start + size <= self._size
+        if not is_visible:
             return b""
         content = os.pread(self._fd, size, start)
         return content if len(content) == size else b""
@@ -79,16 +81,24 @@ class _ElfReader:
     def build_id(self) -> str:
         magic = self._read(0, 5)
         layout = _LAYOUTS.get(magic[4]) if magic[:4] == b"\x7fELF" else None
-        if layout is None or not (header := self._read(0, layout.header_bytes)):
+        if layout is None:
+            return ""
+        header = self._read(0, layout.header_bytes)
+        if not header:
             return ""
         offset, count = layout.segments.unpack(header)
-        for _ in range(count if offset else 0):
+        if not offset:  # the file has no program headers
+            return ""
+
+        for _ in range(count):
             entry = self._read(offset, layout.segment.size)
             if not entry:
                 break
             kind, start, size = layout.segment.unpack(entry)
-            if kind == _PT_NOTE and start and (found := self._find_note(start, size)):
-                return self._read_id(*found)
+            if kind == _PT_NOTE and start:
+                note = self._find_note(start, size)
+                if note:
+                    return self._read_id(*note)
             offset += layout.segment.size
         return ""
 
@@ -96,7 +106,7 @@ class _ElfReader:
         """Find the first build-id note in a segment. Returns its offset and the sizes of its name and
         description.
         """
-        if size >> 63:  # in criu the end lies before the segment then
+        if size >> 63:  # criu's pointer to the segment's end wraps around, so it finds no note
             return None
         last_note_offset = min(start + size, self._size - _NOTE.size)
         notes = self._read(start, last_note_offset + _NOTE.size - start)

@@ -69,18 +69,27 @@ class FileContents:
         fd = os.open(path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)  # never wait for a lease
         try:
             parts: list[Part] = []
-            at, room = 0, len(buffer or b"") // STORED_PAGE * STORED_PAGE
-            while at < size and (data := _next_data(fd, at)) is not None:
-                # Whole pages: the blocks of a disk may be smaller.
-                at = min(size, -(-os.lseek(fd, data, os.SEEK_HOLE) // STORED_PAGE) * STORED_PAGE)
-                offset = data // STORED_PAGE * STORED_PAGE
-                while offset < at:
+            buffer_end = _round_down_to_page(len(buffer or b""))
+            range_end = 0
+            while range_end < size:
+                data_start = _next_data(fd, range_end)
+                if data_start is None:
+                    break
+                # Widen the range to whole pages: the blocks of a disk may be smaller.
+                hole_start = os.lseek(fd, data_start, os.SEEK_HOLE)
+                range_end = min(size, _round_up_to_page(hole_start))
+                offset = _round_down_to_page(data_start)
+                while offset < range_end:
                     in_time()
-                    count = min(_READ_BYTES, (min(at, room) if offset < room else at) - offset)
+                    # A piece lies wholly in the buffer, or wholly beyond it.
+                    in_buffer = offset < buffer_end
+                    limit = min(range_end, buffer_end) if in_buffer else range_end
+                    count = min(_READ_BYTES, limit - offset)
                     spend(count)
-                    if buffer is not None and offset < room:
+                    if buffer is not None and in_buffer:
                         piece = buffer[offset : offset + count]
-                        parts.append((offset, piece[: os.preadv(fd, [piece], offset)]))
+                        bytes_read = os.preadv(fd, [piece], offset)
+                        parts.append((offset, piece[:bytes_read]))
                     else:
                         parts.append((offset, os.pread(fd, count, offset)))
                     offset += count
@@ -103,6 +112,7 @@ class FileContents:
         """Return the BLAKE3 digest of the whole file, with holes read as zeros."""
         hasher = blake3()
         hashed_bytes = 0
+        # The empty part at the end makes the loop hash a trailing hole.
         for start, part in [*self._parts, (self.size, b"")]:
             while hashed_bytes < start:
                 zeros = _ZEROS[: start - hashed_bytes]
@@ -113,15 +123,18 @@ class FileContents:
         return hasher.hexdigest()
 
     def runs(self) -> Runs:
-        return [(start, -(-len(data) // STORED_PAGE) * STORED_PAGE) for start, data in self._parts]
+        """Return the offset and length of each range of data, in whole pages."""
+        return [(start, _round_up_to_page(len(part))) for start, part in self._parts]
 
     def read_into(self, start: int, buffer: memoryview) -> None:
+        """Fill `buffer` with the file's bytes from the offset `start` on."""
         filled = 0
         while filled < len(buffer):
             index = bisect_right(self._starts, start + filled) - 1
             part_start, part_bytes = self._parts[index]
-            part = memoryview(part_bytes)[start + filled - part_start :][: len(buffer) - filled]
-            if not part:  # the rest of a part's last page
+            offset_in_part = start + filled - part_start
+            part = memoryview(part_bytes)[offset_in_part:][: len(buffer) - filled]
+            if not part:  # the rest of a part's last page reads as zeros
                 end = self._starts[index + 1] - start if index + 1 < len(self._starts) else len(buffer)
                 part = memoryview(bytes(min(end, len(buffer)) - filled))
             buffer[filled : filled + len(part)] = part
@@ -129,6 +142,14 @@ class FileContents:
 
     def finish(self) -> None:
         return
+
+
+def _round_down_to_page(size: int) -> int:
+    return size // STORED_PAGE * STORED_PAGE
+
+
+def _round_up_to_page(size: int) -> int:
+    return (size + STORED_PAGE - 1) // STORED_PAGE * STORED_PAGE
 
 
 def _next_data(fd: int, offset: int) -> int | None:
@@ -199,13 +220,16 @@ def writable_tmpfs_files(
     def add(path: Path, where: str, mapped: bool) -> None:
         with suppress(OSError):  # closed or unmapped meanwhile
             file_stat = path.stat()
-            if file_stat.st_dev in devices and stat.S_ISREG(file_stat.st_mode) and file_stat.st_nlink:
+            is_named_file = stat.S_ISREG(file_stat.st_mode) and file_stat.st_nlink
+            if is_named_file and file_stat.st_dev in devices:
                 identity = file_stat.st_dev, file_stat.st_ino
                 file = TmpfsFile(identity, where, file_stat.st_size, 512 * file_stat.st_blocks, mapped)
                 files.setdefault(identity, file)
 
     for mapping in mappings:
-        if not mapping.private and mapping.inode and mapping.name.startswith("/") and "w" in mapping.perms:
+        writes_through = not mapping.private and "w" in mapping.perms
+        maps_file = mapping.inode and mapping.name.startswith("/")
+        if writes_through and maps_file:
             add(
                 proc_folder / "map_files" / f"{mapping.start:x}-{mapping.end:x}",
                 f"mapping {mapping.name}",
@@ -215,7 +239,8 @@ def writable_tmpfs_files(
         if descriptor.target.startswith("/") and not descriptor.target.startswith(("/dev/null", "/proc/")):
             with suppress(OSError, ValueError, IndexError):
                 info = (proc_folder / "fdinfo" / str(descriptor.fd)).read_text()
-                if int(info.partition("flags:")[2].split()[0], 8) & O_ACCMODE:
+                flags = int(info.partition("flags:")[2].split()[0], 8)
+                if flags & O_ACCMODE != os.O_RDONLY:
                     add(
                         proc_folder / "fd" / str(descriptor.fd),
                         f"fd {descriptor.fd} -> {descriptor.target}",

@@ -56,11 +56,11 @@ def has_companion(path: str, paths: Collection[str], locked: Collection[str]) ->
     if the job has the database's journal open or has locked its table of readers (`-shm`, `lock.mdb`), or if
     `path` is the journal of a database that the job has open.
     """
-    return (
-        (path.endswith(_SQLITE_COMPANIONS) and path.rpartition("-")[0] in paths)
-        or any(path + end in paths for end in _SQLITE_COMPANIONS)
-        or any(table in locked for table in _lock_tables(path))
-    )
+    is_journal_of_open_database = path.endswith(_SQLITE_COMPANIONS) and path.rpartition("-")[0] in paths
+    if is_journal_of_open_database:
+        return True
+    has_open_journal = any(path + suffix in paths for suffix in _SQLITE_COMPANIONS)
+    return has_open_journal or any(table in locked for table in _lock_tables(path))
 
 
 def has_database_name(path: str, paths: Collection[str], locked: Collection[str] | None) -> bool:
@@ -75,7 +75,9 @@ def has_database_name(path: str, paths: Collection[str], locked: Collection[str]
         return True
     if _LEVELDB_LOG.fullmatch(basename(path)):
         return any(is_manifest(other) and dirname(other) == folder for other in paths)
-    return bool(_COMMON_NAME.search(path)) and (locked is None or folder in map(dirname, locked))
+    if not _COMMON_NAME.search(path):
+        return False
+    return locked is None or any(dirname(other) == folder for other in locked)
 
 
 def is_used_like_database(record: FileRecord, locked: Collection[str]) -> bool:
@@ -99,6 +101,7 @@ def is_written(record: FileRecord, files: Iterable[FileRecord], began: float) ->
     """
     data_files = [record]
     if is_manifest(record.path):
+        # Merely opening the database writes a new manifest, so its tables decide.
         folder = dirname(record.path)
         data_files = [
             file for file in files if file.path.endswith(_LEVELDB_TABLES) and dirname(file.path) == folder

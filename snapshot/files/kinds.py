@@ -79,9 +79,13 @@ class FileKind(Enum):
 def _is_log(record: FileRecord, outputs: Collection[str]) -> bool:
     path = PurePosixPath(record.path)
     is_output = record.path in outputs
-    printed = is_output and _STDOUT_SUFFIX.fullmatch(path.suffix)
+    if not record.sequential:
+        return False
+    if is_output and _STDOUT_SUFFIX.fullmatch(path.suffix):
+        return True
+    # A file that is named like a log is none if the job may read it back.
     reads_back = record.flags & O_ACCMODE == os.O_RDWR and not record.append and not is_output
-    return bool(record.sequential and (printed or (_LOG.search(path.name) and not reads_back)))
+    return bool(_LOG.search(path.name)) and not reads_back
 
 
 def kind_of(
@@ -116,10 +120,10 @@ def kind_of(
             return FileKind.DATABASE
         if sqlite:
             return FileKind.DATABASE if path in locks else FileKind.IDLE_SQLITE
-        is_store = databases.has_database_name(path, paths, locked) or databases.is_used_like_database(
-            record, locks
-        )
-        if is_store and not hdf5 and path not in outputs:
+        has_database_name = databases.has_database_name(path, paths, locked)
+        looks_like_database = has_database_name or databases.is_used_like_database(record, locks)
+        is_output = hdf5 or path in outputs
+        if looks_like_database and not is_output:
             return FileKind.DATABASE
     if _is_log(record, outputs):
         return FileKind.LOG
@@ -141,7 +145,7 @@ def temporary_kind(record: FileRecord) -> FileKind | None:
 
 
 def is_checkpoint_folder(path: str) -> bool:
-    """Return whether a folder is named like one save, as `checkpoint-500`, `step_9` and `checkpoints/12` are.
-    A run that is named `step100_baseline` is none.
+    """Return whether a folder is named like a single checkpoint, such as `checkpoint-500`, `step_9` or
+    `checkpoints/12`. A run's name such as `step100_baseline` does not match.
     """
     return bool(_ONE_CHECKPOINT.fullmatch(path.rpartition("/")[2]) or _NUMBERED_CHECKPOINT.search(path))

@@ -35,7 +35,7 @@ LIBRARIES = (
     "libcwverbs.so",
 )
 STORED_LIBRARIES = (*LIBRARIES, wall_clock.LIBRARY)
-"""The files that a build may have. The agent's own has `LIBRARIES`."""
+"""The files that a build may have. The build that the agent installs has only `LIBRARIES`."""
 _OTHER_NAMES = {"librccl-net-cwsnap.so": "libnccl-net-cwsnap.so"}
 """Further links to a build's files. They are no part of a build: an earlier release refuses a snapshot whose
 build has a file that it does not know.
@@ -52,6 +52,7 @@ MAX_BUILDS_PER_OWNER = 8
 installed on a node at a time.
 """
 _AGENT = "agent"
+"""The claimant of a build that an agent has installed. Other claimants are processes."""
 _STAGING = ".draft"
 
 
@@ -80,10 +81,12 @@ def _read(folder: Path, names: Sequence[str] = STORED_LIBRARIES) -> dict[str, by
 
 
 def _claimant(pid: int) -> str:
+    """Return a name for a process that no later process with the same pid has."""
     return f"{pid}.{procfs.read_stat(pid).starttime}.{procfs.boot_id()}"
 
 
 def _link(path: Path, target: str) -> None:
+    """Create or replace a symbolic link atomically."""
     staged_link = path.with_name(f".{path.name}.new")
     staged_link.unlink(missing_ok=True)
     staged_link.symlink_to(target)
@@ -130,7 +133,8 @@ class LibraryBuilds:
         records = registry / blake3(os.fsencode(folder)).hexdigest(8)
         records.mkdir(mode=0o700, exist_ok=True)
         if not (records / "folder").is_symlink():
-            for unknown in folder.glob(f"{BUILDS}/[0-9a-f]*"):  # their claims were lost
+            # We have no records of who uses the builds that are there already, so keep them as the agent's.
+            for unknown in folder.glob(f"{BUILDS}/[0-9a-f]*"):
                 (records / f"{unknown.name}.{_AGENT}").touch()
             _link(records / "folder", str(folder))
         cls(records)._install(_read(installed, LIBRARIES))
@@ -140,12 +144,12 @@ class LibraryBuilds:
         """Return the builds of our libraries in the host folder that a container has mounted at `path`; None
         if no agent has installed any there.
         """
-        for link in registry.glob("*/folder") if registry else ():
+        if not registry:
+            return None
+        for link in registry.glob("*/folder"):
             with suppress(OSError):
-                if (
-                    os.path.samestat(link.stat(), stat_path(path, root))
-                    and (link / BUILDS / CURRENT).exists()
-                ):
+                is_same_folder = os.path.samestat(link.stat(), stat_path(path, root))
+                if is_same_folder and (link / BUILDS / CURRENT).exists():
                     return cls(link.parent)
         return None
 
@@ -161,7 +165,8 @@ class LibraryBuilds:
         process `pid` lives, and return the build's name.
         """
         with self._locked() as builds:
-            self._claim(build := self.current, pid)
+            build = self.current
+            self._claim(build, pid)
             self._remove_unused(builds)
         return build
 
@@ -174,6 +179,7 @@ class LibraryBuilds:
         """
         with self._locked() as builds:
             self._remove_unused(builds, spared=build)
+            # A build that an agent has installed does not count toward the owner's limit.
             if not (self._records / f"{build}.{_AGENT}").exists():
                 owners_builds = {
                     claim.name.partition(".")[0] for claim in self._claims() if claim.read_text() == owner
@@ -224,21 +230,27 @@ class LibraryBuilds:
             (self._records / f"{build}.{_AGENT}").touch()
             self._add(builds, build, files)
             _link(builds / CURRENT, build)
-            # Through the links below, a container can load an agent's build without a claim.
-            for old in _unmapped({claim.stem for claim in self._records.glob(f"*.{_AGENT}")} - {build}):
-                (self._records / f"{old}.{_AGENT}").unlink()
+            # Through the links below, a container can load an agent's build without a claim. So an earlier
+            # agent's build is released only if no process has it mapped.
+            earlier_builds = {claim.stem for claim in self._records.glob(f"*.{_AGENT}")} - {build}
+            for unused_build in _unmapped(earlier_builds):
+                (self._records / f"{unused_build}.{_AGENT}").unlink()
             self._remove_unused(builds)
-        for link, name in ({name: name for name in files} | _OTHER_NAMES).items():
+
+        file_by_link = {name: name for name in files} | _OTHER_NAMES
+        for link, name in file_by_link.items():
             # A file of this name is an earlier release's, whose jobs and snapshots need it where it is.
             if name in files and not os.path.lexists(self._folder / link):
                 (self._folder / link).symlink_to(f"{BUILDS}/{CURRENT}/{name}")
 
     def _remove_unused(self, builds: Path, spared: str = "") -> None:
+        """Remove the claims of processes that have exited, and the builds that have no claim left."""
         needed = {spared}
         for claim in self._claims():
             build, _, claimant = claim.name.partition(".")
+            pid, _, _ = claimant.partition(".")
             with suppress(procfs.ProcessGoneError):
-                if claimant == _AGENT or claimant == _claimant(int(claimant.partition(".")[0])):
+                if claimant == _AGENT or claimant == _claimant(int(pid)):
                     needed.add(build)
                     continue
             claim.unlink()

@@ -42,9 +42,11 @@ def is_locked(path: str, root: Root) -> bool:
         with open_path(path, root) as file:
             fd = os.open(file.path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
         try:
-            found = fcntl.fcntl(fd, fcntl.F_OFD_GETLK, FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0))
+            whole_file = FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
+            conflict = fcntl.fcntl(fd, fcntl.F_OFD_GETLK, whole_file)
         finally:
             os.close(fd)
     except OSError:
         return True
-    return bool(FLOCK.unpack(found)[0] != fcntl.F_UNLCK)
+    lock_type, *_ = FLOCK.unpack(conflict)
+    return bool(lock_type != fcntl.F_UNLCK)

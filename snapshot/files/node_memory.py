@@ -1,4 +1,4 @@
-"""What a node remembers about files from one operation to the next. To forget is always safe.
+"""A cache of facts about files that a node keeps from one operation to the next. Losing it is always safe.
 
 It is kept in our private folder in /dev/shm, because a device's number lasts only until a reboot.
 """
@@ -15,9 +15,10 @@ from cw_snapshot.snapshot.kernel.work_folder import private_base_folder
 
 
 class NodeFactCache:
-    """Small values by name.
+    """Stores small values by name, one file each. Errors are ignored.
 
-    :param most_values: at so many, the older half is forgotten.
+    :param kind: the name of the cache's folder.
+    :param most_values: when the cache has this many values, the older half is evicted.
     """
 
     def __init__(self, kind: str, most_values: int) -> None:

@@ -74,7 +74,7 @@ class FileRecord:
     ctime_ns: int = field(default=0, compare=False)
     """When the file was last written, created or renamed. Only the take knows it: no snapshot stores it."""
     in_tmpdir: bool = field(default=False, compare=False)
-    """Set by :func:`with_tmpdirs`."""
+    """Whether the file is temporary, given the job's TMPDIR. Set by :func:`with_tmpdirs`."""
     whole_digest: str = field(default="", compare=False)
     """The hash of all of a large file (:mod:`.take.whole_digests`). A snapshot has it beside the record."""
 
@@ -98,12 +98,17 @@ class FileRecord:
         installation of cw-snapshot has another build of these, so snapshots store them.
         """
         name = self.path.rpartition("/native/")[2]
-        return name in _OWN_BINARIES and not (self.writable or self.uid or self.mode & 0o6000)
+        if name not in _OWN_BINARIES or self.writable:
+            return False
+        # Any user can give a file such a name. Ours belong to root, and have no set-id bit.
+        return not self.uid and not self.mode & (stat.S_ISUID | stat.S_ISGID)
 
     @property
     def sequential(self) -> bool:
         """Whether the job writes at the end of the file."""
-        return self.writable and not self.mapped and (self.append or self.pos >= self.size)
+        if not self.writable or self.mapped:
+            return False
+        return self.append or self.pos >= self.size
 
     @property
     def in_place(self) -> bool:
@@ -168,7 +173,8 @@ def records_in_images(folder: Path) -> list[FileRecord]:
     deleted = images.remapped(folder)
     records = []
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
-        if not entry.HasField("reg") or entry.id in deleted or entry.reg.ext:
+        is_opened_by_path = entry.HasField("reg") and entry.id not in deleted and not entry.reg.ext
+        if not is_opened_by_path:
             continue
         reg = entry.reg
         mode = reg.mode if reg.HasField("mode") else 0
@@ -248,11 +254,16 @@ def primary_record(group: Sequence[FileRecord]) -> FileRecord:
     through another descriptor, it must count as overwriting. Its record is then returned with the access mode
     O_ACCMODE, which says so without being mistaken for O_RDWR.
     """
-    first = max(group, key=lambda r: (r.writable, not r.append, r.sequential))
-    if first.writable and not (first.in_place or first.append):
-        others = any(r.in_place or r.flags & images.O_ACCMODE != os.O_WRONLY for r in group)
-        return replace(first, flags=first.flags | images.O_ACCMODE) if others else first
-    return first
+    primary = max(group, key=lambda record: (record.writable, not record.append, record.sequential))
+    is_write_only_at_end = primary.writable and not primary.in_place and not primary.append
+    if not is_write_only_at_end:
+        return primary
+    also_reads_or_overwrites = any(
+        record.in_place or record.flags & images.O_ACCMODE != os.O_WRONLY for record in group
+    )
+    if also_reads_or_overwrites:
+        return replace(primary, flags=primary.flags | images.O_ACCMODE)
+    return primary
 
 
 def primary_records(records: Iterable[FileRecord]) -> list[FileRecord]:

@@ -57,6 +57,7 @@ def write_parts(descriptor: int, offset: int, parts: Sequence[Buffer]) -> None:
     while first < len(views):
         written = os.pwritev(descriptor, views[first : first + MOST_PARTS], offset)
         offset += written
+        # The write may have been short. Skip the parts that are complete, and trim the next.
         while first < len(views) and written >= len(views[first]):
             written -= len(views[first])
             first += 1

@@ -41,11 +41,9 @@ def of_flags(flags: int, *, mapped: bool = False) -> int:
     """
     if mapped:
         return os.R_OK | os.W_OK
-    return (
-        os.F_OK
-        if flags & os.O_PATH
-        else _ACCESS_BY_OPEN_MODE.get(flags & images.O_ACCMODE, os.R_OK | os.W_OK)
-    )
+    if flags & os.O_PATH:  # such a descriptor can neither read nor write
+        return os.F_OK
+    return _ACCESS_BY_OPEN_MODE.get(flags & images.O_ACCMODE, os.R_OK | os.W_OK)
 
 
 def of_record(record: FileRecord) -> int:
@@ -56,8 +54,11 @@ def working_folder_ids(folder: Path) -> set[int]:
     """Return the ids, in criu's files.img, of the working directories and root directories of the job's
     processes.
     """
-    fs_entries = (fs for path in folder.glob("fs-*.img") for fs in images.load(path, "fs", "fs_entry"))
-    return {file_id for fs in fs_entries for file_id in (fs.cwd_id, fs.root_id)}
+    file_ids = set[int]()
+    for path in folder.glob("fs-*.img"):
+        for fs_entry in images.load(path, "fs", "fs_entry"):
+            file_ids.update((fs_entry.cwd_id, fs_entry.root_id))
+    return file_ids
 
 
 def of_entry(reg: Any, working_ids: Collection[int]) -> int:
@@ -66,6 +67,7 @@ def of_entry(reg: Any, working_ids: Collection[int]) -> int:
     A working directory needs X_OK. It needs more only if it is also open as a descriptor, which shows in its
     open flags: a descriptor always has one set, if only O_LARGEFILE.
 
+    :param reg: criu's entry for a file that it opens by path (reg_file_entry), of any type.
     :param working_ids: the file ids of the processes' working and root directories.
     """
     if reg.id in working_ids:
@@ -80,14 +82,17 @@ def of_link(link: Path) -> int:
     """
     if link.name in ("cwd", "root", "exe"):
         return os.X_OK
-    return link.lstat().st_mode >> 6 & (os.R_OK | os.W_OK)
+    owner_permissions = link.lstat().st_mode >> 6
+    return owner_permissions & (os.R_OK | os.W_OK)
 
 
 def made_by_criu(folder: Path, entries: Iterable[Any]) -> set[int]:
     """Return the ids, in criu's files.img, of the files that criu creates in a restore instead of opening
     them: deleted files and terminals.
     """
-    return images.remapped(folder) | {e.tty.regf_id or e.id for e in entries if e.HasField("tty")}
+    deleted_ids = images.remapped(folder)
+    terminal_ids = {entry.tty.regf_id or entry.id for entry in entries if entry.HasField("tty")}
+    return deleted_ids | terminal_ids
 
 
 def of_non_regular_files(folder: Path) -> dict[str, int]:
@@ -101,9 +106,10 @@ def of_non_regular_files(folder: Path) -> dict[str, int]:
     for entry in entries:
         uses = [(os.fsdecode(watch.f_handle.path), os.R_OK) for watch in entry.ify.wd]
         reg = entry.reg
-        if reg.mode and not (
-            stat.S_ISREG(reg.mode) or stat.S_ISLNK(reg.mode) or reg.ext or entry.id in created_ids
-        ):
+        is_non_regular = reg.mode and not (stat.S_ISREG(reg.mode) or stat.S_ISLNK(reg.mode))
+        # An external file (`ext`) is handed to criu as a descriptor.
+        is_opened_by_path = not reg.ext and entry.id not in created_ids
+        if is_non_regular and is_opened_by_path:
             uses.append((absolute(reg.name), of_entry(reg, working_ids)))
         for path, access_bits in uses:
             if path and not path.startswith(KERNEL_FS_PREFIXES):
@@ -123,11 +129,21 @@ def given_streams(stdio: Mapping[str, str], init: list[str] | None, inherited: s
     """
     if init is None:
         return sorted({path for path in stdio.values() if path.startswith("/")})
+
     inherited_paths: list[str] = []
-    with suppress(ValueError):  # the variables of a cw-init that `run` has started are the job's
-        inherited_paths = json.loads(inherited) if init[1:2] == ["restore"] else []
-    options = (word.partition("=") for word in init[: init.index("--") if "--" in init else 0])
-    return sorted({*inherited_paths, *(path for name, _, path in options if name in ("--stdin", "--stdout"))})
+    # Only a restore's cw-init is believed: one that `run` has started has the job's environment.
+    if init[1:2] == ["restore"]:
+        with suppress(ValueError):
+            inherited_paths = json.loads(inherited)
+
+    paths = set(inherited_paths)
+    # The words after "--" are the job's own command.
+    init_options = init[: init.index("--")] if "--" in init else []
+    for option in init_options:
+        name, _, path = option.partition("=")
+        if name in ("--stdin", "--stdout"):
+            paths.add(path)
+    return sorted(paths)
 
 
 def given_streams_in_metadata(metadata: Mapping[str, Any], *, by_pid: bool) -> list[str]:

@@ -30,6 +30,13 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import ForeignLinkError, l
 
 _TERMINALS = ("/dev/pts/", "/dev/ptmx")
 _LINK_ITSELF = os.O_PATH | os.O_NOFOLLOW
+"""With both flags, open(2) returns a descriptor of a symbolic link itself, not of its target."""
+_ANY_EXECUTE_BIT = stat.S_IXUSR | stat.S_IXGRP | stat.S_IXOTH
+
+_FileKey = tuple[int, int, int]
+"""criu's file id, the device and the inode."""
+_FileUse = tuple[int, int, int, int, bool]
+"""A :data:`_FileKey`, the job's access to the file (bits of access(2)), and whether that is by a mapping."""
 
 
 def _refusal(path: str, why: object) -> FilesDifferError:
@@ -44,7 +51,7 @@ class OpenedFiles:
     """
 
     def __init__(self, folder: Path, records: Iterable[FileRecord], access: OwnerAccess) -> None:
-        self._root = root = access.root
+        self._root = access.root
         self._access = access
         self._folder = folder
         self._records = {record.id: record for record in records}
@@ -56,13 +63,15 @@ class OpenedFiles:
         """The paths of the files whose permissions are checked again after criu has opened them, by criu's
         file id.
         """
-        self._checked_before: dict[tuple[int, int, int], tuple[int, int]] = {}
+        self._checked_before: dict[_FileKey, tuple[int, int]] = {}
         """What we saw of each file that the job's owner could open before criu started: maps (criu's file id,
         device, inode) to (ctime, granted bits of access(2)). If both are the same after criu has opened the
         file, its permissions usually need no second check.
         """
-        self._verified_in_container: set[tuple[int, int, int]] = set()
+        self._verified_in_container: set[_FileKey] = set()
         self._watches: dict[int, dict[int, str]] = {}
+        """The paths of the watches to check again, by criu's id of the inotify descriptor and then by wd."""
+
         entries = images.load(folder / "files.img", "fdinfo", "file_entry")
         self._file_id_of_fifo = {entry.id: entry.fifo.regf_id for entry in entries if entry.fifo.regf_id}
         deleted_ids = images.remapped(folder)
@@ -77,12 +86,16 @@ class OpenedFiles:
             if path.startswith(KERNEL_FS_PREFIXES):
                 continue
             if entry.id in deleted_ids:
+                # criu recreates a deleted file in its old folder.
                 self._check_path(str(Path(path).parent))
             elif entry.id not in created_ids:
                 existing_files.append(entry.reg)
-            elif exposed := self._check_path(path):
-                self._redirectable_paths[entry.id] = exposed
-        for required in from_images(folder, root):
+            else:  # a terminal
+                resolved_path = self._check_path(path)
+                if resolved_path:
+                    self._redirectable_paths[entry.id] = resolved_path
+
+        for required in from_images(folder, self._root):
             if required.need is PathKind.SOCKET:
                 self._check_path(required.path)
         working_ids = uses.working_folder_ids(folder)
@@ -111,10 +124,14 @@ class OpenedFiles:
     def _check_paths(
         self, regs: Iterable[Any], working_ids: set[int], watches: Iterable[tuple[int, int, str]]
     ) -> None:
+        """Check the paths of criu's file entries (`regs`) and of the watches, and note which to check again.
+        Runs with the owner's credentials.
+        """
         for reg in regs:
             path = absolute(reg.name)
             record = self._records.get(reg.id)
             if reg.flags & _LINK_ITSELF == _LINK_ITSELF and stat.S_ISLNK(reg.mode):
+                # To open a link itself, a user only needs to enter its folder.
                 parent = self._check_path(str(Path(path).parent), wanted=os.X_OK, always=True)
                 if parent:
                     self._redirectable_paths[reg.id] = str(Path(parent, Path(path).name))
@@ -138,15 +155,13 @@ class OpenedFiles:
         try:
             with self._access.hold(path, wanted, may_run=True) as handle:
                 self._check_owner(file_id, handle.stat)
-                self._checked_before[file_id, handle.stat.st_dev, handle.stat.st_ino] = (
-                    handle.stat.st_ctime_ns,
-                    wanted,
-                )
+                file_key = (file_id, handle.stat.st_dev, handle.stat.st_ino)
+                self._checked_before[file_key] = (handle.stat.st_ctime_ns, wanted)
                 if isinstance(self._root, ContainerRoot):
+                    # In a container no path counts as safe from redirection, except a terminal's.
                     return "" if path.startswith(_TERMINALS) else path
-                if always or handle.exposed or self._is_execute_only(handle.fd, path, wanted):
-                    return os.readlink(handle.path)
-                return ""
+                needs_recheck = always or handle.exposed or self._is_execute_only(handle.fd, path, wanted)
+                return os.readlink(handle.path) if needs_recheck else ""
         except DeniedError as denied:
             raise _refusal(path, denied) from denied
         except ForeignLinkError as error:
@@ -166,7 +181,10 @@ class OpenedFiles:
 
     def _check_owner(self, file_id: int, file_stat: os.stat_result) -> None:
         record = self._records.get(file_id)
-        if record and (why := why_wrong_owner(record, file_stat)):
+        if not record:
+            return
+        why = why_wrong_owner(record, file_stat)
+        if why:
             raise _refusal(record.path, why)
 
     def check(self, pids: Mapping[int, int]) -> None:
@@ -175,12 +193,16 @@ class OpenedFiles:
 
         :param pids: maps each process's pid in criu's images to its pid in this process's pid namespace.
         """
-        links_to_recheck: dict[tuple[int, int, int, int, bool], Path] = {}
+        has_paths_to_check = self._redirectable_paths or self._recheck_access_paths or self._watches
+        if not has_paths_to_check:
+            return
+
+        links_to_recheck: dict[_FileUse, Path] = {}
         inotify_fdinfos: dict[int, str] = {}
-        for ns_pid, pid in (
-            pids.items() if self._redirectable_paths or self._recheck_access_paths or self._watches else ()
-        ):
-            for file_id, name in self._links(ns_pid, pid) if images.has_memory(self._folder, ns_pid) else ():
+        for ns_pid, pid in pids.items():
+            if not images.has_memory(self._folder, ns_pid):
+                continue
+            for file_id, name in self._links(ns_pid, pid):
                 if file_id in self._watches:
                     inotify_fdinfos[file_id] = procfs.fdinfo(pid, int(name.removeprefix("fd/")))
                 if file_id not in self._redirectable_paths and file_id not in self._recheck_access_paths:
@@ -191,46 +213,46 @@ class OpenedFiles:
                 if path:
                     self._check_opened(file_id, path, link, file_stat)
                 if file_id in self._recheck_access_paths:
-                    file = (file_id, file_stat.st_dev, file_stat.st_ino)
+                    file_key = (file_id, file_stat.st_dev, file_stat.st_ino)
                     wanted = uses.of_link(link)
                     mapped = name.startswith("map_files/")
-                    # A new file, mode or ACL shows in the change time. This runs in the pause of a migration.
-                    same = self._checked_before.get(file) == (file_stat.st_ctime_ns, wanted)
-                    if not same or (file_stat.st_mode & 0o111 and not mapped):
-                        links_to_recheck[(*file, wanted, mapped)] = link
+                    # Unchanged files are skipped, because this runs in the pause of a migration. A new file,
+                    # mode or ACL shows in the change time.
+                    is_unchanged = self._checked_before.get(file_key) == (file_stat.st_ctime_ns, wanted)
+                    # The first check accepts execute permission for reading. Only a mapping may rely on that.
+                    may_be_execute_only = file_stat.st_mode & _ANY_EXECUTE_BIT and not mapped
+                    if not is_unchanged or may_be_execute_only:
+                        links_to_recheck[(*file_key, wanted, mapped)] = link
+
         if links_to_recheck or inotify_fdinfos:
             self._access.call(lambda: self._check_access(links_to_recheck, inotify_fdinfos))
 
     def _check_opened(self, file_id: int, path: str, link: Path, file_stat: os.stat_result) -> None:
+        """Refuse unless the file behind a restored process's `link` in /proc is the one at `path`."""
         opened = os.readlink(link)
         if opened != path:
             raise _refusal(path, f"the path led to {opened} during the restore")
         self._check_owner(file_id, file_stat)
-        if (
-            isinstance(self._root, ContainerRoot)
-            and (file_id, file_stat.st_dev, file_stat.st_ino) not in self._verified_in_container
-        ):
+        file_key = (file_id, file_stat.st_dev, file_stat.st_ino)
+        if isinstance(self._root, ContainerRoot) and file_key not in self._verified_in_container:
             why = self._why_not_inside(path, file_stat)
             if why:
                 raise _refusal(path, why)
-            self._verified_in_container.add((file_id, file_stat.st_dev, file_stat.st_ino))
+            self._verified_in_container.add(file_key)
 
     def _why_not_inside(self, path: str, opened: os.stat_result) -> str:
         """Return why an opened file is not the container's file at `path`, or "". Equal paths prove nothing:
         the host may have a file of the same name.
         """
+        stat_at = lstat_path if stat.S_ISLNK(opened.st_mode) else stat_path
         try:
-            same = os.path.samestat(
-                (lstat_path if stat.S_ISLNK(opened.st_mode) else stat_path)(path, self._root), opened
-            )
+            same = os.path.samestat(stat_at(path, self._root), opened)
         except OSError as error:
             return f"the file can't be opened: {error.strerror}"
         return "" if same else "the path led to another file during the restore"
 
     def _check_access(
-        self,
-        links_to_recheck: Mapping[tuple[int, int, int, int, bool], Path],
-        inotify_fdinfos: Mapping[int, str],
+        self, links_to_recheck: Mapping[_FileUse, Path], inotify_fdinfos: Mapping[int, str]
     ) -> None:
         """Check that the job's owner may open each file that criu has opened for the job. The check before
         criu started is not enough: even a file with the same inode number may be a new one.
@@ -245,6 +267,8 @@ class OpenedFiles:
                     file_id in self._redirectable_paths
                     and (file_id, device, inode) not in self._checked_before
                 ):
+                    # The first check did not see this file. The owner must also be able to reach it by its
+                    # path.
                     with self._access.hold(path, os.F_OK) as at_path:
                         if not os.path.samestat(at_path.stat, os.fstat(fd)):
                             raise _refusal(path, "the path led to another file during the restore")
@@ -274,14 +298,17 @@ class OpenedFiles:
             yield fs.root_id, "root"
         if self._recheck_access_paths:
             yield images.load(self._folder / f"mm-{ns_pid}.img", "mm", "mm_entry")[0].exe_file_id, "exe"
-        of_files = images.VMA_FILE_PRIVATE | images.VMA_FILE_SHARED
+
+        file_backed = images.VMA_FILE_PRIVATE | images.VMA_FILE_SHARED
+        file_vmas = (vma for vma in images.vmas(self._folder, ns_pid) if vma.status & file_backed)
         vmas = [
-            v
-            for v in images.vmas(self._folder, ns_pid)
-            if v.status & of_files
-            and (v.file_id in self._redirectable_paths or v.file_id in self._recheck_access_paths)
+            vma
+            for vma in file_vmas
+            if vma.file_id in self._redirectable_paths or vma.file_id in self._recheck_access_paths
         ]
         mappings = procfs.mappings(pid) if vmas else []
-        for vma in vmas:  # the kernel may have merged neighbours
-            file_stat = mappings[bisect_right(mappings, vma.start, key=lambda m: m.start) - 1]
-            yield vma.file_id, f"map_files/{file_stat.start:x}-{file_stat.end:x}"
+        for vma in vmas:
+            # The kernel may have merged neighbours, so look for the mapping that contains the old start.
+            index = bisect_right(mappings, vma.start, key=lambda mapping: mapping.start) - 1
+            enclosing = mappings[index]
+            yield vma.file_id, f"map_files/{enclosing.start:x}-{enclosing.end:x}"

@@ -51,6 +51,7 @@ class OwnerAccess:
     ) -> None:
         self.root = root
         self.sandbox = isinstance(root, ContainerRoot) and bool(root.user and root.user[0])
+        """Whether the job runs in a container that an ordinary user has created."""
         self.who: Credentials | None = None
         """The credentials of the job's owner, with which files are checked and opened; None if the restore
         keeps root's rights, as for root's own jobs or with `--trust`.
@@ -58,7 +59,10 @@ class OwnerAccess:
         if isinstance(root, ContainerRoot):
             given = ()
             log = None
-            if self.sandbox or not (trust or root.user):
+            has_user_namespace = bool(root.user)
+            # A sandbox is checked even with `--trust`, since its user can mount any file into it.
+            needs_checks = self.sandbox or (not trust and not has_user_namespace)
+            if needs_checks:
                 self.who = credentials.of_container(root)
         elif uid and not trust:
             self.who = credentials.of_account(uid)
@@ -90,6 +94,7 @@ class OwnerAccess:
                     raise
                 if not self.is_supplied_by_root(path, wanted):
                     raise self._denied(f"open it{_ACCESS_TEXT.get(wanted & ~os.X_OK, '')}", error) from error
+                # Root gave the job this file, so root opens it again.
                 with as_ourselves():
                     handle = stack.enter_context(open_path(path, self.root))
             yield handle
@@ -110,7 +115,9 @@ class OwnerAccess:
             file_stat = os.fstat(fd)
             if error.errno == errno.EACCES and file_stat.st_uid == self.who.uid:
                 return  # such as a file created with mode 0400: its owner could change that
-            if not (may_run and wanted == os.R_OK and stat.S_ISREG(file_stat.st_mode)):
+            # A process has its program mapped even if it may only execute the file, and not read it.
+            execute_suffices = may_run and wanted == os.R_OK and stat.S_ISREG(file_stat.st_mode)
+            if not execute_suffices:
                 raise
             credentials.check_access(fd, os.X_OK)
 
@@ -123,24 +130,51 @@ class OwnerAccess:
         """Return whether a file is one that root gave to the job, such as its log, its stdin or a copy of a
         library. A restore gives such a file back even if the job's owner may not open it.
         """
-        if self.who is None or self.sandbox:
+        if self.who is None:  # nothing is checked, so nothing needs an exemption
             return False
-        if Path(path) in self._log_paths or path in self.carried:
+        if self.sandbox:  # its user can mount any file at any path, so a path proves nothing
+            return False
+        if Path(path) in self._log_paths or path in self.carried:  # the restore itself provides these
             return True
+
+        # A file that can't be examined is not exempt.
         with suppress(OSError), ExitStack() as stack:
             with as_ourselves():
                 handle = stack.enter_context(open_path(path, self.root))
-            file_stat, in_roots = handle.stat, bool(handle.above) and not os.fstat(handle.above[-1]).st_uid
-            if path in self.given:
-                return not file_stat.st_uid or (in_roots and file_stat.st_uid == self.who.uid)
-            if stat.S_ISDIR(file_stat.st_mode):
-                # After `run --user` in root's home: a working folder that it can't enter grants nothing.
-                return wanted == os.X_OK and not file_stat.st_uid and not self._may_enter(handle.fd)
-            ours = FileRecord(
-                0, path, 0, 0, 0, file_stat.st_mode, file_stat.st_uid
-            ).is_own_binary or OLD_COPY.match(path)
-            return bool(ours) and in_roots and has_nodes_files(self.root) and not wanted & os.W_OK
+            return self._is_exempt(handle, path, wanted, self.who.uid)
         return False
+
+    def _is_exempt(self, handle: PathHandle, path: str, wanted: int, owner_uid: int) -> bool:
+        """Decide :meth:`is_supplied_by_root` from the file that is at `path` now."""
+        file_stat = handle.stat
+        root_owns_file = file_stat.st_uid == 0
+        root_owns_folder = bool(handle.above) and os.fstat(handle.above[-1]).st_uid == 0
+
+        if path in self.given:
+            # Root opened this path as a standard stream. Another user's file may have taken its place since,
+            # so the file must be root's, or else the owner's in a folder of root's.
+            if root_owns_file:
+                return True
+            return root_owns_folder and file_stat.st_uid == owner_uid
+
+        if stat.S_ISDIR(file_stat.st_mode):
+            # `run --user` in root's home leaves the job in a working folder that it can't enter. Giving that
+            # folder back grants nothing.
+            is_roots_working_folder = wanted == os.X_OK and root_owns_file
+            return is_roots_working_folder and not self._may_enter(handle.fd)
+
+        # All that remains to exempt are our own binaries, and our copies of a snapshot's libraries.
+        record = FileRecord(0, path, 0, 0, 0, file_stat.st_mode, file_stat.st_uid)
+        if not (record.is_own_binary or OLD_COPY.match(path)):
+            return False
+        # They are recognized by name, and in a folder of their own a user can give that name to any file.
+        if not root_owns_folder:
+            return False
+        # In a container with its own file system, the path does not lead to the node's file.
+        if not has_nodes_files(self.root):
+            return False
+        # Other jobs run the same files, so no job may write to them.
+        return not wanted & os.W_OK
 
     def _may_enter(self, folder_fd: int) -> bool:
         with suppress(PermissionError):
@@ -152,10 +186,16 @@ class OwnerAccess:
         """Return whether the restore creates or changes this file with the credentials of the job's owner,
         not root's. Files in the state directory are left to root.
         """
+        if self.who is None:  # the owner's credentials are root's
+            return True
         record = decision.record
-        above_log = any(Path(record.path) in log.parents for log in self._log_paths)
-        launcher = decision.act is FileAction.REDIRECT and record.is_own_binary
-        return self.who is None or not (above_log or launcher or self.is_supplied_by_root(record.path))
+        is_folder_above_log = any(Path(record.path) in log.parents for log in self._log_paths)
+        if is_folder_above_log:
+            return False
+        # The copy of one of our own binaries must stay root's.
+        if decision.act is FileAction.REDIRECT and record.is_own_binary:
+            return False
+        return not self.is_supplied_by_root(record.path)
 
     def why_cannot_open(self, path: str, wanted: int) -> str:
         """Return why the owner may not open a file with the `wanted` access; "" if they may, or if the file
@@ -172,16 +212,18 @@ class OwnerAccess:
         """Return why the owner may not create this path and its missing folders, or "". Call it within
         :meth:`call`.
         """
-        for folder in Path(path).parents if self.who else ():
+        if not self.who:
+            return ""
+        # The nearest folder that exists decides: the owner would create all that is below it.
+        for folder in Path(path).parents:
             try:
                 with open_path(folder, self.root) as handle:
                     credentials.check_access(handle.fd, os.W_OK | os.X_OK)
             except FileNotFoundError:
                 continue
             except OSError as error:
-                return str(self._denied(f"create anything in {folder}", error)) * (
-                    error.errno in _DENIAL_ERRNOS
-                )
+                if error.errno in _DENIAL_ERRNOS:
+                    return str(self._denied(f"create anything in {folder}", error))
             break
         return ""
 
@@ -206,13 +248,19 @@ class OwnerAccess:
             why = self._why_cannot_apply(decision, redirect_to)
             if not why:
                 return decision
-            if refused and not self.why_cannot_open(path, os.F_OK):  # else we would leak its size and owner
-                why = f"{decision.why.partition(';')[0]}, and {why}"
+            # The earlier reason may tell the file's size and owner, so it is kept only if the job's owner can
+            # see the file.
+            if refused and not self.why_cannot_open(path, os.F_OK):
+                earlier_cause, _, _fix = decision.why.partition(";")
+                why = f"{earlier_cause}, and {why}"
             return replace(decision, act=FileAction.REFUSE, why=why)
 
-        return self.call(lambda: [*map(amended, decisions)]) if self.who else list(decisions)
+        if not self.who:
+            return list(decisions)
+        return self.call(lambda: [amended(decision) for decision in decisions])
 
     def _why_cannot_apply(self, decision: FileDecision, redirect_to: Path | None) -> str:
+        """Return why the job's owner may not carry out a decision, or ""."""
         record = decision.record
         act = decision.act
         if not (decision.creates or act is FileAction.REWIND):
@@ -220,28 +268,31 @@ class OwnerAccess:
             return self.why_cannot_open(record.path, uses.of_record(record)) if is_file else ""
         if not self.owner_applies(decision):
             return ""
-        if act is FileAction.REWIND:  # the tail is saved beside it
+        if act is FileAction.REWIND:  # the part that is cut off is saved in a new file beside it
             return self.why_cannot_open(record.path, os.R_OK | os.W_OK) or self.why_cannot_create(record.path)
-        source = decision.source or (record.path if act is FileAction.REDIRECT and not record.carried else "")
-        target = (
-            redirected_path(record, redirect_to)
-            if act is FileAction.REDIRECT and redirect_to
-            else record.path
-        )
-        return self.why_cannot_create(target) or (source and self.why_cannot_open(source, os.R_OK))
+
+        # The file is created, perhaps as a copy. The owner must be able to read what is copied.
+        source = decision.source
+        target: str | Path = record.path
+        if act is FileAction.REDIRECT:
+            if not source and not record.carried:
+                source = record.path
+            if redirect_to:
+                target = redirected_path(record, redirect_to)
+        why = self.why_cannot_create(target)
+        if why:
+            return why
+        return self.why_cannot_open(source, os.R_OK) if source else ""
 
     def refusals(self, opens: Mapping[str, int]) -> list[FileDecision]:
         """Return a refusal for each path that the job's owner may not open. `opens` maps each path to the
         access (bits of access(2)) that the job needs.
         """
-        whys = (
-            self.call(lambda: [*map(self.why_cannot_open, opens, opens.values())])
-            if self.who and opens
-            else ()
-        )
-        named = zip(opens, whys, strict=False)
+        if not self.who or not opens:
+            return []
+        reasons = self.call(lambda: [self.why_cannot_open(path, wanted) for path, wanted in opens.items()])
         return [
             FileDecision(FileRecord(0, path, 0, 0, 0, 0), FileAction.REFUSE, why)
-            for path, why in named
+            for path, why in zip(opens, reasons, strict=False)
             if why
         ]

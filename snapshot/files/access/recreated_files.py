@@ -4,6 +4,9 @@ Our library in criu switches to the owner's credentials for these system calls
 (native/criu_cow/restore/as_user.c). This module adapts criu's images to what that user can create. A job may
 hold a deleted file that its owner can't recreate, such as a system library that was updated. That file is
 recreated in another folder, which does no harm because it is deleted again at once.
+
+In criu's images, a "ghost" is the copy of a deleted file, a `reg` entry is an open file with its path, and a
+`usk` entry is a unix socket.
 """
 
 from __future__ import annotations
@@ -59,10 +62,13 @@ def refusals(places: Iterable[RequiredPath], access: OwnerAccess) -> list[FileDe
     is changed.
     """
     sockets = [place.path for place in places if place.need is PathKind.SOCKET]
-    whys = access.call(lambda: [*map(access.why_cannot_create, sockets)]) if sockets else []
-    named = zip(sockets, whys, strict=True)
+    if not sockets:
+        return []
+    reasons = access.call(lambda: [access.why_cannot_create(path) for path in sockets])
     return [
-        FileDecision(FileRecord(0, path, 0, 0, 0, 0), FileAction.REFUSE, why) for path, why in named if why
+        FileDecision(FileRecord(0, path, 0, 0, 0, 0), FileAction.REFUSE, why)
+        for path, why in zip(sockets, reasons, strict=True)
+        if why
     ]
 
 
@@ -131,14 +137,18 @@ class RecreatedFiles:
         _assign_owner(ghost, who)
         keeps_ownership = ghost.SerializeToString() == original_header
         paths = [self._creatable_path(absolute(reg.name), who, stat.S_ISDIR(ghost.mode)) for reg in regs]
-        if self._fallback_folder and not (keeps_ownership and all(paths)):
+
+        owner_can_recreate = keeps_ownership and all(paths)
+        if self._fallback_folder and not owner_can_recreate:
+            # Root recreates the file, with its original owner and mode, where no user can reach it.
             self._fallback_folder.mkdir(0o700, exist_ok=True)
             for reg in regs:
                 parent = self._fallback_folder / str(reg.id)
                 parent.mkdir(0o700)
                 reg.name = str(parent / _as_utf8(Path(absolute(reg.name)).name))
             return
-        if not all(paths):  # criu sees no folder of ours in a container
+
+        if not all(paths):  # in a container criu sees no folder of ours, so try the container's /tmp
             usable = (
                 path
                 for path in _TEMPORARY_FOLDERS
@@ -147,12 +157,14 @@ class RecreatedFiles:
             folder = next(usable, "")
             if folder:
                 paths = [f"{folder}/{self._fallback_name}.{reg.id}" for reg in regs]
-                ghost.mode &= ~(stat.S_IRWXG | stat.S_IRWXO)
+                ghost.mode &= ~(stat.S_IRWXG | stat.S_IRWXO)  # other users can enter that folder
+
         changed = ghost.SerializeToString() != original_header
         for reg, new_path in zip(regs, paths, strict=True):
             if new_path and new_path == _as_utf8(new_path):
                 reg.name = new_path
             if changed:
+                # criu would compare the recreated file's mode with this one.
                 reg.ClearField("mode")
         if changed:
             ghosts.replace_header(self._folder, ghost_id, ghost)
@@ -165,7 +177,7 @@ class RecreatedFiles:
         parent = ghosts.nearest_folder(Path(name), self._root)
         try:
             call_as(who, partial(_require_writable_folder, parent, self._root))
-            if is_folder and exists(name, self._root):  # criu would take that one, and remove it
+            if is_folder and exists(name, self._root):  # criu would use the existing folder, and remove it
                 return ""
             return str(Path(resolve(parent, self._root), Path(name).relative_to(parent)))
         except OSError:
@@ -181,21 +193,23 @@ class RecreatedFiles:
         if who is None:
             return
         deleted_ids = images.remapped(self._folder)
-        fields = [
-            " ".join(map(str, (who.uid, who.gid, who.capabilities, *who.groups))),
-            self._fallback_folder or "",
-        ]
+        # Each field ends with a NUL: the credentials, the fallback folder, and then the paths.
+        credential_numbers = (who.uid, who.gid, who.capabilities, *who.groups)
+        fields = [" ".join(map(str, credential_numbers)), self._fallback_folder or ""]
         for entry in images.load(self._folder / "files.img", "fdinfo", "file_entry"):
             if entry.id in deleted_ids and entry.HasField("reg"):
                 fields.append(entry.reg.name)
-            elif name := entry.usk.name.partition(b"\0")[0]:
-                fields.append(name)
+                continue
+            socket_path = entry.usk.name.partition(b"\0")[0]  # empty for an abstract or unbound socket
+            if socket_path:
+                fields.append(socket_path)
         instructions.write_bytes(b"".join(os.fsencode(field) + b"\0" for field in fields))
 
     def confirm(self) -> None:
         """Raise :class:`CriuStayedRootError` if criu has not read our list of the paths to create as the
         job's owner. Call it when criu has created the tasks, before any of them runs.
         """
+        # Our library deletes the file when it reads it.
         if (self._folder / _INSTRUCTIONS).exists():
             raise CriuStayedRootError
 
@@ -216,10 +230,13 @@ def _assign_owner(perms: Any, who: Credentials) -> None:
     if who.capabilities & _CAP_CHOWN:
         return
     if perms.uid != who.uid:
-        perms.uid, perms.mode = who.uid, perms.mode & ~stat.S_ISUID
+        perms.uid = who.uid
+        perms.mode &= ~stat.S_ISUID
     if perms.gid not in (who.gid, *who.groups):
         perms.gid = who.gid
-        perms.mode = perms.mode & ~(stat.S_ISGID | stat.S_IRWXG) | (perms.mode & stat.S_IRWXO) << 3
+        others_bits_as_group = (perms.mode & stat.S_IRWXO) << 3
+        perms.mode &= ~(stat.S_ISGID | stat.S_IRWXG)
+        perms.mode |= others_bits_as_group
 
 
 def _as_utf8(name: str) -> str:

@@ -25,7 +25,7 @@ def misplaced_watches(access: OwnerAccess, fdinfo: str, paths: Mapping[int, str]
     :param fdinfo: the text of /proc/PID/fdinfo for the job's inotify descriptor.
     :param paths: the expected path of each watch, by its number (wd).
     """
-    with as_ourselves():  # it would count against the owner's limits
+    with as_ourselves():  # else the inotify instance would count against the owner's limits
         inotify_fd = check(LIBC.inotify_init1(os.O_CLOEXEC), "inotify_init1")
     try:
         for hex_wd, inode_and_device in _WATCH.findall(fdinfo):

@@ -25,8 +25,9 @@ _STORED_EMPTY_DIRS = (_SHM, "/tmp", "/var/tmp")
 set, or credentials that the new pod gets afresh.
 """
 WRAPPED_POD_MOUNT = "/.cw-snapshot"
-"""Where admission mounts cw-standby. The owner of such a pod reads no warning about files that are left out,
-so each of its emptyDirs on a disk is stored. Credentials are kept in those in memory.
+"""Where Kubernetes admission mounts cw-standby into a pod that it wraps. The owner of such a pod sees no
+warning about files that are left out, so all its disk-backed emptyDirs are stored. This does not extend to
+memory-backed emptyDirs, which is where credentials are kept.
 """
 
 
@@ -51,6 +52,7 @@ class WritableAreas:
         /dev.
         """
         self.carried: list[str] = []
+        """The mount points whose files the snapshot stores."""
         self.in_memory = {point for point, mount in visible.items() if mount.kind == "tmpfs"}
         self.left_out: list[str] = []
         """The mount points of the container's writable mounts whose files the snapshot does not store, though
@@ -61,7 +63,10 @@ class WritableAreas:
         with it.
         """
         for point, mount in sorted(visible.items()):
-            if mount.read_only or point.startswith(KERNEL_FS_PREFIXES) or is_hook_folder(point):
+            if mount.read_only:
+                continue
+            # The kernel and the runtime's hooks fill these again in a new container.
+            if point.startswith(KERNEL_FS_PREFIXES) or is_hook_folder(point):
                 continue
             self._add_writable(point, mount, host, overlay=overlay)
         if self.own_dev and _SHM not in visible:  # bubblewrap makes it a plain folder
@@ -70,14 +75,20 @@ class WritableAreas:
             self.in_memory.add(_SHM)
 
     def _add_writable(self, point: str, mount: Mount, host: Sequence[Mount], *, overlay: bool) -> None:
-        """Sort in a writable mount. One that the host has too is a volume, and outlasts the container."""
+        """Classify a writable mount. One that the host has too is a volume, and outlasts the container."""
         host_points = [other.point for other in host if other.device == mount.device]
-        if any(_EMPTY_DIR in path for path in (host_points if mount.kind == "tmpfs" else [mount.source])):
-            is_wrapped_pods = WRAPPED_POD_MOUNT in self.points and mount.kind != "tmpfs"
-            (self.carried if point in _STORED_EMPTY_DIRS or is_wrapped_pods else self.left_out).append(point)
+        # A memory-backed emptyDir is a tmpfs that the host has mounted. Any other is a bind mount.
+        host_paths = host_points if mount.kind == "tmpfs" else [mount.source]
+        is_overlay_root = point == "/" and overlay
+        if any(_EMPTY_DIR in path for path in host_paths):
+            is_disk_of_wrapped_pod = WRAPPED_POD_MOUNT in self.points and mount.kind != "tmpfs"
+            if point in _STORED_EMPTY_DIRS or is_disk_of_wrapped_pod:
+                self.carried.append(point)
+            else:
+                self.left_out.append(point)
         elif point == "/dev":
             self.own_dev = _is_private(mount, host_points)
-        elif _is_private(mount, host_points) or (point == "/" and overlay):
+        elif _is_private(mount, host_points) or is_overlay_root:
             self.carried.append(point)
         elif point == "/":
             self.left_out.append(point)
@@ -88,9 +99,19 @@ class WritableAreas:
 
 
 def _is_private(mount: Mount, host_points: Collection[str]) -> bool:
-    if (mount.kind, mount.source) != ("tmpfs", "/") or _SHM in host_points:
+    """Return whether a mount is a tmpfs that was made for the container.
+
+    :param host_points: where the host has mounted the same file system.
+    """
+    is_whole_tmpfs = mount.kind == "tmpfs" and mount.source == "/"
+    if not is_whole_tmpfs:
         return False
-    return not host_points or (mount.point == _SHM and any(map(_RUNTIME_SHM.search, host_points)))
+    if _SHM in host_points:  # the host's own /dev/shm
+        return False
+    if not host_points:
+        return True
+    # Runtimes mount a container's /dev/shm on the host first.
+    return mount.point == _SHM and any(_RUNTIME_SHM.search(point) for point in host_points)
 
 
 def of_container(root: ContainerRoot) -> WritableAreas:

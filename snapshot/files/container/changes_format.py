@@ -19,7 +19,9 @@ KEY = "changes"
 LIST = "changes/list"
 DATA = "changes/data"
 _VERSION = 1
-_LARGEST = (1 << 63) - 1
+_MAX_FILE_BYTES = (1 << 63) - 1
+_MAX_ID = (1 << 32) - 2
+"""The largest uid or gid. The next number is -1 to chown(2), which means "leave it"."""
 SET_ID = stat.S_ISUID | stat.S_ISGID
 
 
@@ -139,15 +141,12 @@ def encode(changes: Iterable[tuple[ChangeEntry, FileContents | None]]) -> dict[s
             if part:
                 extents.append((offset, end, len(part)))
                 parts.append((end, part))
-                end += -(-len(part) // STORED_PAGE) * STORED_PAGE
+                pages = (len(part) + STORED_PAGE - 1) // STORED_PAGE
+                end += pages * STORED_PAGE
         attributes = {name: getattr(entry, name) for name in names} | {"extents": extents}
-        lines.append(
-            json.dumps(
-                {name: attribute for name, attribute in attributes.items() if attribute},
-                separators=(",", ":"),
-            )
-            + "\n"
-        )
+        non_defaults = {name: attribute for name, attribute in attributes.items() if attribute}
+        lines.append(json.dumps(non_defaults, separators=(",", ":")) + "\n")
+
     text = "".join(lines).encode()
     streams = {LIST: FileContents([(0, text)], len(text)), DATA: FileContents(parts, end)}
     return {name: stream for name, stream in streams.items() if stream.size}
@@ -163,9 +162,8 @@ def decode(text: bytes, areas: Collection[str], data_bytes: int) -> dict[str, Ch
     for number, line in enumerate(text.splitlines(), 1):
         try:
             entry = ChangeEntry(**json.loads(line))
-            entry = replace(
-                entry, type=ChangeType(entry.type), extents=tuple((a, b, c) for a, b, c in entry.extents)
-            )
+            extents = tuple((offset, data_offset, length) for offset, data_offset, length in entry.extents)
+            entry = replace(entry, type=ChangeType(entry.type), extents=extents)
             is_valid = _is_valid(entry, data_bytes) and _fits_earlier_entries(entry, entries, areas)
         except (ValueError, TypeError, RecursionError):
             is_valid = False
@@ -176,6 +174,7 @@ def decode(text: bytes, areas: Collection[str], data_bytes: int) -> dict[str, Ch
 
 
 def _is_text(text: object) -> bool:
+    """Return whether `text` is a string that reaches a system call unchanged."""
     try:
         return isinstance(text, str) and "\0" not in text and os.fsdecode(os.fsencode(text)) == text
     except UnicodeError:
@@ -183,7 +182,12 @@ def _is_text(text: object) -> bool:
 
 
 def _is_path(path: Any) -> bool:
-    return _is_text(path) and path[:1] == "/" and path[:2] != "//" and os.path.normpath(path) == path
+    """Return whether `path` is absolute and normalized, and so has no ".." in it."""
+    if not _is_text(path):
+        return False
+    if path.startswith("//"):  # normpath keeps two leading slashes
+        return False
+    return bool(path.startswith("/") and os.path.normpath(path) == path)
 
 
 def _in_range(maximum: int, *numbers: object) -> bool:
@@ -191,30 +195,46 @@ def _in_range(maximum: int, *numbers: object) -> bool:
 
 
 def _is_valid(entry: ChangeEntry, data_bytes: int) -> bool:
-    return (
-        _is_path(entry.path)
-        and _is_text(entry.target)
-        and bool(entry.target) == (entry.type in (ChangeType.SYMLINK, ChangeType.HARDLINK))
-        and _in_range(0o7777 if entry.type in FOLDERS else 0o1777, entry.mode)
-        and _in_range((1 << 32) - 2, entry.uid, entry.gid)
-        and _in_range(_LARGEST, entry.size)
-        and _in_range((1 << 64) - 1, entry.mtime_ns // 10**9 + (1 << 63))
-        and all(
-            _in_range(entry.size, offset, length, offset + length) and _in_range(data_bytes, at, at + length)
-            for offset, at, length in entry.extents
-        )
+    """Check the types and ranges of an entry's fields. They come from a snapshot, which may be forged."""
+    if not _is_path(entry.path) or not _is_text(entry.target):
+        return False
+    is_link = entry.type in (ChangeType.SYMLINK, ChangeType.HARDLINK)
+    if bool(entry.target) != is_link:
+        return False
+    # Only folders may have the set-uid and set-gid bits.
+    max_mode = 0o7777 if entry.type in FOLDERS else 0o1777
+    if not _in_range(max_mode, entry.mode):
+        return False
+    if not _in_range(_MAX_ID, entry.uid, entry.gid) or not _in_range(_MAX_FILE_BYTES, entry.size):
+        return False
+    # The seconds must fit a signed 64-bit time_t.
+    mtime_seconds = entry.mtime_ns // 10**9
+    if not _in_range((1 << 64) - 1, mtime_seconds + (1 << 63)):
+        return False
+    # Each extent must lie within both the file and the stored contents.
+    return all(
+        _in_range(entry.size, offset, length, offset + length)
+        and _in_range(data_bytes, data_offset, data_offset + length)
+        for offset, data_offset, length in entry.extents
     )
 
 
 def _fits_earlier_entries(
     entry: ChangeEntry, earlier: Mapping[str, ChangeEntry], areas: Collection[str]
 ) -> bool:
+    """Return whether an entry can be written safely after the `earlier` ones."""
+
     def has_type(path: str, *types: ChangeType) -> bool:
         return path in earlier and earlier[path].type in types
 
+    # No entry replaces another, or a mount point.
+    if entry.path in earlier or entry.path in areas:
+        return False
+    # The parent must be a known folder, so that nothing is written through a symbolic link.
     parent = entry.path.rpartition("/")[0] or "/"
-    return (
-        not (entry.path in earlier or entry.path in areas)
-        and (parent in areas or has_type(parent, *FOLDERS))
-        and (entry.type is not ChangeType.HARDLINK or has_type(entry.target, ChangeType.FILE))
-    )
+    if parent not in areas and not has_type(parent, *FOLDERS):
+        return False
+    # A hard link may lead only to a file that the list itself has created.
+    if entry.type is ChangeType.HARDLINK:
+        return has_type(entry.target, ChangeType.FILE)
+    return True

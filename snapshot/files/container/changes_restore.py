@@ -42,7 +42,9 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 from cw_snapshot.snapshot.runtimes.injected_files import is_hook_folder
 
 _START_MARK = "trusted.cw-snapshot.begun"
+"""The extended attribute with the start time of a restore that has not completed, in nanoseconds; else 0."""
 _JOB_RAN_MARK = "trusted.cw-snapshot.ran"
+"""The extended attribute that is 1 once a restored job has run in the container."""
 _MAX_LISTED = 10
 _MAX_EXISTING = 500_000
 
@@ -89,7 +91,8 @@ class RestoredChanges:
             "this mount was writable and private to the old container, and here it is read-only, shared or "
             "not mounted"
         )
-        areas = (area for area in self._summary.areas if not is_hook_folder(area))  # older versions stored it
+        # Older releases also stored the folders that the runtime's hooks fill.
+        areas = (area for area in self._summary.areas if not is_hook_folder(area))
         _refuse([f"{area}: {why}" for area in areas if area not in self._areas.carried])
         if self._read_mark(_START_MARK):
             what = (
@@ -132,9 +135,11 @@ class RestoredChanges:
             try:
                 writer = self._begin()
                 for path in changed_paths:
-                    writer.rename(path, saved := backup_name(path, tag, self._root))
-                    existing[f"{path.rpartition('/')[0]}/{saved}"] = existing[path]
-                    notes.append(f"rewrote {path}, its former content is beside it in {saved}")
+                    backup = backup_name(path, tag, self._root)
+                    writer.rename(path, backup)
+                    parent = path.rpartition("/")[0]
+                    existing[f"{parent}/{backup}"] = existing[path]
+                    notes.append(f"rewrote {path}, its former content is beside it in {backup}")
                 as_its_user(self._root, lambda: writer.write(entries, contents_file.fileno(), existing))
             except OSError as error:
                 raise ContainerUnfitError(evidence=[f"{error.filename}: {error.strerror}"]) from error
@@ -158,14 +163,14 @@ class RestoredChanges:
             for path in writer.added:
                 writer.remove(path)
 
-        with suppress(OSError, CwError):  # the mark stays
+        with suppress(OSError, CwError):  # after an error the attribute stays, and warns the next restore
             as_its_user(self._root, remove)
             changed = {
                 path
                 for path, walked in self._existing_changes().items()
                 if walked.stat.st_ctime_ns >= self._start_ns
             }
-            if self._start_ns and changed <= writer.found:
+            if self._start_ns and changed <= writer.existing_folders:
                 self._mark(_START_MARK, 0)
 
     def end(self, *, running: bool) -> None:
@@ -185,6 +190,7 @@ class RestoredChanges:
             area: self._open_mounts.enter_context(open_path(area, self._root)).fd
             for area in self._areas.carried
         }
+        # The start time of an earlier restore that failed stays, so that its leftovers are still recognized.
         if not self._read_mark(_START_MARK):
             self._start_ns = self._next_tick()
             self._mark(_START_MARK, self._start_ns)
@@ -237,14 +243,16 @@ class RestoredChanges:
     def _refuse_leftovers(
         self, entries: Mapping[str, ChangeEntry], existing: Mapping[str, WalkedEntry]
     ) -> None:
+        """Refuse if a failed restore has changed a path that this restore would not replace."""
+
         def is_replaced(walked: WalkedEntry) -> bool:
             entry = entries.get(walked.path)
             if entry is None:
                 return False
-            # A plain folder counts on the image's files in it.
-            return entry.type is not ChangeType.FOLDER or (
-                stat.S_ISDIR(walked.stat.st_mode) and not walked.opaque
-            )
+            if entry.type is not ChangeType.FOLDER:
+                return True
+            # A folder that is not opaque must still show the files that the container's image has in it.
+            return stat.S_ISDIR(walked.stat.st_mode) and not walked.opaque
 
         failed_start_ns = self._read_mark(_START_MARK)
         if failed_start_ns:
@@ -256,8 +264,11 @@ class RestoredChanges:
             _refuse([f"{path}: a restore that failed has changed it" for path in leftovers])
 
     def _is_used(self) -> bool:
+        """Return whether a job has run in this container: a restored one, or the one that was taken."""
         identity = root_identity(self._root)
-        return bool(self._read_mark(_JOB_RAN_MARK) or (identity and identity == self._summary.origin))
+        if self._read_mark(_JOB_RAN_MARK):
+            return True
+        return bool(identity) and identity == self._summary.origin
 
     def _changed_later(
         self, entries: Mapping[str, ChangeEntry], existing: Mapping[str, WalkedEntry]
@@ -312,9 +323,13 @@ class RestoredChanges:
 
 
 def _marked_folder(areas: WritableAreas) -> str | None:
+    """Choose the folder for our extended attributes. It should last exactly as long as the container."""
+    if "/" in areas.carried:
+        return "/"
     # A pod's /dev/shm outlives its containers; /dev does not.
-    own = ["/"] if "/" in areas.carried else ["/dev"] if areas.own_dev else areas.carried
-    return next(iter(own), None)
+    if areas.own_dev:
+        return "/dev"
+    return areas.carried[0] if areas.carried else None
 
 
 def mark_used(root: ContainerRoot, areas: WritableAreas | None = None) -> None:

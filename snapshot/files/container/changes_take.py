@@ -60,6 +60,7 @@ _SLOW_BYTES = 64 << 20
 much takes about as long as criu needs for a small job.
 """
 _MAX_LISTED = 20
+_MAX_SHOWN_COMPONENTS = 8
 _LOST_ATTRIBUTES = ("user.", "system.posix_acl", "security.capability")
 _FIX = "keep these files on a volume or in the image, or delete them"
 
@@ -75,13 +76,18 @@ class ChangesNotCarriedError(CwError):
 
 
 class _ReadScope(Enum):
+    """Which files a scan reads, besides listing them."""
+
     NOTHING = auto()
     RELIABLE = auto()
+    """Those whose ctime would show a later change."""
     ALL = auto()
 
 
 @dataclass(slots=True)
 class _EntryCopy:
+    """What a scan has found at one path."""
+
     entry: ChangeEntry
     stat: os.stat_result
     content: FileContents | None = None
@@ -101,6 +107,7 @@ class _PrefetchedFolder:
     copies: dict[str, _EntryCopy] = field(default_factory=dict)
     ctimes: dict[bytes, int] = field(default_factory=dict)
     below: list[tuple[str, bool]] = field(default_factory=list)
+    """The path of each subfolder, and whether it is opaque."""
     cost: int = 0
 
 
@@ -120,20 +127,24 @@ class _ChangeScan:
     mapped: Collection[int] = ()
     """The inodes of the files that the job has mapped shared and writable."""
     earlier: Mapping[str, _EntryCopy] = field(default_factory=dict)
+    """The copies that the scan before the pause made, by path."""
     copies: dict[str, _EntryCopy] = field(default_factory=dict)
     folders: Mapping[str, _PrefetchedFolder] = field(default_factory=dict)
     """The folders that the scan before the pause read completely, by path. The scan in the pause reuses those
     whose ctimes have not changed.
     """
     linked: dict[tuple[int, int], _EntryCopy] = field(default_factory=dict)
+    """For each file with several hard links, the copy of its first name, by device and inode."""
     devices: list[str] = field(default_factory=list)
     read_in_pause: dict[str, int] = field(default_factory=dict)
     """Maps the path of each of the container's files that must be read in the pause to its size in bytes.
     These are the files that could change without a new ctime, so an earlier copy can't be trusted.
     """
     spent: int = 0
+    """The bytes counted so far toward `most_bytes`."""
     names: int = 0
     at: str = "/"
+    """The path that is being scanned, for messages."""
 
     def run(self, root: ContainerRoot, areas: WritableAreas) -> None:
         try:
@@ -162,14 +173,18 @@ class _ChangeScan:
             for path in reliable
             if self.copies[path].entry.type in FOLDERS
         }
+        # A device has no copy, so reusing its folder would lose the warning about it.
         for path in self.devices:
             folders.pop(path.rpartition("/")[0], None)
         for path, copy in self.copies.items():
-            (parent, _, name), kind = path.rpartition("/"), copy.entry.type
+            parent, _, name = path.rpartition("/")
+            kind = copy.entry.type
             has_other_names = stat.S_ISREG(copy.stat.st_mode) and copy.stat.st_nlink > 1
-            if has_other_names or path not in reliable or path in self.read_in_pause:
+            may_change_unnoticed = path not in reliable or path in self.read_in_pause
+            if has_other_names or may_change_unnoticed:
                 folders.pop(parent, None)
-            elif folder := folders.get(parent):
+            elif parent in folders:
+                folder = folders[parent]
                 folder.copies[path] = copy
                 folder.cost += len(path) + copy.cost
                 if kind is not ChangeType.DELETED:
@@ -210,6 +225,7 @@ class _ChangeScan:
         return folder.below
 
     def _charge(self, count: int) -> None:
+        """Count bytes toward the size limit. Raises if that is exceeded, or if the scan was cancelled."""
         self.spent += count
         if self.cancelled.is_set():
             raise PauseSpentError(path=self.at)
@@ -219,15 +235,17 @@ class _ChangeScan:
             raise ChangesNotCarriedError(why=f"more than {self.most_bytes >> 20} MiB, most in {largest}")
 
     def _unchanged(self, walked: WalkedEntry) -> _EntryCopy | None:
+        """Return the copy of a file from before the pause, if it is still valid."""
         copy = self.earlier.get(walked.path)
         file_stat = walked.stat
-        if copy is None or copy.content is None or _version(copy.stat) != _version(file_stat):
+        if copy is None or copy.content is None:
             return None
-        if (
-            file_stat.st_nlink > 1
-            and self.linked.setdefault((file_stat.st_dev, file_stat.st_ino), copy) is not copy
-        ):
+        if _version(copy.stat) != _version(file_stat):
             return None
+        if file_stat.st_nlink > 1:
+            first_link = self.linked.setdefault((file_stat.st_dev, file_stat.st_ino), copy)
+            if first_link is not copy:  # this name is stored as a hard link to the first
+                return None
         self._charge(len(walked.path) + copy.cost)
         return copy
 
@@ -237,10 +255,8 @@ class _ChangeScan:
         if walked.deleted:
             return _EntryCopy(ChangeEntry(walked.path, ChangeType.DELETED), file_stat)
         if stat.S_ISDIR(file_stat.st_mode):
-            return _EntryCopy(
-                _entry(walked.path, ChangeType.OPAQUE if walked.opaque else ChangeType.FOLDER, file_stat),
-                file_stat,
-            )
+            kind = ChangeType.OPAQUE if walked.opaque else ChangeType.FOLDER
+            return _EntryCopy(_entry(walked.path, kind, file_stat), file_stat)
         first_link = self.linked.get((file_stat.st_dev, file_stat.st_ino))
         if first_link:
             return _EntryCopy(
@@ -258,15 +274,12 @@ class _ChangeScan:
         file_stat = os.fstat(fd)
         match stat.S_IFMT(file_stat.st_mode):
             case stat.S_IFREG:
-                return self._copy_file(
-                    path, fd, file_stat, reliable=not in_memory and self._ctime_is_reliable(file_stat)
-                )
+                reliable = not in_memory and self._ctime_is_reliable(file_stat)
+                return self._copy_file(path, fd, file_stat, reliable=reliable)
             case stat.S_IFLNK:
                 self._charge(file_stat.st_size)
-                return _EntryCopy(
-                    replace(_entry(path, ChangeType.SYMLINK, file_stat), target=os.readlink("", dir_fd=fd)),
-                    file_stat,
-                )
+                entry = _entry(path, ChangeType.SYMLINK, file_stat)
+                return _EntryCopy(replace(entry, target=os.readlink("", dir_fd=fd)), file_stat)
             case stat.S_IFIFO:
                 return _EntryCopy(_entry(path, ChangeType.FIFO, file_stat), file_stat)
             case stat.S_IFCHR | stat.S_IFBLK:
@@ -288,12 +301,14 @@ class _ChangeScan:
         file = Path(f"/proc/self/fd/{fd}")
         spent_before = self.spent
         copy = _EntryCopy(_entry(path, ChangeType.FILE, file_stat), file_stat, loss=_loss(file, file_stat))
-        if self.reads is _ReadScope.ALL or (reliable and self.reads is _ReadScope.RELIABLE):
+        should_read = self.reads is _ReadScope.ALL or (reliable and self.reads is _ReadScope.RELIABLE)
+        if should_read:
             copy.content = FileContents.read(file, file_stat.st_size, spend=self._charge)
             if _version(os.fstat(fd)) != _version(file_stat):
                 copy.loss = "a process outside the job changed the file while the take copied it"
         else:
-            self._charge(min(file_stat.st_size, 512 * file_stat.st_blocks))
+            allocated_bytes = 512 * file_stat.st_blocks  # holes are not stored
+            self._charge(min(file_stat.st_size, allocated_bytes))
         copy.cost = self.spent - spent_before
         if not reliable:
             self.read_in_pause[path] = copy.cost
@@ -317,21 +332,16 @@ def _version(file_stat: os.stat_result) -> tuple[int, int, int]:
 
 
 def _entry(path: str, kind: ChangeType, file_stat: os.stat_result) -> ChangeEntry:
-    mode = stat.S_IMODE(file_stat.st_mode) & ~(0 if stat.S_ISDIR(file_stat.st_mode) else SET_ID)
-    return ChangeEntry(
-        path,
-        kind,
-        mode,
-        file_stat.st_uid,
-        file_stat.st_gid,
-        file_stat.st_mtime_ns,
-        file_stat.st_size * (kind is ChangeType.FILE),
-    )
+    mode = stat.S_IMODE(file_stat.st_mode)
+    if not stat.S_ISDIR(file_stat.st_mode):  # a restore accepts these bits only on folders
+        mode &= ~SET_ID
+    size = file_stat.st_size if kind is ChangeType.FILE else 0
+    return ChangeEntry(path, kind, mode, file_stat.st_uid, file_stat.st_gid, file_stat.st_mtime_ns, size)
 
 
 def _loss(file: Path, file_stat: os.stat_result) -> str:
     lost = ["its setuid or setgid bit"] if file_stat.st_mode & SET_ID else []
-    with suppress(OSError):  # not every file system has them
+    with suppress(OSError):  # not every file system has extended attributes
         lost += (name for name in os.listxattr(file) if name.startswith(_LOST_ATTRIBUTES))
     return f"it loses {', '.join(lost[:3])}" if lost else ""
 
@@ -340,12 +350,22 @@ def _largest_folder(weights: Mapping[str, int]) -> str:
     """Return the deepest folder or file that accounts for more than half of `weights` (bytes or counts, by
     path), so that a message can name it.
     """
-    left = sum(weights.values())
-    half = sum(weights.values()) / 2
-    # Any such folder contains the median.
-    path = next((path for path in sorted(weights) if (left := left - weights[path]) <= half), "")
-    path = "/".join(path.split("/")[:8])
-    while path and sum(w for other, w in weights.items() if f"{other}/".startswith(f"{path}/")) <= half:
+
+    def weight_within(folder: str) -> int:
+        return sum(weight for other, weight in weights.items() if f"{other}/".startswith(f"{folder}/"))
+
+    # Any such folder contains the weighted median of the sorted paths, so start there and go up.
+    remaining = sum(weights.values())
+    half = remaining / 2
+    median = ""
+    for candidate in sorted(weights):
+        remaining -= weights[candidate]
+        if remaining <= half:
+            median = candidate
+            break
+
+    path = "/".join(median.split("/")[:_MAX_SHOWN_COMPONENTS])
+    while path and weight_within(path) <= half:
         path = path.rpartition("/")[0]
     return path or "/"
 
@@ -388,8 +408,9 @@ class TakenChanges:
             Finding("container-files-left", Severity.WARNING, what, point, fix)
             for point in self._areas.left_out
         ]
+        scan = self._survey
         try:
-            self._run(scan := self._survey)
+            self._run(scan)
         except ChangesNotCarriedError as error:
             what = "the snapshot can't store the files that the container has written"
             return [
@@ -419,8 +440,11 @@ class TakenChanges:
         for path in mapped:
             with suppress(OSError):
                 inodes.add(stat_path(path, self._root).st_ino)
-        self._run(early := self._new_scan(_ReadScope.RELIABLE, inodes))
-        self._pause_scan.earlier, self._pause_scan.folders = early.copies, early.stable_folders()
+        early_scan = self._new_scan(_ReadScope.RELIABLE, inodes)
+        self._run(early_scan)
+        stable_folders = early_scan.stable_folders()
+        self._pause_scan.earlier = early_scan.copies
+        self._pause_scan.folders = stable_folders
 
     def start_final_scan(self) -> Future[None]:
         """Start, in a thread, the last scan of the files that the container has written, and return at once.
@@ -459,9 +483,10 @@ class TakenChanges:
             del self._pause_scan.copies[path]
         self._pause_scan.earlier = {}
         self._pause_scan.folders = {}
+        # A hard link must follow its target, and a folder's contents must follow the folder.
         copies = sorted(
             self._pause_scan.copies.values(),
-            key=lambda c: (c.entry.type is ChangeType.HARDLINK, c.entry.path),
+            key=lambda copy: (copy.entry.type is ChangeType.HARDLINK, copy.entry.path),
         )
         streams = changes_format.encode((copy.entry, copy.content) for copy in copies)
         self._data_bytes = streams[DATA].size if DATA in streams else 0

@@ -63,7 +63,10 @@ def root_identity(root: ContainerRoot) -> str:
     possible.
     """
     with open_path("/", root) as top:
-        return f"{top.stat.st_ino}:{made}" if root.upper and (made := birth_time(top)) else ""
+        if not root.upper:
+            return ""
+        created = birth_time(top)
+        return f"{top.stat.st_ino}:{created}" if created else ""
 
 
 def walk(
@@ -81,16 +84,18 @@ def walk(
         pending = [(area.rstrip("/"), False)]
         while pending:
             path, opaque = pending.pop()
+            relative = path[len(area) :]
             try:
-                subfolders = known(path, mount_fd, path[len(area) :].lstrip("/"))
+                subfolders = known(path, mount_fd, relative.lstrip("/"))
                 if subfolders is not None:
                     pending += subfolders
                     continue
+                # The upper layer has just the changed names. In an opaque folder, and on a mount that is no
+                # overlay, every name counts as changed.
+                layer_fd = mount_fd if upper_fd is None or opaque else upper_fd
                 with (
-                    opened_beneath(mount_fd, path[len(area) :]) as folder_fd,
-                    opened_beneath(
-                        mount_fd if upper_fd is None or opaque else upper_fd, path[len(area) :]
-                    ) as listing_fd,
+                    opened_beneath(mount_fd, relative) as folder_fd,
+                    opened_beneath(layer_fd, relative) as listing_fd,
                 ):
                     for walked in _list(path, folder_fd, listing_fd, areas):
                         if not stat.S_ISDIR(walked.stat.st_mode) or walked.deleted:
@@ -107,6 +112,7 @@ def walk(
 
 
 def _list(parent: str, folder_fd: int, listing_fd: int, areas: WritableAreas) -> Iterator[WalkedEntry]:
+    """Yield each name in the folder `listing_fd`, as the container sees it in `folder_fd`."""
     with os.scandir(listing_fd) as entries:
         for entry in entries:
             name = entry.name
@@ -116,6 +122,7 @@ def _list(parent: str, folder_fd: int, listing_fd: int, areas: WritableAreas) ->
             try:
                 yield WalkedEntry(path, os.lstat(name, dir_fd=folder_fd), folder_fd, name)
             except FileNotFoundError:
+                # A name in the upper layer that the container does not see is a whiteout.
                 with suppress(FileNotFoundError):
                     yield WalkedEntry(path, os.lstat(name, dir_fd=listing_fd), folder_fd, name, deleted=True)
 

@@ -32,7 +32,7 @@ class ChangeWriter:
         """The paths that the restore has created in the container where nothing was before. A failed restore
         removes them again.
         """
-        self.found: set[str] = set()
+        self.existing_folders: set[str] = set()
         """The paths of the snapshot's folders that the new container had already, with the right owner and
         mode. A failed restore has nothing to undo for them.
         """
@@ -68,12 +68,16 @@ class ChangeWriter:
         """
         for path, entry in entries.items():
             with self._parent(path) as (parent_fd, name):
-                if not self._make_room(entry, parent_fd, name):
+                can_stay = self._make_room(entry, parent_fd, name)
+                if not can_stay:
                     self._make(entry, parent_fd, name, contents_fd)
                 elif entry.type is ChangeType.OPAQUE:
                     for child in self._children(path):
                         if child not in entries and child not in own:
                             self.remove(child)
+
+        # Folders get their attributes last, children first: writing into a folder changes its mtime, and its
+        # final mode may forbid that.
         for entry in reversed([entry for entry in entries.values() if entry.type in FOLDERS]):
             with self._parent(entry.path) as (parent_fd, name), opened_beneath(parent_fd, name) as fd:
                 _set_attributes(fd, entry)
@@ -94,11 +98,12 @@ class ChangeWriter:
         )
         if entry.type in FOLDERS and stat.S_ISDIR(existing.st_mode):
             if same_permissions:
-                self.found.add(entry.path)
+                self.existing_folders.add(entry.path)
             return True
         both_links = entry.type is ChangeType.SYMLINK and stat.S_ISLNK(existing.st_mode)
-        if both_links and same_permissions and os.readlink(name, dir_fd=parent_fd) == entry.target:
-            return True  # runtimes make some in every container
+        is_same_link = both_links and same_permissions and os.readlink(name, dir_fd=parent_fd) == entry.target
+        if is_same_link:  # runtimes create some links in every container
+            return True
         self.remove(entry.path)
         return False
 
@@ -115,7 +120,11 @@ class ChangeWriter:
                 finally:
                     os.close(fd)
             case ChangeType.HARDLINK:
-                with self._parent(entry.target) as first, opened_beneath(*first, os.O_PATH) as fd:
+                # Link through a checked descriptor, since the container could swap the target's name.
+                with (
+                    self._parent(entry.target) as (target_parent_fd, target_name),
+                    opened_beneath(target_parent_fd, target_name, os.O_PATH) as fd,
+                ):
                     _require_same_file(os.fstat(fd).st_ino == self.inodes[entry.target])
                     os.link(f"/proc/self/fd/{fd}", name, dst_dir_fd=parent_fd, follow_symlinks=True)
                 self.inodes[entry.path] = self.inodes[entry.target]
@@ -162,7 +171,7 @@ def _fill(fd: int, entry: ChangeEntry, contents_fd: int) -> None:
     for offset, stored_offset, length in entry.extents:
         os.lseek(fd, offset, os.SEEK_SET)
         copied = 0
-        while copied < length:  # the list was checked against the size of `data`
+        while copied < length:  # `decode` has checked that the contents are long enough
             copied += os.sendfile(fd, contents_fd, stored_offset + copied, length - copied)
 
 

@@ -35,12 +35,12 @@ def written_by_hooks(entries: Mapping[str, ChangeEntry], held: Collection[str]) 
         for path, entry in entries.items()
         if path not in hook_paths and injected_files.is_linker_input(path)
     ]
-    # A job that has run ldconfig itself needs the result, or its programs won't find their libraries.
-    hook_paths |= {
-        path
-        for path in filter(injected_files.is_linker_cache, entries)
-        if any(abs(entries[path].mtime_ns - time) < _HOOKS_NS for time in hook_times)
-        and all(entries[path].mtime_ns < time for time in job_input_times)
-    }
+    # A job that has run ldconfig itself needs the result, or its programs won't find their libraries. So a
+    # cache counts as the hooks' only if it is older than all that the job wrote for ldconfig to read.
+    for path in filter(injected_files.is_linker_cache, entries):
+        cache_time = entries[path].mtime_ns
+        written_with_hooks = any(abs(cache_time - time) < _HOOKS_NS for time in hook_times)
+        if written_with_hooks and all(cache_time < time for time in job_input_times):
+            hook_paths.add(path)
     needed = {*held, *(entry.target for entry in entries.values() if entry.type is ChangeType.HARDLINK)}
     return {path for path in hook_paths if path not in needed or injected_files.is_hook_folder(path)}

@@ -63,8 +63,22 @@ def _own_libraries(records: Iterable[FileRecord]) -> list[tuple[FileRecord, str,
     """Return the records of those of the job's files that are our NCCL and RDMA libraries, each with its
     folder and file name.
     """
-    split = ((record, *os.path.split(record.path)) for record in records if not record.writable)
-    return [(record, folder, name) for record, folder, name in split if name in STORED_LIBRARIES]
+    libraries = []
+    for record in records:
+        folder, name = os.path.split(record.path)
+        if not record.writable and name in STORED_LIBRARIES:
+            libraries.append((record, folder, name))
+    return libraries
+
+
+def _are_valid_sizes(sizes: Mapping[Any, Any]) -> bool:
+    """Return whether a stored build lists only libraries of ours, within the size limit."""
+    for file, size in sizes.items():
+        if file not in STORED_LIBRARIES:
+            return False
+        if type(size) is not int or size <= 0:
+            return False
+    return 0 < sum(sizes.values()) <= MAX_BUILD_BYTES
 
 
 def stored_builds(metadata: Mapping[str, Any]) -> list[StoredBuild]:
@@ -74,20 +88,15 @@ def stored_builds(metadata: Mapping[str, Any]) -> list[StoredBuild]:
 
     def parse(entry: object) -> StoredBuild:
         match entry:
-            case {"folder": str(folder), "name": str(name), "sizes": dict(sizes)} if (
-                re.fullmatch(NAME, name)
-                and sizes
-                and all(
-                    file in STORED_LIBRARIES and type(size) is int and size > 0
-                    for file, size in sizes.items()
-                )
-                and sum(sizes.values()) <= MAX_BUILD_BYTES
-            ):
-                return StoredBuild(folder, name, sizes)
+            case {"folder": str(folder), "name": str(name), "sizes": dict(sizes)}:
+                if re.fullmatch(NAME, name) and _are_valid_sizes(sizes):
+                    return StoredBuild(folder, name, sizes)
         raise ChangesUnreadableError(why="the snapshot's list of cw-snapshot's libraries is malformed")
 
-    listed = metadata.get(KEY, [])
-    return [parse(one) for one in (listed if isinstance(listed, list) else [None])]
+    entries = metadata.get(KEY, [])
+    if not isinstance(entries, list):
+        entries = [None]  # refused like a malformed entry
+    return [parse(entry) for entry in entries]
 
 
 def take(
@@ -99,15 +108,19 @@ def take(
     builds = []
     streams = dict[str, FileContents]()
     folders = {folder for _, folder, _ in _own_libraries(records)}
-    for folder in sorted(f for f in folders if exists(f"{_standby_folder(f)}/cw-standby", root))[
-        :MAX_BUILDS_PER_OWNER
-    ]:
+    beside_standby = sorted(
+        folder for folder in folders if exists(f"{_standby_folder(folder)}/cw-standby", root)
+    )
+    for folder in beside_standby[:MAX_BUILDS_PER_OWNER]:
         files = as_its_user(root, partial(_read, folder, root))
         if files:
-            build = StoredBuild(folder, build_name(files), {name: len(data) for name, data in files.items()})
+            sizes = {name: len(content) for name, content in files.items()}
+            build = StoredBuild(folder, build_name(files), sizes)
             builds.append(asdict(build))
-            streams |= {build.stream(n): FileContents([(0, data)], len(data)) for n, data in files.items()}
-    return {KEY: builds} if builds else {}, streams
+            for name, content in files.items():
+                streams[build.stream(name)] = FileContents([(0, content)], len(content))
+    metadata = {KEY: builds} if builds else {}
+    return metadata, streams
 
 
 def _read(folder: str, root: ContainerRoot) -> dict[str, bytes]:
@@ -169,8 +182,10 @@ class RestoredStandbyLibraries:
         :raises ChangesUnreadableError, TooManyBuildsError: a build can't be added.
         """
         pid = self._root.pid
-        owner = container.owner if self._needed and (container := lookup.of_pid(pid)) else "nobody"
+        container = lookup.of_pid(pid) if self._needed else None
+        owner = container.owner if container else "nobody"
         for build, node_builds in self._needed.values():
+            # Without files, a claim succeeds only if the node has the build already.
             if not node_builds.claim(build.name, pid, owner):
                 files = {
                     name: _fetch(write_stored, build.stream(name), size) for name, size in build.sizes.items()
@@ -195,6 +210,7 @@ def _fetch(write_stored: WriteStoredFile, stream: str, size: int) -> bytes:
     """
     with os.fdopen(os.memfd_create("cw-library", os.MFD_CLOEXEC | os.MFD_ALLOW_SEALING), "rb") as file:
         os.ftruncate(file.fileno(), size)
+        # With this seal, a write beyond the declared size fails with EPERM.
         fcntl.fcntl(file, fcntl.F_ADD_SEALS, fcntl.F_SEAL_GROW)
         with suppress(PermissionError):
             write_stored(FileRecord(0, "/", os.O_RDONLY, 0, 0, 0, carried=stream), file.fileno())

@@ -52,11 +52,12 @@ class NameComparison(Enum):
 
 def to_metadata(folder: Path, root: Root) -> dict[str, list[FolderPosition]]:
     """Return the metadata about each folder that the job has begun to list, by criu's images in `folder`."""
-    positions = {
-        (absolute(entry.reg.name), entry.reg.pos)
-        for entry in images.load(folder / "files.img", "fdinfo", "file_entry")
-        if stat.S_ISDIR(entry.reg.mode) and entry.reg.pos and not entry.reg.flags & os.O_PATH
-    }
+    positions = set()
+    for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
+        is_readable_folder = stat.S_ISDIR(entry.reg.mode) and not entry.reg.flags & os.O_PATH
+        if is_readable_folder and entry.reg.pos:
+            positions.add((absolute(entry.reg.name), entry.reg.pos))
+
     records = []
     for path, position in sorted(positions):
         if path.startswith(KERNEL_FS_PREFIXES):
@@ -83,6 +84,7 @@ def compare(recorded: Sequence[str], existing: Sequence[str], now: Sequence[str]
     :param recorded: the names that followed at the take.
     :param existing: those of them that the folder still has.
     """
+    # `in` advances the iterator, so this checks that the names occur in the same order.
     rest = iter(now)
     if not all(name in rest for name in existing):
         return NameComparison.WRONG
@@ -97,7 +99,7 @@ def findings(metadata: Mapping[str, Any], root: Root, *, keep: bool) -> list[Fin
 
     :param keep: the user has chosen `--files keep`, so nothing is refused.
     """
-    return [finding for one in metadata.get(KEY, ()) for finding in _check(one, root, keep)]
+    return [finding for recorded in metadata.get(KEY, ()) for finding in _check(recorded, root, keep)]
 
 
 def _check(recorded: FolderPosition, root: Root, keep: bool) -> Iterator[Finding]:

@@ -56,28 +56,40 @@ def findings(folder: Path, forced: Collection[str]) -> list[Finding]:
     """
     warnings = []
     for row, evidence in _rows(folder):
-        refused = row.refusal
-        if refused and not (row.forcible and refused.code in forced):
+        if not row.refusal:
+            continue
+        is_overridden = row.forcible and row.refusal.code in forced
+        if not is_overridden:
             warnings.append(
-                replace(refused, code=NOT_RESTORABLE, severity=Severity.WARNING, evidence=evidence)
+                replace(row.refusal, code=NOT_RESTORABLE, severity=Severity.WARNING, evidence=evidence)
             )
     return warnings
 
 
 def _rows(folder: Path) -> Iterator[tuple[DescriptorType, str]]:
+    """Yield the type of each descriptor and mapping that can't be restored, and where the job has it."""
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     tasks = images.tasks(folder)
     memory_maps = images.memory_maps(folder)
-    pids = {0, *(number for task in tasks for number in (task.pgid, *task.threads))}
-    spaces = {
-        number
-        for pid in memory_maps
-        for field, number in images.ids(folder, pid).ListFields()
-        if field.name.endswith("_ns_id")
-    }
-    refused = {e.id: row for e in entries if (row := _row_of(e, pids, spaces)).refusal}
-    held = images.holders(folder) if refused else {}
-    yield from ((row, held.get(file, row.name)) for file, row in refused.items())
+
+    # A descriptor may send its signals (F_SETOWN) to nobody, or to a process group or thread of the job.
+    pids = {0}
+    for task in tasks:
+        pids.update((task.pgid, *task.threads))
+    namespace_ids = set[int]()
+    for pid in memory_maps:
+        id_fields = images.ids(folder, pid).ListFields()
+        namespace_ids.update(number for field, number in id_fields if field.name.endswith("_ns_id"))
+
+    refused_rows = {}
+    for entry in entries:
+        row = _row_of(entry, pids, namespace_ids)
+        if row.refusal:
+            refused_rows[entry.id] = row
+    holders = images.holders(folder) if refused_rows else {}
+    for file_id, row in refused_rows.items():
+        yield row, holders.get(file_id, row.name)
+
     memfds = {entry.id for entry in entries if entry.HasField("memfd")}
     for pid, mm in memory_maps.items():
         if mm.exe_file_id in memfds:
@@ -89,6 +101,7 @@ def _rows(folder: Path) -> Iterator[tuple[DescriptorType, str]]:
 
 
 def _row_of(entry: Any, pids: Collection[int], namespace_ids: Collection[int]) -> DescriptorType:
+    # An entry has exactly one nested message, and that field's name tells its type.
     fields = {field.name: message for field, message in entry.ListFields() if field.message_type}
     if len(fields) != 1:
         return table.UNKNOWN
@@ -97,6 +110,7 @@ def _row_of(entry: Any, pids: Collection[int], namespace_ids: Collection[int]) -
         return table.OTHER_OWNER
     if name == "nsf" and file.ns_id not in namespace_ids:
         return table.OTHER_NAMESPACE
-    if name == "reg" and stat.S_ISREG(file.mode) and absolute(file.name).startswith("/dev/mqueue/"):
+    is_regular_file = name == "reg" and stat.S_ISREG(file.mode)
+    if is_regular_file and absolute(file.name).startswith("/dev/mqueue/"):
         return table.QUEUE
     return ROWS.get(name, table.UNKNOWN)

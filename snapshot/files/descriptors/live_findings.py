@@ -116,9 +116,15 @@ class _Classifier:
         recognized by its parent.
         """
         match = _PIDFD.search(fdinfo)
-        if not match or (pid := int(match[2])) < 0:
+        if not match:
             return False
-        if int(match[1], 8) & _PIDFD_THREAD or not pid:
+        pid = int(match[2])
+        if pid < 0:
+            return False
+        flags = int(match[1], 8)
+        if flags & _PIDFD_THREAD:
+            return True
+        if pid == 0:  # the process is not visible in our pid namespace
             return True
         inside = not self._pids.isdisjoint({pid, *procfs.ancestors(pid)})
         return not inside and (procfs.PROC / str(pid)).exists()

@@ -35,6 +35,9 @@ KINDS = {1: "POSIX", 2: "flock", 4: "OFD", 8: "lease"}
 _LINE = re.compile(r"(FLOCK|POSIX|OFDLCK|LEASE) +\w+ +(READ|WRITE) +\S+ +\w+:\w+:(\d+) (\d+) (\w+)")
 """Matches a lock's line in /proc/locks and in fdinfo (proc_locks(5))."""
 _CONFLICTS = {"flock": ("FLOCK",), "POSIX": ("POSIX", "OFDLCK"), "OFD": ("POSIX", "OFDLCK")}
+"""For each kind of lock, the kinds in /proc that can conflict with it."""
+_READ_ONLY_FLAGS = re.compile(r"^flags:\s*\d*[04]$", re.MULTILINE)
+"""Matches the octal open flags in fdinfo if their two lowest bits are O_RDONLY."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,15 +55,19 @@ class JobFileLock:
         """Return whether another process's descriptor, given by the text of its /proc/PID/fdinfo file, would
         keep the job from getting this lock back.
         """
-        if self.kind == "lease":  # any open file does; for a read lease, one that can write
-            return self.write or not re.search(r"^flags:\s*\d*[04]$", fdinfo, re.MULTILINE)
-        return any(
-            kind in _CONFLICTS[self.kind]
-            and (self.write or access == "WRITE")
-            and (last == "EOF" or int(last) >= self.start)
-            and (not self.length or int(first) < self.start + self.length)
-            for kind, access, _, first, last in _LINE.findall(fdinfo)
-        )
+        if self.kind == "lease":
+            # Any open descriptor prevents a write lease. Only one that can write prevents a read lease.
+            return self.write or not _READ_ONLY_FLAGS.search(fdinfo)
+        for kind, access, _inode, first, last in _LINE.findall(fdinfo):
+            if kind not in _CONFLICTS[self.kind]:
+                continue
+            if not self.write and access != "WRITE":  # read locks can be shared
+                continue
+            reaches_our_start = last == "EOF" or int(last) >= self.start
+            starts_before_our_end = not self.length or int(first) < self.start + self.length
+            if reaches_our_start and starts_before_our_end:
+                return True
+        return False
 
 
 def from_images(folder: Path) -> list[JobFileLock]:
@@ -70,14 +77,23 @@ def from_images(folder: Path) -> list[JobFileLock]:
         return []
     deleted = images.remapped(folder)
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    names = {e.id: e.reg.name for e in entries if e.HasField("reg") and not (e.id in deleted or e.reg.ext)}
-    files = {(p, e.fd): e.id for p in {lock.pid for lock in locks} for e in images.descriptors(folder, p)}
-    found = (
-        JobFileLock(absolute(name), KINDS[lock.flag], lock.type == fcntl.F_WRLCK, lock.start, lock.len)
-        for lock in locks
-        if (name := names.get(files.get((lock.pid, lock.fd)))) and lock.flag in KINDS
-    )
-    return list(dict.fromkeys(found))
+    names_by_id = {}
+    for entry in entries:
+        is_opened_by_name = entry.HasField("reg") and entry.id not in deleted and not entry.reg.ext
+        if is_opened_by_name:
+            names_by_id[entry.id] = entry.reg.name
+    file_ids = {}
+    for pid in {lock.pid for lock in locks}:
+        for descriptor in images.descriptors(folder, pid):
+            file_ids[pid, descriptor.fd] = descriptor.id
+
+    job_locks = []
+    for lock in locks:
+        name = names_by_id.get(file_ids.get((lock.pid, lock.fd)))
+        if name and lock.flag in KINDS:
+            is_write = lock.type == fcntl.F_WRLCK
+            job_locks.append(JobFileLock(absolute(name), KINDS[lock.flag], is_write, lock.start, lock.len))
+    return list(dict.fromkeys(job_locks))
 
 
 def findings(locks: Iterable[JobFileLock], root: Root) -> Iterator[Finding]:
@@ -106,13 +122,19 @@ def lease_findings(records: Iterable[FileRecord], root: Root) -> Iterator[Findin
     would wait up to 45 s, and signal the lease's holder.
     """
     lines = _LINE.findall((procfs.PROC / "locks").read_text())
-    inodes = {int(inode) for kind, _, inode, _, _ in lines if kind == "LEASE"}
-    for record in primary_records(records) if inodes else ():
+    leased_inodes = {int(inode) for kind, _, inode, _, _ in lines if kind == "LEASE"}
+    if not leased_inodes:
+        return
+    for record in primary_records(records):
         with suppress(OSError):
-            file = stat_path(record.path, root)
-            for holder in holders.of_file(record.path, file) if file.st_ino in inodes else ():
-                held = {line[:2] for line in _LINE.findall(procfs.fdinfo(holder.pid, holder.fd))}
-                if ("LEASE", "WRITE") in held or (("LEASE", "READ") in held and record.writable):
+            file_stat = stat_path(record.path, root)
+            if file_stat.st_ino not in leased_inodes:
+                continue
+            for holder in holders.of_file(record.path, file_stat):
+                holder_locks = _LINE.findall(procfs.fdinfo(holder.pid, holder.fd))
+                leases = {access for kind, access, *_ in holder_locks if kind == "LEASE"}
+                open_breaks_lease = "WRITE" in leases or ("READ" in leases and record.writable)
+                if open_breaks_lease:
                     yield _refusal(
                         "another process has a lease on a file of the job", record.path, f"by {holder}"
                     )
@@ -141,10 +163,13 @@ def _is_taken(lock: JobFileLock, file: PathHandle) -> bool:
                 fcntl.flock(fd, (fcntl.LOCK_EX if lock.write else fcntl.LOCK_SH) | fcntl.LOCK_NB)
                 return False
             except OSError as error:
-                if error.errno != errno.EBADF:  # NFS, where it is a POSIX lock of the whole file (flock(2))
+                # EBADF comes from NFS. There a flock is a POSIX lock of the whole file (flock(2)), which the
+                # test below finds.
+                if error.errno != errno.EBADF:
                     raise
-        asked = FLOCK.pack(kind, os.SEEK_SET, lock.start, lock.length, 0)
-        return bool(FLOCK.unpack(fcntl.fcntl(fd, fcntl.F_OFD_GETLK, asked))[0] != fcntl.F_UNLCK)
+        query = FLOCK.pack(kind, os.SEEK_SET, lock.start, lock.length, 0)
+        conflicting_kind, *_ = FLOCK.unpack(fcntl.fcntl(fd, fcntl.F_OFD_GETLK, query))
+        return bool(conflicting_kind != fcntl.F_UNLCK)
     except BlockingIOError:
         return True
     finally:

@@ -21,6 +21,7 @@ _ESTABLISHED = 1
 _EXTERNAL = 1
 """criu's flag for a unix socket outside the job (USK_EXTERN, criu/sk-unix.c)."""
 _HUGE_SHIFT = 26
+"""MAP_HUGE_SHIFT of mmap(2): a mapping's flags have log2 of its huge page size from this bit on."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,8 +85,11 @@ def from_images(folder: Path) -> NodeNeeds:
     needs.deleted_in.extend(
         sorted({str(Path(path).parent) for path in deleted_paths if not path.startswith(KERNEL_FS_PREFIXES)})
     )
-    for file in deleted_ids | {entry.tty.regf_id or entry.id for entry in entries if entry.HasField("tty")}:
-        regs.pop(file, None)  # criu creates those itself
+
+    # criu creates deleted files and terminals itself, so the node need not have them.
+    terminal_ids = {entry.tty.regf_id or entry.id for entry in entries if entry.HasField("tty")}
+    for file_id in deleted_ids | terminal_ids:
+        regs.pop(file_id, None)
     needs.special_files.extend(_special_files(regs.values()))
     file_id_by_pipe = {
         entry.fifo.pipe_id: entry.fifo.regf_id or entry.id for entry in entries if entry.HasField("fifo")
@@ -114,8 +118,10 @@ def _huge_bytes(folder: Path) -> Counter[int]:
     """
     total = Counter[int]()
     counted_by_file = Counter[int]()
-    for pid in (task.ns_pid for task in images.tasks(folder) if images.has_memory(folder, task.ns_pid)):
-        for vma in images.vmas(folder, pid):
+    for task in images.tasks(folder):
+        if not images.has_memory(folder, task.ns_pid):
+            continue
+        for vma in images.vmas(folder, task.ns_pid):
             if vma.hugetlb and not vma.flags & images.MAP_NORESERVE:
                 size = vma.end - vma.start
                 if not vma.flags & images.MAP_PRIVATE:
@@ -126,6 +132,7 @@ def _huge_bytes(folder: Path) -> Counter[int]:
 
 
 def _add_sockets(needs: NodeNeeds, entries: Sequence[Any]) -> None:
+    """Add what the IP sockets (`isk`), packet sockets (`psk`) and unix sockets (`usk`) in files.img need."""
     interfaces = set()
     for entry in entries:
         if entry.HasField("isk"):
@@ -133,7 +140,8 @@ def _add_sockets(needs: NodeNeeds, entries: Sequence[Any]) -> None:
             interfaces |= {isk.ifname, isk.opts.so_bound_dev}
             kind = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}.get(isk.proto)
             on_all_addresses = isk.family == socket.AF_INET6 and not (isk.v6only or any(isk.src_addr))
-            if kind and isk.src_port and on_all_addresses:
+            has_port = kind and isk.src_port
+            if has_port and on_all_addresses:
                 needs.dual_stack.append(f"{kind}:{isk.src_port}")
         elif entry.HasField("psk") and entry.psk.ifindex:
             interfaces.add(f"#{entry.psk.ifindex}")

@@ -25,8 +25,9 @@ def findings(needs: NodeNeeds, root: Root) -> Iterator[Finding]:
     """Yield a refusal for each thing that the tree's descriptors need and this node lacks, such as a device
     or huge pages, except for file locks (see :mod:`.locks`). Call it in the job's network namespace.
     """
-    for path, mode in ((one["path"], one["mode"]) for one in needs.special_files):
-        why = _difference(path, mode, root)
+    for special_file in needs.special_files:
+        path = special_file["path"]
+        why = _difference(path, special_file["mode"], root)
         if why:
             what = "a device or symbolic link that the job has open is missing or has changed"
             yield refusal("special-file", what, f"{path}: {why}", f"put it back, {_ELSEWHERE}")
@@ -44,11 +45,14 @@ def findings(needs: NodeNeeds, root: Root) -> Iterator[Finding]:
     for name in needs.abstract_names:
         yield from _check_abstract_name(name)
     if needs.interfaces:
-        here = {text for index, name in socket.if_nameindex() for text in (name, f"#{index}")}
-        for interface in sorted(set(needs.interfaces) - here):
+        node_interfaces = set[str]()
+        for index, name in socket.if_nameindex():
+            node_interfaces.update((name, f"#{index}"))
+        for interface in sorted(set(needs.interfaces) - node_interfaces):
             what = "a socket of the job is bound to a network interface that is not here"
             yield refusal("no-such-interface", what, interface, f"add the interface, {_ELSEWHERE}")
-    for kind, _, port in (one.partition(":") for one in needs.dual_stack):
+    for kind_and_port in needs.dual_stack:
+        kind, _, port = kind_and_port.partition(":")
         yield from bound_ports.findings([{"kind": kind, "state": "listening", "local": f"0.0.0.0:{port}"}])
     for huge_pages in needs.huge_pages:
         yield from _check_huge_pages(huge_pages["exponent"], huge_pages["bytes"])
@@ -59,8 +63,9 @@ def _difference(path: str, mode: int, root: Root) -> str:
     st_mode was `mode`; "" if it doesn't. Like criu, it compares only type and permissions (criu/files-reg.c,
     open_path).
     """
+    stat_at = lstat_path if stat.S_ISLNK(mode) else stat_path
     try:
-        current_mode = (lstat_path if stat.S_ISLNK(mode) else stat_path)(path, root).st_mode
+        current_mode = stat_at(path, root).st_mode
     except OSError as error:
         return str(error.strerror)
     return (
@@ -91,16 +96,19 @@ def _check_abstract_name(type_and_name: str) -> Iterator[Finding]:
             probe.bind(name)
     except OSError as error:
         if error.errno == errno.EADDRINUSE:
+            # The last two of the eight columns in /proc/net/unix are the inode and the name, with "@" for
+            # NUL.
             text = name.replace(b"\0", b"@")
             rows = (
                 line.split(maxsplit=7)
                 for line in (procfs.PROC / "thread-self/net/unix").read_bytes().split(b"\n")
             )
             sockets = {f"socket:[{int(row[6])}]" for row in rows if row[7:] == [text]}
+            holder = holders.describe_first(holders.find(lambda target: target in sockets))
             yield refusal(
                 "socket-name-in-use",
                 "the abstract name of a unix socket of the job is in use here",
-                f"{os.fsdecode(text)}, {holders.describe_first(holders.find(sockets.__contains__))}",
+                f"{os.fsdecode(text)}, {holder}",
                 f"kill the process that holds the name, {_ELSEWHERE}",
             )
 
@@ -117,7 +125,9 @@ def _check_huge_pages(exponent: int, size: int) -> Iterator[Finding]:
             counter: int((pool / f"{counter}_hugepages").read_text())
             for counter in ("free", "resv", "surplus", "nr_overcommit")
         }
-        free = count["free"] - count["resv"] + max(0, count["nr_overcommit"] - count["surplus"])
+        unreserved = count["free"] - count["resv"]
+        allocatable = max(0, count["nr_overcommit"] - count["surplus"])
+        free = unreserved + allocatable
     if free < size // page_bytes:
         yield refusal(
             "huge-pages",

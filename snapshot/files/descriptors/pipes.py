@@ -31,34 +31,46 @@ def findings(facts: Sequence[ProcessInfo], stdio_of: Collection[int]) -> Iterato
     :param stdio_of: the pids whose stdin, stdout and stderr are exempt, because a restore gives them new
         ones.
     """
-    ends: dict[str, int] = {}
-    first: dict[str, tuple[ProcessInfo, int]] = {}
-    for one in facts:
-        for d in (d for d in one.descriptors if d.target.startswith(("pipe:[", "/"))):
+    # Both are keyed by the pipe's name in /proc.
+    job_ends: dict[str, int] = {}
+    first_holders: dict[str, tuple[ProcessInfo, int]] = {}
+    for process in facts:
+        for descriptor in process.descriptors:
+            name = descriptor.target
+            if not name.startswith(("pipe:[", "/")):
+                continue
+            link = f"/proc/{process.member.pid}/fd/{descriptor.fd}"
             with suppress(OSError):
-                if stat.S_ISFIFO(Path(link := f"/proc/{one.member.pid}/fd/{d.fd}").stat().st_mode):
-                    ends[d.target] = ends.get(d.target, 0) | _ends(link)
-                    first.setdefault(d.target, (one, d.fd))
+                if stat.S_ISFIFO(Path(link).stat().st_mode):
+                    job_ends[name] = job_ends.get(name, 0) | _ends(link)
+                    first_holders.setdefault(name, (process, descriptor.fd))
     for pid in stdio_of:
         for fd in range(3):
             with suppress(OSError):
-                first.pop(os.readlink(f"/proc/{pid}/fd/{fd}"), None)
-    halves = {
+                first_holders.pop(os.readlink(f"/proc/{pid}/fd/{fd}"), None)
+
+    # The job has only one end of these pipes, and somebody has the other.
+    suspects = {
         name
-        for name, (one, fd) in first.items()
-        if ends[name] != _BOTH_ENDS and _has_peer(one.member.pid, fd)
+        for name, (process, fd) in first_holders.items()
+        if job_ends[name] != _BOTH_ENDS and _has_peer(process.member.pid, fd)
     }
-    pids = {one.member.pid for one in facts}
-    for other in holders.find(halves.__contains__) if halves else ():
+    if not suspects:
+        return
+
+    job_pids = {process.member.pid for process in facts}
+    for peer in holders.find(lambda target: target in suspects):
         with suppress(OSError):
             # A child that was forked after we listed the job's processes belongs to it.
-            outside = pids.isdisjoint({other.pid, *procfs.ancestors(other.pid)})
-            if outside and _ends(f"/proc/{other.pid}/fd/{other.fd}") & ~ends[other.target]:
-                halves.discard(other.target)
-                one, fd = first[other.target]
-                found = _FIFO if other.target.startswith("/") else table.OUTSIDE_PIPE.refusal
-                assert found is not None
-                yield replace(found, evidence=f"{one.who} fd {fd} -> {other.target}, held by {other}")
+            if not job_pids.isdisjoint({peer.pid, *procfs.ancestors(peer.pid)}):
+                continue
+            has_other_end = _ends(f"/proc/{peer.pid}/fd/{peer.fd}") & ~job_ends[peer.target]
+            if has_other_end:
+                suspects.discard(peer.target)  # one finding for each pipe
+                process, fd = first_holders[peer.target]
+                finding = _FIFO if peer.target.startswith("/") else table.OUTSIDE_PIPE.refusal
+                assert finding is not None
+                yield replace(finding, evidence=f"{process.who} fd {fd} -> {peer.target}, held by {peer}")
 
 
 def _ends(link: str) -> int:
@@ -78,6 +90,7 @@ def _has_peer(pid: int, fd: int) -> bool:
         return False
     try:
         poll = select.poll()
+        # With no events asked for, poll(2) reports only POLLHUP and POLLERR: the other end is closed.
         poll.register(copy, 0)
         return not poll.poll(0)
     finally:

@@ -22,10 +22,10 @@ from cw_snapshot.snapshot.kernel.tree import TreeProcess
 _LINE = re.compile(r"^lock:.* POSIX +ADVISORY +(READ|WRITE) .* (\d+) (\d+|EOF)$", re.MULTILINE)
 _MAGIC = 0x54323616
 """The magic number of criu's image of file locks (FILE_LOCKS_MAGIC, criu/include/magic.h)."""
-_POSIX = _REGULAR = 1
-"""Two of criu's constants, both 1: the flag that marks a lock as POSIX, and the descriptor type of a regular
-file (images/fdinfo.proto).
-"""
+_POSIX = 1
+"""criu's flag that marks a lock as POSIX."""
+_REGULAR = 1
+"""criu's descriptor type of a regular file (images/fdinfo.proto)."""
 
 
 class LockLostError(CwError):
@@ -48,16 +48,22 @@ def add_inherited(folder: Path, members: Sequence[TreeProcess]) -> None:
     """
     if len(members) < 2:
         return
+    # For each of criu's file ids, the processes that have the file open, each with its first descriptor.
     sharers: dict[int, dict[TreeProcess, int]] = {}
     for member in members:
         for descriptor in images.descriptors(folder, member.ns_pid):
             if descriptor.type == _REGULAR and descriptor.fd > 2:
                 sharers.setdefault(descriptor.id, {}).setdefault(member, descriptor.fd)
-    shared = (one for group in sharers.values() if len(group) > 1 for one in group.items())
-    found = [lock for member, fd in shared for lock in _locks_of(member, fd)]
-    if found:
-        known = images.locks(folder)
-        images.create(folder / "filelocks.img", _MAGIC, known + [lock for lock in found if lock not in known])
+
+    locks = []
+    for fd_by_member in sharers.values():
+        if len(fd_by_member) > 1:
+            for member, fd in fd_by_member.items():
+                locks += _locks_of(member, fd)
+    if locks:
+        dumped_locks = images.locks(folder)
+        missing_locks = [lock for lock in locks if lock not in dumped_locks]
+        images.create(folder / "filelocks.img", _MAGIC, dumped_locks + missing_locks)
 
 
 def reacquire(folder: Path, members: Sequence[TreeProcess], limit: timedelta) -> list[str]:
@@ -71,22 +77,24 @@ def reacquire(folder: Path, members: Sequence[TreeProcess], limit: timedelta) ->
     by_pid = {member.ns_pid: member for member in members}
     notes = []
     for lock in images.locks(folder):
-        if (
-            lock.flag == _POSIX
-            and (member := by_pid.get(lock.pid))
-            and lock not in _locks_of(member, lock.fd)
-        ):
-            path = os.readlink(f"/proc/{member.pid}/fd/{lock.fd}")
-            asked = FLOCK.pack(lock.type, os.SEEK_SET, lock.start, lock.len, 0)
-            if sve_bits():
-                notes.append(
-                    f"the job has lost its POSIX lock on {path}: acquiring the lock again would destroy the "
-                    "job's SVE registers"
-                )
-            elif why := injected_calls.run(
-                [injected_calls.InjectedCall(member.pid, "fcntl", (lock.fd, fcntl.F_SETLK, asked))], limit
-            ):
-                raise LockLostError(path=path, why=why)
+        member = by_pid.get(lock.pid)
+        if lock.flag != _POSIX or not member:
+            continue
+        if lock in _locks_of(member, lock.fd):
+            continue
+
+        path = os.readlink(f"/proc/{member.pid}/fd/{lock.fd}")
+        request = FLOCK.pack(lock.type, os.SEEK_SET, lock.start, lock.len, 0)
+        if sve_bits():
+            notes.append(
+                f"the job has lost its POSIX lock on {path}: acquiring the lock again would destroy the "
+                "job's SVE registers"
+            )
+            continue
+        call = injected_calls.InjectedCall(member.pid, "fcntl", (lock.fd, fcntl.F_SETLK, request))
+        why = injected_calls.run([call], limit)
+        if why:
+            raise LockLostError(path=path, why=why)
     return notes
 
 

@@ -279,11 +279,14 @@ _BY_FILE_SYSTEM = {  # linux/magic.h
     0x958458F6: HUGE,
     0x5345434D: UNKNOWN,  # memfd_secret(2)
     0x444D4142: UNKNOWN,  # dma-buf
+    # proc, sysfs, cgroup, cgroup2
     **dict.fromkeys((0x9FA0, 0x62656572, 0x27E0EB, 0x63677270), KERNEL_FILE),
 }
 _BY_MODE = {stat.S_IFREG: FILE, stat.S_IFDIR: FOLDER, stat.S_IFLNK: LINK, stat.S_IFIFO: FIFO}
 _BY_DEVICE = {  # Documentation/admin-guide/devices.txt
+    # /dev/null, zero, full, random, urandom, kmsg
     **{os.makedev(1, minor): DEVICE for minor in (3, 5, 7, 8, 9, 11)},
+    # /dev/tty, ptmx
     **{os.makedev(5, minor): TERMINAL for minor in (0, 2)},
 }
 _PTS_MAJOR = 136
@@ -297,9 +300,11 @@ def classify(info: DescriptorInfo) -> DescriptorType:
     name = info.name
     if name.startswith("/anon_inode:"):  # as some kernels name it in maps
         name = name[1:]
-    row = _BY_NAME.get(name) or next((r for p, r in _BY_PREFIX.items() if name.startswith(p)), None)
-    if row:
-        return row
+    if name in _BY_NAME:
+        return _BY_NAME[name]
+    for prefix, row in _BY_PREFIX.items():
+        if name.startswith(prefix):
+            return row
     if name.startswith(PIDFD_NAMES):
         return OTHER_PIDFD if info.outside else PIDFD
     if name.startswith("/SYSV"):
@@ -317,7 +322,7 @@ def _classify_path(info: DescriptorInfo, name: str) -> DescriptorType:
         return TERMINAL if os.major(info.device) == _PTS_MAJOR else _BY_DEVICE.get(info.device, OTHER_DEVICE)
     if kind == stat.S_IFBLK:
         return OTHER_DEVICE
-    if kind == stat.S_IFREG and (row := _BY_FILE_SYSTEM.get(info.file_system)):
-        return row
+    if kind == stat.S_IFREG and info.file_system in _BY_FILE_SYSTEM:
+        return _BY_FILE_SYSTEM[info.file_system]
     row = _BY_MODE.get(kind, UNKNOWN) if kind else FILE  # FUSE and NFS may hide a file from root
     return DELETED if row in (FILE, FOLDER) and name.endswith(" (deleted)") else row

@@ -26,5 +26,6 @@ def init_options(log: Path, status: Path) -> list[str]:
     """
     options = [f"--reserve={reserve(os.statvfs(log.parent))}"]
     if status.match("jobs/*/*/*"):
-        options.append(f"--large-logs={status.parents[3] / LARGE_LOGS}")
+        state_directory = status.parents[3]
+        options.append(f"--large-logs={state_directory / LARGE_LOGS}")
     return options

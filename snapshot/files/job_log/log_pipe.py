@@ -20,6 +20,7 @@ from cw_snapshot.snapshot.kernel import procfs
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
 _INHERITED = "/proc/cw-log"
+"""A made-up path that stands for the pipe in criu's images."""
 _STDOUT_OPTION = b"--stdout="
 
 
@@ -47,12 +48,16 @@ def of_root(pid: int) -> LogPipe | None:
         proc_folder = procfs.PROC / str(init)
         if procfs.read_stat(init).comm != "cw-init" or set(procfs.status(init)["Uid"].split()) != {"0"}:
             return None
+        # cw-init has the pipe as its stdin, and the log as its stdout.
         pipe = os.readlink(proc_folder / "fd/0")
-        words = (proc_folder / "cmdline").read_bytes().partition(b"\0--\0")[0].split(b"\0")
+        before_job_command, _, _ = (proc_folder / "cmdline").read_bytes().partition(b"\0--\0")
+        words = before_job_command.split(b"\0")
         path = next(
             (word.removeprefix(_STDOUT_OPTION) for word in words if word.startswith(_STDOUT_OPTION)), None
         )
-        if path and pipe.startswith("pipe:[") and (proc_folder / "root").samefile("/"):
+        if not path or not pipe.startswith("pipe:["):
+            return None
+        if (proc_folder / "root").samefile("/"):
             return LogPipe(init, pipe, os.fsdecode(path), (proc_folder / "fd/1").stat())
     return None
 
@@ -65,9 +70,11 @@ def to_file(folder: Path, log: LogPipe) -> list[FileRecord]:
     records = {}
     for entry in entries:
         if entry.HasField("pipe") and f"pipe:[{entry.pipe.pipe_id}]" == log.pipe:
-            flags = entry.pipe.flags & ~os.O_NONBLOCK | os.O_APPEND
-            if flags & images.O_ACCMODE == os.O_RDWR:  # else a restore would give it the file, with no limit
-                flags = flags & ~images.O_ACCMODE | os.O_WRONLY
+            flags = (entry.pipe.flags & ~os.O_NONBLOCK) | os.O_APPEND
+            # Only a write-only descriptor becomes the pipe again. With the file itself, the job would escape
+            # the limit on its log's size.
+            if flags & images.O_ACCMODE == os.O_RDWR:
+                flags = (flags & ~images.O_ACCMODE) | os.O_WRONLY
             size = log.file.st_size
             mode = log.file.st_mode
             reg = {"id": entry.id, "flags": flags, "pos": size, "fown": entry.pipe.fown, "name": log.path}
@@ -92,7 +99,8 @@ def to_pipe(folder: Path, log: Path) -> dict[str, int]:
     deleted = images.remapped(folder)
     for entry in entries:
         writes = entry.HasField("reg") and entry.reg.flags & images.O_ACCMODE == os.O_WRONLY
-        if writes and absolute(entry.reg.name) in log_paths and entry.id not in deleted:
+        writes_log = writes and absolute(entry.reg.name) in log_paths
+        if writes_log and entry.id not in deleted:
             entry.reg.name = _INHERITED
             entry.reg.ext = True
             has_changed = True
@@ -113,12 +121,14 @@ def is_watched_by_epoll(folder: Path, logs: Collection[str]) -> bool:
     watched_by_epoll = {
         entry.id: {target.tfd for target in entry.epfd.tfd} for entry in entries if entry.HasField("epfd")
     }
-    for pid in sorted(t.ns_pid for t in images.tasks(folder) if images.has_memory(folder, t.ns_pid)):
-        table = images.descriptors(folder, pid)
-        targets = {
-            fd for one in table for fd in watched_by_epoll.pop(one.id, ())
-        }  # its first holder fills a set
-        if any(one.fd in targets and one.id in log_ids for one in table):
+    pids = sorted(task.ns_pid for task in images.tasks(folder) if images.has_memory(folder, task.ns_pid))
+    for pid in pids:
+        descriptors = images.descriptors(folder, pid)
+        watched_fds = set[int]()
+        for descriptor in descriptors:
+            # Of the processes that share an epoll set, criu has the first fill it, from its own descriptors.
+            watched_fds.update(watched_by_epoll.pop(descriptor.id, ()))
+        if any(descriptor.fd in watched_fds and descriptor.id in log_ids for descriptor in descriptors):
             return True
     return False
 

@@ -31,17 +31,24 @@ class LogTruncation:
         place in the job's complete output. If that place was cut out of the file, return the position of the
         line that says output was dropped.
         """
-        if not 0 <= self.at <= size:  # whole, truncated, or begun again on another node
+        # The file has no cut: there never was one, or the file was truncated or begun again on another node.
+        if not 0 <= self.at <= size:
             return offset if offset <= size else 0
         if offset <= self.at:
             return offset
-        return self.at if offset - self.shift < self.rest else min(offset - self.shift, size)
+        position = offset - self.shift
+        if position < self.rest:  # the reader's place was cut out
+            return self.at
+        return min(position, size)
 
     def offset(self, position: int, size: int) -> int:
-        return position + self.shift if 0 <= self.at <= size and position > self.at else position
+        """Return the offset that corresponds to a position in a log file of `size` bytes."""
+        is_after_cut = 0 <= self.at <= size and position > self.at
+        return position + self.shift if is_after_cut else position
 
 
 def read(log: Path) -> LogTruncation:
+    """Read cw-init's note of its last cut from the file beside the log."""
     try:
         notice_position, rest_position, shift, _ = map(int, Path(f"{log}.cut").read_bytes().split())
     except (OSError, ValueError):

@@ -1,5 +1,7 @@
-"""Lists what a job's user has made in the job's folders within some time. Call it with that user's
-credentials.
+"""Lists the files and folders that a job's user created in the job's folders after a snapshot.
+
+The search has a budget of names and of time, since the folders may hold large data sets. Run it with that
+user's credentials.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ MOST_NAMES = 50_000
 MOST_NAMES_OF_FOLDER = 10_000
 MOST_SECONDS = 3
 _FOLDER_COST = 25
-"""How many names a folder counts as."""
+"""What opening a folder takes from the budget :data:`MOST_NAMES`."""
 _SAMPLED_FILES = 64
 _NOT_OUTPUT = re.compile(r"\..*|.*\.cw-.*|__pycache__|(site|dist)-packages|node_modules", re.DOTALL)
 _HOLDS_CHECKPOINTS = re.compile(r"checkpoints?|ckpts?", re.IGNORECASE)
@@ -44,7 +46,8 @@ class PostSnapshotEntry(NamedTuple):
 
 
 class PostSnapshotSearch:
-    """One search, breadth first.
+    """A breadth-first search for entries that belong to `uids` and were created between `since` and `until`
+    (seconds since 1970).
 
     :param skipped: folders that are not entered.
     :param devices: the only file systems to search; None for all.
@@ -74,13 +77,21 @@ class PostSnapshotSearch:
 
     def run(self, job: JobFolders) -> list[PostSnapshotEntry]:
         """Return the checkpoints, and then the other entries except those in a new folder."""
-        usual = [*job["working"], *job["named"]]
-        written = [path for path in job["written"] if not self._is_skipped(path)]
-        # The Trainer has OUTPUT/runs/NAME/events open. Other runs lie beside OUTPUT, so we don't descend.
-        elsewhere = (PurePosixPath(path) for path in written if not covers(usual, path))
-        near = [str(above) for path in elsewhere for above in (path, *path.parents[:2])]
-        for tops, depth in ((job["outputs"], MOST_DEPTH), (usual, MOST_DEPTH), ([*written, *near], 1)):
-            self._search(deque((top, depth) for top in tops))
+        job_folders = [*job["working"], *job["named"]]
+        written_folders = [path for path in job["written"] if not self._is_skipped(path)]
+        # The Hugging Face Trainer has OUTPUT/runs/NAME/events open, and saves in OUTPUT. So the two folders
+        # above are listed too. They are not searched in depth, because other runs may lie there.
+        near_written: list[str] = []
+        for path in written_folders:
+            if not covers(job_folders, path):
+                folder = PurePosixPath(path)
+                near_written += map(str, (folder, *folder.parents[:2]))
+
+        # The likeliest places come first, since the budget may run out.
+        self._search(deque((top, MOST_DEPTH) for top in job["outputs"]))
+        self._search(deque((top, MOST_DEPTH) for top in job_folders))
+        self._search(deque((top, 1) for top in [*written_folders, *near_written]))
+
         entries = (
             entry
             for entry in self._entries.values()
@@ -108,7 +119,7 @@ class PostSnapshotSearch:
                 for name, is_new in self._list(folder):
                     holds_checkpoints = _HOLDS_CHECKPOINTS.fullmatch(name)
                     if holds_checkpoints or depth > 1:
-                        # Ahead of the thousand folders of a data set.
+                        # Promising folders go first, or a data set's many folders could use up the budget.
                         add = pending.appendleft if holds_checkpoints or is_new else pending.append
                         add((f"{folder}/{name}", depth - 1))
 
@@ -121,7 +132,8 @@ class PostSnapshotSearch:
             with os.scandir(handle.path) as listing:
                 for count, entry in enumerate(listing):
                     if count == MOST_NAMES_OF_FOLDER or self._is_over_budget():
-                        self.unfinished += [folder] if has_new_entries else []
+                        if has_new_entries:
+                            self.unfinished.append(folder)
                         return
                     self._names_left -= 1
                     path = f"{folder}/{entry.name}"
@@ -145,7 +157,9 @@ class PostSnapshotSearch:
             )
 
     def _oldest_time(self, path: str, entry_stat: os.stat_result) -> float:
-        """NFS tells no creation time. A folder is at least as old as the files that were written in it."""
+        """Estimate a creation time where the file system, such as NFS, reports none. A folder is at least as
+        old as the files that were written in it.
+        """
         times = [entry_stat.st_mtime]
         if stat.S_ISDIR(entry_stat.st_mode):
             with open_path(path, self._root) as handle, os.scandir(handle.path) as listing:

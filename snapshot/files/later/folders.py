@@ -12,34 +12,37 @@ from typing import Any, NotRequired, TypedDict
 from cw_snapshot.snapshot.files.records import VOLATILE
 
 VARIABLES_KEY = "path_variables"
-"""The key in a tree's metadata for those of its variables that are paths."""
+"""The key in a tree's metadata for the job's environment variables whose values are paths."""
 NOBODYS = ("/", "/dev", "/var/tmp", *VOLATILE)
-"""Every program writes directly in these."""
+"""Folders that count as no job's own, because every program writes directly in them."""
 OUTPUT_NAME = re.compile(
     r"(.*[-_./])?(out|output|save|dump|result|checkpoint|ckpt)s?([-_]?(dir|path|folder))?", re.IGNORECASE
 )
-"""A variable or a link that is taken to lead to its job's output."""
+"""Matches the name of an environment variable or symbolic link that presumably leads to a job's output."""
 MOST_DEPTH = 5
-"""How far below one of its folders a job is taken to write."""
+"""How many levels below one of its folders a job is assumed to write."""
 _MOST_WORKING = 8
 _MOST_PATHS = 256
 _OUTPUT_OPTION = re.compile(r"(.*[-_.])?(out|output|save|dump)([-_]?(dir|path|folder))?", re.IGNORECASE)
 _NO_PATH = re.compile(r"-.*|[\d.e-]*\d|.*\n.*|.{1024,}|", re.DOTALL)
+"""Matches an argument that is no path: an option, a number, several lines, a very long text, or nothing."""
 
 
 class JobFolders(TypedDict):
-    """Absolute paths. Until they are resolved, those from arguments need not be folders, or exist."""
+    """The folders in which a job may write, as absolute paths. Before :func:`resolved`, a path from an
+    argument need not be a folder, or exist.
+    """
 
     working: list[str]
-    """Empty if nothing is known of the job."""
+    """The working directories of the job's processes; empty if nothing is known of the job."""
     named: list[str]
-    """From its arguments."""
+    """The paths among the job's arguments."""
     outputs: list[str]
-    """Those of the named that follow an option such as `--output_dir`."""
+    """The paths in `named` that follow an option such as `--output_dir`."""
     written: list[str]
-    """Those of the files that it has open for writing."""
+    """The folders of the files that the job has open for writing."""
     mentioned: NotRequired[list[str]]
-    """From its variables. Many jobs have the same, as with $SCRATCH."""
+    """The paths in the job's environment variables. Many jobs have the same, as with $SCRATCH."""
 
 
 def of_commands(
@@ -48,15 +51,19 @@ def of_commands(
     written: Iterable[str] = (),
     mentioned: Iterable[str] = (),
 ) -> JobFolders:
+    """Collect a job's folders. Every argument that could be a path is tried below each working folder."""
     working = [folder for folder in working if folder.startswith("/")][:_MOST_WORKING]
     named = []
     outputs = []
     for command in dict.fromkeys(map(tuple, commands)):
         words = [part for word in command for part in word.split("=", 1)]
-        for option, value in pairwise(words):
-            paths = [] if _NO_PATH.fullmatch(value) else [normpath(join(base, value)) for base in working]
+        for option, argument in pairwise(words):
+            if _NO_PATH.fullmatch(argument):
+                continue
+            paths = [normpath(join(base, argument)) for base in working]
             named += paths
-            outputs += paths if _OUTPUT_OPTION.fullmatch(option) else []
+            if _OUTPUT_OPTION.fullmatch(option):
+                outputs += paths
     return {
         "working": working,
         "named": _unique_limited([*outputs, *named]),
@@ -80,7 +87,7 @@ def of_tree(metadata: Mapping[str, Any]) -> JobFolders:
 
 
 def merged(taken: JobFolders, recorded: JobFolders | None) -> JobFolders:
-    """Return all that a job's snapshot and its record say."""
+    """Combine the folders from a job's snapshot (`taken`) with those from its job record."""
     from_record = recorded or taken
     return {
         "working": _unique_limited([*taken["working"], *from_record["working"]]),
@@ -92,7 +99,10 @@ def merged(taken: JobFolders, recorded: JobFolders | None) -> JobFolders:
 
 
 def resolved(folders: JobFolders, real_folder: Callable[[str], str]) -> JobFolders:
-    """:param real_folder: returns a path without symbolic links; "" if it is no folder."""
+    """Resolve symbolic links, and drop the paths that are not folders. Working folders always stay.
+
+    :param real_folder: returns a path without symbolic links; "" if it is no folder.
+    """
 
     def existing(paths: Iterable[str]) -> list[str]:
         return _unique_limited(filter(None, map(real_folder, paths)))
@@ -113,11 +123,12 @@ def covers(folders: Iterable[str], path: str) -> bool:
 
 def may_use(job: JobFolders, checkpoint: str) -> bool:
     """Return whether another job, whose folders are resolved, may have written a checkpoint or read it."""
-    if not job["working"]:
+    if not job["working"]:  # nothing is known of the job, so nothing can be ruled out
         return True
     if covers(job["named"], checkpoint):
         return True
+    # The job uses the checkpoint itself, or a folder beside it.
     if any(covers([dirname(checkpoint)], folder) for folder in (*job["named"], *job["written"])):
         return True
-    # The runs of a sweep share a working folder, and each is told where to write.
+    # The runs of a sweep share a working folder. So that counts only for a job without an output option.
     return not job["outputs"] and covers([*job["working"], *job["written"]], checkpoint)

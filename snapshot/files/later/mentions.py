@@ -1,4 +1,6 @@
-"""Finds the folders to which a job is led by a variable, a link, or a file that its command names."""
+"""Finds further folders that a job may use: in its environment variables, in symbolic links, and in the text
+of the files on its command line.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +20,7 @@ _MOST_VARIABLES = 64
 _MOST_NAMES = 10_000
 _MOST_FILES = 16
 _MOST_PATHS = 1024
+_MOST_PATH_LENGTH = 1024
 _FILE_BYTES = 256 << 10
 _PATH = re.compile(r"(?<![\w/.$}])(?:\.\.)?/[\w.+@/-]{1,1024}")
 _SET_FOR_EVERY_JOB = re.compile(
@@ -32,10 +35,13 @@ def path_variables(environment: Mapping[str, str], working: str, root: str = "")
     """
     paths = {}
     for name, text in environment.items():
-        if _SET_FOR_EVERY_JOB.fullmatch(name) or not text.startswith(("/", "../")) or len(text) > 1024:
+        if _SET_FOR_EVERY_JOB.fullmatch(name):
+            continue
+        if not text.startswith(("/", "../")) or len(text) > _MOST_PATH_LENGTH:
             continue
         path = normpath(join(working, text))
-        # A secret key may begin with a slash too, and must not get into a record.
+        # A secret key may begin with a slash too, and must not get into a record. So the first component must
+        # exist.
         top_folder = path.split("/")[1] if path.startswith("/") else ""
         if top_folder and os.path.lexists(f"{root}/{top_folder}"):
             paths[name] = path
@@ -45,7 +51,9 @@ def path_variables(environment: Mapping[str, str], working: str, root: str = "")
 def links_in(folders: Iterable[str], root: Root) -> list[str]:
     """Return the symbolic links that lie directly in these folders. Call it as the job's user."""
     links = []
-    for folder in (folder for folder in folders if folder not in NOBODYS):
+    for folder in folders:
+        if folder in NOBODYS:
+            continue
         with suppress(OSError), open_path(folder, root) as handle, os.scandir(handle.path) as listing:
             links += [
                 f"{folder}/{entry.name}" for entry in islice(listing, _MOST_NAMES) if entry.is_symlink()

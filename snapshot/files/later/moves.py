@@ -1,4 +1,9 @@
-"""Moves checkpoints out of a job's way, and puts them back. All is done with the credentials of its user.
+"""Sets aside the checkpoints that a job wrote after its snapshot, and puts them back. All is done with the
+credentials of the job's user.
+
+A "private folder" is named `.cw-set-aside-JOB`, and belongs to that user. Checkpoints are moved into one. A
+"journal" is a private folder with one file for each move: NAME.pending until the restored job runs, and then
+NAME.json.
 
 Invariant: a folder is moved only after a record of that is durable in a journal, and nothing is deleted or
 replaced. Journals lie in folders that the job's command line leads to, and not in a state directory: the job
@@ -87,12 +92,13 @@ class CheckpointMoves:
         self._private_folder_fds: dict[str, int] = {}
 
     def _existing_journal_parents(self) -> list[str]:
-        return list(
-            dict.fromkeys(filter(None, (real_folder(folder, self._root) for folder in self._journal_parents)))
-        )
+        real_paths = (real_folder(folder, self._root) for folder in self._journal_parents)
+        return list(dict.fromkeys(path for path in real_paths if path))
 
     def _open_private_folder(self, parent: str, *, make: bool) -> int:
-        """Return a descriptor of the job's private folder in `parent`. Another user's is not believed."""
+        """Return a descriptor of the job's private folder in `parent`. One that belongs to another user is
+        refused, since its records could be forged.
+        """
         if parent not in self._private_folder_fds:
             with open_path(parent, self._root) as handle:
                 if make:
@@ -122,14 +128,8 @@ class CheckpointMoves:
             journal_parents = self._existing_journal_parents()
             for path, inode, created in checkpoints:
                 try:
-                    records.append(
-                        self._record(
-                            path,
-                            inode,
-                            created,
-                            self._choose_journal_parents(journal_parents, path, is_lasting),
-                        )
-                    )
+                    chosen_parents = self._choose_journal_parents(journal_parents, path, is_lasting)
+                    records.append(self._record(path, inode, created, chosen_parents))
                 except OSError as error:
                     lines.extend(self._failure_lines(path, error))
 
@@ -152,19 +152,22 @@ class CheckpointMoves:
         return lines
 
     def _failure_lines(self, path: str, error: OSError) -> list[str]:
-        # Else another tree of the job has moved it.
+        # If the checkpoint is gone, another tree of the job has moved it, which is no failure.
         return [f"{path} is not set aside: {error.strerror}"] if exists(path, self._root) else []
 
     def _choose_journal_parents(
         self, journal_parents: Sequence[str], path: str, is_lasting: Callable[[str], bool]
     ) -> list[str]:
-        """Return the first folder, and the closest above a checkpoint. A new start may share only one."""
+        """Choose where to record the move of the checkpoint `path`: in the job's first folder, and in the
+        closest one above the checkpoint. A new start of the job may lead to only one of the two.
+        """
         device = lstat_path(path, self._root).st_dev
         aside_parent = self._aside_parent(dirname(path))
         enclosing = sorted(
             (folder for folder in journal_parents if folders.covers([folder], aside_parent)), key=len
         )
         chosen = dict.fromkeys([*journal_parents[:1], *enclosing[-1:]])
+        # A journal must last at least as long as the checkpoint.
         return [
             folder
             for folder in chosen
@@ -172,9 +175,10 @@ class CheckpointMoves:
         ]
 
     def _record(self, path: str, inode: int, created: float, journal_parents: Sequence[str]) -> MoveRecord:
+        """Durably record the intended move of a checkpoint, and open the folders for it."""
         journal_fds = []
         for folder in journal_parents:
-            with suppress(OSError):  # the other one is enough
+            with suppress(OSError):  # one journal is enough
                 journal_fds.append(self._open_private_folder(folder, make=True))
         if not journal_fds:
             why = "that can't be recorded in the job's working folder, nor in a folder that its command names"
@@ -199,13 +203,16 @@ class CheckpointMoves:
         return record
 
     def _aside_parent(self, parent: str) -> str:
-        """Return the folder above `parent` if it is the user's. accelerate deletes what is in `parent`."""
+        """Return where to set aside a checkpoint that lies in `parent`. The folder above is preferred,
+        because Hugging Face's accelerate deletes what is in `parent`.
+        """
         grandparent = stat_path(dirname(parent), self._root)
         is_users = grandparent.st_uid == os.geteuid() and not grandparent.st_mode & stat.S_ISVTX
         is_same_mount = _mount_of(parent, self._root) == _mount_of(dirname(parent), self._root)
         return dirname(parent) if is_users and is_same_mount else parent
 
     def _start_undoer(self) -> None:
+        """Start the process that undoes the pending moves if this one dies (:mod:`.undo`)."""
         undoer = subprocess.Popen(
             [sys.executable, "-I", "-S", undo.__file__],
             stdin=subprocess.PIPE,
@@ -218,7 +225,8 @@ class CheckpointMoves:
         self._opened.enter_context(undoer)
         self._opened.callback(undoer.kill)
         assert undoer.stdin is not None
-        undoer.stdin.write(json.dumps([self._who and asdict(self._who), self._pending]).encode())
+        user = asdict(self._who) if self._who else None
+        undoer.stdin.write(json.dumps([user, self._pending]).encode())
         undoer.stdin.flush()
 
     def finish(self, *, job_runs: bool) -> None:
@@ -252,18 +260,18 @@ class CheckpointMoves:
     def put_back(self, taken_at: float | None = None) -> list[str]:
         """Undo earlier moves, and return a line about each.
 
-        :param taken_at: the time of the snapshot that is about to be restored. Only the checkpoints that it
-            knew come back then, and those of a restore that has died. None for a new start: all come back.
+        :param taken_at: the time of the snapshot that is about to be restored. Then only the checkpoints come
+            back that were in place at that time, or were moved by a restore that died. None for a new start:
+            all come back.
         """
 
         def undo_all() -> list[str]:
             lines = []
             # Of two checkpoints with one name, the first move had the one that was saved first.
             for record, journal_fd, name in sorted(self._read_journals(), key=lambda read: read[0].moved):
-                is_due = (
-                    taken_at is None or name.endswith(_PENDING) or record.created < taken_at < record.moved
-                )
-                if is_due:
+                was_in_place = taken_at is None or record.created < taken_at < record.moved
+                restore_died = name.endswith(_PENDING)
+                if was_in_place or restore_died:
                     lines += self._put_back(record, journal_fd, name)
             return list(dict.fromkeys(lines))
 
@@ -273,13 +281,16 @@ class CheckpointMoves:
             self.finish(job_runs=False)
 
     def _read_journals(self) -> Iterator[tuple[MoveRecord, int, str]]:
+        """Yield each recorded move, with a descriptor of its journal and its file name there."""
         for folder in self._existing_journal_parents():
-            with suppress(OSError):  # it has none
+            with suppress(OSError):  # this folder has no journal
                 journal_fd = self._open_private_folder(folder, make=False)
                 with os.scandir(journal_fd) as entries:
                     names = [entry.name for entry in islice(entries, _MOST_RECORDS)]
-                for name in (name for name in names if name.endswith((_PENDING, _FINAL))):
-                    # A record that was cut short has had no move.
+                for name in names:
+                    if not name.endswith((_PENDING, _FINAL)):
+                        continue
+                    # An incomplete record can be skipped: a move begins only once its record is durable.
                     with suppress(OSError, ValueError, TypeError, KeyError, OverflowError, RecursionError):
                         yield _read_record(journal_fd, name), journal_fd, name
 
@@ -293,7 +304,7 @@ class CheckpointMoves:
                     aside_name = basename(record.aside) + "/"
                     os.rename(aside_name, basename(record.origin), src_dir_fd=aside_fd, dst_dir_fd=origin.fd)
                 lines.append(f"put {record.origin} back, which a restore had set aside")
-            # Else it may be on another node's own disk.
+            # The record stays until the checkpoint is seen to be back: it may be on another node's own disk.
             if lstat_path(record.origin, self._root).st_ino == record.inode:
                 os.unlink(name, dir_fd=journal_fd)
         except OSError as error:
@@ -309,9 +320,11 @@ class CheckpointMoves:
 
 
 def _mount_of(folder: str, root: Root) -> str:
-    """No rename crosses a mount, even between two of one file system."""
+    """Return the id of a folder's mount. No rename crosses mounts, even two of the same file system."""
     with open_path(folder, root) as handle, as_ourselves():
-        return procfs.fdinfo(os.getpid(), handle.fd).partition("mnt_id:")[2].partition("\n")[0]
+        fdinfo = procfs.fdinfo(os.getpid(), handle.fd)
+    _, _, after_label = fdinfo.partition("mnt_id:")
+    return after_label.partition("\n")[0]
 
 
 def _read_record(journal_fd: int, name: str) -> MoveRecord:
@@ -323,6 +336,8 @@ def _read_record(journal_fd: int, name: str) -> MoveRecord:
         os.close(fd)
     origin = str(fields["origin"])
     aside = str(fields["aside"])
-    if not is_users or fields["version"] != 1 or b"\0" in os.fsencode(origin + aside):
+    if not is_users:  # another user's record must not make this user move anything
+        raise ValueError(name)
+    if fields["version"] != 1 or b"\0" in os.fsencode(origin + aside):
         raise ValueError(name)
     return MoveRecord(origin, aside, int(fields["inode"]), float(fields["created"]), float(fields["moved"]))

@@ -1,4 +1,6 @@
-"""What one tree's restore does about the entries that the job has made after its snapshot."""
+"""Finds the files and folders that a job created after its snapshot, for one tree's restore. The checkpoints
+among them can be set aside, since the restored job does not know of them.
+"""
 
 from __future__ import annotations
 
@@ -21,11 +23,12 @@ from cw_snapshot.snapshot.kernel.access.roots import ContainerRoot, Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import exists, lstat_path
 
 _POINTERS = ("latest", "last", "best", "latest_checkpointed_iteration.txt")
+"""The names of the files and links by which training frameworks point at one of their checkpoints."""
 
 
 class PostSnapshotFiles:
-    """Call the methods in the order they are defined. They have the rights of the job's owner, even with
-    `--trust`.
+    """What a job wrote after the snapshot that is being restored. Call the methods in the order they are
+    defined. They run with the rights of the job's owner, even with `--trust`.
 
     :param working, command: where and how the job was started.
     :param paused_at: the time of the snapshot, if its metadata does not have it.
@@ -73,7 +76,9 @@ class PostSnapshotFiles:
         self.unfinished = search.unfinished
 
     def _resolve_job_folders(self) -> JobFolders:
-        """Add where a variable or a link that is named like an output leads, as `out -> /scratch/run`."""
+        """Return this job's resolved folders. They include the targets of variables and links that are named
+        like an output, such as `out -> /scratch/run`.
+        """
         job_folders = self._job_folders
         paths_by_name = {link: link for link in mentions.links_in(job_folders["working"], self._root)}
         paths_by_name |= self._metadata.get(folders.VARIABLES_KEY, {})
@@ -83,7 +88,7 @@ class PostSnapshotFiles:
         )
 
     def _resolve_other_job(self, other: JobFolders) -> JobFolders:
-        """Add where another job may write by a link, a variable, or its configuration."""
+        """Return another job's resolved folders, with those that its links, variables or files mention."""
         mentioned = [*other.get("mentioned", ()), *mentions.paths_in_files(other, self._root)]
         our_folders = [
             *self._job_folders["working"],
@@ -123,7 +128,9 @@ class PostSnapshotFiles:
         container_areas = areas.of_container(self._root) if isinstance(self._root, ContainerRoot) else None
 
         def is_lasting(folder: str) -> bool:
-            return not (is_volatile(f"{folder}/") or (container_areas and container_areas.is_stored(folder)))
+            if is_volatile(f"{folder}/"):
+                return False
+            return not (container_areas and container_areas.is_stored(folder))
 
         lines += self.moves.set_aside(
             [(entry.path, entry.inode, entry.created) for entry in chosen], is_lasting
@@ -134,10 +141,15 @@ class PostSnapshotFiles:
         """Return a line about each file or link such as DeepSpeed's `latest` beside a moved checkpoint."""
         parents = sorted({dirname(entry.path) for entry in checkpoints if not exists(entry.path, self._root)})
         lines = []
-        for path in (f"{parent}/{name}" for parent in parents for name in _POINTERS):
-            with suppress(OSError):
-                if lstat_path(path, self._root).st_mtime > self._snapshot_time:
-                    lines.append(f"{path} may name a checkpoint that is set aside, until the job saves again")
+        for parent in parents:
+            for name in _POINTERS:
+                path = f"{parent}/{name}"
+                with suppress(OSError):
+                    is_newer = lstat_path(path, self._root).st_mtime > self._snapshot_time
+                    if is_newer:
+                        lines.append(
+                            f"{path} may name a checkpoint that is set aside, until the job saves again"
+                        )
         return lines
 
     def _why_it_stays(self, checkpoint: str, others: Mapping[str, JobFolders]) -> str:
@@ -147,7 +159,7 @@ class PostSnapshotFiles:
         outputs = self._job_folders["outputs"]
         if outputs and not folders.covers(outputs, checkpoint):
             return f"the job was told to write to {outputs[0]}"
-        # An earlier restore has made that folder again, so it only looks new.
+        # A folder that the job used at the snapshot only looks new: an earlier restore has recreated it.
         open_at_snapshot = [*self._metadata["files"], *self._metadata.get("places", ())]
         if any(is_within(file["path"], checkpoint) for file in open_at_snapshot):
             return "the job was using it at the snapshot"

@@ -15,7 +15,9 @@ from typing import NamedTuple
 
 
 class PendingMove(NamedTuple):
-    """The numbers are descriptors of folders."""
+    """The move of a checkpoint from `name` in the folder `origin` to `new_name` in the folder `aside`. The
+    folders and the `journals` (see :mod:`.moves`) are open descriptors.
+    """
 
     origin: int
     name: str
@@ -28,6 +30,7 @@ class PendingMove(NamedTuple):
     def undo(self) -> None:
         """Put the checkpoint back, unless the move has become final. If that fails, the records stay."""
         with suppress(OSError):
+            # This fails if the move is final, because the record has another name then.
             os.lstat(self.record, dir_fd=self.journals[0])
             # It may not have been moved yet. No folder with contents is replaced (rename(2)).
             with suppress(FileNotFoundError):

@@ -38,7 +38,12 @@ class ContainerInputCopies:
         self._access = access
 
     def _folder(self) -> str:
-        return next(filter(areas.of_container(self._root).is_stored, ("/dev/shm", "/tmp")), "")
+        """Return the container's folder for the copies; "" if it has none that a snapshot would store."""
+        writable_areas = areas.of_container(self._root)
+        for folder in ("/dev/shm", "/tmp"):
+            if writable_areas.is_stored(folder):
+                return folder
+        return ""
 
     def substitute(self, decisions: Iterable[FileDecision]) -> list[FileDecision]:
         """Return the decisions, with a copy wherever that avoids a refusal. No file is changed."""
@@ -64,9 +69,13 @@ class ContainerInputCopies:
         """Make the copies, and return their records by criu's file id."""
         copies = {}
         who = self._access.who
-        for record in (decision.record for decision in decisions if decision.act is FileAction.OLD_COPY):
+        for decision in decisions:
+            if decision.act is not FileAction.OLD_COPY:
+                continue
+            record = decision.record
             path = f"{self._folder()}/.cw-input-{secrets.token_hex(8)}"
-            mode = stat.S_IFREG | stat.S_IRUSR | record.mode & 0o555
+            read_and_execute_bits = record.mode & 0o555
+            mode = stat.S_IFREG | stat.S_IRUSR | read_and_execute_bits
             copy = replace(record, path=path, mode=mode, carried=self._streams[record.id])
             if who:
                 copy = replace(copy, uid=who.uid, gid=who.gid)

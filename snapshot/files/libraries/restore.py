@@ -90,28 +90,28 @@ class LibraryCopies:
         record = decision.record
         refused = decision.act is FileAction.REFUSE
         if refused and is_driver(record.path):
-            fix = DRIVER_FIX
-            return replace(decision, why=f"{decision.why}; {fix}")
+            return replace(decision, why=f"{decision.why}; {DRIVER_FIX}")
         version = _version(record)
-        if (
-            record.writable
-            or version not in self._streams
-            or not (refused or original_path(record) != record.path)
-        ):
+        if record.writable or version not in self._streams:
+            return decision
+        # A copy from an earlier restore belongs to that incarnation, so this one gets its own.
+        already_uses_copy = original_path(record) != record.path
+        if not refused and not already_uses_copy:
             return decision
         if version not in self._decisions:  # a migration compares contents only before its pause
             self._decisions[version] = self._decide(record)
         return FileDecision(record, *self._decisions[version])
 
     def _decide(self, record: FileRecord) -> tuple[FileAction, str]:
+        """Choose between the snapshot's copy and a refusal. The reason says how the node's file differs."""
         original = replace(record, path=original_path(record), carried="")
         current = inspect_file(original)
-        why = decide(original, current, FilePolicy.REFUSE).why.partition(";")[0]
+        why, _, _fix = decide(original, current, FilePolicy.REFUSE).why.partition(";")
         if record.path in self._input_paths:
-            will_do = original.path != record.path or small_inputs.copy_will_do(
-                record, current, self._job_start
-            )
-            return FileAction.OLD_COPY if will_do else FileAction.REFUSE, why
+            already_uses_copy = original.path != record.path
+            if already_uses_copy or small_inputs.copy_will_do(record, current, self._job_start):
+                return FileAction.OLD_COPY, why
+            return FileAction.REFUSE, why
         if lacks_folder(record):
             return FileAction.REFUSE, why
         nearest = next(folder for folder in self._folder.parents if folder.exists())
@@ -130,7 +130,10 @@ class LibraryCopies:
         unless they are there already, and point criu's images at them.
         """
         edits = {}
-        for record in (decision.record for decision in decisions if decision.act is FileAction.OLD_COPY):
+        for decision in decisions:
+            if decision.act is not FileAction.OLD_COPY:
+                continue
+            record = decision.record
             version = _version(record)
             if version not in self._copy_paths:
                 self._has_written = True
@@ -145,6 +148,7 @@ class LibraryCopies:
                 path = redirected_path(copy, self._folder / str(len(self._copy_paths)))
                 create(ROOT, path, copy, partial(write_stored, copy))
                 self._copy_paths[version] = path
+            # A copy has no set-id bits, so criu must not compare its mode if the original had any.
             edits[record.id] = ImageEdit(
                 name=str(self._copy_paths[version]), any_size=bool(record.mode & SET_ID)
             )

@@ -73,13 +73,20 @@ def choose(mapped: Iterable[MappedLibrary], budget: int) -> list[MappedLibrary]:
     then the job's own small ones follow, up to `budget` bytes. The smallest come first, so that one large
     library does not displace libc.
     """
-    files = sorted((m for m in mapped if m.size and not is_driver(m.path)), key=lambda m: (m.size, m.path))
-    # A restore would take the name of a user's file for its origin, and tell that user what is there.
-    others = [m for m in files if not OLD_COPY.fullmatch(m.path)]
-    system = _within([m for m in others if is_system(m.path)], budget)
-    own = [m for m in others if m.code and m.size <= _OWN_FILE_BYTES and not is_system(m.path)]
-    left = min(budget - sum(m.size for m in system), _OWN_TOTAL_BYTES)
-    return [m for m in files if m.old_copy] + (system + _within(own, left))[:_MAX_FILES]
+    files = [file for file in mapped if file.size and not is_driver(file.path)]
+    files.sort(key=lambda file: (file.size, file.path))
+    old_copies = [file for file in files if file.old_copy]
+    # A user's file that is merely named like an old copy is left out. A restore would read an original path
+    # from that name, and tell the user about the file there.
+    candidates = [file for file in files if not OLD_COPY.fullmatch(file.path)]
+
+    system_libraries = _within([file for file in candidates if is_system(file.path)], budget)
+    remaining_budget = budget - sum(file.size for file in system_libraries)
+
+    job_libraries = [file for file in candidates if file.code and not is_system(file.path)]
+    small_libraries = [file for file in job_libraries if file.size <= _OWN_FILE_BYTES]
+    chosen = system_libraries + _within(small_libraries, min(remaining_budget, _OWN_TOTAL_BYTES))
+    return old_copies + chosen[:_MAX_FILES]
 
 
 def _within(ascending: list[MappedLibrary], budget: int) -> list[MappedLibrary]:

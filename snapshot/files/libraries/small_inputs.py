@@ -1,7 +1,8 @@
-"""Decides for which small files that it only reads, such as its launch script, a job gets a copy. No I/O.
+"""Chooses the small read-only files, such as a launch script, of which a restored job may get a copy. No I/O.
 
-A job that had never been taken would go on in the old file after an editor or git had replaced it. A private
-copy does the same. It is wrong for a file through which the job hears from another process.
+When an editor or git replaces a file, a running job keeps reading the old one through its descriptor. A
+private copy gives a restored job the same. A copy is wrong for a file through which another process sends
+data to the job.
 """
 
 from __future__ import annotations
@@ -26,8 +27,10 @@ def is_script(record: FileRecord) -> bool:
 
 
 def is_small_input(record: FileRecord) -> bool:
-    is_input = not (record.writable or record.build_id or record.is_own_binary or is_driver(record.path))
-    return is_input and 0 < record.size <= copy_selection.SMALL_BYTES
+    if record.writable:
+        return False
+    is_binary = record.build_id or record.is_own_binary or is_driver(record.path)
+    return not is_binary and 0 < record.size <= copy_selection.SMALL_BYTES
 
 
 def choose(
@@ -45,18 +48,21 @@ def choose(
         if OLD_COPY.fullmatch(path):
             return True
         # A lock on a copy would keep nobody out, and a database's files are valid only together.
-        is_database = databases.has_companion(path, paths, locked) or databases.has_database_name(
-            path, paths, locked
-        )
-        if path in locked or is_database:
+        if path in locked:
             return False
+        if databases.has_companion(path, paths, locked) or databases.has_database_name(path, paths, locked):
+            return False
+        if path not in mapped:
+            return True
         # The system's mapped files are copied as libraries. A mapped file that changes may be shared memory.
         is_live = record.volatile or record.mtime_ns / 1e9 >= began
-        return path not in mapped or not (is_system(path) or is_live)
+        return not is_system(path) and not is_live
 
-    wanted = [r for r in primary_records(records) if is_small_input(r) and may_be_private(r)]
-    wanted.sort(key=lambda r: (not OLD_COPY.fullmatch(r.path), not is_script(r), r.size))
-    return copy_selection.within_budget(wanted[:MOST_FILES], TOTAL_BYTES)
+    inputs = [
+        record for record in primary_records(records) if is_small_input(record) and may_be_private(record)
+    ]
+    inputs.sort(key=lambda record: (not OLD_COPY.fullmatch(record.path), not is_script(record), record.size))
+    return copy_selection.within_budget(inputs[:MOST_FILES], TOTAL_BYTES)
 
 
 def copy_will_do(record: FileRecord, now: CurrentFile, began: float) -> bool:
@@ -68,6 +74,7 @@ def copy_will_do(record: FileRecord, now: CurrentFile, began: float) -> bool:
     # The job would soon need the folder's other files.
     if now.folder_gone:
         return False
+    # A job that follows a growing file, as `tail -f` does, would never see the new bytes in a copy.
     has_grown = bool(now.same_prefix) and now.size > record.size
     may_follow = record.pos >= record.size or record.mtime_ns / 1e9 >= began
     return not (has_grown and may_follow)

@@ -30,7 +30,8 @@ from cw_snapshot.snapshot.kernel.pagemap import Runs
 from cw_snapshot.snapshot.kernel.procfs import STORED_PAGE
 from cw_snapshot.snapshot.kernel.tree import TreeProcess
 
-if TYPE_CHECKING:  # a running agent of 56b7c01c loads this module after an upgrade, and can't load that one
+# A running agent of release 56b7c01c loads this module after an upgrade, but can't load `access.owner`.
+if TYPE_CHECKING:
     from cw_snapshot.snapshot.files.access.owner import OwnerAccess
 
 KEY = "library_copies"
@@ -58,14 +59,20 @@ class LibrarySource:
         """Whether the file has been read whole, and did not change meanwhile."""
 
     def runs(self) -> Runs:
-        return [(0, -(-self.size // STORED_PAGE) * STORED_PAGE)]
+        pages = (self.size + STORED_PAGE - 1) // STORED_PAGE
+        return [(0, pages * STORED_PAGE)]
 
     def read_into(self, start: int, buffer: memoryview) -> None:
         filled = 0
         with suppress(OSError):
-            while filled < len(buffer) and (count := os.preadv(self._fd, [buffer[filled:]], start + filled)):
+            while filled < len(buffer):
+                count = os.preadv(self._fd, [buffer[filled:]], start + filled)
+                if not count:
+                    break
                 filled += count
-        self._failed |= filled != min(len(buffer), self.size - start)
+        # A short read does not fail the take. The copy just does not count as intact.
+        if filled != min(len(buffer), self.size - start):
+            self._failed = True
         buffer[filled:] = bytes(len(buffer) - filled)
 
     def finish(self) -> None:
@@ -93,6 +100,7 @@ class TakenLibraries:
 
     def __init__(self) -> None:
         self._opened: dict[str, tuple[str, LibrarySource]] = {}
+        """For each chosen path, its name in the snapshot and the open file."""
         self._inputs: set[str] = set()
 
     def open(
@@ -113,12 +121,11 @@ class TakenLibraries:
             for vma in images.vmas(folder, member.ns_pid):
                 if vma.status & (images.VMA_FILE_PRIVATE | images.VMA_FILE_SHARED) and vma.file_id in paths:
                     mappings.setdefault(paths[vma.file_id], []).append((member.pid, vma))
-        mapped = [
-            MappedLibrary(
-                path, files[path].size, any(v.prot & PROT_EXEC for _, v in found), is_old_copy(path)
-            )
-            for path, found in mappings.items()
-        ]
+
+        mapped = []
+        for path, file_mappings in mappings.items():
+            is_code = any(vma.prot & PROT_EXEC for _, vma in file_mappings)
+            mapped.append(MappedLibrary(path, files[path].size, is_code, is_old_copy(path)))
         for library in choose(mapped, budget):
             source = _open(files[library.path], mappings[library.path], library.old_copy)
             if source:
@@ -127,10 +134,13 @@ class TakenLibraries:
 
     def open_inputs(self, records: Iterable[FileRecord], access: OwnerAccess) -> dict[str, LibrarySource]:
         """Open those of these small inputs that the job's user may still read, as :meth:`open` does."""
-        for record in (record for record in records if record.path not in self._opened):
+        for record in records:
+            if record.path in self._opened:
+                continue
             if not OLD_COPY.fullmatch(record.path):
                 source = access.call(partial(_open_input, record, access.root))
-            else:  # only root can reach a real one
+            else:
+                # Only root can open an earlier restore's copy, so first make sure that it really is one.
                 is_real = access.root == ROOT and is_old_copy(record.path)
                 source = _open_input(record, ROOT) if is_real else None
             if source:
@@ -148,7 +158,8 @@ class TakenLibraries:
     def metadata(self) -> dict[str, Any]:
         fields: dict[str, dict[str, str]] = {}
         for path, stream in self.copied.items():
-            fields.setdefault(small_inputs.KEY if path in self._inputs else KEY, {})[path] = stream
+            key = small_inputs.KEY if path in self._inputs else KEY
+            fields.setdefault(key, {})[path] = stream
         return fields
 
     def close(self) -> None:
@@ -163,16 +174,18 @@ def predicted_copies(mappings: Mapping[int, Iterable[procfs.Mapping]], budget: i
     """
     links: dict[str, str] = {}
     executable_paths = set()
-    for pid, found in mappings.items():
-        for m in (m for m in found if m.name.startswith("/") and m.inode):
-            links.setdefault(m.name, f"{procfs.PROC}/{pid}/map_files/{m.start:x}-{m.end:x}")
-            if "x" in m.perms:
-                executable_paths.add(m.name)
+    for pid, process_mappings in mappings.items():
+        for mapping in process_mappings:
+            if not mapping.name.startswith("/") or not mapping.inode:
+                continue
+            links.setdefault(mapping.name, f"{procfs.PROC}/{pid}/map_files/{mapping.start:x}-{mapping.end:x}")
+            if "x" in mapping.perms:
+                executable_paths.add(mapping.name)
+
     mapped = []
     for path, link in links.items():
-        if (path in executable_paths or is_system(path) or is_old_copy(path)) and not path.endswith(
-            " (deleted)"
-        ):
+        may_be_chosen = path in executable_paths or is_system(path) or is_old_copy(path)
+        if may_be_chosen and not path.endswith(" (deleted)"):
             with suppress(OSError):  # unmapped meanwhile
                 mapped.append(
                     MappedLibrary(
@@ -205,8 +218,9 @@ def _open(
 ) -> LibrarySource | None:
     for fd in _candidates(record.path, mappings, is_restored_copy):
         with suppress(OSError):
-            if _matches_record(record, held := Path(f"/proc/self/fd/{fd}")):
-                return LibrarySource(os.open(held, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
+            file = Path(f"/proc/self/fd/{fd}")
+            if _matches_record(record, file):
+                return LibrarySource(os.open(file, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC))
     return None
 
 
@@ -214,7 +228,7 @@ def _open_input(record: FileRecord, root: Root) -> LibrarySource | None:
     with suppress(OSError), open_path(record.path, root) as file:
         if _matches_record(record, file.path):
             with os.fdopen(os.open(file.path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC), "rb") as content:
-                # A reader of SQLite sees each later transaction.
+                # A SQLite database gets no copy: its reader must see later transactions.
                 if content.read(len(SQLITE_MAGIC)) != SQLITE_MAGIC:
                     return LibrarySource(os.dup(content.fileno()))
     return None
@@ -234,7 +248,10 @@ def _candidates(
             finally:
                 os.close(fd)
     with suppress(OSError), open_path(path) as file:
-        if is_restored_copy or (not file.exposed and file.stat.st_mode & stat.S_IROTH):
+        # Root opens this path. Unless the file is a restore's own copy, it must be public, and no user may be
+        # able to redirect the path.
+        may_copy = is_restored_copy or (not file.exposed and file.stat.st_mode & stat.S_IROTH)
+        if may_copy:
             yield file.fd
 
 

@@ -73,24 +73,43 @@ class CgroupView:
         """Return the position of the cgroup file at `path` relative to the job's cgroup; None if it is in an
         unrelated cgroup, or is no cgroup file.
         """
+        # Prefer the cgroup that is closest to the file, and then the one that is closest to the job.
         return min(
-            self._matches(Path(path)), key=lambda f: (f.name.count("/"), f.up == TOP, f.up), default=None
+            self._matches(Path(path)),
+            key=lambda file: (file.name.count("/"), file.up == TOP, file.up),
+            default=None,
         )
 
     def _matches(self, path: Path) -> Iterator[CgroupFile]:
-        prefix = path.name.partition(".")[0]
-        for hierarchy in (h for h in self.mounted if path.is_relative_to(h.mount)):
+        for hierarchy in self.mounted:
+            if not path.is_relative_to(hierarchy.mount):
+                continue
             for membership in self.memberships:
-                named = [name for line in membership.splitlines() for name in line.split(":")[1].split(",")]
-                controllers = [name for name in named if name in hierarchy.controllers]
-                controller = controllers[0] if controllers and prefix not in controllers else prefix
+                controller = _controller_of(path, hierarchy, membership)
+                # The job's cgroup comes first, and the root of the hierarchy last.
                 folders = cgroups.group_folders(controller, [hierarchy], membership)
                 for up, folder in enumerate(folders):
-                    # Below the top, only its own files are the job's: the rest are other jobs'.
-                    if folder in (path, path.parent) or (not up and folders[1:] and folder in path.parents):
+                    is_in_group = folder in (path, path.parent)
+                    # Subgroups of the job's cgroup are the job's too. Those of the root are other jobs'.
+                    is_in_subgroup = up == 0 and len(folders) > 1 and folder in path.parents
+                    if is_in_group or is_in_subgroup:
                         name = "" if folder == path else str(path.relative_to(folder))
                         level = TOP if up and folder == folders[-1] else up
                         yield CgroupFile(hierarchy.version, controller, level, name)
+
+
+def _controller_of(path: Path, hierarchy: Hierarchy, membership: str) -> str:
+    """Return the controller of a cgroup file: usually its name's prefix, as in `memory.max`. A file such as
+    `tasks` gets the first controller of its hierarchy.
+
+    :param membership: the text of /proc/PID/cgroup, whose lines are ID:CONTROLLERS:PATH.
+    """
+    prefix = path.name.partition(".")[0]
+    controllers = []
+    for line in membership.splitlines():
+        names = line.split(":")[1].split(",")
+        controllers += [name for name in names if name in hierarchy.controllers]
+    return controllers[0] if controllers and prefix not in controllers else prefix
 
 
 def of_processes(pids: Iterable[int]) -> CgroupView:
@@ -116,10 +135,15 @@ def candidates(file: CgroupFile, groups: CgroupView) -> Iterator[Path]:
     """
     folders = _from_level(file, groups.folders(file.controller, file.version))
     # Version 2 has a controller's files only where it is enabled. The next group above then sets the limit.
-    yield from (folder / file.name for folder in folders[: None if file.name in _LIMITS else 1])
+    if file.name not in _LIMITS:
+        folders = folders[:1]
+    yield from (folder / file.name for folder in folders)
+
     if file.name in _NAME_IN_OTHER_VERSION:
-        controller = file.controller if "." in file.name and file.controller != "cgroup" else "memory"
-        for folder in _from_level(file, groups.folders(controller, 3 - file.version))[:1]:
+        other_version = 3 - file.version  # 1 for 2, and 2 for 1
+        has_controller = "." in file.name and file.controller != "cgroup"
+        controller = file.controller if has_controller else "memory"
+        for folder in _from_level(file, groups.folders(controller, other_version))[:1]:
             yield folder / _NAME_IN_OTHER_VERSION[file.name]
 
 
@@ -132,17 +156,23 @@ def limit_text(file: CgroupFile, groups: CgroupView, read: ReadText) -> str | No
         return None
 
     def words(version: int, name: str) -> list[str]:
-        folders = _from_level(file, groups.folders(name.partition(".")[0], version))
-        return next(filter(None, (read(folder / name) for folder in folders)), "").split()
+        """Return the words of the nearest file of this name, going up the cgroups."""
+        controller = name.partition(".")[0]
+        for folder in _from_level(file, groups.folders(controller, version)):
+            text = read(folder / name)
+            if text:
+                return text.split()
+        return []
 
     cpu = words(2, "cpu.max") or words(1, "cpu.cfs_quota_us") + words(1, "cpu.cfs_period_us")
     quota, period = cpu if len(cpu) == 2 else ("max", _DEFAULT_PERIOD_US)
-    memory = [*words(2, "memory.max"), *words(1, "memory.limit_in_bytes"), "max"][0]
+    memory_words = words(2, "memory.max") + words(1, "memory.limit_in_bytes")
+    memory = memory_words[0] if memory_words else "max"
+
     unlimited = ("max", "-1", str(_V1_UNLIMITED))
-    return (
-        format_limit(None if quota in unlimited else quota, period, None if memory in unlimited else memory)
-        + "\n"
-    )
+    cpu_limit = None if quota in unlimited else quota
+    memory_limit = None if memory in unlimited else memory
+    return format_limit(cpu_limit, period, memory_limit) + "\n"
 
 
 _LIMITS: dict[str, Callable[[str | None, str, str | None], str]] = {
@@ -152,7 +182,11 @@ _LIMITS: dict[str, Callable[[str | None, str, str | None], str]] = {
     "memory.max": lambda _quota, _period, memory: memory or "max",
     "memory.limit_in_bytes": lambda _quota, _period, memory: memory or str(_V1_UNLIMITED),
 }
+"""For each limit file, its text given the CPU quota, CPU period and memory limit. None means unlimited."""
 
 
 def _from_level(file: CgroupFile, folders: list[Path]) -> list[Path]:
-    return folders[-1:] if file.up == TOP else folders[file.up :] or folders[-1:]
+    """Of a cgroup's folder and its ancestors, return those from the file's level up; at least the root."""
+    if file.up == TOP:
+        return folders[-1:]
+    return folders[file.up :] or folders[-1:]

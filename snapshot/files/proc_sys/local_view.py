@@ -87,6 +87,7 @@ class LocalKernelView:
 
     def device(self, kind: str, name: str) -> str:
         with suppress(OSError), open_path(f"/sys/class/{kind}", self._root) as folder:
-            path = os.path.normpath(f"/sys/class/{kind}/{os.readlink(name, dir_fd=folder.fd)}")
+            target = os.readlink(name, dir_fd=folder.fd)
+            path = os.path.normpath(f"/sys/class/{kind}/{target}")
             return path if path.startswith("/sys/devices/") else ""
         return ""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import re
 import stat
@@ -79,15 +80,16 @@ class KernelFileImages:
     def __init__(self, folder: Path) -> None:
         self.entries: list[Any] = []
         self.files: list[tuple[Any, KernelFile]] = []
+        """Each open file, with its message in :attr:`entries`, which a restore edits in place."""
         self.watches: list[tuple[Any, KernelFile]] = []
         self.descriptors: dict[int, list[ProcessFd]] = defaultdict(list)
         """The job's descriptors (pid and number) that refer to each open file, by the file's id in criu's
         files.img.
         """
-        data = (folder / "files.img").read_bytes()
-        if not any(
-            top[1:-1].encode() + b"/" in data for top in KERNEL_FS_PREFIXES
-        ):  # keeps a migration's pause short
+
+        # Search the bytes before parsing them, to keep a migration's pause short.
+        raw_image = (folder / "files.img").read_bytes()
+        if not any(prefix.removeprefix("/").encode() in raw_image for prefix in KERNEL_FS_PREFIXES):
             return
         entries = images.load(folder / "files.img", "fdinfo", "file_entry")
         regs = [
@@ -95,10 +97,11 @@ class KernelFileImages:
             for entry in entries
             if not entry.reg.ext and absolute(entry.reg.name).startswith(KERNEL_FS_PREFIXES)
         ]
-        handles = [w.f_handle for entry in entries for w in entry.ify.wd]
-        handles = [h for h in handles if os.fsdecode(h.path).startswith(KERNEL_FS_PREFIXES)]
+        handles = [watch.f_handle for entry in entries for watch in entry.ify.wd]
+        handles = [handle for handle in handles if os.fsdecode(handle.path).startswith(KERNEL_FS_PREFIXES)]
         if not (regs or handles):
             return
+
         self.entries = entries
         tasks = images.tasks(folder)
         threads = {1: (1,)} | {task.ns_pid: task.threads for task in tasks}
@@ -106,9 +109,12 @@ class KernelFileImages:
         for reg in regs:
             path = absolute(reg.name)
             match = TASK_PATH.fullmatch(path)
-            below = match[3] or "" if match else ""
-            if below.startswith("net/") and kind_of(path, threads, fds) is not KernelFileKind.PROCESS:
-                path = reg.name = f"/proc/{tasks[0].ns_pid}/{below}"  # it outlives the task that opened it
+            task_file = match[3] if match else None
+            is_network_file = task_file and task_file.startswith("net/")
+            if is_network_file and kind_of(path, threads, fds) is not KernelFileKind.PROCESS:
+                # It describes the network namespace, and outlives its task. Use the root process's instead.
+                path = f"/proc/{tasks[0].ns_pid}/{task_file}"
+                reg.name = path
             file = KernelFile(
                 path,
                 kind_of(path, threads, fds),
@@ -128,14 +134,16 @@ class KernelFileImages:
         unprivileged process passes their ptrace check (proc_pid(5)).
         """
         match = TASK_PATH.fullmatch(absolute(reg.name))
-        process = next((p for p, tids in threads.items() if match and int(match[1]) in tids), 0)
+        process = _process_of(int(match[1]), threads) if match else 0
         mm = folder / f"mm-{process}.img"
         if not mm.exists() or images.load(mm, "mm", "mm_entry")[0].dumpable == 1:
             return False
         open_to_all = reg.mode & stat.S_IROTH and reg.flags & images.O_ACCMODE == os.O_RDONLY
-        holders = {d.ns_pid for d in self.descriptors.get(reg.id, ())} - ({process} if open_to_all else set())
+        holders = {descriptor.ns_pid for descriptor in self.descriptors.get(reg.id, ())}
+        if open_to_all:  # a process always passes the ptrace check on itself
+            holders.discard(process)
         cores = (images.load(folder / f"core-{pid}.img", "core", "core_entry")[0] for pid in holders)
-        return any(core.thread_core.creds.fsuid for core in cores)
+        return any(core.thread_core.creds.fsuid != 0 for core in cores)
 
     def _read_tasks(self, folder: Path) -> tuple[dict[int, set[int]], set[int]]:
         """Read two things from criu's images: the descriptor numbers of each process, by pid; and criu's ids
@@ -148,16 +156,25 @@ class KernelFileImages:
         }
         fds = {}
         pinned = set()
-        for pid in (t.ns_pid for t in images.tasks(folder) if images.has_memory(folder, t.ns_pid)):
-            table = images.descriptors(folder, pid)
-            targets = {fd for one in table for fd in polled.get(one.id, ())}
-            fds[pid] = {one.fd for one in table}
-            pinned |= {one.id for one in table if one.fd in targets}
-            of_files = images.VMA_FILE_PRIVATE | images.VMA_FILE_SHARED
-            pinned |= {vma.file_id for vma in images.vmas(folder, pid) if vma.status & of_files}
-            for one in table:
-                self.descriptors[one.id].append(ProcessFd(pid, one.fd, bool(one.flags & 1)))
+        file_backed = images.VMA_FILE_PRIVATE | images.VMA_FILE_SHARED
+        for task in images.tasks(folder):
+            pid = task.ns_pid
+            if not images.has_memory(folder, pid):
+                continue
+            descriptors = images.descriptors(folder, pid)
+            polled_fds = {fd for descriptor in descriptors for fd in polled.get(descriptor.id, ())}
+            fds[pid] = {descriptor.fd for descriptor in descriptors}
+            pinned |= {descriptor.id for descriptor in descriptors if descriptor.fd in polled_fds}
+            pinned |= {vma.file_id for vma in images.vmas(folder, pid) if vma.status & file_backed}
+            for descriptor in descriptors:
+                cloexec = bool(descriptor.flags & fcntl.FD_CLOEXEC)
+                self.descriptors[descriptor.id].append(ProcessFd(pid, descriptor.fd, cloexec))
         return fds, pinned
+
+
+def _process_of(tid: int, threads: Mapping[int, Collection[int]]) -> int:
+    """Return the pid of the job's process that has this thread; 0 if none has."""
+    return next((pid for pid, tids in threads.items() if tid in tids), 0)
 
 
 def kind_of(
@@ -174,17 +191,17 @@ def kind_of(
     pid = int(match[1])
     name = match[3] or ""
     tid = int(match[2] or pid)
-    process = next((leader for leader, tids in threads.items() if pid in tids), 0)
+    process = _process_of(pid, threads)
     if tid not in threads.get(process, ()):
         return KernelFileKind.ENDED
     subfolder, _, entry_name = name.partition("/")
     if subfolder in ("fd", "fdinfo") and entry_name:
-        return KernelFileKind.THREAD if entry_name in map(str, fds.get(process, ())) else KernelFileKind.ENDED
-    return (
-        KernelFileKind.PROCESS
-        if process == pid == tid and not (subfolder == "map_files" and entry_name)
-        else KernelFileKind.THREAD
-    )
+        is_still_open = entry_name in map(str, fds.get(process, ()))
+        return KernelFileKind.THREAD if is_still_open else KernelFileKind.ENDED
+    if subfolder == "map_files" and entry_name:
+        return KernelFileKind.THREAD
+    is_main_thread = process == pid == tid
+    return KernelFileKind.PROCESS if is_main_thread else KernelFileKind.THREAD
 
 
 def from_images(folder: Path, root: CgroupView, pids: Iterable[int]) -> list[KernelFile]:
@@ -211,13 +228,9 @@ def from_metadata(metadata: Mapping[str, Any]) -> list[KernelFile]:
     """Read the job's files of /proc and /sys from a tree's metadata. Snapshots of older releases
     have none.
     """
-    return [
-        KernelFile(
-            **one
-            | {
-                "kind": KernelFileKind(one["kind"]),
-                "group": CgroupFile(**one["group"]) if "group" in one else None,
-            }
-        )
-        for one in metadata.get(KEY, ())
-    ]
+    files = []
+    for fields in metadata.get(KEY, ()):
+        kind = KernelFileKind(fields["kind"])
+        group = CgroupFile(**fields["group"]) if "group" in fields else None
+        files.append(KernelFile(**{**fields, "kind": kind, "group": group}))
+    return files

@@ -59,6 +59,7 @@ _REMAP_HEAD = bytes.fromhex("19435654 54391359")
 (criu/include/magic.h).
 """
 _NO_TASK = "/proc/0"
+"""A prefix that makes a watch's path lead nowhere, so that the watched file counts as deleted."""
 
 
 class KernelFileNotOpenedError(CwError):
@@ -76,15 +77,17 @@ def findings(decisions: Iterable[KernelFileDecision]) -> list[Finding]:
     """Return a refusal for each file of /proc or /sys that can't be restored. A file that is only watched
     with inotify causes none: the job sees a deletion instead.
     """
-    lines = {
-        (decision.act, f"{decision.held.path}: {decision.text}"): None
-        for decision in decisions
-        if decision.act in _REFUSALS and not decision.held.watch
-    }
-    return [
-        Finding(_REFUSALS[act][0], Severity.REFUSAL, _REFUSALS[act][1], line, _REFUSALS[act][2])
-        for act, line in lines
-    ]
+    refusals = []
+    for decision in decisions:
+        if decision.act in _REFUSALS and not decision.held.watch:
+            evidence = f"{decision.held.path}: {decision.text}"
+            refusals.append((decision.act, evidence))
+
+    distinct_findings = []
+    for action, evidence in dict.fromkeys(refusals):
+        code, what, fix = _REFUSALS[action]
+        distinct_findings.append(Finding(code, Severity.REFUSAL, what, evidence, fix))
+    return distinct_findings
 
 
 class RestoredKernelFiles:
@@ -120,15 +123,17 @@ class RestoredKernelFiles:
         groups = {file.path: file.group for file in self._recorded}
 
         def decide_and_record(file: KernelFile) -> KernelFileDecision:
-            decisions.append(
-                decide(replace(file, group=groups.get(file.path)), self._node, trust=self._trust)
-            )
-            return decisions[-1]
+            with_group = replace(file, group=groups.get(file.path))
+            decision = decide(with_group, self._node, trust=self._trust)
+            decisions.append(decision)
+            return decision
 
         for handle, file in file_images.watches:
             decision = decide_and_record(file)
-            if decision.act is not KernelFileAction.OPEN or decision.path != file.path:
-                handle.path = decision.path if decision.act is KernelFileAction.OPEN else _NO_TASK + file.path
+            if decision.act is not KernelFileAction.OPEN:
+                handle.path = _NO_TASK + file.path
+            elif decision.path != file.path:
+                handle.path = decision.path
         for reg, file in file_images.files:
             decision = decide_and_record(file)
             if decision.act is KernelFileAction.OPEN and decision.path != file.path:
@@ -145,10 +150,13 @@ class RestoredKernelFiles:
         return findings(decisions)
 
     def _defer(self, reg: Any, decision: KernelFileDecision, file_images: KernelFileImages) -> None:
-        for one in file_images.descriptors[reg.id]:
-            flags = reg.flags & ~(os.O_CLOEXEC | os.O_CREAT | os.O_TRUNC) | os.O_CLOEXEC * one.cloexec
-            numbers = map(str, (one.fd, flags, reg.pos))
-            self.deferred[one.ns_pid] += *numbers, decision.path, decision.text
+        """Have criu open /dev/null in place of a file, which :meth:`reopen` later replaces."""
+        for descriptor in file_images.descriptors[reg.id]:
+            flags = reg.flags & ~(os.O_CLOEXEC | os.O_CREAT | os.O_TRUNC)
+            if descriptor.cloexec:
+                flags |= os.O_CLOEXEC
+            arguments = [str(descriptor.fd), str(flags), str(reg.pos), decision.path, decision.text]
+            self.deferred[descriptor.ns_pid] += arguments
         reg.name = os.devnull
         reg.flags = os.O_RDONLY
         reg.pos = 0
@@ -160,9 +168,12 @@ class RestoredKernelFiles:
         pids = {member.ns_pid: member.pid for member in stopped.members}
         for ns_pid, arguments in self.deferred.items():
             pid = pids[ns_pid]
-            code = [m for m in procfs.mappings(pid) if m.private and "x" in m.perms]
-            stub = min(code, key=lambda mapping: not mapping.name.startswith("/")).start
-            command = [program("cw-reopen"), str(pid), str(stub), *arguments]
+            # cw-reopen needs an executable address in the process. A mapping of a file is preferred.
+            executable = [
+                mapping for mapping in procfs.mappings(pid) if mapping.private and "x" in mapping.perms
+            ]
+            stub_address = min(executable, key=lambda mapping: not mapping.name.startswith("/")).start
+            command = [program("cw-reopen"), str(pid), str(stub_address), *arguments]
             try:
                 subprocess.run(command, check=True, capture_output=True, timeout=limit.total_seconds())
             except subprocess.SubprocessError as error:
@@ -174,7 +185,8 @@ def for_plain_criu(folder: Path) -> list[KernelFile]:
     """Adapt the files of /proc and /sys in criu's images for an export to plain criu, making only the edits
     that do not depend on the node. Returns the files that criu will open.
     """
-    _store(folder, file_images := KernelFileImages(folder))
+    file_images = KernelFileImages(folder)
+    _store(folder, file_images)
     return [file for _, file in file_images.files if file.kind is not KernelFileKind.ENDED]
 
 
@@ -185,11 +197,8 @@ def _store(folder: Path, file_images: KernelFileImages) -> None:
         reg.ClearField("size")
         if not stat.S_ISDIR(reg.mode) or reg.name == os.devnull:
             reg.ClearField("mode")
-    remaps = list(
-        _remap_to_dead_process(
-            folder, [pair for pair in file_images.files if pair[1].kind is KernelFileKind.ENDED]
-        )
-    )
+    ended_files = [(reg, file) for reg, file in file_images.files if file.kind is KernelFileKind.ENDED]
+    remaps = list(_remap_to_dead_process(folder, ended_files))
     if remaps:
         path = folder / "remap-fpath.img"
         if not path.exists():
@@ -212,16 +221,14 @@ def _remap_to_dead_process(folder: Path, files: Sequence[tuple[Any, KernelFile]]
     for reg, file in files:
         match = TASK_PATH.fullmatch(file.path)
         assert match is not None
-        pid = int(match[2] or match[1])
-        name = match[3] or ""
-        pid = pid if pid and pid not in used_pids else unused_pid
-        name = (
-            ""
-            if file.folder
-            else name
-            if UNPRIVILEGED_TASK_FILE.fullmatch(name) and "/" not in name
-            else "stat"
-        )
+        process_id, thread_id, name = match.groups(default="")
+        pid = int(thread_id or process_id)
+        if not pid or pid in used_pids:
+            pid = unused_pid
+        if file.folder:
+            name = ""
+        elif not UNPRIVILEGED_TASK_FILE.fullmatch(name) or "/" in name:
+            name = "stat"
         reg.name = f"/proc/{pid}/{name}".rstrip("/")
         reg.pos = 0
         reg.flags &= ~images.O_ACCMODE

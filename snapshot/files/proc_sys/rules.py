@@ -52,6 +52,8 @@ class KernelFileAction(Enum):
 
 @dataclass(frozen=True, slots=True)
 class KernelFileDecision:
+    """What a restore does (`act`) about a file that the job holds, and the file's `path` on this node."""
+
     held: KernelFile
     act: KernelFileAction
     path: str = ""
@@ -91,6 +93,7 @@ def decide(held: KernelFile, node: KernelView, *, trust: bool = False) -> Kernel
     :param trust: root has passed `restore --trust`: criu may open the file even if the job's owner may not,
         provided that its path is the same as at the snapshot.
     """
+    # With ".." in it, a path could match the patterns above and lead anywhere.
     if os.path.normpath(held.path) != held.path:
         return KernelFileDecision(held, KernelFileAction.REFUSE, text="the file's path is not normalized")
     if held.kind is KernelFileKind.ENDED:
@@ -98,16 +101,22 @@ def decide(held: KernelFile, node: KernelView, *, trust: bool = False) -> Kernel
     task_match = TASK_PATH.fullmatch(held.path)
     name = (task_match[3] or "") if task_match else ""
     path = held.path
+    # The job's tasks don't exist yet, so their files can't be looked up. Those below net/ can, since they are
+    # the same for all tasks of a network namespace.
     if not task_match or name.startswith("net/"):
         candidates = [f"/proc/thread-self/{name}"] if task_match else _candidate_paths(held, node)
         existing_path = next((candidate for candidate in candidates if not node.why_missing(candidate)), "")
         if not existing_path:
             return _decide_missing(held, node, candidates)
-        path = path if task_match else existing_path
-        trust &= path == held.path
+        if not task_match:
+            path = existing_path
+        # `--trust` covers only the path that the job had, not a counterpart that we have chosen.
+        is_same_path = path == held.path
+        trust = trust and is_same_path
         why = node.why_denied(existing_path, writes=held.writes)
         if why:
-            if not (node.privileged or trust) and path == held.path:
+            trust_would_help = is_same_path and not node.privileged and not trust
+            if trust_would_help:
                 return KernelFileDecision(held, KernelFileAction.CONSENT, text=why)
             if not trust:
                 return KernelFileDecision(
@@ -126,8 +135,10 @@ def _decide_opener(
     """
     unprivileged_task_file = task_file is not None and UNPRIVILEGED_TASK_FILE.fullmatch(task_file)
     unprivileged = _UNPRIVILEGED_FILE.fullmatch(path) if task_file is None else unprivileged_task_file
-    plain = held.folder or unprivileged
+    is_harmless = (held.folder or unprivileged) and not held.writes
     denied = held.denied and (held.writes or not unprivileged_task_file)
+
+    # A thread's file does not exist yet when criu opens files, so only the process itself can open it.
     if held.kind is KernelFileKind.THREAD:
         if denied:
             return KernelFileDecision(held, KernelFileAction.REFUSE, text=_NOT_DUMPABLE)
@@ -138,8 +149,14 @@ def _decide_opener(
                 text="a thread's file in /proc can only be restored as a plain descriptor",
             )
         return KernelFileDecision(held, KernelFileAction.REOPEN, path)
-    if as_root or held.watch or (plain and not held.writes):
+
+    if as_root:
         return KernelFileDecision(held, KernelFileAction.OPEN, path)
+    # A watch gives the job no descriptor of the file, and a harmless file reads the same whoever opened it.
+    if held.watch or is_harmless:
+        return KernelFileDecision(held, KernelFileAction.OPEN, path)
+
+    # Any other descriptor would carry root's rights. If the process can't open the file, root must consent.
     if denied:
         return KernelFileDecision(held, KernelFileAction.CONSENT, text=_NOT_DUMPABLE)
     if held.pinned:
@@ -155,18 +172,22 @@ def _candidate_paths(held: KernelFile, node: KernelView) -> list[str]:
     if held.group:
         return [*map(str, cgroup_files.candidates(held.group, node.groups))]
     match = _CLASS_DEVICE.fullmatch(held.path)
-    if match and (device := node.device(match[1], match[2])):
-        return [held.path, device + match[3]]
+    if match:
+        device_class, device_name, rest = match.groups()
+        device_path = node.device(device_class, device_name)
+        if device_path:
+            return [held.path, device_path + rest]
     return [held.path]
 
 
 def _decide_missing(held: KernelFile, node: KernelView, candidates: list[str]) -> KernelFileDecision:
     if not held.group:
         return KernelFileDecision(held, KernelFileAction.REFUSE, text=node.why_missing(candidates[0]))
-    if not (held.writes or held.pinned) and (
-        text := cgroup_files.limit_text(held.group, node.groups, node.read)
-    ):
-        return KernelFileDecision(held, KernelFileAction.CONSTANT, held.group.name, text)
+    # A fixed text can stand in only for a file that the job just reads through a descriptor.
+    if not held.writes and not held.pinned:
+        text = cgroup_files.limit_text(held.group, node.groups, node.read)
+        if text:
+            return KernelFileDecision(held, KernelFileAction.CONSTANT, held.group.name, text)
     where = (
         f"there is no {candidates[0]}"
         if candidates

@@ -51,13 +51,13 @@ def inspect_file(record: FileRecord, root: Root = ROOT) -> CurrentFile:
 
     :param root: our path to the job's file system root.
     """
-    now = _inspect_path(record, root)
+    current = _inspect_path(record, root)
     if record.sequential:
         with suppress(OSError), open_path(Path(record.path).parent, root) as folder:
-            made = birth_time(folder)
-            if made:
-                return replace(now, folder_newer=made > record.mtime_ns / 1e9)
-    return now
+            folder_created = birth_time(folder)
+            if folder_created:
+                return replace(current, folder_newer=folder_created > record.mtime_ns / 1e9)
+    return current
 
 
 def _inspect_path(record: FileRecord, root: Root) -> CurrentFile:
@@ -71,19 +71,26 @@ def _inspect_path(record: FileRecord, root: Root) -> CurrentFile:
 
 
 def _inspect_existing(record: FileRecord, file: PathHandle) -> CurrentFile:
-    now = file.stat
-    if not stat.S_ISREG(now.st_mode):
-        return CurrentFile(True, mode=now.st_mode)
-    why = why_wrong_owner(record, now)
+    file_stat = file.stat
+    if not stat.S_ISREG(file_stat.st_mode):
+        return CurrentFile(True, mode=file_stat.st_mode)
+    why = why_wrong_owner(record, file_stat)
     if why:
         return CurrentFile(True, obstacle=why)
     head = b""
     if record.writable:
         with suppress(OSError), file.path.open("rb") as content:
             head = content.read(len(SQLITE_MAGIC))
-    built = build_id(file.path) if record.build_id else ""
-    found = CurrentFile(True, now.st_size, now.st_mode, now.st_mtime_ns, built, same_prefix(record, file))
-    return replace(found, sqlite=head == SQLITE_MAGIC, hdf5=head.startswith(HDF5_MAGIC))
+    current_build_id = build_id(file.path) if record.build_id else ""
+    current = CurrentFile(
+        True,
+        file_stat.st_size,
+        file_stat.st_mode,
+        file_stat.st_mtime_ns,
+        current_build_id,
+        same_prefix(record, file),
+    )
+    return replace(current, sqlite=head == SQLITE_MAGIC, hdf5=head.startswith(HDF5_MAGIC))
 
 
 def why_wrong_owner(record: FileRecord, now: os.stat_result) -> str:
@@ -93,12 +100,21 @@ def why_wrong_owner(record: FileRecord, now: os.stat_result) -> str:
     """
     if not record.ino:
         return ""  # the take could not inspect it
-    if not record.writable and now.st_uid == 0 and now.st_mode & stat.S_IROTH:
-        return ""  # root's public copy: no user has forged it, and none gains access
-    fresh_log = record.sequential and (now.st_uid, now.st_size, now.st_nlink) == (0, 0, 1)  # by logrotate
-    if now.st_uid != record.uid and not fresh_log:
+
+    # No user can have forged a file of root's, and none gains access by reading a public one.
+    is_roots_public_file = now.st_uid == 0 and now.st_mode & stat.S_IROTH
+    if is_roots_public_file and not record.writable:
+        return ""
+
+    # The owner must be the same, except that logrotate may replace a log with an empty file of root's.
+    is_roots_empty_file = now.st_uid == 0 and now.st_size == 0 and now.st_nlink == 1
+    is_rotated_log = record.sequential and is_roots_empty_file
+    if now.st_uid != record.uid and not is_rotated_log:
         return f"the file belongs to uid {now.st_uid}, and belonged to uid {record.uid}"
-    if record.writable and now.st_uid == 0 and now.st_ino != record.ino and now.st_nlink > 1:
+
+    # If the file was root's, a hard link to any other file of root's would pass the rule above.
+    links_to_other_root_file = now.st_uid == 0 and now.st_ino != record.ino and now.st_nlink > 1
+    if record.writable and links_to_other_root_file:
         return (
             "the file is now a hard link to another file of root's; if that is intended, replace the link "
             "with a copy"
@@ -110,33 +126,44 @@ def same_prefix(record: FileRecord, file: PathHandle) -> bool | None:
     """Return whether a regular file still begins with the bytes that it had at the snapshot; None if that is
     unknown.
     """
-    now = file.stat
-    if not record.digest or now.st_size < record.size:
+    file_stat = file.stat
+    if not record.digest or file_stat.st_size < record.size:
         return None
-    weak = record.sampled or _digest_may_be_late(record, now)
-    if weak and record.mtime_is_reliable and (now.st_mtime_ns, now.st_size) == (record.mtime_ns, record.size):
+    digest_is_weak = record.sampled or _digest_may_be_late(record, file_stat)
+    same_mtime_and_size = file_stat.st_mtime_ns == record.mtime_ns and file_stat.st_size == record.size
+    proven_by_mtime = record.mtime_is_reliable and same_mtime_and_size
+    if digest_is_weak and proven_by_mtime:
         return True
     if digest(file.path, record.size, sampled=record.sampled) != record.digest:
         return False
-    if record.whole_digest and now.st_size == record.size:
+    if record.whole_digest and file_stat.st_size == record.size:
         return whole_digests.of_file(file) == record.whole_digest
-    return None if weak else True  # it can only prove a difference
+    return None if digest_is_weak else True  # a weak digest can only prove a difference
 
 
-def _digest_may_be_late(record: FileRecord, now: os.stat_result) -> bool:
+def _digest_may_be_late(record: FileRecord, file_stat: os.stat_result) -> bool:
     """Return whether a file's recorded hash may cover bytes that the job wrote after the snapshot. Older
     versions hashed a file with a temporary name whatever its mtime, and trusted mtimes of whole seconds.
     """
-    if record.carried or record.settled or not record.in_place:
+    digest_is_exact = record.carried or record.settled or not record.in_place
+    if digest_is_exact:
         return False
-    return bool(temporary_kind(record)) or (now.st_size > record.size and not record.mtime_ns % SECOND)
+    if temporary_kind(record):
+        return True
+    has_whole_second_mtime = record.mtime_ns % SECOND == 0
+    return has_whole_second_mtime and file_stat.st_size > record.size
 
 
 def _renamed_to(record: FileRecord, root: Root) -> str:
-    if record.writable and record.digest and (name := current_name(record, root)):
+    """Return the new path of a written file that has been renamed since the snapshot, or ""."""
+    if not record.writable or not record.digest:
+        return ""
+    name = current_name(record, root)
+    if name:
         with suppress(OSError), open_path(name, root) as file:
-            own = stat.S_ISREG(file.stat.st_mode) and not why_wrong_owner(record, file.stat)
-            if own and same_prefix(record, file):  # inode numbers are reused
+            may_be_jobs = stat.S_ISREG(file.stat.st_mode) and not why_wrong_owner(record, file.stat)
+            # Inode numbers are reused, so the contents must match too.
+            if may_be_jobs and same_prefix(record, file):
                 return name
     return ""
 
@@ -186,64 +213,77 @@ def decide_all(
     :param job_runs: whoever uses a database now may be the job itself.
     """
     groups = group_by_path(records)
-    seen = []
-    for first in map(primary_record, groups.values()):
-        now = inspect_file(first, root)
-        kind = kind_of(first, paths=groups, outputs=outputs, sqlite=now.sqlite, hdf5=now.hdf5, locked=locked)
-        kind = FileKind.OWN_LOG if first.path == own_log and first.append else kind
-        now = _with_other_users(first.path, now, kind, root)
-        seen.append((first, replace(now, in_use=False) if job_runs else now, kind))
+    inspected = []
+    for record in map(primary_record, groups.values()):
+        current = inspect_file(record, root)
+        kind = kind_of(
+            record, paths=groups, outputs=outputs, sqlite=current.sqlite, hdf5=current.hdf5, locked=locked
+        )
+        if record.path == own_log and record.append:
+            kind = FileKind.OWN_LOG
+        current = _with_other_users(record.path, current, kind, root)
+        if job_runs:
+            current = replace(current, in_use=False)
+        inspected.append((record, current, kind))
 
-    def under(choice: FilePolicy) -> list[FileDecision]:
-        return [_decide_one(first, now, choice, kind, redirect_to, root) for first, now, kind in seen]
+    def decisions_under(choice: FilePolicy) -> list[FileDecision]:
+        return [
+            _decide_one(record, current, choice, kind, redirect_to, root)
+            for record, current, kind in inspected
+        ]
 
-    decisions = under(policy)
+    decisions = decisions_under(policy)
     if any(decision.act is FileAction.REFUSE for decision in decisions):
-        outcomes = {choice: under(choice.for_open_files) for choice in FilePolicy}
-        decisions = with_suggestions(policy, outcomes, [kind for *_, kind in seen])
-    return [
-        one
-        for decision, group in zip(decisions, groups.values(), strict=True)
-        for one in (decision, *(replace(decision, record=r) for r in group if r.id != decision.record.id))
-    ]
+        # Try every policy, so that a refusal can suggest one that would work.
+        outcomes = {choice: decisions_under(choice.for_open_files) for choice in FilePolicy}
+        decisions = with_suggestions(policy, outcomes, [kind for *_, kind in inspected])
+
+    all_decisions = []
+    for decision, group in zip(decisions, groups.values(), strict=True):
+        all_decisions.append(decision)
+        all_decisions += [
+            replace(decision, record=other) for other in group if other.id != decision.record.id
+        ]
+    return all_decisions
 
 
-def _with_other_users(path: str, now: CurrentFile, kind: FileKind, root: Root) -> CurrentFile:
-    """Return `now`, the present state of a database's file, with a note of whether other processes use the
-    database, or have opened it since the snapshot.
+def _with_other_users(path: str, current: CurrentFile, kind: FileKind, root: Root) -> CurrentFile:
+    """Return the present state of a database's file, with a note of whether other processes use the database,
+    or have opened it since the snapshot.
     """
-    if kind is FileKind.LOCK_TABLE and now.exists and not (now.obstacle or now.other_kind):
-        return replace(now, in_use=locked_files.is_locked(path, root))
-    replaced = kind is FileKind.DATABASE and not now.exists and databases.is_manifest(path)
+    is_usable_file = current.exists and not current.obstacle and not current.other_kind
+    if kind is FileKind.LOCK_TABLE and is_usable_file:
+        return replace(current, in_use=locked_files.is_locked(path, root))
+    # LevelDB and RocksDB replace their manifest on opening. `CURRENT` shows that the database still exists.
+    replaced = kind is FileKind.DATABASE and not current.exists and databases.is_manifest(path)
     if replaced and _exists(Path(path).with_name("CURRENT"), root):
         why = "the file is gone; its database has been opened since, and no longer fits the job's memory"
-        return replace(now, obstacle=f"{why}: restart the job")
-    return now
+        return replace(current, obstacle=f"{why}: restart the job")
+    return current
 
 
 def _decide_one(
     record: FileRecord,
-    now: CurrentFile,
+    current: CurrentFile,
     policy: FilePolicy,
     kind: FileKind,
     redirect_to: Path | None,
     root: Root,
 ) -> FileDecision:
-    decision = decide(record, now, policy, kind)
+    decision = decide(record, current, policy, kind)
     if isinstance(root, ContainerRoot):
-        decision = _in_container(decision, now)
-    if (
-        decision.act is FileAction.REDIRECT
-        and redirect_to
-        and (why := _why_unavailable(redirected_path(record, redirect_to), root))
-    ):
-        return FileDecision(record, FileAction.REFUSE, f"{why}; name another DIR")
-    return replace(decision, inode=now.inode)
+        decision = _in_container(decision, current)
+    if decision.act is FileAction.REDIRECT and redirect_to:
+        why = _why_unavailable(redirected_path(record, redirect_to), root)
+        if why:
+            return FileDecision(record, FileAction.REFUSE, f"{why}; name another DIR")
+    return replace(decision, inode=current.inode)
 
 
-def _in_container(decision: FileDecision, now: CurrentFile) -> FileDecision:
+def _in_container(decision: FileDecision, current: CurrentFile) -> FileDecision:
     record = decision.record
-    if record.path in _RUNTIME_FILES and not record.writable and stat.S_ISREG(now.mode):
+    reads_runtime_file = record.path in _RUNTIME_FILES and not record.writable
+    if reads_runtime_file and stat.S_ISREG(current.mode):
         return FileDecision(record, FileAction.APPEND, "every container has its own version of this file")
     if record.is_own_binary and decision.creates:  # nothing of a container goes into the state directory
         return FileDecision(
@@ -284,6 +324,12 @@ def redirected_path(record: FileRecord, folder: Path) -> Path:
 
 def refuse_if_needed(decisions: Sequence[FileDecision]) -> None:
     """Raise :class:`FilesDifferError` with one line for every file that blocks the restore."""
-    lines = sorted({f"{d.record.path}: {d.why}" for d in decisions if d.act is FileAction.REFUSE})
+    lines = sorted(
+        {
+            f"{decision.record.path}: {decision.why}"
+            for decision in decisions
+            if decision.act is FileAction.REFUSE
+        }
+    )
     if lines:
         raise FilesDifferError(count=len(lines), evidence=lines)

@@ -79,24 +79,32 @@ def apply(
     :returns: the edits that criu's images need to match, by criu's file id.
     """
     edits: dict[int, ImageEdit] = {}
-    done: set[str] = set()
-    ours: dict[str, Path] = {}
+    applied_paths: set[str] = set()
+    binary_copies: dict[str, Path] = {}
     for decision in decisions:
         record = decision.record
         if decision.act in (FileAction.USE, FileAction.OLD_COPY):
             continue
-        moved = (
-            redirected_path(record, redirect_to)
-            if decision.act is FileAction.REDIRECT and redirect_to
-            else None
-        )
-        if decision.act is FileAction.REDIRECT and record.is_own_binary and own is not None:
-            moved = ours.setdefault(record.path, _own_binary_path(Path(record.path).name, own, ours.values()))
-        if record.path not in done:
-            done.add(record.path)
+
+        new_path = None
+        if decision.act is FileAction.REDIRECT:
+            if record.is_own_binary and own is not None:
+                free_path = _own_binary_path(Path(record.path).name, own, binary_copies.values())
+                new_path = binary_copies.setdefault(record.path, free_path)
+            elif redirect_to:
+                new_path = redirected_path(record, redirect_to)
+
+        # A file that is open several times is changed once, but each of its records needs an edit.
+        if record.path not in applied_paths:
+            applied_paths.add(record.path)
             saves = reversible or not record.path.startswith(_SHARED_MEMORY)
-            notes += _apply_one(decision, moved or Path(record.path), write_stored, tag, root, saves=saves)
-        edits[record.id] = ImageEdit(str(moved), bool(acting_as())) if moved else ImageEdit(any_size=True)
+            notes += _apply_one(decision, new_path or Path(record.path), write_stored, tag, root, saves=saves)
+
+        if new_path:
+            # A copy that is created with a user's credentials may not get the recorded mode.
+            edits[record.id] = ImageEdit(name=str(new_path), any_size=bool(acting_as()))
+        else:
+            edits[record.id] = ImageEdit(any_size=True)
         if decision.act is FileAction.KEEP:
             end = stat_path(record.path, root).st_size if record.pos >= record.size else None
             edits[record.id] = ImageEdit(any_size=True, pos=end)
@@ -105,13 +113,13 @@ def apply(
     return edits
 
 
-def _own_binary_path(name: str, own: Path, taken: Collection[Path]) -> Path:
-    """Return an unused path below `own` for the snapshot's copy of cw-ranks or of one of our libraries. Two
+def _own_binary_path(name: str, incarnation_folder: Path, used_paths: Collection[Path]) -> Path:
+    """Return an unused path for the snapshot's copy of cw-ranks or of one of our libraries. Two
     copies may have the same `name`: after an earlier restore, a job's old processes map that snapshot's
     build, and its newer ones the installed build.
     """
-    usual = own / "native" / name
-    return own / str(len(taken)) / "native" / name if usual in taken else usual
+    usual = incarnation_folder / "native" / name
+    return incarnation_folder / str(len(used_paths)) / "native" / name if usual in used_paths else usual
 
 
 def _apply_one(
@@ -123,36 +131,37 @@ def _apply_one(
     :param saves: keep a file that is replaced under another name.
     """
     record = decision.record
-    fill = partial(
-        write_stored if record.carried else partial(_copy_prefix, root, decision.source or record.path),
-        record,
-    )
+    fill: _Fill
+    if record.carried:
+        fill = partial(write_stored, record)
+    else:
+        fill = partial(_copy_prefix, root, decision.source or record.path, record)
+
     match decision.act:
         case FileAction.CREATE:
             _create_as_it_was(root, path, record, fill)
-            yield f"created {path}" + (
-                f" from the first part of {decision.source}" if decision.source else ""
-            )
+            origin = f" from the first part of {decision.source}" if decision.source else ""
+            yield f"created {path}{origin}"
         case FileAction.CREATE_EMPTY | FileAction.KEEP if decision.creates:
             with suppress(FileExistsError):  # another tree of the job shares it
                 create(root, path, replace(record, mtime_ns=0), lambda _: None)
             yield f"created {path}"
         case FileAction.REWIND:
-            saved = _unused_path(path, f".cw-tail-{tag}", root)
+            backup = _unused_path(path, f".cw-tail-{tag}", root)
             with _hold_regular(root, record.path, record, decision.inode) as file:
                 private = replace(record, mode=0o600, mtime_ns=0)
-                create(root, saved, private, partial(_copy, file, record.size, file.stat.st_size))
+                create(root, backup, private, partial(_copy, file, record.size, file.stat.st_size))
                 with os.fdopen(reopen(file.fd, os.O_WRONLY), "wb") as opened:
                     opened.truncate(record.size)
-            yield f"cut {path} back to {record.size} bytes, the tail is in {saved}"
+            yield f"cut {path} back to {record.size} bytes, the tail is in {backup}"
         case FileAction.REWRITE if not saves:
             create(root, path, record, fill, overwrite=True)
             yield f"rewrote {path}"
         case FileAction.REWRITE:
             # A new file: another process that has the old one mapped must not see it change.
-            saved = path.with_name(backup_name(path, tag, root))
-            _create_as_it_was(root, path, record, fill, backup=saved.name)
-            yield f"rewrote {path}, its former content is in {saved}"
+            backup = path.with_name(backup_name(path, tag, root))
+            _create_as_it_was(root, path, record, fill, backup=backup.name)
+            yield f"rewrote {path}, its former content is in {backup}"
         case FileAction.REDIRECT:
             create(root, path, record, fill)
             yield f"redirected {record.path} to {path}"
@@ -173,11 +182,11 @@ def _unused_path(beside: Path, suffix: str, root: Root) -> Path:
     """
     path = beside.with_name(os.fsdecode(os.fsencode(beside.name)[:_LONGEST_STEM]) + suffix)
     number = 1
-    found = path
-    while exists(found, root):
+    candidate = path
+    while exists(candidate, root):
         number += 1
-        found = path.with_name(f"{path.name}.{number}")
-    return found
+        candidate = path.with_name(f"{path.name}.{number}")
+    return candidate
 
 
 @contextmanager
@@ -187,21 +196,23 @@ def _hold_regular(root: Root, path: str, record: FileRecord, inode: int = 0) -> 
     given).
     """
     with open_path(path, root) as file:
-        now = file.stat
-        if not stat.S_ISREG(now.st_mode) or why_wrong_owner(record, now) or inode not in (0, now.st_ino):
+        file_stat = file.stat
+        may_be_jobs = stat.S_ISREG(file_stat.st_mode) and not why_wrong_owner(record, file_stat)
+        is_expected_inode = inode in (0, file_stat.st_ino)
+        if not may_be_jobs or not is_expected_inode:
             raise FilesDifferError(count=1, evidence=[f"{path}: it was replaced during the restore"])
         yield file
 
 
-def _copy_prefix(root: Root, source: str, record: FileRecord, target: int) -> None:
+def _copy_prefix(root: Root, source: str, record: FileRecord, target_fd: int) -> None:
     with _hold_regular(root, source, record) as file:
-        _copy(file, 0, record.size, target)
+        _copy(file, 0, record.size, target_fd)
 
 
-def _copy(file: PathHandle, start: int, end: int, target: int) -> None:
+def _copy(file: PathHandle, start: int, end: int, target_fd: int) -> None:
     with os.fdopen(reopen(file.fd, os.O_RDONLY), "rb", buffering=0) as source:
         while start < end:
-            count = os.sendfile(target, source.fileno(), start, end - start)
+            count = os.sendfile(target_fd, source.fileno(), start, end - start)
             if not count:
                 raise OSError(errno.EIO, "the file shrank while it was copied", os.readlink(file.path))
             start += count
@@ -211,10 +222,11 @@ def _create_as_it_was(root: Root, path: Path, record: FileRecord, fill: _Fill, b
     try:
         create(root, path, record, fill, backup)
     except FileExistsError:
-        with _hold_regular(
-            root, str(path), record
-        ) as file:  # another tree of the job may have made it just now
-            if not record.append and (file.stat.st_size != record.size or not same_prefix(record, file)):
+        # Another tree of the job may have created the same file just now.
+        with _hold_regular(root, str(path), record) as file:
+            if record.append:
+                return
+            if file.stat.st_size != record.size or not same_prefix(record, file):
                 raise
 
 

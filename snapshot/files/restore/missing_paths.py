@@ -43,7 +43,7 @@ def decide(place: RequiredPath, mode: int | None, *, busy: bool = False) -> tupl
     """
     has_right_type, kind = _KINDS[place.need]
     if mode is None:
-        if place.need is PathKind.SOCKET:
+        if place.need is PathKind.SOCKET:  # criu binds it
             return FileAction.USE, ""
         if place.volatile and place.made:
             return FileAction.CREATE, f"it is gone{_lost_entries_text(place)}"
@@ -72,6 +72,7 @@ def decide_all(places: Iterable[RequiredPath], root: Root = ROOT, owner: int = 0
         try:
             path_stat = stat_path(place.path, root)
             act, why = decide(place, path_stat.st_mode, busy=place.path in listeners)
+            # Another user may have created this name since, as anybody can in /tmp.
             if place.mode and path_stat.st_uid not in (0, place.uid, owner):
                 act = FileAction.REFUSE
                 why = f"the path belongs to uid {path_stat.st_uid}, and belonged to uid {place.uid}"
@@ -140,7 +141,10 @@ def resolve_socket_names(folder: Path, root: Root) -> None:
     """
     path = folder / "files.img"
     entries = images.load(path, "fdinfo", "file_entry")
-    for usk in (entry.usk for entry in entries if entry.usk.name[:1] not in (b"", b"\0")):
+    for entry in entries:
+        usk = entry.usk
+        if usk.name[:1] in (b"", b"\0"):  # no unix socket, or an unbound or abstract one
+            continue
         name = Path("/", os.fsdecode(usk.name_dir), os.fsdecode(usk.name.partition(b"\0")[0]))
         with suppress(OSError):  # criu reports it, if it needs the folder
             real = Path(resolve(name.parent, root), name.name)
@@ -176,7 +180,11 @@ def _give_to_owner(place: RequiredPath, parent_fd: int, name: str) -> None:
     fd = os.open(name, flags | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent_fd)
     try:
         path_stat = os.fstat(fd)
-        if path_stat.st_uid != os.geteuid() or not (stat.S_ISFIFO(path_stat.st_mode) or os.listdir(fd) == []):
+        # Whoever can write the parent could have swapped the name, to be given another folder.
+        is_what_we_created = path_stat.st_uid == os.geteuid() and (
+            stat.S_ISFIFO(path_stat.st_mode) or not os.listdir(fd)
+        )
+        if not is_what_we_created:
             raise OSError(errno.ESTALE, "the path was replaced while it was being created", place.path)
         set_owner_and_mode(fd, place.uid, place.gid, place.mode or 0o700)
     finally:

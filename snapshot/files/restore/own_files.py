@@ -36,11 +36,12 @@ def with_input_folders(
     to_recreate = dict[str, RequiredPath]()
     for decision in decisions:
         record = decision.record
-        if decision.act is FileAction.REFUSE and record.carried and not record.writable:
+        is_stored_input = record.carried and not record.writable
+        if decision.act is FileAction.REFUSE and is_stored_input:
             missing_folders = [
                 str(folder) for folder in PurePosixPath(record.path).parents if _is_missing(folder, root)
             ]
-            if missing_folders and recorded_folders.keys() >= set(missing_folders):
+            if missing_folders and all(path in recorded_folders for path in missing_folders):
                 to_recreate |= {path: recorded_folders[path] for path in missing_folders}
                 amended.append(FileDecision(record, FileAction.CREATE, f"{_GONE}, with its folder"))
                 continue

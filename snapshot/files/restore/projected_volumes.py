@@ -28,11 +28,16 @@ def new_paths(paths: Iterable[str], root: ContainerRoot) -> dict[str, str]:
     """
     renamed = {}
     for path in paths:
-        if path.isprintable() and (match := _PATH.fullmatch(path)):  # criu's images hold UTF-8 only
-            volume, rest = match.groups()
-            with suppress(OSError), open_path(volume, root) as folder:
-                if re.fullmatch(_DATED, now := os.readlink("..data", dir_fd=folder.fd), re.ASCII):
-                    renamed[path] = f"{volume}/{now}{rest}"
+        if not path.isprintable():  # criu's images hold UTF-8 only
+            continue
+        match = _PATH.fullmatch(path)
+        if not match:
+            continue
+        volume, rest = match.groups()
+        with suppress(OSError), open_path(volume, root) as folder:
+            dated_folder = os.readlink("..data", dir_fd=folder.fd)
+            if re.fullmatch(_DATED, dated_folder, re.ASCII):
+                renamed[path] = f"{volume}/{dated_folder}{rest}"
     return renamed
 
 

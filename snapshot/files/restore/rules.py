@@ -10,6 +10,8 @@ unless the user has chosen what to do with `--files`. There are five exceptions:
 - NCCL's shared memory is put back: it belongs to communicators that the take has kept.
 
 No value of `--files` lets a job continue on a changed database or half-written file, which would not match
+
+Throughout, `record` is what the snapshot has recorded of a file, and `now` is the file's present state.
 what the job has in memory. :mod:`.suggestions` adds to a refusal the values that would work.
 """
 
@@ -54,7 +56,7 @@ class FilePolicy(Enum):
     snapshot, in another folder.
     """
     SET_ASIDE = "set-aside"
-    """As `REWIND`, and move the checkpoint folders away that the job has made after the snapshot."""
+    """Like `REWIND`, and also move away the checkpoint folders that the job created after the snapshot."""
 
     @property
     def for_open_files(self) -> FilePolicy:
@@ -163,8 +165,10 @@ class FileDecision:
 
     def to_json(self) -> dict[str, Any]:
         record = self.record
-        made = {"uid": record.uid, "gid": record.gid, "mode": f"{record.mode & _PERMISSIONS:04o}"}
-        return {"path": record.path, "act": self.act.value, "why": self.why, **(made if self.creates else {})}
+        document: dict[str, Any] = {"path": record.path, "act": self.act.value, "why": self.why}
+        if self.creates:
+            document |= {"uid": record.uid, "gid": record.gid, "mode": f"{record.mode & _PERMISSIONS:04o}"}
+        return document
 
 
 def decide(
@@ -177,9 +181,12 @@ def decide(
         return FileDecision(record, FileAction.REFUSE, now.obstacle or f"it is {now.other_kind} now")
     if kind is FileKind.OWN_LOG:  # stays where `logs` looks for it, whatever the policy
         return FileDecision(record, FileAction.APPEND) if now.exists else _start_empty(record)
-    if kind is FileKind.STAGED_OBJECT and not (now.exists or now.folder_gone):
+    only_file_is_gone = not now.exists and not now.folder_gone
+    if kind is FileKind.STAGED_OBJECT and only_file_is_gone:  # our library writes a short object again
         return _start_empty(record)
-    if record.is_own_binary and record.carried and (not now.exists or _difference(record, now)):
+    is_stored_binary = record.is_own_binary and record.carried
+    needs_stored_binary = is_stored_binary and (not now.exists or _difference(record, now))
+    if needs_stored_binary:
         return FileDecision(record, FileAction.REDIRECT, "another version of cw-snapshot is installed")
     if record.writable and policy is FilePolicy.REDIRECT:
         return _decide_redirect(record, now, kind)
@@ -189,7 +196,8 @@ def decide(
 
 
 def _decide_present(record: FileRecord, now: CurrentFile, policy: FilePolicy, kind: FileKind) -> FileDecision:
-    if record.writable and record.append and kind in (FileKind.PLAIN, FileKind.LOG):
+    is_appended_to = record.writable and record.append
+    if is_appended_to and kind in (FileKind.PLAIN, FileKind.LOG):
         return FileDecision(record, FileAction.APPEND)
     why = _difference(record, now)
     if not why:
@@ -204,7 +212,8 @@ def _difference(record: FileRecord, now: CurrentFile) -> str:
     as it is. Permissions are not compared: the restore asks the kernel whether the job's owner may open it.
     """
     # The kernel lets criu set a process's program only to an executable file, even as root.
-    if record.build_id and record.mode & _EXECUTABLE and not now.mode & _EXECUTABLE:
+    was_program = record.build_id and record.mode & _EXECUTABLE
+    if was_program and not now.mode & _EXECUTABLE:
         return f"the file is no longer executable: chmod +x {shlex.quote(record.path)}"
     if now.size > record.size:
         return f"the file grew from {record.size} to {now.size} bytes"
@@ -218,13 +227,12 @@ def _difference(record: FileRecord, now: CurrentFile) -> str:
                 f"({record.build_id})"
             )
         return "" if now.build_id == record.build_id else f"the file is another build ({now.build_id})"
-    if now.same_prefix or (
-        now.same_prefix is None and now.mtime_ns == record.mtime_ns and record.mtime_is_reliable
-    ):
+    if now.same_prefix is not None:
+        return "" if now.same_prefix else "its content has changed"
+    # No hash decides, so only the mtime can.
+    if now.mtime_ns == record.mtime_ns and record.mtime_is_reliable:
         return ""
-    if now.same_prefix is None:
-        return _why_unknown(record)
-    return "its content has changed"
+    return _why_unknown(record)
 
 
 def _why_unknown(record: FileRecord) -> str:
@@ -254,21 +262,28 @@ def _fits_any_folder(record: FileRecord, kind: FileKind) -> bool:
 
 
 def _decide_missing(record: FileRecord, now: CurrentFile, policy: FilePolicy, kind: FileKind) -> FileDecision:
-    if kind is FileKind.LOG and (now.renamed_to or now.folder_gone or not record.carried):
-        if policy is FilePolicy.REFUSE and (now.folder_gone or not record.append):
+    # A log that was rotated, or that can't be recreated from the snapshot, may start empty.
+    can_use_copy = record.carried and not now.renamed_to and not now.folder_gone
+    if kind is FileKind.LOG and not can_use_copy:
+        needs_users_choice = now.folder_gone or not record.append
+        if policy is FilePolicy.REFUSE and needs_users_choice:
             return FileDecision(record, FileAction.REFUSE, "it does not exist")
         return _start_empty(record)
     if now.folder_gone:
         return FileDecision(record, FileAction.REFUSE, "the file does not exist, and neither does its folder")
-    other_folder = now.folder_newer and not _fits_any_folder(record, kind)
-    if kind is FileKind.IN_TEMPORARY_FOLDER or (other_folder and policy is not FilePolicy.KEEP):
+
+    # In a folder that is temporary or has been replaced, the file would come back without its neighbours.
+    in_replaced_folder = now.folder_newer and not _fits_any_folder(record, kind)
+    refuses_replaced_folder = in_replaced_folder and policy is not FilePolicy.KEEP
+    if kind is FileKind.IN_TEMPORARY_FOLDER or refuses_replaced_folder:
         return FileDecision(record, FileAction.REFUSE, f"it does not exist; {_OTHER_FOLDER}")
     if record.carried:
         return FileDecision(record, FileAction.CREATE, "it is gone")
     if now.renamed_to and kind in (FileKind.PLAIN, FileKind.TEMPORARY):
         why = f"the file was renamed to {now.renamed_to}, which stays as it is"
         return FileDecision(record, FileAction.CREATE, why, source=now.renamed_to)
-    if policy is FilePolicy.KEEP and kind is FileKind.PLAIN and record.writable and not record.mapped:
+    is_plain_output = kind is FileKind.PLAIN and record.writable and not record.mapped
+    if policy is FilePolicy.KEEP and is_plain_output:
         return _start_empty(record)
     return FileDecision(record, FileAction.REFUSE, "it does not exist")
 
@@ -276,11 +291,13 @@ def _decide_missing(record: FileRecord, now: CurrentFile, policy: FilePolicy, ki
 def _decide_changed(
     record: FileRecord, now: CurrentFile, policy: FilePolicy, kind: FileKind, why: str
 ) -> FileDecision:
-    # A job that is killed leaves it behind. With any other content, NCCL would repeat or skip transfers.
+    # A killed job leaves NCCL's shared memory behind. With any content but the snapshot's, NCCL would repeat
+    # or skip transfers.
     if record.mapped and _NCCL_MEMORY.fullmatch(record.path):
         return _decide_rewind(record, now, kind, f"{why}; it is NCCL's shared memory")
     if kind is FileKind.LOCK_TABLE and record.carried:
-        if now.in_use:  # a new file would hide these readers from writers, and the old one lacks the job's
+        # A new table would hide the other processes' readers from writers. The present one lacks the job's.
+        if now.in_use:
             return FileDecision(
                 record, FileAction.REFUSE, f"{why}; other processes use the database: wait for them"
             )
@@ -296,6 +313,7 @@ def _decide_changed(
     if kind in (FileKind.DATABASE, FileKind.LOCK_TABLE):
         why += "; the file belongs to a database, which no longer fits the job's memory: restart the job"
         return FileDecision(record, FileAction.REFUSE, f"{why}, and take it with --stop next time")
+    # If even a rewind is impossible, the refusal says why, whatever the policy.
     rewound = _decide_rewind(record, now, kind, why)
     if policy is FilePolicy.REFUSE and rewound.act is not FileAction.REFUSE:
         return FileDecision(record, FileAction.REFUSE, why)
@@ -303,13 +321,18 @@ def _decide_changed(
 
 
 def _decide_rewind(record: FileRecord, now: CurrentFile, kind: FileKind, why: str) -> FileDecision:
-    if kind is FileKind.IN_TEMPORARY_FOLDER and (
-        now.folder_newer or now.inode != record.ino or not now.same_prefix
-    ):
+    """Decide how to put a changed file back: by truncating it, or else from the snapshot's copy."""
+    # Such a file is valid only with its closed neighbours, so it must be the very file that the job wrote.
+    is_original = not now.folder_newer and now.inode == record.ino and now.same_prefix
+    if kind is FileKind.IN_TEMPORARY_FOLDER and not is_original:
         return FileDecision(record, FileAction.REFUSE, f"{why}; {_OTHER_FOLDER}")
-    sure = now.same_prefix or not (record.carried or kind in _TEMPORARY_KINDS)
+
+    # Unproven first bytes won't do if the snapshot has an exact copy, or if the file will replace a good one.
+    needs_proof = record.carried or kind in _TEMPORARY_KINDS
+    truncating_restores = _only_grew(record, now, kind) and (now.same_prefix or not needs_proof)
     # Truncating a mapped file would affect other processes' mappings.
-    if _only_grew(record, now, kind) and sure and not (record.carried and record.mapped):
+    prefers_copy = record.carried and record.mapped
+    if truncating_restores and not prefers_copy:
         return FileDecision(record, FileAction.REWIND, why, unproven=now.same_prefix is None)
     if kind is FileKind.LOG:  # rotated
         return FileDecision(record, FileAction.KEEP, why)
@@ -322,7 +345,8 @@ def _decide_rewind(record: FileRecord, now: CurrentFile, kind: FileKind, why: st
 
 def _why_no_copy(record: FileRecord, now: CurrentFile) -> str:
     reason = "the snapshot has no copy of what was overwritten"
-    if now.exists and now.same_prefix is None and now.size >= record.size:
+    may_be_intact = now.exists and now.same_prefix is None and now.size >= record.size
+    if may_be_intact:
         reason = (
             f"the job may have overwritten some of the file's first {record.size} bytes, which were not "
             "copied"
@@ -343,10 +367,11 @@ def _only_grew(record: FileRecord, now: CurrentFile, kind: FileKind) -> bool:
 
 
 def _decide_redirect(record: FileRecord, now: CurrentFile, kind: FileKind) -> FileDecision:
-    if kind is FileKind.DATABASE and now.exists and (why := _difference(record, now)):
-        return _decide_changed(
-            record, now, FilePolicy.REFUSE, kind, why
-        )  # the job opens its other files by name
+    # A copy does not help with a changed database, because the job opens the database's other files by name.
+    if kind is FileKind.DATABASE and now.exists:
+        why = _difference(record, now)
+        if why:
+            return _decide_changed(record, now, FilePolicy.REFUSE, kind, why)
     if record.carried or _only_grew(record, now, kind):
         return FileDecision(
             record, FileAction.REDIRECT, unproven=now.same_prefix is None and not record.carried

@@ -50,22 +50,31 @@ def with_suggestions(
 
     :param outcomes: for each value of `--files`, the decision about each file, in the order of `kinds`.
     """
-    usable = [p for p in outcomes if p is not FilePolicy.REDIRECT or set(kinds).isdisjoint(_USED_BY_NAME)]
-    accepted = {p: {at for at, d in enumerate(outcomes[p]) if d.act is not FileAction.REFUSE} for p in usable}
-    wanted = set[int]().union(*accepted.values())
-    working = [p for p in _OPTIONS if accepted.get(p) == wanted]
+    redirect_can_help = set(kinds).isdisjoint(_USED_BY_NAME)
+    # The indexes of the files that each value accepts.
+    accepted_by: dict[FilePolicy, set[int]] = {}
+    for choice, outcome in outcomes.items():
+        if choice is not FilePolicy.REDIRECT or redirect_can_help:
+            accepted_by[choice] = {
+                index for index, decision in enumerate(outcome) if decision.act is not FileAction.REFUSE
+            }
+    accepted_by_any = set[int]().union(*accepted_by.values())
+    suggested = [choice for choice in _OPTIONS if accepted_by.get(choice) == accepted_by_any]
+
     decisions = list(outcomes[policy])
-    for at in (at for at in wanted if decisions[at].act is FileAction.REFUSE):
-        options = [f"{_OPTIONS[p]} {_effect(outcomes[p][at], kinds[at])}" for p in working]
-        decisions[at] = replace(decisions[at], why="; ".join([decisions[at].why, *options]))
+    for index in accepted_by_any:
+        decision = decisions[index]
+        if decision.act is FileAction.REFUSE:
+            options = [
+                f"{_OPTIONS[choice]} {_effect(outcomes[choice][index], kinds[index])}" for choice in suggested
+            ]
+            decisions[index] = replace(decision, why="; ".join([decision.why, *options]))
     return decisions
 
 
 def _effect(decision: FileDecision, kind: FileKind) -> str:
     if decision.act is not FileAction.KEEP:
         return _EFFECTS.get(decision.act, "accepts it")
-    return (
-        _EFFECTS[FileAction.CREATE_EMPTY]
-        if decision.creates
-        else _EFFECTS_OF_KEEP.get(kind, _EFFECTS[FileAction.KEEP])
-    )
+    if decision.creates:
+        return _EFFECTS[FileAction.CREATE_EMPTY]
+    return _EFFECTS_OF_KEEP.get(kind, _EFFECTS[FileAction.KEEP])

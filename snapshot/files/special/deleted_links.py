@@ -46,7 +46,8 @@ from cw_snapshot.snapshot.kernel.tree import TreeProcess
 
 LINKS_FILE = "links"
 _DELETED = " (deleted)"
-_LINKED, _GHOST = 0, 1
+_LINKED = 0
+_GHOST = 1
 """Two values of `remap_type`, which says in criu's images how a file that is open under a deleted name is
 restored: from a temporary hard link, or from a copy of its bytes in the images
 (criu/images/remap-file-path.proto).
@@ -109,11 +110,8 @@ def find(pid: int, descriptors: Sequence[OpenDescriptor], mappings: Sequence[Map
 
     def add(name: str, where: str, path: Path, written: bool, read: bool) -> None:
         file_stat = path.stat()
-        if (
-            stat.S_ISREG(file_stat.st_mode)
-            and file_stat.st_nlink
-            and not _has_literal_name(pid, name, file_stat)
-        ):
+        has_a_name = stat.S_ISREG(file_stat.st_mode) and file_stat.st_nlink > 0
+        if has_a_name and not _has_literal_name(pid, name, file_stat):
             identity = file_stat.st_dev, file_stat.st_ino
             linked_file = LinkedFile(
                 identity,
@@ -134,25 +132,16 @@ def find(pid: int, descriptors: Sequence[OpenDescriptor], mappings: Sequence[Map
         if _is_deleted(descriptor.target):
             with suppress(OSError, ValueError, IndexError):  # closed meanwhile
                 info = (proc_folder / "fdinfo" / str(descriptor.fd)).read_text()
-                writes = int(info.partition("flags:")[2].split()[0], 8) & O_ACCMODE != os.O_RDONLY
-                add(
-                    descriptor.target,
-                    f"fd {descriptor.fd} -> {descriptor.target}",
-                    proc_folder / "fd" / str(descriptor.fd),
-                    writes,
-                    True,
-                )
+                flags = int(info.partition("flags:")[2].split()[0], 8)
+                writes = flags & O_ACCMODE != os.O_RDONLY
+                path = proc_folder / "fd" / str(descriptor.fd)
+                add(descriptor.target, f"fd {descriptor.fd} -> {descriptor.target}", path, writes, read=True)
     for mapping in mappings:
         if mapping.inode and _is_deleted(mapping.name):
             with suppress(OSError):
                 path = proc_folder / "map_files" / f"{mapping.start:x}-{mapping.end:x}"
-                add(
-                    mapping.name,
-                    f"mapping {mapping.name}",
-                    path,
-                    not mapping.private and "w" in mapping.perms,
-                    False,
-                )
+                writes = not mapping.private and "w" in mapping.perms
+                add(mapping.name, f"mapping {mapping.name}", path, writes, read=False)
     return list(by_inode.values())
 
 
@@ -178,9 +167,10 @@ def other_name(root: Root, deleted: str, identity: InodeId) -> str | None:
     :param root: our path to the job's file system root.
     """
     folder = str(Path(deleted).parent)
+    _device, inode = identity
     with suppress(OSError), open_path(folder, root) as handle, os.scandir(handle.path) as entries:
         for entry in entries:
-            if entry.inode() != identity[1] or not _is_utf8(entry.name):
+            if entry.inode() != inode or not _is_utf8(entry.name):
                 continue
             name_stat = entry.stat(follow_symlinks=False)
             if (name_stat.st_dev, name_stat.st_ino) == identity:
@@ -244,7 +234,8 @@ def _link_command(pid: int, linked_file: LinkedFile) -> str:
     root = PROC / str(pid) / "root"
     target = path_under(root, linked_file.deleted)
     if exists(linked_file.deleted, root):
-        target = target.with_name(f"{target.name}.{linked_file.identity[1]}")
+        _device, inode = linked_file.identity
+        target = target.with_name(f"{target.name}.{inode}")
     command = f"ln -L {linked_file.path} {shlex.quote(str(target))}"
     if exists(Path(linked_file.deleted).parent, root):
         return command
@@ -262,10 +253,9 @@ def prepare(folder: Path, members: Iterable[TreeProcess]) -> None:
         with suppress(ProcessGoneError):
             for linked_file in find(member.pid, procfs.descriptors(member.pid), procfs.mappings(member.pid)):
                 earlier, _ = by_inode.get(linked_file.identity, (linked_file, 0))
-                by_inode[linked_file.identity] = (
-                    replace(earlier, written=earlier.written or linked_file.written),
-                    member.pid,
-                )
+                written = earlier.written or linked_file.written
+                by_inode[linked_file.identity] = (replace(earlier, written=written), member.pid)
+
     number = _FIRST_COPY
     with (folder / LINKS_FILE).open("w", encoding="utf-8") as links_file:
         for identity, (linked_file, pid) in by_inode.items():
@@ -311,13 +301,18 @@ class _LinksFile:
         self.names: dict[InodeId, str] = {}
         self.written: set[str] = set()
         self.copies: dict[tuple[int, ...], int] = {}
+        """The number of each copy, by the file's version: its device, inode, size and mtime."""
         self.links: dict[int, tuple[int, ...]] = {}
+        """The version of the file for which criu meant `link_remap.N`, by N."""
         path = folder / LINKS_FILE
-        for line in path.read_text(encoding="utf-8").split("\n") if path.exists() else []:
+        if not path.exists():
+            return
+        for line in path.read_text(encoding="utf-8").split("\n"):
             kind, _, rest = line.partition(" ")
             if kind == "named":
                 device, inode, written, text = rest.split(" ", 3)
-                name = self.names[int(device), int(inode)] = json.loads(text)
+                name = json.loads(text)
+                self.names[int(device), int(inode)] = name
                 if written == "1":
                     self.written.add(name)
             elif kind == "copied":
@@ -354,21 +349,23 @@ def patch_images(folder: Path, root: Root, members: Sequence[TreeProcess] = ()) 
         if remap is None:
             continue
         version = links_file.links.get(remap.remap_id, (0, 0))
+        device, inode, *_ = version
+        identity = (device, inode)
         deleted = absolute(file.reg.name)
         if _DELETED_ON_NFS.fullmatch(Path(deleted).name):
             if version not in links_file.copies:
-                links_file.copies[version] = _copy_nfs_file(
-                    folder, links_file, root, deleted, (version[0], version[1])
-                )
-            remap.remap_type, remap.remap_id = _GHOST, links_file.copies[version]
-        elif name := _name_of(links_file, root, deleted, (version[0], version[1])):
-            file.reg.name = name
+                links_file.copies[version] = _copy_nfs_file(folder, links_file, root, deleted, identity)
         else:
+            name = _name_of(links_file, root, deleted, identity)
+            if name:
+                file.reg.name = name
+                continue
             if version not in links_file.copies:
-                links_file.copies[version] = _copy_in_pause(
-                    folder, links_file, members, deleted, (version[0], version[1])
-                )
-            remap.remap_type, remap.remap_id = _GHOST, links_file.copies[version]
+                links_file.copies[version] = _copy_in_pause(folder, links_file, members, deleted, identity)
+        remap.remap_type = _GHOST
+        remap.remap_id = links_file.copies[version]
+
+    # Drop criu's entries for the temporary links, which were never created.
     link_ids = set(links_file.links)
     images.store(folder / "files.img", [file for file in files if file.id not in link_ids])
     images.store(remap_image, [entry for entry in remaps if entry.remap_type != _LINKED])
@@ -378,15 +375,15 @@ def patch_images(folder: Path, root: Root, members: Sequence[TreeProcess] = ()) 
 def _copy_in_pause(
     folder: Path, links_file: _LinksFile, members: Sequence[TreeProcess], deleted: str, identity: InodeId
 ) -> int:
-    linked = (
-        linked_file
-        for m in members
-        for linked_file in find(m.pid, procfs.descriptors(m.pid), procfs.mappings(m.pid))
-    )
-    held = [linked_file for linked_file in linked if linked_file.identity == identity]
-    if not held or not all(map(_can_be_copied, held)):
+    """Copy a file that was opened or changed after :func:`prepare`, and return the copy's number."""
+    uses = []
+    for member in members:
+        linked_files = find(member.pid, procfs.descriptors(member.pid), procfs.mappings(member.pid))
+        uses += [file for file in linked_files if file.identity == identity]
+    if not uses or not all(map(_can_be_copied, uses)):
         raise NamelessFileError(path=deleted)
-    _copy(folder, number := links_file.next_copy(), held[0].path, identity)
+    number = links_file.next_copy()
+    _copy(folder, number, uses[0].path, identity)
     return number
 
 
@@ -395,12 +392,13 @@ def _copy_nfs_file(folder: Path, links_file: _LinksFile, root: Root, deleted: st
     try:
         with open_path(deleted, root) as handle:
             _copy(folder, number, handle.path, identity)
-    except OSError as error:  # root may be nobody there
+    except OSError as error:  # NFS may treat root as the user "nobody"
         raise NamelessFileError(path=deleted, evidence=[str(error)]) from error
     return number
 
 
 def _name_of(links_file: _LinksFile, root: Root, deleted: str, identity: InodeId) -> str | None:
+    """Return a file's remaining name: the one from before the pause if it is still right, or else another."""
     name = links_file.names.get(identity)
     if name is not None:
         with suppress(OSError):
@@ -409,7 +407,7 @@ def _name_of(links_file: _LinksFile, root: Root, deleted: str, identity: InodeId
                 return name
     name = other_name(root, deleted, identity)
     if name is not None:
-        links_file.names[identity] = name  # of all who have it open
+        links_file.names[identity] = name  # the job's other descriptors of the file get the same name
     return name
 
 

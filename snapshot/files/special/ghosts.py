@@ -70,11 +70,13 @@ def read_header(folder: Path, number: int) -> Any:
 
 def replace_header(folder: Path, number: int, entry: Any) -> None:
     """Replace the header of criu's image of a deleted (ghost) file, and keep the file's contents."""
-    with (path := _image(folder, number)).open("rb") as old:
-        old.seek(len(_MAGIC))
-        old.seek(_SIZE.unpack(old.read(_SIZE.size))[0], os.SEEK_CUR)
+    path = _image(folder, number)
+    with path.open("rb") as old_image:
+        old_image.seek(len(_MAGIC))
+        (header_size,) = _SIZE.unpack(old_image.read(_SIZE.size))
+        old_image.seek(header_size, os.SEEK_CUR)
         path.unlink()
-        _write(path, entry, old)
+        _write(path, entry, old_image)
 
 
 def ghost_ids(folder: Path) -> dict[int, int]:
@@ -108,11 +110,17 @@ def make_names_unique(folder: Path, tree: int) -> None:
 
     :param tree: the tree's number in the job; tree 0 keeps its paths.
     """
-    if not tree or not (deleted := images.remapped(folder)):
+    if not tree:
+        return
+    deleted = images.remapped(folder)
+    if not deleted:
         return
     suffix = f".tree{tree}"
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
-    for reg in (entry.reg for entry in entries if entry.id in deleted and stat.S_ISREG(entry.reg.mode)):
+    for entry in entries:
+        reg = entry.reg
+        if entry.id not in deleted or not stat.S_ISREG(reg.mode):
+            continue
         # A name that is not UTF-8 comes as bytes, and can't be written back.
         if isinstance(reg.name, str) and not absolute(reg.name).startswith(KERNEL_FS_PREFIXES):
             reg.name = reg.name.removesuffix(suffix) + suffix

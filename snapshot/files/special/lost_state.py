@@ -22,7 +22,9 @@ _TERMINALS = re.compile(r"cw_cow: unread bytes stay in (.+)")
 in the snapshot (native/criu_cow/dump_fixes/tty_queues.c).
 """
 _ENDS_OF_FILE = re.compile(r"cw_cow: an end-of-file stays in (.+)")
-"""`script` without input leaves one in its terminal for as long as it runs, so this is only a warning."""
+"""Matches our library's report of an unread end-of-file in a terminal. That is only a warning, because
+script(1) without input leaves one there for as long as it runs.
+"""
 _IN_ONESHOT = 0x80000000
 _RETRY_FIX = "if the job needs the unread data, take the job at a moment when it has read everything"
 
@@ -46,9 +48,8 @@ def findings(process: ProcessInfo) -> Iterator[Finding]:
     without that flag. Linux shows the flag since 6.5.
     """
     for descriptor in process.descriptors:
-        if descriptor.target == "anon_inode:[eventfd]" and "semaphore: 1" in procfs.fdinfo(
-            process.member.pid, descriptor.fd
-        ):
+        is_eventfd = descriptor.target == "anon_inode:[eventfd]"
+        if is_eventfd and "semaphore: 1" in procfs.fdinfo(process.member.pid, descriptor.fd):
             yield Finding(
                 "eventfd-semaphore",
                 Severity.WARNING,
@@ -63,7 +64,8 @@ def findings_after_dump(folder: Path) -> list[Finding]:
     UDP datagrams. It reads criu's images and log in `folder`.
     """
     log = (folder / "dump.log").read_text(errors="replace")
-    inotify_ids, socket_inodes = ({int(n, 16) for n in line.findall(log)} for line in (_EVENTS, _DATAGRAMS))
+    inotify_ids = {int(digits, 16) for digits in _EVENTS.findall(log)}
+    socket_inodes = {int(digits, 16) for digits in _DATAGRAMS.findall(log)}
     files = images.load(folder / "files.img", "fdinfo", "file_entry")
     lost = [(code, entry.id) for entry in files for code in _losses(entry, inotify_ids, socket_inodes)]
     holders = images.holders(folder) if lost else {}

@@ -32,13 +32,15 @@ def findings(facts: Sequence[ProcessInfo], replaced: Collection[str] = ()) -> It
 
     :param replaced: the terminals for which a restore gives the job another output.
     """
-    job_terminals = {
-        f"/dev/pts/{number}"
-        for one in facts
-        for d in one.descriptors
-        if d.target in _MASTERS
-        for number in re.findall(r"tty-index:\s*(\d+)", procfs.fdinfo(one.member.pid, d.fd))
-    }
+    # A terminal is the job's if the job has its master.
+    job_terminals = set[str]()
+    for process in facts:
+        for descriptor in process.descriptors:
+            if descriptor.target in _MASTERS:
+                fdinfo = procfs.fdinfo(process.member.pid, descriptor.fd)
+                numbers = re.findall(r"tty-index:\s*(\d+)", fdinfo)
+                job_terminals.update(f"/dev/pts/{number}" for number in numbers)
+
     for process in facts:
         open_terminals = {
             descriptor.target
@@ -57,15 +59,19 @@ def findings(facts: Sequence[ProcessInfo], replaced: Collection[str] = ()) -> It
             )
         outside = open_terminals - job_terminals - {*_MASTERS, *replaced}
         if outside:
+            if job_terminals:
+                fix = "detach from the job's tmux or screen, or kill the process that holds this terminal"
+            else:
+                fix = (
+                    "start the job with `cw-snapshot run`, or with `setsid` and its output in files; start "
+                    "a container without a terminal (-t, `tty: true`)"
+                )
             yield Finding(
                 "terminal",
                 Severity.REFUSAL,
                 "the job is attached to a terminal outside of the job, which won't exist at restore",
                 f"{process.who} -> {min(outside)}",
-                "detach from the job's tmux or screen, or kill the process that holds this terminal"
-                if job_terminals
-                else "start the job with `cw-snapshot run`, or with `setsid` and its output in files; start "
-                "a container without a terminal (-t, `tty: true`)",
+                fix,
             )
     if len(job_terminals) > _MAX_INDEX_GAP:
         yield Finding(
@@ -91,8 +97,10 @@ def new_numbers(own: Collection[int], taken: Collection[int]) -> dict[int, int]:
     """
     lowest = next(number for number in count() if number not in taken)
     free = {number for number in range(lowest, lowest + _MAX_INDEX_GAP) if number not in taken}
+    unavailable = sorted(set(own) - free)
     # Start at the top: a terminal opened meanwhile gets the lowest number.
-    return dict(zip(sorted(set(own) - free), sorted(free - set(own), reverse=True), strict=False))
+    replacements = sorted(free - set(own), reverse=True)
+    return dict(zip(unavailable, replacements, strict=False))
 
 
 def renumber(folder: Path, root: Root = ROOT) -> list[str]:
@@ -106,7 +114,8 @@ def renumber(folder: Path, root: Root = ROOT) -> list[str]:
         return []
     ends = images.load(path, "tty", "tty_info_entry")
     ptys = [end for end in ends if end.HasField("pty")]
-    job_numbers = {end.pty.index for end in ptys if end.id & 1}  # masters (criu/tty.c, tty_gen_id)
+    # Masters have odd ids (criu/tty.c, tty_gen_id).
+    job_numbers = {end.pty.index for end in ptys if end.id & 1}
     used_numbers: set[int] = set()
     with suppress(OSError), open_path("/dev/pts", root) as terminals:
         used_numbers = {int(name) for name in os.listdir(terminals.path) if name.isdecimal()}

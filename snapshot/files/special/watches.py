@@ -61,24 +61,26 @@ class InotifyWatch:
 
     @property
     def st_dev(self) -> int:
-        return os.makedev(*divmod(self.device, 1 << _MINOR_BITS))
+        major, minor = divmod(self.device, 1 << _MINOR_BITS)
+        return os.makedev(major, minor)
 
 
 def parse(fdinfo: str) -> list[InotifyWatch]:
     """Parse the watches from the fdinfo of an inotify descriptor."""
-    return [
-        InotifyWatch(
-            int(device, 16), int(inode, 16), _handle(int(kind, 16), bytes.fromhex(data)) if data else b""
-        )
-        for inode, device, kind, data in _WATCH.findall(fdinfo)
-    ]
+    watches = []
+    for inode, device, handle_type, handle_hex in _WATCH.findall(fdinfo):
+        handle = _handle(int(handle_type, 16), bytes.fromhex(handle_hex)) if handle_hex else b""
+        watches.append(InotifyWatch(int(device, 16), int(inode, 16), handle))
+    return watches
 
 
 def _handle(kind: int, handle_bytes: bytes) -> bytes:
+    """Build a `struct file_handle`: the length, the type and the bytes."""
     return struct.pack("=II", len(handle_bytes), kind) + handle_bytes
 
 
 def _watches(pid: int, descriptors: Sequence[OpenDescriptor]) -> dict[InotifyWatch, int]:
+    """Map each watch of a process to its inotify descriptor."""
     fds = [descriptor.fd for descriptor in descriptors if descriptor.target == "anon_inode:inotify"]
     return {watch: fd for fd in fds for watch in parse(procfs.fdinfo(pid, fd))}
 
@@ -98,7 +100,9 @@ class _MountView:
         """Return the path that criu will find by opening the watch's file handle; "" if that can't
         be opened.
         """
-        for point in self.mounts_of(watch) if watch.handle else ():
+        if not watch.handle:
+            return ""
+        for point in self.mounts_of(watch):
             with suppress(OSError), open_path(point, self._root) as top:
                 mount_fd = os.open(top.path, os.O_RDONLY | os.O_DIRECTORY)
                 fd = LIBC.open_by_handle_at(mount_fd, watch.handle, os.O_PATH | os.O_CLOEXEC)
@@ -136,6 +140,8 @@ class _MountView:
         """
         searched_mounts = {point for device in devices for point in self._mounts.get(device, [])}
         other_mounts = {point for points in self._mounts.values() for point in points} - searched_mounts
+        # The queue has folders, each with the names to look at there; no names means all. It starts in the
+        # parent, so that `top` itself is yielded too.
         queue = deque([(str(Path(top).parent), [Path(top).name])])
         while queue:
             parent, names = queue.popleft()
@@ -160,7 +166,8 @@ def findings(process: ProcessInfo) -> Iterator[Finding]:
     if not watches:
         return
     try:
-        view, in_memory = _MountView(pid), carried_files.tmpfs_devices(pid)
+        view = _MountView(pid)
+        in_memory = carried_files.tmpfs_devices(pid)
         paths = {watch: view.path_by_handle(watch) for watch in watches}
         paths |= view.search(watch for watch, path in paths.items() if not path)
     except (ProcessGoneError, OSError):
@@ -217,7 +224,8 @@ def substitute_missing(folder: Path, root: Root = ROOT) -> list[str]:
     """
     entries = images.load(folder / "files.img", "fdinfo", "file_entry")
     orphaned_watches = [watch for entry in entries for watch in entry.ify.wd if not _exists(watch, root)]
-    # One without a path had been deleted before the take. If the job holds it open, criu prefers its copy.
+    # A watch has no path if its file was deleted before the take. If the job holds that file open, criu puts
+    # the watch on its copy of the file, not on the substitute.
     paths = sorted({os.fsdecode(watch.f_handle.path) for watch in orphaned_watches} - {""})
     for number, watch in enumerate(orphaned_watches):
         if isinstance(root, ContainerRoot):  # criu does not see `folder` there
@@ -254,9 +262,7 @@ def _exists(entry: Any, root: Root) -> bool:
         return False
     if handle.path:
         return os.access(handle.path, os.F_OK)
-    data = struct.pack(f"={len(handle.handle)}Q", *handle.handle)[: handle.bytes]
-    return bool(
-        _MountView(os.getpid()).path_by_handle(
-            InotifyWatch(entry.s_dev, entry.i_ino, _handle(handle.type, data))
-        )
-    )
+    # criu stores a handle as 64-bit words.
+    handle_bytes = struct.pack(f"={len(handle.handle)}Q", *handle.handle)[: handle.bytes]
+    watch = InotifyWatch(entry.s_dev, entry.i_ino, _handle(handle.type, handle_bytes))
+    return bool(_MountView(os.getpid()).path_by_handle(watch))

@@ -31,10 +31,12 @@ def small_files(records: Iterable[FileRecord], in_memory: Collection[int]) -> li
 
     :param in_memory: device numbers of the job's tmpfs mounts.
     """
-    written = [r for r in primary_records(records) if r.writable and r.ino]
-    on_disk = [r for r in written if r.dev not in in_memory and r.size <= SMALL_BYTES]
-    on_disk.sort(key=lambda r: (r.append, r.size))  # a restore can do without appended files
-    return [r for r in written if r.dev in in_memory] + within_budget(on_disk, _SMALL_TOTAL_BYTES)
+    # A record has no inode number if the take could not inspect the file.
+    writable = [record for record in primary_records(records) if record.writable and record.ino]
+    on_tmpfs = [record for record in writable if record.dev in in_memory]
+    on_disk = [record for record in writable if record.dev not in in_memory and record.size <= SMALL_BYTES]
+    on_disk.sort(key=lambda record: (record.append, record.size))  # a restore can do without appended files
+    return on_tmpfs + within_budget(on_disk, _SMALL_TOTAL_BYTES)
 
 
 def large_files_to_copy(
@@ -48,13 +50,15 @@ def large_files_to_copy(
 
     :param outputs: the paths to which the root process's stdout and stderr go.
     """
-    chosen = {r.path for r in small_files(records, in_memory)}
-    paths = {r.path for r in records}
-    wanted = [
-        r
-        for r in primary_records(records)
-        if r.writable and r.ino and not r.append and r.path not in chosen
-        if kind_of(r, paths=paths, outputs=outputs, sqlite=False, locked=())
-        not in (FileKind.LOG, FileKind.STAGED_OBJECT, FileKind.DATABASE)
-    ]
-    return within_budget(sorted(wanted, key=lambda r: (not r.in_place, r.size)), budget)
+    already_copied = {record.path for record in small_files(records, in_memory)}
+    paths = {record.path for record in records}
+    candidates = []
+    for record in primary_records(records):
+        may_need_copy = record.writable and record.ino and not record.append
+        if not may_need_copy or record.path in already_copied:
+            continue
+        kind = kind_of(record, paths=paths, outputs=outputs, sqlite=False, locked=())
+        if kind not in (FileKind.LOG, FileKind.STAGED_OBJECT, FileKind.DATABASE):
+            candidates.append(record)
+    candidates.sort(key=lambda record: (not record.in_place, record.size))
+    return within_budget(candidates, budget)

@@ -6,6 +6,8 @@
 
 A file's content is known by a copy in the snapshot, by its build-id (ELF), by a digest, or only by size and
 time. Data read after the pause counts only if the file did not change meanwhile.
+
+A file that is open several times has several records. `groups` maps each path to those records.
 """
 
 from __future__ import annotations
@@ -129,13 +131,16 @@ def copied_after_pause(records: Sequence[FileRecord], inputs: OwnInputs | None =
     """Choose the files to copy after the pause: those in /tmp, /run and /dev/shm, and the job's own inputs.
     The newest come first, since the job has probably made those itself.
     """
-    wanted = [
-        r
-        for r in primary_records(records)
-        if (r.volatile or r.is_own_binary) and not r.carried and r.mtime_is_reliable
-    ]
-    wanted.sort(key=lambda r: (not r.is_own_binary, r.append, -r.mtime_ns))
-    volatile = copy_selection.within_budget(wanted, _VOLATILE_TOTAL_BYTES)
+    candidates = []
+    for record in primary_records(records):
+        is_only_on_this_node = record.volatile or record.is_own_binary
+        if not is_only_on_this_node or record.carried:
+            continue
+        # A copy after the pause is valid only if the mtime proves that the file has not changed since.
+        if record.mtime_is_reliable:
+            candidates.append(record)
+    candidates.sort(key=lambda record: (not record.is_own_binary, record.append, -record.mtime_ns))
+    volatile = copy_selection.within_budget(candidates, _VOLATILE_TOTAL_BYTES)
     chosen = {record.path for record in volatile}
     others = (record for record in records if not record.is_own_binary and record.path not in chosen)
     return volatile + (inputs.to_copy(others) if inputs else [])
@@ -169,6 +174,7 @@ def capture_in_pause(
     for path, group in groups.items():
         if primary_record(group).writable or not group[0].build_id:  # a library can wait
             groups[path] = _with_current_stat(group, root)
+
     captured = CapturedFiles([], {})
     large = large or LargeFiles(root)
     records = _inspected(groups)
@@ -182,15 +188,22 @@ def capture_in_pause(
                     file.path, record.size, in_time, buffer=large.buffer_for(record.path)
                 )
                 groups[record.path] = _attach_copy(groups[record.path], contents, captured.carried)
+
+    # Of the files that the job may overwrite and that were not copied, mark those whose mtime will show it.
     now_ns = time.time_ns()
-    for record in (r for r in primary_records(_inspected(groups)) if r.in_place and not r.carried):
+    for record in primary_records(_inspected(groups)):
+        if not record.in_place or record.carried:
+            continue
         protected = not record.mapped or (record.dev, record.ino, record.mtime_ns) in large.protected
         if protected and mtimes.is_past(record.mtime_ns, now_ns):
             _update(groups, record, settled=True)
+
+    # Keep open what is copied after the pause, since the job may delete it as soon as it resumes.
     if holding is not None:
         for record in copied_after_pause(_inspected(groups), inputs)[:_HELD_FILES]:
             with suppress(OSError), open_path(record.path, root) as file:
-                holding.callback(os.close, fd := os.dup(file.fd))
+                fd = os.dup(file.fd)
+                holding.callback(os.close, fd)
                 captured.held[record.path] = Path(f"/proc/self/fd/{fd}")
     return replace(captured, records=_flatten(groups))
 
@@ -203,6 +216,7 @@ def _inspected(groups: dict[str, list[FileRecord]]) -> list[FileRecord]:
 
 
 def _update(groups: dict[str, list[FileRecord]], record: FileRecord, **facts: Any) -> None:
+    """Set fields in all records of the file that `record` describes."""
     groups[record.path] = [replace(member, **facts) for member in groups[record.path]]
 
 
@@ -237,7 +251,8 @@ def _hash_outputs(
     """Record a digest of what the job has written so far to the files that the snapshot does not store."""
     overwritable = []
     for record in primary_records(_flatten(groups)):
-        if not record.writable or record.mapped or record.carried:
+        is_unstored_output = record.writable and not record.mapped and not record.carried
+        if not is_unstored_output:
             continue
         kind = kind_of(record, paths=groups, outputs=outputs, sqlite=False, locked=())
         if kind is FileKind.LOG or not record.in_place:
@@ -245,12 +260,14 @@ def _hash_outputs(
             file_digest = _digest_of_prefix(record, root, sampled=sampled, unchanged=False)
             if file_digest:
                 _update(groups, record, digest=file_digest, sampled=sampled)
-        elif record.settled and kind is not FileKind.DATABASE and record.mtime_ns / 1e9 >= began:
-            overwritable.append(record)
+        elif record.settled and kind is not FileKind.DATABASE:
+            job_has_written = record.mtime_ns / 1e9 >= began
+            if job_has_written:
+                overwritable.append(record)
+
     # The job's next write makes the digest worthless, so the small ones go first.
-    for record in copy_selection.within_budget(
-        sorted(overwritable, key=lambda r: r.size), _PROVEN_TOTAL_BYTES
-    ):
+    overwritable.sort(key=lambda record: record.size)
+    for record in copy_selection.within_budget(overwritable, _PROVEN_TOTAL_BYTES):
         _update(groups, record, digest=_digest_of_prefix(record, root, sampled=False, unchanged=True))
 
 
@@ -280,6 +297,7 @@ def capture_after_pause(
         if record.in_place and not record.carried:
             if record.mapped and record.dev in in_memory:
                 raise SharedFileMissedError(path=path)
+            # The mtime is reliable if the job will not write again, or has not yet written to the file.
             if not goes_on or mtimes.is_past(record.mtime_ns, int(began * mtimes.SECOND)):
                 _update(groups, record, settled=True)
     _copy_vanishing(groups, root, carried, captured.held, inputs)
@@ -294,6 +312,7 @@ def _copy_vanishing(
     held: Mapping[str, Path],
     inputs: OwnInputs | None,
 ) -> None:
+    """Copy the files that :func:`copied_after_pause` chooses, unless they change before or while we read."""
     for record in copied_after_pause(_flatten(groups), inputs):
         with suppress(OSError), ExitStack() as stack:
             path = held.get(record.path) or stack.enter_context(open_path(record.path, root)).path
@@ -318,8 +337,8 @@ def complete_from_precopy(
     unchanged_records = list[FileRecord]()
     for path, group in group_by_path(captured.records).items():
         current = primary_record(group)
-        previous = precopied.get(path)
-        if previous is not None and not current.writable and _version(current) == _version(previous):
+        previous = None if current.writable else precopied.get(path)
+        if previous is not None and _version(current) == _version(previous):
             unchanged_records += (
                 replace(previous, id=record.id, flags=record.flags, pos=record.pos) for record in group
             )
@@ -373,9 +392,10 @@ def add_digests(captured: CapturedFiles, root: Root) -> list[FileRecord]:
         record = primary_record(group)
         file_digest = ""
         sampled = not record.carried and record.size > _FULL_DIGEST_BYTES
+        lacks_full_hash = not record.build_id and (record.sampled or not record.digest)
         if record.carried:
             file_digest = captured.carried[record.carried].digest()
-        elif not record.build_id and record.mtime_is_reliable and (record.sampled or not record.digest):
+        elif lacks_full_hash and record.mtime_is_reliable:
             file_digest = _digest_of_prefix(record, root, sampled=sampled, unchanged=True)
         if file_digest:
             groups[path] = [replace(member, digest=file_digest, sampled=sampled) for member in group]

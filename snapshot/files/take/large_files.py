@@ -47,7 +47,7 @@ class LargeFiles:
 
     def __init__(self, root: Root, carry_size: int = 0) -> None:
         self._root = root
-        self._budget = carry_size and copy_budget(carry_size)
+        self._budget = copy_budget(carry_size) if carry_size else 0
         self._expected: list[FileRecord] = []
         self._buffers: dict[str, memoryview] = {}
         self.outputs: Collection[str] = ()
@@ -62,8 +62,11 @@ class LargeFiles:
         their total size in bytes. :meth:`prefetch` then reads them ahead.
         """
         self.outputs = outputs
-        found = [record for one in processes for record in writable_files(one)] if self._budget else []
-        self._expected = self.choose(found, tmpfs_below(self._root))
+        records: list[FileRecord] = []
+        if self._budget:
+            for process in processes:
+                records += writable_files(process)
+        self._expected = self.choose(records, tmpfs_below(self._root))
         return sum(record.size for record in self._expected)
 
     def prefetch(self) -> None:
@@ -79,21 +82,18 @@ class LargeFiles:
         can tell whether the file has changed. Files that the snapshot will store are skipped. It is needed
         only if the job runs on after the take.
         """
-        left = set(mapped) - set(self._buffers)
-        if left:
-            self.protected = mtimes.write_protect(
-                left, self._root, devices_below(self._root, mtimes.WRITE_PROTECTING)
-            )
+        uncopied_paths = set(mapped) - set(self._buffers)
+        if uncopied_paths:
+            devices = devices_below(self._root, mtimes.WRITE_PROTECTING)
+            self.protected = mtimes.write_protect(uncopied_paths, self._root, devices)
 
     def choose(self, records: Sequence[FileRecord], in_memory: Collection[int]) -> list[FileRecord]:
         """Choose the large writable files to copy in the pause, within the setting `carry_size`; see
         :func:`.copy_selection.large_files_to_copy`.
         """
-        return (
-            copy_selection.large_files_to_copy(records, in_memory, self.outputs, self._budget)
-            if self._budget
-            else []
-        )
+        if not self._budget:
+            return []
+        return copy_selection.large_files_to_copy(records, in_memory, self.outputs, self._budget)
 
     def buffer_for(self, path: str) -> memoryview | None:
         """Return the buffer into which a file was read before the pause, for the copy in the pause to reuse;
@@ -107,16 +107,21 @@ def writable_files(process: ProcessInfo) -> Iterator[FileRecord]:
     proc_folder = procfs.PROC / str(process.member.pid)
 
     def if_writable(name: str, link: Path) -> Iterator[FileRecord]:
+        """Yield one record if `link` in /proc leads to a writable regular file that is not deleted."""
+        if not name.startswith("/") or name.startswith(KERNEL_FS_PREFIXES):
+            return
         # The link's own permissions show how the file is open (fs/proc/fd.c, tid_fd_update_inode).
-        named = name.startswith("/") and not name.startswith(KERNEL_FS_PREFIXES)
-        writable = named and link.lstat().st_mode & stat.S_IWUSR
-        if writable and stat.S_ISREG((seen := link.stat()).st_mode) and seen.st_nlink:
-            yield with_stat(FileRecord(0, name, os.O_RDONLY, 0, 0, 0), seen)
+        if not link.lstat().st_mode & stat.S_IWUSR:
+            return
+        file_stat = link.stat()
+        if stat.S_ISREG(file_stat.st_mode) and file_stat.st_nlink:
+            yield with_stat(FileRecord(0, name, os.O_RDONLY, 0, 0, 0), file_stat)
 
     for descriptor in process.descriptors:
         with suppress(OSError, ValueError):  # closed meanwhile
             for record in if_writable(descriptor.target, proc_folder / "fd" / str(descriptor.fd)):
-                # After the size, so that a writer is still at the end. "pos: N flags: N" (proc_pid_fdinfo(5))
+                # The offset is read after the size, so that a writer at the file's end is still seen there.
+                # fdinfo begins with "pos: N flags: N" (proc_pid_fdinfo(5)).
                 _, pos, _, flags, *_ = (proc_folder / "fdinfo" / str(descriptor.fd)).read_bytes().split()
                 yield replace(record, flags=int(flags, 8), pos=int(pos))
     for mapping in process.mappings:

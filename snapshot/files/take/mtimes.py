@@ -16,7 +16,8 @@ from contextlib import suppress
 from cw_snapshot.snapshot.kernel.access.roots import Root
 from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 
-SECOND, _TICK = 10**9, 20 * 10**6
+SECOND = 10**9
+_TICK = 20 * 10**6
 """One second and a generous kernel tick, in nanoseconds: the margins by which an mtime may lag the clock. It
 lags by up to a tick (time(7)), and some file systems keep only whole seconds.
 """
@@ -41,7 +42,10 @@ def is_past(file_time_ns: int, now_ns: int) -> bool:
     """Return whether a file's mtime or ctime is so far before `now_ns` that any later change is sure to give
     it a different one, despite the coarse clock of file systems.
     """
-    return file_time_ns + (_TICK if file_time_ns % SECOND else _TICK + SECOND) < now_ns
+    margin_ns = _TICK
+    if file_time_ns % SECOND == 0:  # the file system may keep only whole seconds
+        margin_ns += SECOND
+    return file_time_ns + margin_ns < now_ns
 
 
 def write_protect(mapped: Iterable[str], root: Root, devices: Collection[int]) -> set[FileVersion]:
@@ -55,11 +59,13 @@ def write_protect(mapped: Iterable[str], root: Root, devices: Collection[int]) -
     budget = _FLUSHED_BYTES
     for path in sorted(mapped):
         with suppress(OSError), open_path(path, root) as file:
-            file_stat, now = file.stat, time.time_ns()
-            dirty = file_stat.st_size if now - file_stat.st_mtime_ns < _WRITTEN_BACK else 0
-            known = file_stat.st_dev in devices and stat.S_ISREG(file_stat.st_mode)
-            if known and dirty <= budget and is_past(file_stat.st_mtime_ns, now):
-                budget -= dirty
+            file_stat = file.stat
+            now_ns = time.time_ns()
+            if file_stat.st_dev not in devices or not stat.S_ISREG(file_stat.st_mode):
+                continue
+            dirty_bytes = file_stat.st_size if now_ns - file_stat.st_mtime_ns < _WRITTEN_BACK else 0
+            if dirty_bytes <= budget and is_past(file_stat.st_mtime_ns, now_ns):
+                budget -= dirty_bytes
                 fd = os.open(file.path, os.O_RDONLY | os.O_NONBLOCK | os.O_CLOEXEC)
                 try:
                     os.fdatasync(fd)

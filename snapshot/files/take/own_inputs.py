@@ -3,7 +3,8 @@
 A loader with a bounded cache deletes each shard that it has read, and a trainer rotates away the checkpoint
 from which it has resumed. Such a file would make every earlier snapshot worthless, so a take stores it.
 
-A migration sends none. It would end the source, where the files that the job has closed still are.
+A migration sends none of these files. It would then end the job on the source node, which alone has the files
+that the job has already closed.
 """
 
 from __future__ import annotations
@@ -36,11 +37,11 @@ def is_checkpoint_file(path: str) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class OwnInputs:
-    """The rule for one tree.
+    """Chooses the inputs that one tree's snapshot stores.
 
-    :param uid: of the job's user. No other user's file is stored (P8).
+    :param uid: the job's user. No other user's file is stored.
     :param began: when the job started, in seconds since 1970.
-    :param budget: in bytes.
+    :param budget: the limit on the total size of the copies, in bytes.
     """
 
     uid: int
@@ -49,8 +50,14 @@ class OwnInputs:
 
     def includes(self, record: FileRecord) -> bool:
         """Return whether the job has made or fetched this file, or it is named like a checkpoint."""
-        is_input = record.ino and not (record.writable or record.build_id or is_volatile(record.path))
-        if not is_input or record.uid != self.uid or record.mode & (stat.S_ISUID | stat.S_ISGID):
+        if not record.ino:  # the take has not inspected it
+            return False
+        # Written files, libraries and temporary files each have rules of their own.
+        has_other_rule = record.writable or record.build_id or is_volatile(record.path)
+        if has_other_rule:
+            return False
+        # A restore recreates a stored file. That must not produce another user's file, or a set-id one.
+        if record.uid != self.uid or record.mode & (stat.S_ISUID | stat.S_ISGID):
             return False
         if OLD_COPY.fullmatch(record.path):  # a restore has made it, and it is stored as a library
             return False
@@ -58,35 +65,43 @@ class OwnInputs:
 
     def to_copy(self, records: Iterable[FileRecord]) -> list[FileRecord]:
         """Choose among a job's files within the budget, the newest first."""
-        wanted = [one for one in primary_records(records) if not one.carried and self.includes(one)]
-        return copy_selection.within_budget(sorted(wanted, key=lambda one: -one.ctime_ns), self.budget)
+        inputs = [
+            record for record in primary_records(records) if not record.carried and self.includes(record)
+        ]
+        inputs.sort(key=lambda record: -record.ctime_ns)
+        return copy_selection.within_budget(inputs, self.budget)
 
     def folders(self, records: Sequence[FileRecord], root: Root) -> list[RequiredPath]:
         """Return the folders of the stored inputs that a restore may recreate: a checkpoint's own, and those
-        that the job has made and that hold nothing else. With only one shard of a folder, a job might go on
-        without an error. And any other missing folder means that a file system is not mounted.
+        that the job has made and that hold nothing else.
+
+        Other folders are not recreated. If only one of a folder's shards came back, the job might run on
+        without an error. And if an older folder is missing, a file system is not mounted.
         """
-        stored = [PurePosixPath(one.path) for one in records if one.carried and self.includes(one)]
-        kept = {str(path) for file in stored for path in (file, *file.parents)}
-        parents = {file.parent for file in stored}
-        found = {
-            place.path: place for parent in parents for place in self._recreatable_folders(parent, root, kept)
-        }
-        return sorted(found.values(), key=lambda place: place.path)
+        files = [PurePosixPath(record.path) for record in records if record.carried and self.includes(record)]
+        stored_paths = {str(path) for file in files for path in (file, *file.parents)}
+        by_path = {}
+        for parent in {file.parent for file in files}:
+            for folder in self._recreatable_folders(parent, root, stored_paths):
+                by_path[folder.path] = folder
+        return sorted(by_path.values(), key=lambda folder: folder.path)
 
     def _recreatable_folders(
         self, parent: PurePosixPath, root: Root, stored_paths: Collection[str]
     ) -> Iterator[RequiredPath]:
+        """Yield `parent` and the folders above it, up to the first that a restore may not recreate."""
         for path in (parent, *parent.parents[:-1]):
             try:
                 with open_path(str(path), root) as folder:
-                    now, is_new = folder.stat, (birth_time(folder) or 0) >= self.began
-                    is_whole = is_new and not any(lost_entries(folder.path, str(path), stored_paths))
+                    folder_stat = folder.stat
+                    is_new = (birth_time(folder) or 0) >= self.began
+                    is_fully_stored = is_new and not any(lost_entries(folder.path, str(path), stored_paths))
             except OSError:
                 return
             is_checkpoint = path == parent and _CHECKPOINT_FOLDER.match(path.name)
-            if now.st_uid != self.uid or not (is_whole or is_checkpoint):
+            if folder_stat.st_uid != self.uid:
                 return
-            yield RequiredPath(
-                str(path), PathKind.ABOVE, stat.S_IMODE(now.st_mode), self.uid, now.st_gid, True
-            )
+            if not is_fully_stored and not is_checkpoint:
+                return
+            mode = stat.S_IMODE(folder_stat.st_mode)
+            yield RequiredPath(str(path), PathKind.ABOVE, mode, self.uid, folder_stat.st_gid, made=True)

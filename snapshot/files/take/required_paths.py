@@ -112,13 +112,17 @@ def from_images(folder: Path, root: Root = ROOT) -> list[RequiredPath]:
     deleted = images.remapped(folder)
     by_path: dict[str, RequiredPath] = {}
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
-        if entry.HasField("reg") and entry.id not in deleted and not entry.reg.ext:
+        is_opened_by_path = entry.HasField("reg") and entry.id not in deleted and not entry.reg.ext
+        if is_opened_by_path:
             reg = entry.reg
             path = absolute(reg.name)
             need = {stat.S_IFDIR: PathKind.FOLDER, stat.S_IFIFO: PathKind.FIFO}.get(stat.S_IFMT(reg.mode))
             if need and not path.startswith(KERNEL_FS_PREFIXES):
                 by_path[path] = RequiredPath(path, need, stat.S_IMODE(reg.mode))
-        elif entry.HasField("usk") and (path := _bound_path(entry.usk, root)):
+        elif entry.HasField("usk"):
+            path = _bound_path(entry.usk, root)
+            if not path:
+                continue
             perms = entry.usk.file_perms
             by_path[path] = RequiredPath(
                 path, PathKind.SOCKET, stat.S_IMODE(perms.mode), perms.uid, perms.gid
@@ -129,8 +133,12 @@ def from_images(folder: Path, root: Root = ROOT) -> list[RequiredPath]:
 def _bound_path(usk: Any, root: Root) -> str:
     """Return the path at which criu will bind a socket, or "" if it won't (criu/sk-unix.c, bind_unix_sk)."""
     name = os.fsdecode(bytes(usk.name).rstrip(b"\0"))
-    accepted = usk.type != _SOCK_DGRAM and usk.state == _ESTABLISHED
-    if not name or usk.name[:1] == b"\0" or usk.deleted or accepted or usk.uflags & _EXTERNAL:
+    if not name or usk.name[:1] == b"\0":  # unbound, or abstract
+        return ""
+    if usk.deleted or usk.uflags & _EXTERNAL:
+        return ""
+    is_connected_stream = usk.type != _SOCK_DGRAM and usk.state == _ESTABLISHED
+    if is_connected_stream:
         return ""
     return _resolved(os.path.normpath(PurePosixPath("/", usk.name_dir, name)), usk.file_perms.uid, root)
 
@@ -159,7 +167,11 @@ def _with_parents(
     by_path: dict[str, RequiredPath] = {}
     for place in places:
         earlier = by_path.get(place.path)
-        by_path[place.path] = replace(earlier, need=place.need) if earlier and earlier.listed else place
+        if earlier and earlier.listed:  # keep what the take saw of it in the pause
+            by_path[place.path] = replace(earlier, need=place.need)
+        else:
+            by_path[place.path] = place
+
     children: list[RequiredPath | FileRecord] = [
         *by_path.values(),
         *(record for record in files if record.carried or record.writable),
@@ -169,8 +181,11 @@ def _with_parents(
         for number, parent in enumerate(map(str, PurePosixPath(entry.path).parents)):
             if parent in by_path:
                 continue
-            if is_volatile(parent, tmpdirs) or (number == 0 and needs_parent):
-                by_path[parent] = RequiredPath(parent, PathKind.ABOVE, _PRIVATE, entry.uid, entry.gid, True)
+            is_needed_parent = number == 0 and needs_parent
+            if is_volatile(parent, tmpdirs) or is_needed_parent:
+                by_path[parent] = RequiredPath(
+                    parent, PathKind.ABOVE, _PRIVATE, entry.uid, entry.gid, made=True
+                )
     return {path: place.with_tmpdirs(tmpdirs) for path, place in by_path.items()}
 
 
@@ -196,16 +211,18 @@ def inspect_paths(
     """
     by_path = _with_parents(places, files, tmpdirs)
     stored_paths = {*(record.path for record in files if record.carried), *closed, *by_path}
-    known = (
-        place if place.listed else _inspect(place, root, math.inf if path in shared else began, stored_paths)
-        for path, place in by_path.items()
-    )
-    # A folder that the job is filling may be a checkpoint: half of it must not replace a whole one.
-    filled = {
+    being_filled = {
         str(PurePosixPath(record.path).parent) for record in files if record.sequential and not record.append
     }
-    known = (replace(p, made=False) if p.entries and p.path in filled else p for p in known)
-    return sorted(known, key=lambda place: place.path)
+    inspected_places = []
+    for path, place in by_path.items():
+        new_since = math.inf if path in shared else began  # a shared folder never counts as the job's
+        inspected = place if place.listed else _inspect(place, root, new_since, stored_paths)
+        # A folder that the job is filling may be a checkpoint: half of it must not replace a whole one.
+        if inspected.entries and inspected.path in being_filled:
+            inspected = replace(inspected, made=False)
+        inspected_places.append(inspected)
+    return sorted(inspected_places, key=lambda place: place.path)
 
 
 def _inspect(place: RequiredPath, root: Root, began: float, stored_paths: Collection[str]) -> RequiredPath:
@@ -238,7 +255,8 @@ def lost_entries(path: Path, name: str, kept: Collection[str]) -> Iterator[str]:
     with suppress(OSError), os.scandir(path) as entries:
         for entry in entries:
             mode = entry.stat(follow_symlinks=False).st_mode
-            if not (stat.S_ISSOCK(mode) or stat.S_ISFIFO(mode) or f"{name}/{entry.name}" in kept):
+            comes_back = stat.S_ISSOCK(mode) or stat.S_ISFIFO(mode) or f"{name}/{entry.name}" in kept
+            if not comes_back:
                 yield entry.name
             count = count + 1
             if count == _MAX_COUNTED:
@@ -249,15 +267,21 @@ _AT_FDCWD = -100
 _AT_SYMLINK_NOFOLLOW = 0x100
 _AT_EMPTY_PATH = 0x1000
 _STATX_BTIME = 0x800
+_STATX_BYTES = 256
 _BIRTH = struct.Struct("=I76xqI")
 """Unpacks stx_mask and stx_btime from struct statx (linux/stat.h)."""
 
 
 def birth_time(file: Path | PathHandle) -> float | None:
     """Return a file's creation time in seconds since 1970; None if the file system does not report it."""
-    buffer = ctypes.create_string_buffer(256)
-    at, name = (file.fd, b"") if isinstance(file, PathHandle) else (_AT_FDCWD, os.fsencode(file))
-    if LIBC.statx(at, name, _AT_SYMLINK_NOFOLLOW | _AT_EMPTY_PATH, _STATX_BTIME, buffer):
+    buffer = ctypes.create_string_buffer(_STATX_BYTES)
+    if isinstance(file, PathHandle):
+        dir_fd = file.fd
+        name = b""
+    else:
+        dir_fd = _AT_FDCWD
+        name = os.fsencode(file)
+    if LIBC.statx(dir_fd, name, _AT_SYMLINK_NOFOLLOW | _AT_EMPTY_PATH, _STATX_BTIME, buffer):
         return None
     valid_fields, seconds, nanoseconds = _BIRTH.unpack_from(buffer)
     return seconds + nanoseconds / 1e9 if valid_fields & _STATX_BTIME else None
@@ -269,7 +293,9 @@ def tmpdirs_of(metadata: Mapping[str, Any]) -> list[str]:
 
 
 def closed_files_of(metadata: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Return the records of a tree's closed temporary files, as JSON. a357bd17 has them under another key."""
+    """Return the records of a tree's closed temporary files, as JSON. Snapshots of release a357bd17 have them
+    under `closed_files`.
+    """
     return [*metadata.get("closed_files", ()), *metadata.get(TEMPORARY_KEY, {}).get("files", ())]
 
 
@@ -283,9 +309,9 @@ def from_metadata(metadata: Mapping[str, Any]) -> list[RequiredPath]:
     by_path = {path: RequiredPath(path, PathKind.FOLDER) for path in metadata["directories"]}
     uid = metadata["processes"][0].get("uid", 0)
     for socket in metadata["sockets"]:
-        above = str(
-            PurePosixPath(_resolved(socket["local"], uid) if socket["local"][:1] == "/" else "").parent
-        )
-        if socket["kind"] == "unix" and is_volatile(above):  # whether criu needs it is not known
-            by_path.setdefault(above, RequiredPath(above, PathKind.ABOVE, uid=uid, made=True))
+        if not socket["local"].startswith("/"):
+            continue
+        parent = str(PurePosixPath(_resolved(socket["local"], uid)).parent)
+        if socket["kind"] == "unix" and is_volatile(parent):  # whether criu needs it is not known
+            by_path.setdefault(parent, RequiredPath(parent, PathKind.ABOVE, uid=uid, made=True))
     return list(by_path.values())

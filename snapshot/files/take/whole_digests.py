@@ -1,4 +1,4 @@
-"""Hashes all of the large files that a job only reads, so that a restore accepts another node's own copy.
+"""Hashes every byte of the large files that a job only reads, so that a restore accepts another node's copy.
 
 Only files on a node's own disk are hashed. One on a shared file system keeps its timestamps, and every node
 would read it. A file is hashed in blocks. The node remembers their hashes while the file is unchanged, so a
@@ -27,8 +27,9 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import PathHandle, open_pa
 KEY = "whole_digests"
 """The key in a tree's metadata that maps paths to their hashes."""
 TIME = timedelta(seconds=20)
+"""How long one take may spend on these hashes."""
 TIME_WITH_STOP = timedelta(seconds=5)
-"""The node may be about to go."""
+"""The same for `take --stop`. It is shorter, because the node may be about to be taken away."""
 _BLOCK_BYTES = 256 << 20
 _READ_BYTES = 1 << 20
 _HASH_BYTES = 32
@@ -68,20 +69,21 @@ def of_file(file: PathHandle, deadline: float = float("inf")) -> str:
     version = _version(file.stat)
     is_settled = mtimes.is_past(file.stat.st_ctime_ns, time.time_ns())
     hashes = _MEMORY.read(version)
-    for start in range(len(hashes) // _HASH_BYTES * _BLOCK_BYTES, file.stat.st_size, _BLOCK_BYTES):
+    hashed_blocks = len(hashes) // _HASH_BYTES
+    for start in range(hashed_blocks * _BLOCK_BYTES, file.stat.st_size, _BLOCK_BYTES):
         if time.monotonic() >= deadline:
             return ""
         hashes += _hash_block(file, start)
         if _version(os.fstat(file.fd)) != version:
             return ""
-        if is_settled:
+        if is_settled:  # else the file could still change within the same ctime
             _MEMORY.write(version, hashes)
     return blake3(hashes).hexdigest()
 
 
-def _version(seen: os.stat_result) -> str:
-    """No user can set a file's ctime back."""
-    return f"{seen.st_dev}-{seen.st_ino}-{seen.st_size}-{seen.st_mtime_ns}-{seen.st_ctime_ns}"
+def _version(status: os.stat_result) -> str:
+    """Return the cache key of a file's present contents. It has the ctime, which no user can set back."""
+    return f"{status.st_dev}-{status.st_ino}-{status.st_size}-{status.st_mtime_ns}-{status.st_ctime_ns}"
 
 
 def _hash_block(file: PathHandle, start: int) -> bytes:

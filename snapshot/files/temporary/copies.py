@@ -26,7 +26,7 @@ class _TemporaryCopy:
     is_settled: bool
     """Whether a later change is sure to show in the file's times."""
     record: FileRecord | None = None
-    """Set once it is in a stream."""
+    """The file's record, once :meth:`TemporaryCopies.pack` has put the copy into a stream."""
 
 
 def _version(file_stat: os.stat_result) -> tuple[int, ...]:
@@ -34,7 +34,7 @@ def _version(file_stat: os.stat_result) -> tuple[int, ...]:
 
 
 class TemporaryCopies:
-    """The copies of one tree. That of a symbolic link holds the link's text."""
+    """The copies of one tree's temporary files. The copy of a symbolic link holds the link's target."""
 
     def __init__(self, root: Root) -> None:
         self._root = root
@@ -54,7 +54,7 @@ class TemporaryCopies:
         """Copy a file, unless it has changed since it was listed. Call it with its user's credentials."""
         version = _version(entry.stat)
         is_settled = mtimes.is_past(entry.stat.st_ctime_ns, time.time_ns())
-        with suppress(OSError):  # it is reported as left behind
+        with suppress(OSError):  # the take warns about each file that has no copy
             if stat.S_ISLNK(entry.stat.st_mode):
                 with open_path(dirname(entry.path), self._root) as folder:
                     text = os.readlink(os.fsencode(basename(entry.path)), dir_fd=folder.fd)
@@ -68,10 +68,11 @@ class TemporaryCopies:
                     self._copies[entry.path] = _TemporaryCopy(version, contents, is_settled)
 
     def pack(self, entries: Collection[ListedEntry]) -> tuple[list[FileRecord], dict[str, FileContents]]:
-        """Return the records of these copied files, and those of their streams that no earlier call has.
+        """Put the copies of these files into streams (the named blobs of a snapshot). Returns the files'
+        records, and the streams that no earlier call has returned.
 
-        Small files share a stream, since each stream costs a restore a request. A record's `pos` is its place
-        there. The oldest come first, so that they keep their places and are stored only once.
+        Small files share a stream, since each stream costs a restore a request. A record's `pos` is its
+        offset there. The oldest files come first, so that they keep their offsets and are deduplicated.
         """
         shared_stream = self._new_stream()
         streams: dict[str, FileContents] = {}
@@ -87,7 +88,8 @@ class TemporaryCopies:
             elif copy.record is None:
                 copy.record = _record(entry, contents, shared_stream if contents.size else "", end)
                 parts += [(end + offset, part) for offset, part in contents.parts]
-                end += -(-contents.size // STORED_PAGE) * STORED_PAGE
+                pages = (contents.size + STORED_PAGE - 1) // STORED_PAGE
+                end += pages * STORED_PAGE
             records.append(copy.record)
         if end:
             streams[shared_stream] = FileContents(parts, end)
@@ -100,14 +102,18 @@ class TemporaryCopies:
 
 def _record(entry: ListedEntry, contents: FileContents, stream: str, offset: int) -> FileRecord:
     file_stat = entry.stat
-    identity = (
-        file_stat.st_mode,
-        file_stat.st_uid,
-        file_stat.st_gid,
-        file_stat.st_mtime_ns,
-        file_stat.st_dev,
-        file_stat.st_ino,
-    )
     return FileRecord(
-        0, entry.path, os.O_RDONLY, offset, contents.size, *identity, digest=contents.digest(), carried=stream
+        id=0,
+        path=entry.path,
+        flags=os.O_RDONLY,
+        pos=offset,
+        size=contents.size,
+        mode=file_stat.st_mode,
+        uid=file_stat.st_uid,
+        gid=file_stat.st_gid,
+        mtime_ns=file_stat.st_mtime_ns,
+        dev=file_stat.st_dev,
+        ino=file_stat.st_ino,
+        digest=contents.digest(),
+        carried=stream,
     )

@@ -1,7 +1,7 @@
 """Remembers which closed files a tree had at its last dump on this node.
 
-When the tree comes back from another node, it finds those old versions under its names. Only this tells them
-from another job's files, which no restore replaces.
+When the tree comes back from another node, old versions of its files are still here. A restore may replace
+those, but never another job's files. Only this record tells the two apart.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from cw_snapshot.snapshot.kernel import procfs
 
 _MEMORY = NodeFactCache("left-files", 256)
 _VERSION = struct.Struct("=QQq")
+"""A file's device, inode and ctime."""
 
 
 def version_of(file_stat: os.stat_result) -> tuple[int, ...]:
@@ -22,12 +23,15 @@ def version_of(file_stat: os.stat_result) -> tuple[int, ...]:
 
 
 def _name(uid: int, began_ms: int) -> str:
-    """The nodes of a lab share /dev/shm."""
+    """Return a tree's key in the cache. It has the network namespace, since a lab's nodes share /dev/shm."""
     return f"{uid}-{began_ms}-{procfs.namespace(os.getpid(), 'net')}"
 
 
 def remember(uid: int, began_ms: int, files: Iterable[os.stat_result]) -> None:
-    """:param began_ms: when the tree was first started."""
+    """Record the versions of a tree's closed files.
+
+    :param began_ms: when the tree was first started. With `uid`, it identifies the tree.
+    """
     _MEMORY.write(
         _name(uid, began_ms), b"".join(_VERSION.pack(*version_of(file_stat)) for file_stat in files)
     )

@@ -17,7 +17,9 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import lstat_path, open_pa
 MOST_ENTRIES = 4096
 """How many temporary files and folders of one tree a take looks at."""
 _OURS = re.compile(r"cw-snapshot-\d|cw-mirror-|\.cw-|.*\.cw-arriving$|sem\.")
-"""Our own files, and named semaphores. Those are mapped under a deleted name, and come back with that."""
+"""Matches the names to skip: our own files, and named semaphores. A semaphore is mapped under a deleted name,
+and is restored with that mapping.
+"""
 
 
 class ListedEntry(NamedTuple):
@@ -28,7 +30,7 @@ class ListedEntry(NamedTuple):
 
 
 class FolderReader:
-    """Lists folders until it has seen a number of names."""
+    """Lists folders, and stops when it has seen `most_names` names in all."""
 
     def __init__(self, root: Root, most_names: int) -> None:
         self._root = root
@@ -37,7 +39,7 @@ class FolderReader:
         """The folders that were not listed to their end."""
 
     def entries(self, folder: str, skipped: Container[tuple[str, int]] = ()) -> Iterator[ListedEntry]:
-        """:param skipped: paths with their inode numbers."""
+        """Yield a folder's entries, except those whose path and inode number are in `skipped`."""
         try:
             with open_path(folder, self._root) as handle, os.scandir(handle.path) as listing:
                 for entry in listing:
@@ -66,9 +68,10 @@ class TemporaryListing:
 
 
 def walk(groups: Iterable[Iterable[str]], root: Root, uid: int) -> TemporaryListing:
-    """List these paths, and all of the user's below them.
+    """List the paths in `groups`, and everything below them that belongs to user `uid`.
 
-    :param groups: the most important first. Within a group, shallow entries come before deep ones.
+    :param groups: the most important group comes first, since the listing ends at :data:`MOST_ENTRIES`.
+        Within a group, shallow entries come before deep ones.
     """
     listing = TemporaryListing()
     reader = FolderReader(root, MOST_ENTRIES)
@@ -87,12 +90,13 @@ def walk(groups: Iterable[Iterable[str]], root: Root, uid: int) -> TemporaryList
                 continue
             listing.entries[entry.path] = entry
             if stat.S_ISDIR(entry.stat.st_mode):
-                inner = (inner for inner in reader.entries(entry.path) if not _is_mounted(inner, entry))
-                pending += (child._replace(top=entry.top) for child in inner)
+                for child in reader.entries(entry.path):
+                    if not _is_mounted(child, entry):
+                        pending.append(child._replace(top=entry.top))
     listing.unfinished |= {folder: listing.entries[folder].top for folder in reader.unfinished}
     return listing
 
 
 def _is_mounted(entry: ListedEntry, folder: ListedEntry) -> bool:
-    # A file in an overlay has the device of its layer.
+    # Only folders are compared, because a file in an overlay has the device of its layer.
     return stat.S_ISDIR(entry.stat.st_mode) and entry.stat.st_dev != folder.stat.st_dev

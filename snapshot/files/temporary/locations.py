@@ -17,6 +17,10 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import resolve
 SHARED_MEMORY = "/dev/shm"
 _BATCH_IDS = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID")
 _MOST_TMPDIRS = 16
+_NUMBER_IN_PATH = re.compile(r"(?:[/._-]j?|job|jobid|slurm)(\d+)(?![^/._-])")
+"""Matches a number that may be a batch job's id. Other letters must not precede it: /scratch/user33 does not
+belong to job 33.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,9 +28,9 @@ class TemporaryLocation:
     """/tmp, /dev/shm or a TMPDIR."""
 
     path: str
-    """Without symbolic links."""
+    """The folder's path, without symbolic links."""
     name: str
-    """Its last name as the job spells it."""
+    """The last component of the path by which the job knows the folder."""
     of_batch_job: bool = False
     """Whether it is named after the scheduler's job, so that no other job uses it."""
 
@@ -36,15 +40,18 @@ class TemporaryLocation:
 
 
 def environment_of(pid: int) -> dict[str, str]:
-    """Return the variables with which a process was started, with TMPDIR absolute and PWD current. None
-    if it has exited.
+    """Return the variables with which a process was started, with TMPDIR absolute and PWD current. The result
+    is empty if the process has exited.
     """
     try:
         words = os.fsdecode((procfs.PROC / str(pid) / "environ").read_bytes()).split("\0")
         working = os.readlink(procfs.PROC / str(pid) / "cwd")
     except OSError:
         return {}
-    variables = dict(word.partition("=")[::2] for word in words)
+    variables = {}
+    for word in words:
+        name, _, text = word.partition("=")
+        variables[name] = text
     if variables.get("TMPDIR"):
         variables["TMPDIR"] = join(working, variables["TMPDIR"])
     return variables | {"PWD": working}
@@ -57,19 +64,17 @@ def locations_of(environments: Iterable[Mapping[str, str]], root: Root) -> list[
     locations = {path: TemporaryLocation(path, basename(path)) for path in (SHARED_MEMORY, "/tmp")}
     by_tmpdir = {os.path.normpath(variables.get("TMPDIR", "")): variables for variables in environments}
     for tmpdir, variables in list(by_tmpdir.items())[:_MOST_TMPDIRS]:
-        # A home holds all that its user has, and outlasts the job.
+        # A TMPDIR that is or contains the home folder holds all of the user's files, and outlasts the job.
         if not tmpdir.startswith("/") or is_within(variables.get("HOME", "/"), tmpdir):
             continue
         with suppress(OSError):  # the job can't use it either
             path = resolve(tmpdir, root)
             if path != "/" and not f"{path}/".startswith(KERNEL_FS_PREFIXES):
-                locations.setdefault(
-                    path, TemporaryLocation(path, basename(tmpdir), _has_batch_job_id(path, variables))
-                )
+                of_batch_job = _has_batch_job_id(path, variables)
+                locations.setdefault(path, TemporaryLocation(path, basename(tmpdir), of_batch_job))
     return list(locations.values())
 
 
 def _has_batch_job_id(path: str, variables: Mapping[str, str]) -> bool:
     job_ids = {variables.get(name, "").partition(".")[0] for name in _BATCH_IDS}
-    # Not after any letters: /scratch/user33 is not of job 33.
-    return not job_ids.isdisjoint(re.findall(r"(?:[/._-]j?|job|jobid|slurm)(\d+)(?![^/._-])", path))
+    return not job_ids.isdisjoint(_NUMBER_IN_PATH.findall(path))

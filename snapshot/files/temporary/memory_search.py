@@ -1,6 +1,7 @@
 """Searches a job's memory for the names of temporary files and folders.
 
-Nothing else distinguishes the job's own from those of its user's other jobs.
+A job that will use a closed file again must have its name in memory. Nothing else distinguishes the job's
+files from those of the same user's other jobs.
 """
 
 from __future__ import annotations
@@ -18,18 +19,21 @@ BUDGET_BYTES = 6 << 30
 _THOROUGH_BYTES = 1 << 30
 """After this much, pieces of memory that look like tensors are skipped."""
 DISTINCT_LENGTH = 8
-"""A shorter name occurs in any memory."""
+"""The length from which a name is distinctive. A shorter one occurs in any memory by chance."""
 _PREFIX_BYTES = 6
 _PIECE_BYTES = 1 << 20
-"""The size of an arena of CPython's objects. So an arena covers the start or the end of a piece."""
+"""How much memory is searched at a time. It is the size of an arena of CPython's objects, so an arena covers
+the start or the end of a piece, which is where :meth:`NameSearch._read` takes its samples.
+"""
 _SAMPLE_BYTES = 4096
 _OVERLAP_BYTES = 1024
+"""Pieces overlap by this much, so that a name across their border is found."""
 _SCAN_BYTES = 1 << 30
 """How much of an address space is looked up in /proc/PID/pagemap at a time."""
 _SCAN_COST = 512
 """How many bytes of address space one byte of /proc/PID/pagemap describes."""
 _STEP_COST = 16 << 10
-"""What a sample, or a closer look at one place, counts as."""
+"""What reading a sample, or examining one match, takes from the budget, in bytes."""
 _POINTER = re.compile(rb"\0\0(?<=[^\0]{3}\0\0)")
 """The upper bytes of a 48-bit address. Objects are full of them, and arrays of numbers have hardly any."""
 _NAME_BYTE = re.compile(rb"[\w.-]")
@@ -43,9 +47,10 @@ class NameSearch:
         self._budget = budget
         self._spent = 0
         self._missing: dict[bytes, set[bytes]] = {}
-        """By their common beginning. Each beginning costs one pass."""
+        """The names that were not found yet, grouped by prefix. Each prefix costs a pass over the memory."""
         for name in self._names:
-            prefix = name[: name.find(b"/") + 1] or name[:_PREFIX_BYTES]
+            folder, slash, _ = name.partition(b"/")
+            prefix = folder + slash if slash else name[:_PREFIX_BYTES]
             self._missing.setdefault(prefix, set()).add(name)
         self._lengths = sorted(set(map(len, self._names)), reverse=True)
         self.known: set[str] = set()
@@ -56,18 +61,24 @@ class NameSearch:
 
         Small mappings come first, since strings are there, and large ones hold tensors.
         """
+        if not self._missing:
+            return True
         mappings: list[tuple[int, int, int]] = []
-        for pid in pids if self._missing else ():
+        for pid in pids:
             with suppress(procfs.ProcessGoneError):
                 mappings += [
-                    (m.size, pid, m.start) for m in procfs.mappings(pid) if m.private and "w" in m.perms
+                    (mapping.size, pid, mapping.start)
+                    for mapping in procfs.mappings(pid)
+                    if mapping.private and "w" in mapping.perms
                 ]
         for size, pid, start in sorted(mappings):
             with suppress(OSError, procfs.ProcessGoneError):  # a running job may unmap memory, or exit
                 for piece in self._pieces(pid, start, start + size):
                     self.search_bytes(piece)
-                    if not self._missing or self._spent > self._budget:
-                        return not self._missing
+                    if not self._missing:
+                        return True
+                    if self._spent > self._budget:
+                        return False
         return True
 
     def search_bytes(self, piece: bytes) -> None:
@@ -110,6 +121,7 @@ class NameSearch:
                         yield self._read(memory.fileno(), address, count)
 
     def _read(self, memory_fd: int, address: int, count: int) -> bytes:
+        """Read a piece of memory. Late in a search, a piece with no pointers at either end is skipped."""
         if self._spent > _THOROUGH_BYTES and count >= _PIECE_BYTES:
             self._spent += 2 * _STEP_COST
             samples = (

@@ -1,8 +1,12 @@
-"""Decides which entries of the temporary locations are a job's.
+"""Decides which files and folders in /tmp, /dev/shm and TMPDIR belong to a job.
 
-An entry is the job's, with all that its user has below it, if that user has made it since the job began, and
-the job holds something open in it or has its name in memory. So is a TMPDIR that only this job has. Nothing
-is the job's by a guess: a restore would make another program's lock again.
+An entry is the job's if both of these hold:
+
+- The job's user has created it since the job began.
+- The job holds something open in it, or has its name in memory.
+
+A TMPDIR that only this job uses is the job's too, and so is all that the user has below a folder of the job.
+We never guess, because a restore could then recreate another program's lock file.
 """
 
 from __future__ import annotations
@@ -27,9 +31,10 @@ from cw_snapshot.snapshot.kernel.access.trusted_paths import open_path
 MOST_NAMES = 50_000
 """How many names of each location are listed before the pause."""
 MOST_NAMES_IN_PAUSE = 10_000
-"""This many take about 5 ms."""
+"""The same limit in the pause. Listing this many names takes about 5 ms."""
 _MOST_FOLDERS = 64
 _BARE_NAMES_BYTES = 1 << 30
+"""The budget of the memory search for file names without their folder."""
 COMPILE_CACHE = re.compile(r".*/torchinductor_[^/]+")
 """torch.compile's cache, which all jobs of a user share. It compiles again what it misses."""
 _HEADERS = "precompiled_headers"
@@ -60,12 +65,15 @@ class TemporaryFileOwnership:
         self._folders = {location: [location.path] for location in locations}
         """Where new entries are looked for."""
         self._foreign: set[tuple[str, int]] = set()
+        """The path and inode number of each entry that is not counted as the job's."""
         self.own: set[str] = set()
+        """The paths of the job's entries. A folder stands for all below it."""
         self.candidates: dict[str, ListedEntry] = {}
         """The entries for which the job's memory has not been searched yet."""
         self.undecided: set[str] = set()
         """The entries whose names were not in that part of the job's memory which was searched."""
         self.too_full: set[str] = set()
+        """The folders that have more entries than we examine."""
 
     def is_own(self, path: str) -> bool:
         while path and path not in self.own:
@@ -73,7 +81,9 @@ class TemporaryFileOwnership:
         return bool(path)
 
     def add_private_tmpdirs(self) -> None:
-        for location in (location for location in self.locations if location.is_tmpdir):
+        for location in self.locations:
+            if not location.is_tmpdir:
+                continue
             is_private = location.of_batch_job or self._is_new_folder(location.path, needs_birth=True)
             with suppress(OSError), open_path(location.path, self._root) as folder:
                 if is_private and folder.stat.st_uid == self._uid:
@@ -94,20 +104,22 @@ class TemporaryFileOwnership:
         """Find the entries that may be the job's, except those that are decided."""
         for location, folders in self._folders.items():
             reader = FolderReader(self._root, most_names)
-            for folder in folders:  # it grows meanwhile
-                # It has its warning, and the names that we have not decided would all cost the pause.
+            for folder in folders:  # `_classify` may append to this list
+                # Such a folder gets a warning anyway, and its many undecided names would lengthen the pause.
                 if folder in self.too_full:
                     continue
                 for entry in reader.entries(folder, self._foreign):
                     if entry.path not in held:
                         self._classify(entry, location)
-            if most_names == MOST_NAMES:
-                self.too_full.update(reader.unfinished[:1] if reader.names_left < 0 else ())
-        # Each is walked as a whole from now on.
+            is_before_pause = most_names == MOST_NAMES
+            if is_before_pause and reader.names_left < 0:
+                self.too_full.update(reader.unfinished[:1])
+        # The job's own folders need no more candidates: the take walks them as a whole.
         for folders in self._folders.values():
             folders[:] = [folder for folder in folders if not self.is_own(folder)]
 
     def _classify(self, entry: ListedEntry, location: TemporaryLocation) -> None:
+        """Record an entry as foreign, or as a candidate for the memory search."""
         path = entry.path
         mode = entry.stat.st_mode
         is_users = entry.stat.st_uid == self._uid and not stat.S_ISSOCK(mode)
@@ -136,7 +148,10 @@ class TemporaryFileOwnership:
             folders.append(folder)
 
     def _is_new_folder(self, path: str, *, needs_birth: bool = False) -> bool:
-        """:param needs_birth: on a file system without creation times, don't go by the last change."""
+        """Return whether the job's user has created a folder since the job began.
+
+        :param needs_birth: on a file system without creation times, don't go by the last change.
+        """
         with suppress(OSError), open_path(path, self._root) as folder:
             created = birth_time(folder) or (0 if needs_birth else folder.stat.st_ctime)
             is_new = created >= self._job_start and path not in self._shared
@@ -164,21 +179,28 @@ class TemporaryFileOwnership:
         names_complete = self._claim_if_in_memory(
             path_by_basename, pids, min(budget, _BARE_NAMES_BYTES), queued
         )
+
         self.candidates = {}
-        for entry in (entry for entry in entries if not self.is_own(entry.path)):
+        for entry in entries:
+            if self.is_own(entry.path):
+                continue
             is_shared_block = dirname(entry.path) == SHARED_MEMORY and stat.S_ISREG(entry.stat.st_mode)
-            # Its name may be on its way through a pipe, and a copy costs the pause little.
+            # The name of a block of shared memory may be on its way through a pipe. A small block costs the
+            # pause little, so its name is searched for again there.
             gets_second_search = is_shared_block and entry.stat.st_size <= copy_selection.SMALL_BYTES
             if gets_second_search and not is_stopped:
                 continue
             self._foreign.add((entry.path, entry.stat.st_ino))
-            if not paths_complete or (is_shared_block and not names_complete):
+            fully_searched = paths_complete and (names_complete or not is_shared_block)
+            if not fully_searched:
                 self.undecided.add(entry.path)
 
     def _claim_if_in_memory(
         self, paths: dict[str, str], pids: Collection[int], budget: int, queued: Sequence[bytes]
     ) -> bool:
-        """Note the paths whose keys the job knows, and return whether the search was complete."""
+        """Search the job's memory for the keys of `paths`, and count the path of each key that occurs as the
+        job's. Returns whether the search was complete.
+        """
         search = NameSearch(paths, budget)
         for contents in queued:
             search.search_bytes(contents)
@@ -187,8 +209,11 @@ class TemporaryFileOwnership:
         return is_complete
 
     def _spellings(self, path: str) -> list[str]:
-        """Return how the end of a path reads in the job's memory. TMPDIR may end with a slash."""
+        """Return the ways in which the end of a path may be written in the job's memory."""
         enclosing = (place for place in self.locations if is_within(dirname(path), place.path))
         location = max(enclosing, key=lambda place: len(place.path))
         rest = path.removeprefix(location.path)
-        return [f"{location.name}{rest}", f"{location.name}/{rest}"][: 1 + location.is_tmpdir]
+        spellings = [f"{location.name}{rest}"]
+        if location.is_tmpdir:  # if TMPDIR ends with a slash, the job's path may have two
+            spellings.append(f"{location.name}/{rest}")
+        return spellings

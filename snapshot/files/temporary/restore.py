@@ -1,4 +1,4 @@
-"""Makes a job's closed temporary files again. No file is replaced that may be another job's."""
+"""Recreates a job's closed temporary files. No file is replaced that may be another job's."""
 
 from __future__ import annotations
 
@@ -65,9 +65,12 @@ def spare_files_in_use(decisions: Iterable[FileDecision], root: Root) -> list[Fi
         if not (record.volatile and decision.act in (FileAction.REWIND, FileAction.REWRITE)):
             return decision
         with suppress(OSError), open_path(record.path, root) as file:
-            for holder in () if _is_same(record, file) else open_files().get(basename(record.path), ()):
-                is_ours = holder.pid == os.getpid()
-                if not is_ours and file.path.samefile(procfs.PROC / f"{holder.pid}/fd/{holder.fd}"):
+            if _is_same(record, file):
+                return decision
+            for holder in open_files().get(basename(record.path), ()):
+                if holder.pid == os.getpid():  # our own handle of the file
+                    continue
+                if file.path.samefile(procfs.PROC / f"{holder.pid}/fd/{holder.fd}"):
                     why = f"another program's file has that name now, and {holder} has it open"
                     return FileDecision(record, FileAction.REFUSE, f"{why}; use another node")
         return decision
@@ -76,14 +79,17 @@ def spare_files_in_use(decisions: Iterable[FileDecision], root: Root) -> list[Fi
 
 
 def _is_same(record: FileRecord, file: PathHandle) -> bool:
-    """Return whether a file is known to be the one that the job had. Inode numbers are reused."""
+    """Return whether a file is known to be the one that the job had. Inode numbers are reused, so it must
+    also have been created before the recorded mtime.
+    """
     created = birth_time(file) or 0
     return file.stat.st_ino == record.ino and created <= record.mtime_ns / 1e9 + _ROUNDING_SECONDS
 
 
 class RestoredTemporaryFiles:
-    """The closed files of one tree, with the credentials of its owner. Call the methods in the order they are
-    defined. What can't be made is only a warning, since the job may never open it again.
+    """Restores the closed temporary files of one tree, with the credentials of its owner. Call the methods in
+    the order they are defined. A file that can't be recreated causes only a warning, since the job may never
+    open it again.
     """
 
     def __init__(self, metadata: Mapping[str, Any], access: OwnerAccess) -> None:
@@ -117,18 +123,22 @@ class RestoredTemporaryFiles:
         return remaining
 
     def plan(self, places: Iterable[FileDecision]) -> None:
-        """:param places: the decisions about the job's folders."""
+        """Decide which files to create, and warn about those that can't be. Nothing is changed.
+
+        :param places: the decisions about the job's folders.
+        """
         folders_to_create = {decision.record.path for decision in places if decision.creates}
 
         @cache
         def why_cannot_create_in(folder: str) -> str:
             if folder in folders_to_create:
                 return ""
-            # It is not made up: the snapshot does not know who may enter it.
+            # Any other missing folder is not created: the snapshot does not say who may enter it.
             is_missing = not exists(folder, self._root)
-            return (
-                self._access.why_cannot_create(f"{folder}/file") or "its folder does not exist" * is_missing
-            )
+            why = self._access.why_cannot_create(f"{folder}/file")
+            if why:
+                return why
+            return "its folder does not exist" if is_missing else ""
 
         def decide() -> None:
             for record in self._records:
@@ -144,10 +154,13 @@ class RestoredTemporaryFiles:
         self.findings = merge_similar(self.findings)
 
     def _warn(self, path: str, why: str) -> None:
-        self.findings.append(replace(_NOT_MADE, evidence=f"{path}: {why.partition(';')[0]}"))
+        cause, _, _fix = why.partition(";")
+        self.findings.append(replace(_NOT_MADE, evidence=f"{path}: {cause}"))
 
     def _compare(self, record: FileRecord) -> None:
-        """Replace the job's own older version, or warn of another file. Later writes are no surprise."""
+        """Decide about a path that exists already. An older version that the job left here is replaced. The
+        job's own file or an equal copy is accepted. Any other file stays, with a warning.
+        """
         if stat.S_ISLNK(record.mode) or COMPILE_CACHE.match(record.path):
             return
         with suppress(OSError), open_path(record.path, self._root) as file:
@@ -159,11 +172,14 @@ class RestoredTemporaryFiles:
                 why = "the job has left an older version here"
                 self.decisions.append(FileDecision(record, FileAction.CREATE, why, inode=file_stat.st_ino))
                 return
-            may_be_equal = stat.S_ISREG(file_stat.st_mode) and (file_stat.st_size, file_stat.st_uid) == (
-                record.size,
-                record.uid,
+            if _is_same(record, file):  # even if the job has written to it since the snapshot
+                return
+            may_be_equal = (
+                stat.S_ISREG(file_stat.st_mode)
+                and file_stat.st_size == record.size
+                and file_stat.st_uid == record.uid
             )
-            if _is_same(record, file) or (may_be_equal and file_stat.st_mtime_ns == record.mtime_ns):
+            if may_be_equal and file_stat.st_mtime_ns == record.mtime_ns:
                 return
             if may_be_equal and FileContents.read(file.path, record.size).digest() == record.digest:
                 return
@@ -171,9 +187,10 @@ class RestoredTemporaryFiles:
 
     def write(self, write_stored: WriteStoredFile, notes: list[str]) -> None:
         """Create the missing files. Their folders must exist."""
-        # Links last, so that no file is made through one.
-        records = sorted((d.record for d in self.decisions), key=lambda r: (stat.S_ISLNK(r.mode), r.carried))
-
+        records = [decision.record for decision in self.decisions]
+        # Links come last, so that no file is created through one. Files that share a stream are neighbours,
+        # so that one fetch serves them all.
+        records.sort(key=lambda record: (stat.S_ISLNK(record.mode), record.carried))
         outdated = {decision.record.path for decision in self.decisions if decision.inode}
 
         def create_all() -> None:

@@ -50,7 +50,9 @@ _SEARCH_IN_PAUSE_BYTES = 128 << 20
 """How much memory a migration's pause searches: about 60 ms."""
 _MOST_WARNINGS = 16
 _MOST_SHARED = 64
+_MOST_SHARED_LENGTH = 256
 _QUEUES = ("pipes-data.img", "sk-queues.img")
+"""criu's images with the unread bytes of the job's pipes and sockets."""
 _LONGEST_WAIT = timedelta(hours=1)
 _LACKING = Finding(
     LEFT_BEHIND,
@@ -73,7 +75,8 @@ _NOT_REMADE = replace(
 
 class TemporaryFiles:
     """Finds and reads one tree's temporary files, with the credentials of its user. Call the methods in the
-    order they are defined. A migration does that twice, and its second dump lacks what the first has sent.
+    order they are defined. A migration calls them twice, and its second round leaves out the streams that the
+    first has sent.
 
     :param began: when the job started, in seconds since 1970.
     :param shared: folders that are known not to be the job's.
@@ -99,7 +102,7 @@ class TemporaryFiles:
         self._listing_done: Future[None] | None = None
         self._held: Collection[str] = ()
         self._argument_paths: set[str] = set()
-        """The paths below a TMPDIR in the job's arguments, as of a data set that was copied there for it."""
+        """The job's arguments that are paths below a TMPDIR, such as a data set that was staged there."""
         self._records: list[FileRecord] = []
         self._budget: int | None = None
         self._stored: set[str] = set()
@@ -120,6 +123,7 @@ class TemporaryFiles:
         prefixes = tuple(f"{tmpdir}/" for tmpdir in self.tmpdirs)
         for pid in pids:
             with suppress(OSError):  # it has exited
+                # `add_held` takes paths of files, and looks at their folders.
                 working_folders.append(os.readlink(procfs.PROC / str(pid) / "cwd") + "/.")
                 command = os.fsdecode((procfs.PROC / str(pid) / "cmdline").read_bytes())
                 words = (word.rpartition("=")[2] for word in command.split("\0"))
@@ -169,7 +173,9 @@ class TemporaryFiles:
         ]
 
         def copy() -> None:
-            for entry in _within(sorted(changing, key=self._copies.has), IN_PAUSE_BYTES)[:IN_PAUSE_FILES]:
+            # Files that have no copy yet come first.
+            by_urgency = sorted(changing, key=self._copies.has)
+            for entry in _within(by_urgency, IN_PAUSE_BYTES)[:IN_PAUSE_FILES]:
                 if not left():
                     raise PauseSpentError(path=entry.path)
                 self._copies.read(entry)
@@ -218,23 +224,28 @@ class TemporaryFiles:
         )
 
     def metadata(self, places: Iterable[RequiredPath]) -> dict[str, Any]:
-        """:param places: all that a restore may make again."""
+        """Return what the tree's metadata records about its temporary files.
+
+        :param places: all paths that a restore may recreate.
+        """
         shared = [place.path for place in places if place.volatile and not self._ownership.is_own(place.path)]
         return {
             TEMPORARY_KEY: {
                 "tmpdirs": self.tmpdirs,
                 "files": [record.to_json() for record in self._records],
                 "began_ms": self._began_ms,
-                "shared": [path for path in shared if len(path) < 256][:_MOST_SHARED],
+                "shared": [path for path in shared if len(path) < _MOST_SHARED_LENGTH][:_MOST_SHARED],
             }
         }
 
     # -- steps --------------------------------------------------------------------------
 
     def _walk(self) -> None:
-        own = sorted(self._ownership.own)
-        caches = [path for path in own if COMPILE_CACHE.fullmatch(path)]
-        groups = [path for path in own if path not in caches], list(self._ownership.candidates), caches
+        job_paths = sorted(self._ownership.own)
+        caches = [path for path in job_paths if COMPILE_CACHE.fullmatch(path)]
+        essential = [path for path in job_paths if path not in caches]
+        # The walk has a limit, so the compile caches come last: the job can do without them.
+        groups = (essential, list(self._ownership.candidates), caches)
         self._listing = listing.walk(groups, self._root, self._uid)
 
     def _closed_files(self) -> list[ListedEntry]:
@@ -246,6 +257,7 @@ class TemporaryFiles:
         return sorted(files, key=lambda entry: entry.stat.st_size)
 
     def _chosen(self) -> list[ListedEntry]:
+        """Return the job's closed files that fit the budget. Files with a set-id bit are never stored."""
         job_files = [
             entry
             for entry in self._closed_files()
@@ -275,6 +287,7 @@ class TemporaryFiles:
         ]
         unfinished = {path: top for path, top in self._listing.unfinished.items() if is_own(top)}
         lost_count = Counter([*(dirname(entry.path) for entry in unstored), *unfinished])
+
         kinds = {stat.S_IFDIR: PathKind.ABOVE, stat.S_IFIFO: PathKind.FIFO}
         top_parents = {dirname(entry.path) for entry in stored if entry.path == entry.top}
         places = {
@@ -299,20 +312,27 @@ class TemporaryFiles:
                 for folder in (tmpdir, *tmpdir.parents[:-1]):
                     entry_stat = stat_path(str(folder), self._root)
                     is_mount = entry_stat.st_dev != stat_path(str(folder.parent), self._root).st_dev
-                    if entry_stat.st_uid != self._uid or (is_mount and folder != tmpdir):
+                    if entry_stat.st_uid != self._uid:
+                        break
+                    if is_mount and folder != tmpdir:
                         break
                     folders.append(str(folder))
         return folders
 
     def _doubt_findings(self) -> list[Finding]:
+        """Warn about unstored entries that may be the job's, and about TMPDIRs that can't be recreated."""
         entries = self._ownership
         lines = [f"{folder} is too full to search" for folder in sorted(entries.too_full - entries.own)]
-        # Root's files may be those of any service. A job that has its own TMPDIR uses that, and not /tmp.
+
+        # A job that has its own TMPDIR uses that, and not /tmp.
         has_own_tmpdir = not entries.own.isdisjoint(self.tmpdirs)
         doubtful = [
             path for path in entries.undecided if is_within(path, SHARED_MEMORY) or not has_own_tmpdir
         ]
-        lines += sorted(doubtful)[:_MOST_WARNINGS] if self._uid else []
+        if self._uid != 0:  # root's files may be those of any service
+            lines += sorted(doubtful)[:_MOST_WARNINGS]
+
+        # The job may need what its arguments name, even though it has not created that.
         foreign_arguments = [
             path for path in sorted(self._argument_paths)[:_MOST_WARNINGS] if not entries.is_own(path)
         ]
