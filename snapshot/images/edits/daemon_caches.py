@@ -58,13 +58,13 @@ def prepare(folder: Path, members: Sequence[TreeProcess]) -> None:
 
     :param folder: where criu's images will be.
     """
-    found: dict[str, tuple[str, int]] = {}
-    written = set()
+    caches: dict[str, tuple[str, int]] = {}
+    written_paths = set()
 
     def add(path: str, link: Path) -> None:
-        key, seen = _identify(link)
-        if stat.S_ISREG(seen.st_mode):
-            found[key] = path, seen.st_size
+        key, file_stat = _identify(link)
+        if stat.S_ISREG(file_stat.st_mode):
+            caches[key] = path, file_stat.st_size
 
     for member in members:
         with suppress(procfs.ProcessGoneError):
@@ -72,13 +72,13 @@ def prepare(folder: Path, members: Sequence[TreeProcess]) -> None:
                 with suppress(OSError):  # dropped meanwhile
                     add(path, link)
                     if link.lstat().st_mode & stat.S_IWUSR:  # the daemon itself is part of the job
-                        written.add(path)
+                        written_paths.add(path)
     for path in _OF_SSSD:  # a process may map one until the stop
         with suppress(OSError, procfs.ProcessGoneError), open_path(path, of_process(members[0].pid)) as file:
             add(path, file.path)
-    found = {key: one for key, one in found.items() if one[0] not in written}
-    if found:
-        (folder / _RECORD_FILE).write_text(json.dumps(found))
+    caches = {key: one for key, one in caches.items() if one[0] not in written_paths}
+    if caches:
+        (folder / _RECORD_FILE).write_text(json.dumps(caches))
 
 
 def _recorded_caches(folder: Path) -> dict[str, Any]:
@@ -98,9 +98,9 @@ def _links(pid: int) -> Iterator[tuple[str, Path]]:
     Open descriptors of these files need no separate search: an SSSD client maps the file that it has opened,
     so both have the same mount id and inode, by which criu identifies a file.
     """
-    for m in procfs.mappings(pid):
-        if not m.private and is_cache(m.name):
-            yield m.name, procfs.PROC / str(pid) / "map_files" / f"{m.start:x}-{m.end:x}"
+    for mapping in procfs.mappings(pid):
+        if not mapping.private and is_cache(mapping.name):
+            yield mapping.name, procfs.PROC / str(pid) / "map_files" / f"{mapping.start:x}-{mapping.end:x}"
 
 
 def _identify(link: Path) -> tuple[str, os.stat_result]:
@@ -109,8 +109,8 @@ def _identify(link: Path) -> tuple[str, os.stat_result]:
     """
     fd = os.open(link, os.O_PATH | os.O_CLOEXEC)
     try:
-        seen = os.fstat(fd)
-        return f"file[{procfs.mount_id(fd):x}:{seen.st_ino:x}]", seen
+        file_stat = os.fstat(fd)
+        return f"file[{procfs.mount_id(fd):x}:{file_stat.st_ino:x}]", file_stat
     finally:
         os.close(fd)
 
@@ -145,8 +145,8 @@ def replace_with_stale(folder: Path) -> None:
     images.store(folder / "files.img", entries)
     images.set_descriptor_type(folder, replaced, images.FD_MEMFD)
     for pid, mm in images.memory_maps(folder).items():
-        of_files = images.VMA_FILE_SHARED | images.VMA_FILE_PRIVATE
-        mapped = [vma for vma in mm.vmas if vma.shmid in replaced and vma.status & of_files]
+        file_backed = images.VMA_FILE_SHARED | images.VMA_FILE_PRIVATE
+        mapped = [vma for vma in mm.vmas if vma.shmid in replaced and vma.status & file_backed]
         if mapped:
             for vma in mapped:
                 vma.status |= images.VMA_MEMFD
@@ -160,23 +160,27 @@ def _add_memfd(folder: Path, path: str, size: int) -> int:
     """
     table = folder / "memfd.img"
     inodes: list[Any] = images.load(table, "memfd", "memfd_inode_entry") if table.exists() else []
-    number = 1 + max((inode.inode_id for inode in inodes), default=0)
-    content = next(n for n in range(1, 1 << 32) if not (folder / f"pagemap-shmem-{n}.img").exists())
-    pages = next(n for n in range(1 << 30, 1 << 32) if not (folder / f"pages-{n}.img").exists())
+    inode_id = 1 + max((inode.inode_id for inode in inodes), default=0)
+    shmem_id = next(
+        number for number in range(1, 1 << 32) if not (folder / f"pagemap-shmem-{number}.img").exists()
+    )
+    pages_id = next(
+        number for number in range(1 << 30, 1 << 32) if not (folder / f"pages-{number}.img").exists()
+    )
     inode = images.message("memfd", "memfd_inode_entry")(
         name=f"stale {path.removesuffix(' (deleted)')}",
         uid=0,
         gid=0,
         mode=stat.S_IFREG | 0o444,
         size=size,
-        shmid=content,
+        shmid=shmem_id,
         seals=_SEAL_SEAL,
-        inode_id=number,
+        inode_id=inode_id,
     )
     images.create(table, _MEMFD_MAGIC, [*inodes, inode])
-    head = images.message("pagemap", "pagemap_head")(pages_id=pages)
+    head = images.message("pagemap", "pagemap_head")(pages_id=pages_id)
     first_page = family_images.pagemap_entry(0, procfs.PAGE_SIZE, family_images.PE_PRESENT)
-    images.create(folder / f"pagemap-shmem-{content}.img", _PAGEMAP_MAGIC, [head, first_page])
+    images.create(folder / f"pagemap-shmem-{shmem_id}.img", _PAGEMAP_MAGIC, [head, first_page])
     header = _STALE_NSCD if "/nscd/" in path else b""
-    (folder / f"pages-{pages}.img").write_bytes(header.ljust(procfs.PAGE_SIZE, b"\0"))
-    return number
+    (folder / f"pages-{pages_id}.img").write_bytes(header.ljust(procfs.PAGE_SIZE, b"\0"))
+    return inode_id

@@ -74,15 +74,15 @@ def image_sinks(folder: Path, streams: Mapping[str, int]) -> dict[str, FileSink]
         skipped.
     """
     folders = {"image": folder, family_images.FOLDER: folder / family_images.FOLDER}
-    made = {}
+    sinks = {}
     for name, size in streams.items():
         kind, _, file_name = name.partition("/")
-        place = folders.get(kind)
-        if place:
-            place.mkdir(mode=0o700, exist_ok=True)
-            made[name] = FileSink(place / Path(file_name).name, size)
+        target_folder = folders.get(kind)
+        if target_folder:
+            target_folder.mkdir(mode=0o700, exist_ok=True)
+            sinks[name] = FileSink(target_folder / Path(file_name).name, size)
     family_images.link(folder)
-    return made
+    return sinks
 
 
 def remove_images(folder: Path) -> None:
@@ -115,7 +115,7 @@ def used_pids(folder: Path) -> set[int]:
     """Return the pids that a restore needs. Among them are those of exited processes whose files in /proc the
     job has open: criu revives them for a moment (criu/files-reg.c, collect_remap_dead_process).
     """
-    used = {pid for t in images.tasks(folder) for pid in (t.ns_pid, t.pgid, t.sid, *t.threads)}
+    used = {pid for task in images.tasks(folder) for pid in (task.ns_pid, task.pgid, task.sid, *task.threads)}
     path = folder / "remap-fpath.img"
     if path.exists():
         remaps = images.load(path, "remap_file_path", "remap_file_path_entry")
@@ -243,7 +243,7 @@ def add_missing_pagemap_entries(folder: Path) -> None:
 
 def rseq_areas(folder: Path, task: DumpedTask) -> list[tuple[int, int]]:
     """Return (address, bytes) of every thread's registered rseq area."""
-    found = []
+    areas = []
     for tid in task.threads:
         path = folder / f"core-{tid}.img"
         if not path.exists():
@@ -252,8 +252,8 @@ def rseq_areas(folder: Path, task: DumpedTask) -> list[tuple[int, int]]:
         if core.HasField("thread_core") and core.thread_core.HasField("rseq_entry"):
             address = core.thread_core.rseq_entry.rseq_abi_pointer
             if address:
-                found.append((address, _RSEQ_BYTES))
-    return found
+                areas.append((address, _RSEQ_BYTES))
+    return areas
 
 
 def outside_pipes(folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
@@ -263,17 +263,19 @@ def outside_pipes(folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
     :param stdio: the link texts in /proc/PID/fd of descriptors 0, 1 and 2 of the tree's root process at the
         take, by descriptor number.
     """
-    ends: dict[int, set[int]] = {}
+    access_modes_by_pipe: dict[int, set[int]] = {}
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
         if entry.HasField("pipe"):
-            ends.setdefault(entry.pipe.pipe_id, set()).add(entry.pipe.flags & images.O_ACCMODE)
-    found = {}
+            access_modes_by_pipe.setdefault(entry.pipe.pipe_id, set()).add(
+                entry.pipe.flags & images.O_ACCMODE
+            )
+    fd_by_pipe = {}
     for fd, target in stdio.items():
         if target.startswith("pipe:["):
             pipe_id = int(target.removeprefix("pipe:[").removesuffix("]"))
-            if len(ends.get(pipe_id, set())) == 1:
-                found[target] = int(fd)
-    return found
+            if len(access_modes_by_pipe.get(pipe_id, set())) == 1:
+                fd_by_pipe[target] = int(fd)
+    return fd_by_pipe
 
 
 def append_to_log(folder: Path, pipes: Collection[str]) -> None:

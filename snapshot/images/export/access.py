@@ -57,6 +57,6 @@ def _access_needed(metadata: Mapping[str, Any], files: Sequence[FileRecord]) -> 
 
 def _to_create(files: Sequence[FileRecord], places: Sequence[RequiredPath]) -> set[str]:
     """Return the paths that the script creates if they are missing."""
-    made = [p.path for p in places if p.volatile and p.made]
-    made += [r.path for r in files if r.carried or (r.writable and r.append)]
-    return set(made)
+    paths = [place.path for place in places if place.volatile and place.made]
+    paths += [record.path for record in files if record.carried or (record.writable and record.append)]
+    return set(paths)

@@ -66,16 +66,16 @@ class CriuExport:
         self._metadata = metadata
         files = [FileRecord.from_json(record) for record in metadata["files"]]
         copies = copies_of(metadata)
-        self._old = [
-            replace(f, carried=copies[f.path])
-            for f in files
-            if f.path in copies and original_path(f) != f.path
+        self._old_libraries = [
+            replace(record, carried=copies[record.path])
+            for record in files
+            if record.path in copies and original_path(record) != record.path
         ]
         """The records of shared libraries that the job maps from private copies, which an earlier restore
         made because its machine lacked the right version. No other machine has those paths, so the export
         includes the files.
         """
-        self._files = [f for f in files if f.id not in {old.id for old in self._old}]
+        self._files = [record for record in files if record.id not in {old.id for old in self._old_libraries}]
 
     def file_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:
         """Create an empty file in the export folder for each of criu's images and each of the job's stored
@@ -84,10 +84,10 @@ class CriuExport:
 
         :raises NotExportableError: plain criu would restore a damaged job.
         """
-        size = platform_info.page_size(self._metadata["platform"])
-        if size != str(procfs.PAGE_SIZE):
+        page_size = platform_info.page_size(self._metadata["platform"])
+        if page_size != str(procfs.PAGE_SIZE):
             raise NotExportableError(
-                why=f"the snapshot's pages have {size} bytes",
+                why=f"the snapshot's pages have {page_size} bytes",
                 advice="export the snapshot on a machine with that page size",
             )
         if any(name.startswith("image/sve-") for name in streams):
@@ -103,18 +103,18 @@ class CriuExport:
                     "or take the job without `gpu_custom_storage`"
                 ),
             )
-        carried = (f for f in (*self._files, *self._old) if f.carried)
-        places = {f.carried: self._folder / CARRIED / carried_name(f) for f in carried}
+        carried = (record for record in (*self._files, *self._old_libraries) if record.carried)
+        path_by_stream = {record.carried: self._folder / CARRIED / carried_name(record) for record in carried}
         for name in streams:
             kind, _, file_name = name.partition("/")
             if kind == "image":
-                places[name] = self._folder / Path(file_name).name
+                path_by_stream[name] = self._folder / Path(file_name).name
             elif kind == family_images.FOLDER:
-                places[name] = self._folder / kind / Path(file_name).name
-        for folder in {path.parent for path in places.values()}:
+                path_by_stream[name] = self._folder / kind / Path(file_name).name
+        for folder in {path.parent for path in path_by_stream.values()}:
             folder.mkdir(mode=0o700, exist_ok=True)
         family_images.link(self._folder)
-        return {name: FileSink(path, streams[name]) for name, path in places.items()}
+        return {name: FileSink(path, streams[name]) for name, path in path_by_stream.items()}
 
     def memory_sink(self, ns_pid: int, data: Runs, zeros: Runs) -> PagesImage:
         """Return an object that writes a process's pages into its exported criu image. The caller
@@ -130,10 +130,10 @@ class CriuExport:
         """
         folder = self._folder
         metadata = self._metadata
-        pids = orphans.misparented_by_plain_criu(folder)
-        if pids:
+        pids_ = orphans.misparented_by_plain_criu(folder)
+        if pids_:
             raise NotExportableError(
-                why=f"criu would give the job's background helper with pid {pids[0]} another parent",
+                why=f"criu would give the job's background helper with pid {pids_[0]} another parent",
                 advice="restore the snapshot with `cw-snapshot restore`",
             )
         if log_pipe.is_watched_by_epoll(folder, metadata.get(access_modes.GIVEN, ())):
@@ -141,15 +141,20 @@ class CriuExport:
                 why="the job watches its stdout with epoll, and plain criu would turn stdout into a file",
                 advice="restore the snapshot with `cw-snapshot restore`",
             )
-        kernel_s = for_plain_criu(folder)
-        late = [file.path for file in kernel_s if file.kind is KernelFileKind.THREAD]
-        if late:
+        kernel_files = for_plain_criu(folder)
+        thread_files = [file.path for file in kernel_files if file.kind is KernelFileKind.THREAD]
+        if thread_files:
             raise NotExportableError(
-                why=f"criu can't open {late[0]} again",
+                why=f"criu can't open {thread_files[0]} again",
                 advice="restore the snapshot with `cw-snapshot restore`",
             )
-        grows = {f.path for f in primary_records(self._files) if f.writable and f.append}
-        edit_images(folder, {f.id: ImageEdit(any_size=True) for f in self._files if f.path in grows})
+        appended_paths = {
+            record.path for record in primary_records(self._files) if record.writable and record.append
+        }
+        edit_images(
+            folder,
+            {record.id: ImageEdit(any_size=True) for record in self._files if record.path in appended_paths},
+        )
         self._point_at_old_libraries()
         repairs.make_restorable(folder)
         large_mappings.skip_reservation(folder)
@@ -157,22 +162,22 @@ class CriuExport:
         mark_running(folder, metadata["stopped_before"])
         pipes = outside_pipes(folder, metadata["stdio"])
         append_to_log(folder, {pipe for pipe, fd in pipes.items() if fd})
-        used = used_pids(folder)
+        job_pids = used_pids(folder)
         connections = list(network_lock.connections(folder))
         table = network_lock.table_name(images.run_id(folder)) if connections else ""
         if table:
             _write(folder / LOCK, network_lock.rules(table, connections).encode(), 0o600)
         owner = privileges.owner_of(metadata, user)
-        asked = privileges.needed_by_images(folder, owner)
+        needed_privileges = privileges.needed_by_images(folder, owner)
         tree = ExportedTree(
             title,
             metadata,
             self._files,
             pipes,
-            pid_floor(used, procfs.pid_max()),
+            pid_floor(job_pids, procfs.pid_max()),
             table,
             owner,
-            asked,
+            needed_privileges,
             datagram_peers.paths(folder),
             recreated_files.folders(folder, owner) if owner else (),
         )
@@ -185,13 +190,13 @@ class CriuExport:
         namespace, and has that folder as its working directory.
         """
         edits = {}
-        for record in self._old:
+        for record in self._old_libraries:
             copy = f"{CARRIED}/{carried_name(record)}"
             (self._folder / copy).chmod(record.mode & 0o555)
             edits[record.id] = ImageEdit(name=f"/proc/1/cwd/{copy}", any_size=True)
         edit_images(self._folder, edits)
 
 
-def _write(path: Path, data: bytes, mode: int) -> None:
-    path.write_bytes(data)
+def _write(path: Path, content: bytes, mode: int) -> None:
+    path.write_bytes(content)
     path.chmod(mode)

@@ -55,9 +55,9 @@ def add_memory(folder: Path, ns_pid: int, data: Runs, zeros: Runs) -> PagesImage
     :returns: the writer that puts the content of the `data` pages into that room.
     """
     stored = joined([*data, *written_zeros(images.vmas(folder, ns_pid), zeros)])
-    own = [(start, end - start) for start, end in Ranges.of(stored).widened(PAGE_SIZE)]
-    listing = folder / f"pagemap-{ns_pid}.img"
-    head, *entries = images.load(listing, "pagemap", "pagemap_entry", head="pagemap_head")
+    private_runs = [(start, end - start) for start, end in Ranges.of(stored).widened(PAGE_SIZE)]
+    pagemap_path = folder / f"pagemap-{ns_pid}.img"
+    head, *entries = images.load(pagemap_path, "pagemap", "pagemap_entry", head="pagemap_head")
     path = folder / f"pages-{head.pages_id}.img"
     before = path.read_bytes() if path.exists() else b""  # of the kernel's own mappings: a few pages
     found: list[tuple[Any, int, bytes | None]] = []
@@ -66,10 +66,10 @@ def add_memory(folder: Path, ns_pid: int, data: Runs, zeros: Runs) -> PagesImage
         size = run_of(entry)[1] if entry.flags & PE_PRESENT else 0
         found.append((entry, size, before[at : at + size]))
         at += size
-    found += [(pagemap_entry(start, size, PE_PRESENT), size, None) for start, size in own]
+    found += [(pagemap_entry(start, size, PE_PRESENT), size, None) for start, size in private_runs]
     found.sort(key=lambda item: item[0].vaddr)
     offsets = [0, *accumulate(size for _, size, _ in found)]
-    images.store(listing, [head, *(entry for entry, _, _ in found)])
+    images.store(pagemap_path, [head, *(entry for entry, _, _ in found)])
     with path.open("wb") as file:
         path.chmod(0o600)
         file.truncate(offsets[-1])
@@ -77,7 +77,9 @@ def add_memory(folder: Path, ns_pid: int, data: Runs, zeros: Runs) -> PagesImage
             if kept:
                 file.seek(offset)
                 file.write(kept)
-    return PagesImage(path, own, [o for (_, _, kept), o in zip(found, offsets, strict=False) if kept is None])
+    return PagesImage(
+        path, private_runs, [o for (_, _, kept), o in zip(found, offsets, strict=False) if kept is None]
+    )
 
 
 def written_zeros(mappings: Sequence[Vma], zeros: Runs) -> Runs:
@@ -85,19 +87,19 @@ def written_zeros(mappings: Sequence[Vma], zeros: Runs) -> Runs:
     mappings, where a page that is left out would be restored with the file's content. Both arguments are
     sorted by address.
     """
-    found = []
-    at = 0
+    needed_zeros = []
+    index = 0
     for start, size in zeros:
-        while at < len(mappings) and mappings[at].start < start + size:
-            vma = mappings[at]
+        while index < len(mappings) and mappings[index].start < start + size:
+            vma = mappings[index]
             begin = max(start, vma.start)
             end = min(start + size, vma.end)
             if begin < end and not vma.anonymous:
-                found.append((begin, end - begin))
+                needed_zeros.append((begin, end - begin))
             if vma.end > start + size:  # the next zeros may be in it too
                 break
-            at += 1
-    return found
+            index += 1
+    return needed_zeros
 
 
 def joined(runs: Runs) -> Runs:

@@ -297,21 +297,25 @@ def _file_lines(tree: ExportedTree) -> list[str]:
     checks += _kernel_file_lines(tree)
     checks += _lock_lines(tree.metadata)
     changes = [
-        shlex.join(["folder", f"{p.mode & _PERMISSIONS or 0o700:o}", f"{p.uid}:{p.gid}", p.path])
-        for p in places
-        if p.need in (PathKind.FOLDER, PathKind.ABOVE) and p.volatile and p.made
+        shlex.join(
+            ["folder", f"{place.mode & _PERMISSIONS or 0o700:o}", f"{place.uid}:{place.gid}", place.path]
+        )
+        for place in places
+        if place.need in (PathKind.FOLDER, PathKind.ABOVE) and place.volatile and place.made
     ]
     for record in files:
-        grows = record.writable and record.append
+        is_appended_to = record.writable and record.append
         copy = f"{CARRIED}/{carried_name(record)}" if record.carried else "/dev/null"
-        if record.carried and not grows:
+        if record.carried and not is_appended_to:
             checks.append(shlex.join(["unchanged", copy, record.path]))
         elif record.in_place and record.ino:
             seconds, fraction = divmod(record.mtime_ns, 10**9)
             checks.append(shlex.join(["untouched", f"{seconds}.{fraction:09}", record.path]))
-        if record.carried or grows:
-            asked = privileges.needed_by_files([record], tree.owner)
-            checks += [f"[ -e {shlex.quote(record.path)} ] || trusted {shlex.quote(line)}" for line in asked]
+        if record.carried or is_appended_to:
+            needs_trust = privileges.needed_by_files([record], tree.owner)
+            checks += [
+                f"[ -e {shlex.quote(record.path)} ] || trusted {shlex.quote(line)}" for line in needs_trust
+            ]
             mode = f"{record.mode & _PERMISSIONS:o}"
             owner = f"{record.uid}:{record.gid}"
             changes.append(shlex.join(["there", copy, mode, owner, record.path]))
@@ -324,19 +328,21 @@ def carried_name(record: FileRecord) -> str:
 
 
 def _network_instructions(tree: ExportedTree) -> list[str]:
-    more = []
-    connections = [s for s in tree.metadata["sockets"] if s["kind"] == "tcp"]
-    used = sorted({s["local"].rpartition(":")[0] for s in connections})
-    if used:
-        more.append(f"- the addresses that it used: {', '.join(used)}.")
-    if {s["remote"] for s in connections if s["remote"]} - {s["local"] for s in connections}:
-        more.append(
+    requirements = []
+    connections = [socket for socket in tree.metadata["sockets"] if socket["kind"] == "tcp"]
+    addresses = sorted({socket["local"].rpartition(":")[0] for socket in connections})
+    if addresses:
+        requirements.append(f"- the addresses that it used: {', '.join(addresses)}.")
+    if {socket["remote"] for socket in connections if socket["remote"]} - {
+        socket["local"] for socket in connections
+    }:
+        requirements.append(
             "\nIt has connections to other nodes. They come back if all nodes are restored together:\n"
             "\n    HOLD=/tmp/go ./restore.sh\n"
             "\non each, and when every folder has a file `rebuilt`, `touch /tmp/go` on all of them.\n"
             "Connections to anything else are reset."
         )
-    return more
+    return requirements
 
 
 def instructions(tree: ExportedTree) -> bytes:
@@ -344,12 +350,14 @@ def instructions(tree: ExportedTree) -> bytes:
     files = primary_records(tree.files)
     written = sorted(f.path for f in files if f.writable and not f.append and not f.carried)
     places = [place for place in required_paths.from_metadata(tree.metadata) if place.path != "/"]
-    more = [f"- the folder `{p.path}`;" for p in places if p.need in (PathKind.FOLDER, PathKind.ABOVE)]
-    more += [f"- the FIFO `{p.path}`;" for p in places if p.need is PathKind.FIFO]
-    more += [f"- `{path}`, which the job writes to, with the size it had;" for path in written]
-    more += _network_instructions(tree)
+    requirements = [
+        f"- the folder `{place.path}`;" for place in places if place.need in (PathKind.FOLDER, PathKind.ABOVE)
+    ]
+    requirements += [f"- the FIFO `{place.path}`;" for place in places if place.need is PathKind.FIFO]
+    requirements += [f"- `{path}`, which the job writes to, with the size it had;" for path in written]
+    requirements += _network_instructions(tree)
     if "tuning" in tree.metadata:
-        more.append(
+        requirements.append(
             "\nThe job has set a CPU affinity, NUMA policy, I/O priority, timer slack, coredump filter or\n"
             "TCP option that criu alone drops. For the first two, run the script under `numactl`."
         )
@@ -359,6 +367,6 @@ def instructions(tree: ExportedTree) -> bytes:
         kernel=tree.metadata["platform"]["kernel"],
         nft=", nft" if tree.table else "",
         files=len(files),
-        more="\n".join(more),
+        more="\n".join(requirements),
     )
     return os.fsencode(text)

@@ -49,13 +49,13 @@ def process_metadata(member: TreeProcess) -> dict[str, Any]:
     environment, uid, thread count and resident size. Reading them from /proc is slow, so call it before the
     pause.
     """
-    base = Path(f"/proc/{member.pid}")
+    proc_folder = Path(f"/proc/{member.pid}")
     status = procfs.status(member.pid)
     return {
         "pid": member.ns_pid,
         "comm": procfs.read_stat(member.pid).comm,
-        "cmdline": read_proc_strings(base / "cmdline"),
-        "environment": read_proc_strings(base / "environ"),
+        "cmdline": read_proc_strings(proc_folder / "cmdline"),
+        "environment": read_proc_strings(proc_folder / "environ"),
         "uid": int(status["Uid"].split()[0]),
         "threads": int(status["Threads"]),
         "rss_bytes": int(status.get("VmRSS", "0 kB").split()[0]) * 1024,
@@ -79,7 +79,7 @@ def process_metadata_from_images(folder: Path, task: images.DumpedTask) -> dict[
 def read_proc_strings(path: Path) -> list[str]:
     """Return the NUL-separated words of a file in /proc; none if the process has exited."""
     try:
-        return [w.decode(errors="replace") for w in path.read_bytes().split(b"\0") if w]
+        return [word.decode(errors="replace") for word in path.read_bytes().split(b"\0") if word]
     except OSError:
         return []
 
@@ -114,7 +114,11 @@ class RootProcessInfo:
 
 
 def root_process_info(root: TreeProcess) -> RootProcessInfo:
-    stdio = {str(d.fd): d.target for d in procfs.descriptors(root.pid) if d.fd <= 2}
+    stdio = {
+        str(descriptor.fd): descriptor.target
+        for descriptor in procfs.descriptors(root.pid)
+        if descriptor.fd <= 2
+    }
     log = log_pipe.of_root(root.pid)
     if log:
         stdio = {fd: log.path if target == log.pipe else target for fd, target in stdio.items()}
@@ -123,19 +127,21 @@ def root_process_info(root: TreeProcess) -> RootProcessInfo:
     began = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + since_boot
     began -= 0.02  # file times lag the clock by up to a tick (time(7))
     with suppress(ValueError):
-        began = min(began, int(_variable(stat.ppid, BEGAN)))
+        began = min(began, int(_environment_variable(stat.ppid, BEGAN)))
     uid = int(procfs.status(root.pid)["Uid"].split()[0])
     logs = filter(_OWN_LOG.search, [*stdio.values(), log.path if log else ""])
-    shared = {str(folder) for path in logs for folder in Path(path).parents}
+    shared_folders = {str(folder) for path in logs for folder in Path(path).parents}
     with suppress(ValueError, TypeError, OverflowError):
-        began_ms, folders = json.loads(_variable(stat.ppid, _TEMPORARY))
+        began_ms, folders = json.loads(_environment_variable(stat.ppid, _TEMPORARY))
         began = min(began + 1, int(began_ms) / 1000)
-        shared.update(map(str, folders))
+        shared_folders.update(map(str, folders))
     given = access_modes.given_streams(
-        stdio, _init_line(stat.ppid), _variable(stat.ppid, access_modes.GIVEN_VARIABLE)
+        stdio, _init_command(stat.ppid), _environment_variable(stat.ppid, access_modes.GIVEN_VARIABLE)
     )
     cgroups = cgroup_files.of_processes([root.pid])
-    return RootProcessInfo(stat.session != root.pid, stdio, began, uid, shared, cgroups, tuple(given), log)
+    return RootProcessInfo(
+        stat.session != root.pid, stdio, began, uid, shared_folders, cgroups, tuple(given), log
+    )
 
 
 def init_variables(metadata: Mapping[str, Any], given: Iterable[str]) -> dict[str, str]:
@@ -150,16 +156,16 @@ def init_variables(metadata: Mapping[str, Any], given: Iterable[str]) -> dict[st
     }
 
 
-def _init_line(pid: int) -> list[str] | None:
+def _init_command(pid: int) -> list[str] | None:
     """Return the command line of a cw-init; None for another process."""
-    line = read_proc_strings(procfs.PROC / str(pid) / "cmdline")
+    command = read_proc_strings(procfs.PROC / str(pid) / "cmdline")
     with suppress(procfs.ProcessGoneError):
-        if line and Path(line[0]).name == "cw-init" and procfs.status(pid)["Uid"].split()[0] == "0":
-            return line
+        if command and Path(command[0]).name == "cw-init" and procfs.status(pid)["Uid"].split()[0] == "0":
+            return command
     return None
 
 
-def _variable(pid: int, name: str) -> str:
+def _environment_variable(pid: int, name: str) -> str:
     pairs = (word.partition("=") for word in read_proc_strings(procfs.PROC / str(pid) / "environ"))
     return next((value for key, _, value in pairs if key == name), "")
 
@@ -180,9 +186,9 @@ def metadata(
     :param processes: what :func:`process_metadata` found, for processes that are still in the tree.
     :param families: the groups of forked processes whose shared pages are stored only once.
     """
-    tasks = {t.ns_pid: t for t in images.tasks(folder)}
-    known = {p["pid"]: p for p in processes}
-    shared = {
+    tasks = {task.ns_pid: task for task in images.tasks(folder)}
+    process_by_pid = {process["pid"]: process for process in processes}
+    shared_bytes = {
         member: len(addresses) * procfs.PAGE_SIZE
         for family in families
         for member, addresses in family.members.items()
@@ -194,35 +200,40 @@ def metadata(
         "uids": privileges.uids_in_images(folder),
         "began": max(0, int(root.began)),
         "shell_job": root.shell_job,
-        "stopped_before": [m.ns_pid for m in tree.members if m.pid in tree.stopped_before],
+        "stopped_before": [member.ns_pid for member in tree.members if member.pid in tree.stopped_before],
         "processes": [
             {
-                **(known.get(m.ns_pid) or process_metadata_from_images(folder, tasks[m.ns_pid])),
-                "parent": tasks[m.ns_pid].parent,
-                "zombie": m.zombie,
-                "family_bytes": shared.get(m.ns_pid, 0),
+                **(
+                    process_by_pid.get(member.ns_pid)
+                    or process_metadata_from_images(folder, tasks[member.ns_pid])
+                ),
+                "parent": tasks[member.ns_pid].parent,
+                "zombie": member.zombie,
+                "family_bytes": shared_bytes.get(member.ns_pid, 0),
             }
-            for m in tree.members
+            for member in tree.members
         ],
-        "files": [f.to_json() for f in files],
+        "files": [record.to_json() for record in files],
         locked_files.KEY: locked_files.locked_paths(folder, files),
         "directories": directories(folder),
-        "places": [p.to_json() for p in places],
+        "places": [place.to_json() for place in places],
         "sockets": sockets(folder),
         "stdio": dict(root.stdio),
         access_modes.GIVEN: list(root.given),
         access_modes.KEY: access_modes.of_non_regular_files(folder),
-        **open_files.to_metadata(open_files.from_images(folder, root.cgroups, [m.pid for m in tree.living])),
+        **open_files.to_metadata(
+            open_files.from_images(folder, root.cgroups, [member.pid for member in tree.living])
+        ),
     }
 
 
 def sockets(folder: Path) -> list[dict[str, Any]]:
     """Return the kind, state and endpoints of each socket in criu's images, as text."""
-    found: list[dict[str, Any]] = []
+    descriptions: list[dict[str, Any]] = []
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
         if entry.HasField("isk"):
             isk = entry.isk
-            found.append(
+            descriptions.append(
                 {
                     "kind": {6: "tcp", 17: "udp"}.get(isk.proto, f"ip proto {isk.proto}"),
                     "state": _TCP_STATES.get(isk.state, str(isk.state)) if isk.proto == 6 else "",
@@ -232,8 +243,8 @@ def sockets(folder: Path) -> list[dict[str, Any]]:
             )
         elif entry.HasField("usk"):
             name = bytes(entry.usk.name).rstrip(b"\0").replace(b"\0", b"@").decode(errors="replace")
-            found.append({"kind": "unix", "state": "", "local": name, "remote": ""})
-    return found
+            descriptions.append({"kind": "unix", "state": "", "local": name, "remote": ""})
+    return descriptions
 
 
 def live_sockets(pid: int, links: Collection[str]) -> list[dict[str, Any]]:
@@ -242,14 +253,14 @@ def live_sockets(pid: int, links: Collection[str]) -> list[dict[str, Any]]:
 
     :param links: the targets of the tree's links in /proc/PID/fd, such as `socket:[123]`.
     """
-    found = []
+    descriptions = []
     streams = streaming_inodes(pid)
     for name in ("tcp", "tcp6", "udp", "udp6"):
         with suppress(FileNotFoundError):  # no IPv6
             for row in procfs.socket_rows(pid, name):
                 if f"socket:[{row[9]}]" in links:
                     kind, state, remote = name[:3], int(row[3], 16), _endpoint(row[2])
-                    found.append(
+                    descriptions.append(
                         {
                             "kind": kind,
                             "state": _TCP_STATES.get(state, str(state)) if kind == "tcp" else "",
@@ -258,7 +269,7 @@ def live_sockets(pid: int, links: Collection[str]) -> list[dict[str, Any]]:
                             "idle": queues.is_idle_row(row) and int(row[9]) not in streams,
                         }
                     )
-    return found
+    return descriptions
 
 
 def _endpoint(text: str) -> str:

@@ -92,7 +92,7 @@ def instructions_in(cpuinfo: str) -> frozenset[str]:
             return frozenset(line.partition(":")[2].split()) - {"evtstrm", "ssbs"}  # a timer, a mitigation
         if line.startswith("flags"):
             flags = line.partition(":")[2].split()
-            return frozenset(f for f in flags if f.startswith(_INSTRUCTION_PREFIXES))
+            return frozenset(flag for flag in flags if flag.startswith(_INSTRUCTION_PREFIXES))
     return frozenset()
 
 
@@ -185,15 +185,15 @@ def _check_processor(recorded: Mapping[str, Any], ignored: Collection[str]) -> I
     if page_size(recorded) != str(procfs.PAGE_SIZE):
         evidence = f"{page_size(recorded)} bytes at the take, {procfs.PAGE_SIZE} here"
         yield refusal("page-size", "this kernel's page size differs from the snapshot's", evidence)
-    lacking = set(recorded["instructions"]) - cpu_instructions() - HARMLESS_FLAGS.keys()
-    accepted = sorted(lacking.intersection(ignored))
+    absent_flags = set(recorded["instructions"]) - cpu_instructions() - HARMLESS_FLAGS.keys()
+    accepted = sorted(absent_flags.intersection(ignored))
     if accepted:
         what = (
             "this processor lacks instructions that the setting `ignore_cpu_flags` lists; "
             "if the job uses them, it dies of SIGILL"
         )
         yield Finding(IGNORED_FLAGS_CODE, Severity.WARNING, what, " ".join(accepted))
-    missing = sorted(lacking.difference(ignored))
+    missing = sorted(absent_flags.difference(ignored))
     if missing:
         what = "this processor lacks instructions that the job may use; the job would die of SIGILL"
         fix = (
@@ -224,18 +224,18 @@ def check_compatibility(
 
     :param ignored_flags: processor flags whose lack is only a warning.
     """
-    found = [*_check_container(recorded), *_check_clocks(), *_check_processor(recorded, ignored_flags)]
-    made_by = tuple(int(part) for part in recorded["criu"].split("."))
+    findings = [*_check_container(recorded), *_check_clocks(), *_check_processor(recorded, ignored_flags)]
+    snapshot_version = tuple(int(part) for part in recorded["criu"].split("."))
     # criu reads the images of older releases, but silently misreads those of newer ones: 4.1 finds no page in
     # the pagemaps of 4.2 (images/pagemap.proto, nr_pages) and forgets guards.
-    if made_by[:2] > criu.version[:2]:
-        found.append(
+    if snapshot_version[:2] > criu.version[:2]:
+        findings.append(
             Finding(
                 "criu-older",
                 Severity.REFUSAL,
                 "the snapshot was made by a newer criu, whose images this node's criu can't read",
                 f"made by criu {recorded['criu']}, this is {criu.version_text}",
-                f"install criu {'.'.join(map(str, made_by[:2]))} or newer",
+                f"install criu {'.'.join(map(str, snapshot_version[:2]))} or newer",
             )
         )
-    return found
+    return findings

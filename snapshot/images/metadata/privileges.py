@@ -51,7 +51,12 @@ def owner_of(metadata: Mapping[str, Any], user: str | None) -> int:
 
 def uids_of(metadata: Mapping[str, Any]) -> list[int]:
     """Return the uids of a tree's tasks. Older snapshots name only the real uids of processes."""
-    return sorted({*metadata.get("uids", ()), *(p["uid"] for p in metadata["processes"] if "uid" in p)})
+    return sorted(
+        {
+            *metadata.get("uids", ()),
+            *(process["uid"] for process in metadata["processes"] if "uid" in process),
+        }
+    )
 
 
 def uids_in_images(folder: Path) -> list[int]:
@@ -75,12 +80,12 @@ def _needed_by_tasks(uids: Iterable[int], owner: int) -> list[str]:
     return [f"a process runs as uid {uid}" for uid in uids if owner not in (0, uid)]
 
 
-def needed_by_files(made: Iterable[FileRecord], owner: int) -> list[str]:
+def needed_by_files(created_files: Iterable[FileRecord], owner: int) -> list[str]:
     """Return a line of evidence for each regular file, such as a setuid one, that a restore may create only
     with `--trust`.
     """
     lines = []
-    for record in made:
+    for record in created_files:
         if record.mode & (stat.S_ISUID | stat.S_ISGID):
             lines.append(f"{record.path} would be made setuid or setgid ({stat.S_IMODE(record.mode):o})")
         elif owner not in (0, record.uid):
@@ -88,13 +93,13 @@ def needed_by_files(made: Iterable[FileRecord], owner: int) -> list[str]:
     return lines
 
 
-def needed_by_plan(metadata: Mapping[str, Any], made: Iterable[FileRecord], owner: int) -> list[str]:
+def needed_by_plan(metadata: Mapping[str, Any], created_files: Iterable[FileRecord], owner: int) -> list[str]:
     """Return a line of evidence for each privilege in a tree's metadata that a restore grants only with
     `--trust`.
 
-    :param made: the regular files that the restore would create.
+    :param created_files: the regular files that the restore would create.
     """
-    return [*_needed_by_tasks(uids_of(metadata), owner), *needed_by_files(made, owner)]
+    return [*_needed_by_tasks(uids_of(metadata), owner), *needed_by_files(created_files, owner)]
 
 
 def needed_by_images(folder: Path, owner: int) -> list[str]:

@@ -270,7 +270,7 @@ def _check_shape(found: object, shape: Shape, where: str) -> MetadataProblem | N
     if isinstance(shape, list):
         if not isinstance(found, list):
             return MetadataProblem(f"{where} is no list")
-        faults = (_check_shape(value, shape[0], f"{where}[{at}]") for at, value in enumerate(found))
+        faults = (_check_shape(element, shape[0], f"{where}[{index}]") for index, element in enumerate(found))
         return next(filter(None, faults), None)
     if not isinstance(shape, dict):
         return None if shape(found) else MetadataProblem(f"{where} can't be {str(found)[:40]!r}")
@@ -279,11 +279,11 @@ def _check_shape(found: object, shape: Shape, where: str) -> MetadataProblem | N
     missing = [name for name in shape if name[-1] not in "?*" and name not in found]
     if missing:
         return MetadataProblem(f"{where} has no {missing[0]}")
-    for name, value in found.items():
-        known = shape.get(name) or shape.get(f"{name}?") or shape.get("*")
-        if known is None:
+    for name, field_value in found.items():
+        field_shape = shape.get(name) or shape.get(f"{name}?") or shape.get("*")
+        if field_shape is None:
             return MetadataProblem(f"{where}.{name[:40]}", unknown=True)
-        fault = _check_shape(value, known, f"{where}.{name}")
+        fault = _check_shape(field_value, field_shape, f"{where}.{name}")
         if fault:
             return fault
     return None
