@@ -73,16 +73,18 @@ def prepare(folder: Path, members: Sequence[TreeProcess]) -> None:
                     add(path, link)
                     if link.lstat().st_mode & stat.S_IWUSR:  # the daemon itself is part of the job
                         written_paths.add(path)
-    for path in _OF_SSSD:  # a process may map one until the stop
+    for path in _OF_SSSD:  # a process may still map one before the pause begins
         with suppress(OSError, procfs.ProcessGoneError), open_path(path, of_process(members[0].pid)) as file:
             add(path, file.path)
-    caches = {key: one for key, one in caches.items() if one[0] not in written_paths}
+    caches = {key: (path, size) for key, (path, size) in caches.items() if path not in written_paths}
     if caches:
         (folder / _RECORD_FILE).write_text(json.dumps(caches))
 
 
 def _recorded_caches(folder: Path) -> dict[str, Any]:
-    return dict(json.loads((folder / _RECORD_FILE).read_text())) if (folder / _RECORD_FILE).exists() else {}
+    """Return the path and size of each cache that :func:`prepare` has found, by criu's name for the file."""
+    record_file = folder / _RECORD_FILE
+    return dict(json.loads(record_file.read_text())) if record_file.exists() else {}
 
 
 def external(folder: Path) -> list[str]:
@@ -144,6 +146,8 @@ def replace_with_stale(folder: Path) -> None:
         return
     images.store(folder / "files.img", entries)
     images.set_descriptor_type(folder, replaced, images.FD_MEMFD)
+
+    # Mark the mappings of these files too. For a mapped file, `shmid` is criu's file id.
     for pid, mm in images.memory_maps(folder).items():
         file_backed = images.VMA_FILE_SHARED | images.VMA_FILE_PRIVATE
         mapped = [vma for vma in mm.vmas if vma.shmid in replaced and vma.status & file_backed]
@@ -161,6 +165,7 @@ def _add_memfd(folder: Path, path: str, size: int) -> int:
     table = folder / "memfd.img"
     inodes: list[Any] = images.load(table, "memfd", "memfd_inode_entry") if table.exists() else []
     inode_id = 1 + max((inode.inode_id for inode in inodes), default=0)
+    # The memfd's content needs two more images, with numbers that criu has not used.
     shmem_id = next(
         number for number in range(1, 1 << 32) if not (folder / f"pagemap-shmem-{number}.img").exists()
     )

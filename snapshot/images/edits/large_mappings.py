@@ -1,4 +1,4 @@
-"""Lets criu map again what has grown, piece by piece, beyond the machine's memory.
+"""Lets criu restore a mapping that has grown, piece by piece, larger than the machine's memory.
 
 The kernel merges neighbouring mappings, and brk(2) and mremap(2) extend them. By default it refuses only a
 single request for more than memory and swap together (mm/util.c, __vm_enough_memory). criu makes each mapping
@@ -34,6 +34,7 @@ def skip_reservation(folder: Path) -> None:
 
 
 def _is_too_large(vma: images.Vma, largest: int) -> bool:
-    # Without a reservation of huge pages, the job would die of SIGBUS when they run out.
-    reserved = vma.is_stored and not vma.hugetlb and not vma.flags & images.MAP_NORESERVE
-    return reserved and bool(vma.prot & mmap.PROT_WRITE) and vma.end - vma.start > largest
+    if vma.hugetlb:  # without a reservation of huge pages, the job would die of SIGBUS when they run out
+        return False
+    is_reserved = vma.is_stored and vma.prot & mmap.PROT_WRITE and not vma.flags & images.MAP_NORESERVE
+    return bool(is_reserved) and vma.end - vma.start > largest

@@ -133,8 +133,8 @@ def pid_floor(used: Collection[int], pid_max: int) -> int:
     highest = max(used)
     if highest + _PID_ROOM < pid_max:
         return highest
-    taken = sorted(used)
-    _, floor = max((after - before, before) for before, after in pairwise([1, *taken]))
+    gaps = [(after - before, before) for before, after in pairwise([1, *sorted(used)])]
+    _width, floor = max(gaps)
     return floor
 
 
@@ -155,7 +155,7 @@ def pipes_to_log(folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
     outside the tree, stdin's too, as a map from `pipe:[N]` to the descriptor 0, 1 or 2.
     """
     pipes = outside_pipes(folder, stdio)
-    outputs = {pipe for pipe, fd in pipes.items() if fd}
+    outputs = {pipe for pipe, fd in pipes.items() if fd != 0}
     if outputs:
         append_to_log(folder, outputs)
     return pipes
@@ -184,7 +184,7 @@ def restart_system_calls(folder: Path, tids: Collection[int]) -> None:
         path = folder / f"core-{tid}.img"
         (core,) = images.load(path, "core", "core_entry")
         registers = core.thread_info.gpregs
-        if registers.ax != _U64 - errno.EINTR:
+        if registers.ax != _U64 - errno.EINTR:  # -EINTR as an unsigned number
             raise ImageDamagedError(
                 path=path, why="the thread's registers show no interrupted system call to restart"
             )
@@ -193,7 +193,8 @@ def restart_system_calls(folder: Path, tids: Collection[int]) -> None:
         images.store(path, [core])
 
 
-_TASK_ALIVE, _TASK_STOPPED = 1, 3
+_TASK_ALIVE = 1
+_TASK_STOPPED = 3
 """The values of `task_state` in criu's core images for a running and a stopped process
 (criu/include/proc_parse.h and images/core.proto).
 """
@@ -273,7 +274,8 @@ def outside_pipes(folder: Path, stdio: Mapping[str, str]) -> dict[str, int]:
     for fd, target in stdio.items():
         if target.startswith("pipe:["):
             pipe_id = int(target.removeprefix("pipe:[").removesuffix("]"))
-            if len(access_modes_by_pipe.get(pipe_id, set())) == 1:
+            job_has_one_end = len(access_modes_by_pipe.get(pipe_id, set())) == 1
+            if job_has_one_end:
                 fd_by_pipe[target] = int(fd)
     return fd_by_pipe
 

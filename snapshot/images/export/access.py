@@ -30,17 +30,26 @@ def lines(
     """
     if not owner:
         return
-    # An older snapshot names no log; it is the root's output.
-    given = {*metadata.get(access_modes.GIVEN, metadata["stdio"].values())}
-    ours = {r.path for r in files if r.is_own_binary or OLD_COPY.match(r.path)}
+
+    # What root gave to the job is exempt. First its standard streams: an older snapshot does not list them,
+    # so those of the root process count.
+    exempt = set(metadata.get(access_modes.GIVEN, metadata["stdio"].values()))
+    # Then our own binaries, and our copies of libraries.
+    exempt |= {record.path for record in files if record.is_own_binary or OLD_COPY.match(record.path)}
+    # And a working folder of root's that no other user may enter, since it grants nothing.
     opens = _access_needed(metadata, files)
-    ours |= {p.path for p in places if opens.get(p.path) == os.X_OK and not (p.uid or p.mode & 0o011)}
+    for place in places:
+        only_root_may_enter = place.uid == 0 and not place.mode & (stat.S_IXGRP | stat.S_IXOTH)
+        if opens.get(place.path) == os.X_OK and only_root_may_enter:
+            exempt.add(place.path)
+
     for bit, test in _TESTS.items():
-        paths = [path for path, bits in opens.items() if bits & bit and path not in given | ours]
-        for at in range(0, len(paths), _PATHS_A_LINE):
-            yield shlex.join(["may", str(owner), test, *paths[at : at + _PATHS_A_LINE]])
-    above = {str(folder) for path in given | ours for folder in Path(path).parents}
-    for path in sorted(_to_create(files, places) - given - ours - above):
+        paths = [path for path, bits in opens.items() if bits & bit and path not in exempt]
+        for start in range(0, len(paths), _PATHS_A_LINE):
+            yield shlex.join(["may", str(owner), test, *paths[start : start + _PATHS_A_LINE]])
+
+    above_exempt = {str(folder) for path in exempt for folder in Path(path).parents}
+    for path in sorted(_to_create(files, places) - exempt - above_exempt):
         yield shlex.join(["may_make", str(owner), path])
 
 
@@ -48,15 +57,17 @@ def _access_needed(metadata: Mapping[str, Any], files: Sequence[FileRecord]) -> 
     """Return the bits of access(2) that the job needs, by path."""
     opens = dict(metadata.get(access_modes.KEY, {}))
     for record in files:
-        only_runs = record.build_id and record.mode & (stat.S_IROTH | stat.S_IXOTH) == stat.S_IXOTH
-        opens[record.path] = opens.get(record.path, 0) | (
-            os.X_OK if only_runs else access_modes.of_record(record)
-        )
+        is_execute_only = record.build_id and record.mode & (stat.S_IROTH | stat.S_IXOTH) == stat.S_IXOTH
+        bits = os.X_OK if is_execute_only else access_modes.of_record(record)
+        opens[record.path] = opens.get(record.path, 0) | bits
     return opens
 
 
 def _to_create(files: Sequence[FileRecord], places: Sequence[RequiredPath]) -> set[str]:
     """Return the paths that the script creates if they are missing."""
     paths = [place.path for place in places if place.volatile and place.made]
-    paths += [record.path for record in files if record.carried or (record.writable and record.append)]
+    for record in files:
+        is_appended_to = record.writable and record.append
+        if record.carried or is_appended_to:
+            paths.append(record.path)
     return set(paths)

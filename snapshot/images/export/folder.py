@@ -75,7 +75,8 @@ class CriuExport:
         made because its machine lacked the right version. No other machine has those paths, so the export
         includes the files.
         """
-        self._files = [record for record in files if record.id not in {old.id for old in self._old_libraries}]
+        old_library_ids = {record.id for record in self._old_libraries}
+        self._files = [record for record in files if record.id not in old_library_ids]
 
     def file_sinks(self, streams: Mapping[str, int]) -> dict[str, FileSink]:
         """Create an empty file in the export folder for each of criu's images and each of the job's stored
@@ -103,6 +104,7 @@ class CriuExport:
                     "or take the job without `gpu_custom_storage`"
                 ),
             )
+
         carried = (record for record in (*self._files, *self._old_libraries) if record.carried)
         path_by_stream = {record.carried: self._folder / CARRIED / carried_name(record) for record in carried}
         for name in streams:
@@ -130,10 +132,10 @@ class CriuExport:
         """
         folder = self._folder
         metadata = self._metadata
-        pids_ = orphans.misparented_by_plain_criu(folder)
-        if pids_:
+        helpers = orphans.misparented_by_plain_criu(folder)
+        if helpers:
             raise NotExportableError(
-                why=f"criu would give the job's background helper with pid {pids_[0]} another parent",
+                why=f"criu would give the job's background helper with pid {helpers[0]} another parent",
                 advice="restore the snapshot with `cw-snapshot restore`",
             )
         if log_pipe.is_watched_by_epoll(folder, metadata.get(access_modes.GIVEN, ())):
@@ -148,6 +150,7 @@ class CriuExport:
                 why=f"criu can't open {thread_files[0]} again",
                 advice="restore the snapshot with `cw-snapshot restore`",
             )
+
         appended_paths = {
             record.path for record in primary_records(self._files) if record.writable and record.append
         }
@@ -162,6 +165,7 @@ class CriuExport:
         mark_running(folder, metadata["stopped_before"])
         pipes = outside_pipes(folder, metadata["stdio"])
         append_to_log(folder, {pipe for pipe, fd in pipes.items() if fd})
+
         job_pids = used_pids(folder)
         connections = list(network_lock.connections(folder))
         table = network_lock.table_name(images.run_id(folder)) if connections else ""
@@ -170,16 +174,16 @@ class CriuExport:
         owner = privileges.owner_of(metadata, user)
         needed_privileges = privileges.needed_by_images(folder, owner)
         tree = ExportedTree(
-            title,
-            metadata,
-            self._files,
-            pipes,
-            pid_floor(job_pids, procfs.pid_max()),
-            table,
-            owner,
-            needed_privileges,
-            datagram_peers.paths(folder),
-            recreated_files.folders(folder, owner) if owner else (),
+            title=title,
+            metadata=metadata,
+            files=self._files,
+            pipes=pipes,
+            pid_floor=pid_floor(job_pids, procfs.pid_max()),
+            table=table,
+            owner=owner,
+            privileges=needed_privileges,
+            collectors=datagram_peers.paths(folder),
+            remade=recreated_files.folders(folder, owner) if owner else (),
         )
         _write(folder / "RESTORE.md", instructions(tree), 0o600)
         _write(folder / "restore.sh", script(tree), 0o700)

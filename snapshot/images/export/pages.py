@@ -13,7 +13,7 @@ import os
 from collections.abc import Sequence
 from itertools import accumulate
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from cw_snapshot._system.destinations import Destination, RunArray, spans_of
 from cw_snapshot.snapshot.criu import images
@@ -47,6 +47,15 @@ class PagesImage:
         os.close(self._fd)
 
 
+class _PagemapRun(NamedTuple):
+    """An entry of criu's pagemap image, and how many bytes it has in the pages image."""
+
+    entry: Any
+    size: int
+    content: bytes | None
+    """The bytes that criu has dumped; None for the pages that we add."""
+
+
 def add_memory(folder: Path, ns_pid: int, data: Runs, zeros: Runs) -> PagesImage:
     """Add a process's private pages to its `pagemap-PID.img`, and make room for their content in its
     `pages-ID.img`.
@@ -59,27 +68,33 @@ def add_memory(folder: Path, ns_pid: int, data: Runs, zeros: Runs) -> PagesImage
     pagemap_path = folder / f"pagemap-{ns_pid}.img"
     head, *entries = images.load(pagemap_path, "pagemap", "pagemap_entry", head="pagemap_head")
     path = folder / f"pages-{head.pages_id}.img"
-    before = path.read_bytes() if path.exists() else b""  # of the kernel's own mappings: a few pages
-    found: list[tuple[Any, int, bytes | None]] = []
-    at = 0
+
+    # criu has dumped only a few pages, of the kernel's own mappings. Ours are sorted in between.
+    dumped_pages = path.read_bytes() if path.exists() else b""
+    runs = []
+    position = 0
     for entry in entries:
-        size = run_of(entry)[1] if entry.flags & PE_PRESENT else 0
-        found.append((entry, size, before[at : at + size]))
-        at += size
-    found += [(pagemap_entry(start, size, PE_PRESENT), size, None) for start, size in private_runs]
-    found.sort(key=lambda item: item[0].vaddr)
-    offsets = [0, *accumulate(size for _, size, _ in found)]
-    images.store(pagemap_path, [head, *(entry for entry, _, _ in found)])
+        size = 0
+        if entry.flags & PE_PRESENT:
+            _, size = run_of(entry)
+        runs.append(_PagemapRun(entry, size, dumped_pages[position : position + size]))
+        position += size
+    runs += [_PagemapRun(pagemap_entry(start, size, PE_PRESENT), size, None) for start, size in private_runs]
+    runs.sort(key=lambda run: run.entry.vaddr)
+    offsets = [0, *accumulate(run.size for run in runs)]
+    images.store(pagemap_path, [head, *(run.entry for run in runs)])
+
+    private_offsets = []
     with path.open("wb") as file:
         path.chmod(0o600)
         file.truncate(offsets[-1])
-        for (_, _, kept), offset in zip(found, offsets, strict=False):
-            if kept:
+        for run, offset in zip(runs, offsets, strict=False):
+            if run.content is None:
+                private_offsets.append(offset)
+            elif run.content:
                 file.seek(offset)
-                file.write(kept)
-    return PagesImage(
-        path, private_runs, [o for (_, _, kept), o in zip(found, offsets, strict=False) if kept is None]
-    )
+                file.write(run.content)
+    return PagesImage(path, private_runs, private_offsets)
 
 
 def written_zeros(mappings: Sequence[Vma], zeros: Runs) -> Runs:
@@ -104,10 +119,12 @@ def written_zeros(mappings: Sequence[Vma], zeros: Runs) -> Runs:
 
 def joined(runs: Runs) -> Runs:
     """Sort spans of consecutive pages, and merge adjacent ones."""
-    found: list[tuple[int, int]] = []
+    merged: list[tuple[int, int]] = []
     for start, size in sorted(runs):
-        if found and sum(found[-1]) == start:
-            found[-1] = (found[-1][0], found[-1][1] + size)
-        else:
-            found.append((start, size))
-    return found
+        if merged:
+            last_start, last_size = merged[-1]
+            if last_start + last_size == start:
+                merged[-1] = (last_start, last_size + size)
+                continue
+        merged.append((start, size))
+    return merged

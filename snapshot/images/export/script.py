@@ -235,15 +235,18 @@ def script(tree: ExportedTree) -> bytes:
     options += [f"--inherit-fd {shlex.quote(f'fd[{fd}]:{pipe}')}" for pipe, fd in tree.pipes.items()]
     if tree.metadata["shell_job"]:
         options.append("--shell-job")
+    lock = ""
+    unlock = ""
+    if tree.table:
+        lock = f"# What the job's connections send before both ends exist would break them.\nnft -f {LOCK}\n"
+        unlock = f"nft delete table inet {shlex.quote(tree.table)} 2> /dev/null || true"
     text = _SCRIPT.format(
         title=" ".join(tree.title.split()),
         files="".join(f"{line}\n" for line in _file_lines(tree)),
-        lock=f"# What the job's connections send before both ends exist would break them.\nnft -f {LOCK}\n"
-        if tree.table
-        else "",
+        lock=lock,
         floor=tree.pid_floor,
         options=" \\\n    ".join(options),
-        unlock=f"nft delete table inet {shlex.quote(tree.table)} 2> /dev/null || true" if tree.table else "",
+        unlock=unlock,
     )
     return os.fsencode(text)
 
@@ -253,17 +256,22 @@ def _owner_lines(files: Sequence[FileRecord], places: Sequence[required_paths.Re
     through no user's symbolic link. Each line checks many paths: a command for each path would take a second
     for a training job's libraries.
     """
-    paths: dict[str, list[str]] = {}
+    # The keys are regular expressions for the uids that may own a path.
+    paths_by_uids: dict[str, list[str]] = {}
     for place in places:
-        paths.setdefault(f"{place.uid}|0" if place.mode else ".*", []).append(place.path)
+        uids = f"{place.uid}|0" if place.mode else ".*"  # without a mode, the owner is not known either
+        paths_by_uids.setdefault(uids, []).append(place.path)
     for record in files:
-        public = not record.writable and record.mode & stat.S_IROTH
-        paths.setdefault(f"{record.uid}|0" if public else str(record.uid), []).append(record.path)
-    return [
-        " \\\n    ".join([f"direct {shlex.quote(uids)}", *map(shlex.quote, named[at : at + _PATHS_A_LINE])])
-        for uids, named in paths.items()
-        for at in range(0, len(named), _PATHS_A_LINE)
-    ]
+        is_public = not record.writable and record.mode & stat.S_IROTH
+        uids = f"{record.uid}|0" if is_public else str(record.uid)
+        paths_by_uids.setdefault(uids, []).append(record.path)
+
+    lines = []
+    for uids, paths in paths_by_uids.items():
+        for start in range(0, len(paths), _PATHS_A_LINE):
+            quoted_paths = map(shlex.quote, paths[start : start + _PATHS_A_LINE])
+            lines.append(" \\\n    ".join([f"direct {shlex.quote(uids)}", *quoted_paths]))
+    return lines
 
 
 def _lock_lines(metadata: Mapping[str, Any]) -> Iterator[str]:
@@ -296,13 +304,13 @@ def _file_lines(tree: ExportedTree) -> list[str]:
     checks += [shlex.join(["may_make", str(tree.owner), f"{folder}/.cw-new"]) for folder in tree.remade]
     checks += _kernel_file_lines(tree)
     checks += _lock_lines(tree.metadata)
-    changes = [
-        shlex.join(
-            ["folder", f"{place.mode & _PERMISSIONS or 0o700:o}", f"{place.uid}:{place.gid}", place.path]
-        )
-        for place in places
-        if place.need in (PathKind.FOLDER, PathKind.ABOVE) and place.volatile and place.made
-    ]
+
+    changes = []
+    for place in places:
+        may_recreate = place.volatile and place.made
+        if may_recreate and place.need in (PathKind.FOLDER, PathKind.ABOVE):
+            permissions = (place.mode & _PERMISSIONS) or 0o700
+            changes.append(shlex.join(["folder", f"{permissions:o}", f"{place.uid}:{place.gid}", place.path]))
     for record in files:
         is_appended_to = record.writable and record.append
         copy = f"{CARRIED}/{carried_name(record)}" if record.carried else "/dev/null"
@@ -333,9 +341,9 @@ def _network_instructions(tree: ExportedTree) -> list[str]:
     addresses = sorted({socket["local"].rpartition(":")[0] for socket in connections})
     if addresses:
         requirements.append(f"- the addresses that it used: {', '.join(addresses)}.")
-    if {socket["remote"] for socket in connections if socket["remote"]} - {
-        socket["local"] for socket in connections
-    }:
+    remote_ends = {socket["remote"] for socket in connections if socket["remote"]}
+    local_ends = {socket["local"] for socket in connections}
+    if remote_ends - local_ends:
         requirements.append(
             "\nIt has connections to other nodes. They come back if all nodes are restored together:\n"
             "\n    HOLD=/tmp/go ./restore.sh\n"
@@ -348,7 +356,8 @@ def _network_instructions(tree: ExportedTree) -> list[str]:
 def instructions(tree: ExportedTree) -> bytes:
     """Return the text of `RESTORE.md`."""
     files = primary_records(tree.files)
-    written = sorted(f.path for f in files if f.writable and not f.append and not f.carried)
+    unstored = [record for record in files if not record.carried]
+    written = sorted(record.path for record in unstored if record.writable and not record.append)
     places = [place for place in required_paths.from_metadata(tree.metadata) if place.path != "/"]
     requirements = [
         f"- the folder `{place.path}`;" for place in places if place.need in (PathKind.FOLDER, PathKind.ABOVE)

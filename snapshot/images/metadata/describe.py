@@ -6,6 +6,7 @@ import ipaddress
 import json
 import os
 import re
+import socket
 import struct
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -35,11 +36,13 @@ BEGAN = "CW_JOB_BEGAN"
 /proc no longer shows.
 """
 _TEMPORARY = "CW_JOB_TEMPORARY"
-"""The same for what tells the job's temporary folders from others: JSON with that time in milliseconds, and
-the folders that were not the job's at its last take.
+"""The environment variable in which a restored job's cw-init keeps what distinguishes the job's temporary
+folders from others. It is a JSON pair: the job's first start in milliseconds, and the folders that were not
+the job's at its last take.
 """
 _OWN_LOG = re.compile(r"/jobs/[^/]+/\d+/output\.log$")
 
+_PROTOCOLS = {socket.IPPROTO_TCP: "tcp", socket.IPPROTO_UDP: "udp"}
 _TCP_STATES = {1: "established", 7: "closed", 10: "listening"}
 """The names of TCP states by their numbers (include/net/tcp_states.h)."""
 
@@ -122,19 +125,24 @@ def root_process_info(root: TreeProcess) -> RootProcessInfo:
     log = log_pipe.of_root(root.pid)
     if log:
         stdio = {fd: log.path if target == log.pipe else target for fd, target in stdio.items()}
+
     stat = procfs.read_stat(root.pid)
     since_boot = stat.starttime / os.sysconf("SC_CLK_TCK")
     began = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + since_boot
     began -= 0.02  # file times lag the clock by up to a tick (time(7))
+    # Only a restored job's cw-init has this variable, and the one below.
     with suppress(ValueError):
         began = min(began, int(_environment_variable(stat.ppid, BEGAN)))
+
     uid = int(procfs.status(root.pid)["Uid"].split()[0])
     logs = filter(_OWN_LOG.search, [*stdio.values(), log.path if log else ""])
     shared_folders = {str(folder) for path in logs for folder in Path(path).parents}
     with suppress(ValueError, TypeError, OverflowError):
         began_ms, folders = json.loads(_environment_variable(stat.ppid, _TEMPORARY))
+        # This time is more exact: `BEGAN` was rounded down to whole seconds.
         began = min(began + 1, int(began_ms) / 1000)
         shared_folders.update(map(str, folders))
+
     given = access_modes.given_streams(
         stdio, _init_command(stat.ppid), _environment_variable(stat.ppid, access_modes.GIVEN_VARIABLE)
     )
@@ -159,8 +167,12 @@ def init_variables(metadata: Mapping[str, Any], given: Iterable[str]) -> dict[st
 def _init_command(pid: int) -> list[str] | None:
     """Return the command line of a cw-init; None for another process."""
     command = read_proc_strings(procfs.PROC / str(pid) / "cmdline")
+    if not command or Path(command[0]).name != "cw-init":
+        return None
+    # Any process can give itself that name, so it must also be root's.
     with suppress(procfs.ProcessGoneError):
-        if command and Path(command[0]).name == "cw-init" and procfs.status(pid)["Uid"].split()[0] == "0":
+        real_uid = procfs.status(pid)["Uid"].split()[0]
+        if real_uid == "0":
             return command
     return None
 
@@ -233,10 +245,11 @@ def sockets(folder: Path) -> list[dict[str, Any]]:
     for entry in images.load(folder / "files.img", "fdinfo", "file_entry"):
         if entry.HasField("isk"):
             isk = entry.isk
+            is_tcp = isk.proto == socket.IPPROTO_TCP
             descriptions.append(
                 {
-                    "kind": {6: "tcp", 17: "udp"}.get(isk.proto, f"ip proto {isk.proto}"),
-                    "state": _TCP_STATES.get(isk.state, str(isk.state)) if isk.proto == 6 else "",
+                    "kind": _PROTOCOLS.get(isk.proto, f"ip proto {isk.proto}"),
+                    "state": _TCP_STATES.get(isk.state, str(isk.state)) if is_tcp else "",
                     "local": f"{_address(isk.src_addr)}:{isk.src_port}",
                     "remote": f"{_address(isk.dst_addr)}:{isk.dst_port}" if isk.dst_port else "",
                 }
@@ -258,23 +271,29 @@ def live_sockets(pid: int, links: Collection[str]) -> list[dict[str, Any]]:
     for name in ("tcp", "tcp6", "udp", "udp6"):
         with suppress(FileNotFoundError):  # no IPv6
             for row in procfs.socket_rows(pid, name):
-                if f"socket:[{row[9]}]" in links:
-                    kind, state, remote = name[:3], int(row[3], 16), _endpoint(row[2])
+                inode = row[9]
+                if f"socket:[{inode}]" in links:
+                    _slot, local_hex, remote_hex, state_hex, *_ = row
+                    kind = name.removesuffix("6")
+                    state = int(state_hex, 16)
+                    remote = _endpoint(remote_hex)
                     descriptions.append(
                         {
                             "kind": kind,
                             "state": _TCP_STATES.get(state, str(state)) if kind == "tcp" else "",
-                            "local": _endpoint(row[1]),
+                            "local": _endpoint(local_hex),
                             "remote": "" if remote.endswith(":0") else remote,
-                            "idle": queues.is_idle_row(row) and int(row[9]) not in streams,
+                            "idle": queues.is_idle_row(row) and int(inode) not in streams,
                         }
                     )
     return descriptions
 
 
 def _endpoint(text: str) -> str:
+    """Format an ADDRESS:PORT from /proc/net, where both are in hex, and the address is in 32-bit words."""
     digits, port = text.split(":")
-    return f"{_address([int(digits[at : at + 8], 16) for at in range(0, len(digits), 8)])}:{int(port, 16)}"
+    words = [int(digits[start : start + 8], 16) for start in range(0, len(digits), 8)]
+    return f"{_address(words)}:{int(port, 16)}"
 
 
 def _address(words: Sequence[int]) -> str:

@@ -98,19 +98,19 @@ def instructions_in(cpuinfo: str) -> frozenset[str]:
 
 def describe_machine(criu: Criu) -> dict[str, Any]:
     """Return the description of this machine that a snapshot stores."""
-    return {
+    description: dict[str, Any] = {
         "node": platform.node(),
         "kernel": os.uname().release,
         "machine": platform.machine(),
         "instructions": sorted(cpu_instructions()),
         "criu": criu.version_text,
-        **({"container": namespaces.root_identity()} if namespaces.running_in_container() else {}),
-        **(
-            {"page_size": str(procfs.PAGE_SIZE), "sve_bits": str(architecture.sve_bits())}
-            if architecture.ARM
-            else {}
-        ),
     }
+    if namespaces.running_in_container():
+        description["container"] = namespaces.root_identity()
+    if architecture.ARM:
+        description["page_size"] = str(procfs.PAGE_SIZE)
+        description["sve_bits"] = str(architecture.sve_bits())
+    return description
 
 
 def page_size(recorded: Mapping[str, Any]) -> str:
@@ -146,8 +146,9 @@ def _check_clocks() -> Iterator[Finding]:
     (time_namespaces(7)).
     """
     status = procfs.status(os.getpid())
-    of_criu = int(status["CapBnd"], 16) | int(status["CapInh"], 16)  # after root's execve: capabilities(7)
-    if Path("/proc/self/ns/time").exists() and not of_criu >> CAP_SYS_TIME & 1:
+    # A program that root starts gets the bounding and the inheritable set (capabilities(7)).
+    criu_capabilities = int(status["CapBnd"], 16) | int(status["CapInh"], 16)
+    if Path("/proc/self/ns/time").exists() and not criu_capabilities & (1 << CAP_SYS_TIME):
         yield Finding(
             "cap-sys-time",
             Severity.REFUSAL,
@@ -158,11 +159,10 @@ def _check_clocks() -> Iterator[Finding]:
 
 
 def _check_container(recorded: Mapping[str, Any]) -> Iterator[Finding]:
-    # Older snapshots don't say. A sandbox on this very root folder had no files of its own.
-    if (
-        recorded.get("container") not in (None, namespaces.root_identity())
-        and not namespaces.running_in_container()
-    ):
+    # Older snapshots don't record a container. And a sandbox that had this same root folder had no files of
+    # its own, so its job may run here.
+    ran_in_other_root = recorded.get("container") not in (None, namespaces.root_identity())
+    if ran_in_other_root and not namespaces.running_in_container():
         yield Finding(
             "container",
             Severity.REFUSAL,

@@ -107,8 +107,11 @@ def needed_by_images(folder: Path, owner: int) -> list[str]:
     `--trust`. The images are authoritative, whatever the metadata says.
     """
     lines = []
-    for creds in _credentials(folder) if owner else ():
-        permitted = sum(word << 32 * index for index, word in enumerate(creds.cap_prm))
+    # Root's own job may have any uid and capability.
+    thread_credentials = _credentials(folder) if owner != 0 else ()
+    for creds in thread_credentials:
+        # criu stores a capability set as 32-bit words, the lowest first.
+        permitted = sum(word << (32 * index) for index, word in enumerate(creds.cap_prm))
         lines += _needed_by_tasks(_uids(creds), owner)
         if permitted & ~_HARMLESS:
             lines.append(f"a process has the capabilities {permitted:#x}")

@@ -30,51 +30,67 @@ _LARGEST = (1 << 63) - 1
 _NANOSECONDS = 10**9
 
 
-def _number(found: object) -> bool:
-    return type(found) is int and 0 <= found <= _LARGEST
+def _number(candidate: object) -> bool:
+    return type(candidate) is int and 0 <= candidate <= _LARGEST
 
 
-def _id(found: object) -> bool:
-    return type(found) is int and 0 <= found < (1 << 32) - 1
+def _id(candidate: object) -> bool:
+    """Accept a 32-bit number such as a uid, except the largest, which chown(2) reads as -1."""
+    return type(candidate) is int and 0 <= candidate < (1 << 32) - 1
 
 
-def _int32(found: object) -> bool:
-    return type(found) is int and 0 <= found < 1 << 32
+def _int32(candidate: object) -> bool:
+    return type(candidate) is int and 0 <= candidate < 1 << 32
 
 
-def _short(found: object) -> bool:
-    return type(found) is int and 0 <= found < 1 << 16
+def _short(candidate: object) -> bool:
+    return type(candidate) is int and 0 <= candidate < 1 << 16
 
 
-def _integer(found: object) -> bool:
+def _integer(candidate: object) -> bool:
     """Accept any signed or unsigned 64-bit number, because criu writes some negative numbers as
     large ones.
     """
-    return type(found) is int and -_LARGEST <= found <= 2 * _LARGEST + 1
+    return type(candidate) is int and -_LARGEST <= candidate <= 2 * _LARGEST + 1
 
 
-def _time(found: object) -> bool:
+def _time(candidate: object) -> bool:
     """Accept a file time in nanoseconds. A tmpfs keeps every 64-bit number of seconds, even before 1970."""
-    return type(found) is int and abs(found) <= (_LARGEST + 1) * _NANOSECONDS
+    return type(candidate) is int and abs(candidate) <= (_LARGEST + 1) * _NANOSECONDS
 
 
-def _text(found: object) -> bool:
-    return isinstance(found, str) and "\0" not in found
+def _text(candidate: object) -> bool:
+    return isinstance(candidate, str) and "\0" not in candidate
 
 
-def _path(found: object) -> bool:
+def _path(candidate: object) -> bool:
     """Accept only an absolute, normalized path: a restore creates missing paths, so `..` must not lead
     elsewhere.
     """
-    return isinstance(found, str) and _text(found) and found[:1] == "/" and os.path.normpath(found) == found
+    if not isinstance(candidate, str) or not _text(candidate):
+        return False
+    return candidate.startswith("/") and os.path.normpath(candidate) == candidate
 
 
-def _flag(found: object) -> bool:
-    return isinstance(found, bool)
+def _relative_path(candidate: object) -> bool:
+    """Accept a normalized path that stays below the folder it is relative to. It may be empty."""
+    if not _text(candidate) or str(candidate).startswith("/"):
+        return False
+    return _path(f"/{candidate}")
+
+
+def _anything(_: object) -> bool:
+    return True
+
+
+def _flag(candidate: object) -> bool:
+    return isinstance(candidate, bool)
 
 
 def _matches(pattern: str) -> Validator:
-    return lambda found: isinstance(found, str) and re.fullmatch(pattern, found, re.ASCII) is not None
+    return lambda candidate: (
+        isinstance(candidate, str) and re.fullmatch(pattern, candidate, re.ASCII) is not None
+    )
 
 
 Validator = Callable[[object], bool]
@@ -86,24 +102,25 @@ stands for any name.
 
 _VALIDATORS: dict[str, Validator] = {"int": _integer, "str": _text, "bool": _flag}
 _FILE: dict[str, Shape] = {
-    f.name + "?" * (f.default is not MISSING): _VALIDATORS[str(f.type)] for f in fields(FileRecord)
+    (field.name if field.default is MISSING else f"{field.name}?"): _VALIDATORS[str(field.type)]
+    for field in fields(FileRecord)
 }
 _PLACE: dict[str, Shape] = {
     "path": _path,
-    "need": lambda found: found in list(PathKind),
+    "need": lambda candidate: candidate in list(PathKind),
     "made": _flag,
     **dict.fromkeys(("mode?", "uid?", "gid?", "entries?"), _id),
 }
 _LOCK: dict[str, Shape] = {
     "path": _path,
-    "kind": lambda found: found in list(locks.KINDS.values()),
+    "kind": lambda candidate: candidate in list(locks.KINDS.values()),
     "write": _flag,
     **dict.fromkeys(("start", "length"), _number),
 }
 _FILE |= {"path": _path, "size": _number, "mtime_ns": _time, "uid?": _id, "gid?": _id, "mode": _id}
 
-_CPUS: Shape = [lambda found: type(found) is int and 0 <= found < MAX_CPUS]
-_NODES: Shape = [lambda found: type(found) is int and 0 <= found < MAX_NUMA_NODES]
+_CPUS: Shape = [lambda candidate: type(candidate) is int and 0 <= candidate < MAX_CPUS]
+_NODES: Shape = [lambda candidate: type(candidate) is int and 0 <= candidate < MAX_NUMA_NODES]
 _POLICY: Shape = {"mode": _short, "nodes": _NODES}
 _THREADS: Shape = {
     "tids": [_id],
@@ -116,7 +133,7 @@ _TCP: Shape = {"fd": _int32, "user_timeout?": _int32, "notsent_lowat?": _int32, 
 _RANGE: Shape = {"start": _number, "end": _number, "policy": _POLICY}
 
 _TREE: Shape = {
-    "schema": lambda found: found in (SCHEMA, CONTAINER_SCHEMA),
+    "schema": lambda candidate: candidate in (SCHEMA, CONTAINER_SCHEMA),
     "platform": {
         "machine": _text,
         "kernel": _text,
@@ -135,7 +152,7 @@ _TREE: Shape = {
             "comm?": _text,
             "cmdline?": [_text],
             "environment?": [_text],
-            "*": lambda found: _integer(found) or _flag(found),
+            "*": lambda candidate: _integer(candidate) or _flag(candidate),
         }
     ],
     "files": [_FILE],
@@ -145,7 +162,7 @@ _TREE: Shape = {
         "files": [_FILE | {"pos": _number}],
         "began_ms": _number,
         "shared": [_path],
-        "*": lambda _: True,
+        "*": _anything,
     },
     "stopped_ms?": _number,
     "whole_digests?": {"*": _text},
@@ -157,8 +174,8 @@ _TREE: Shape = {
     "folder_positions?": [
         {
             "path": _path,
-            "position": lambda found: type(found) is int and 0 <= found < 1 << 63,
-            "names": [lambda found: _text(found) and "/" not in str(found)],
+            "position": lambda candidate: type(candidate) is int and 0 <= candidate < 1 << 63,
+            "names": [lambda candidate: _text(candidate) and "/" not in str(candidate)],
         }
     ],
     "library_copies?": {"*": _text},
@@ -171,20 +188,22 @@ _TREE: Shape = {
         "abstract_names?": [_matches(r"\d:00([0-9a-f]{2}){0,107}")],
         "interfaces?": [_text],
         "dual_stack?": [_matches(r"(tcp|udp):\d{1,5}")],
-        "huge_pages?": [{"exponent": lambda found: found in range(64) and _number(found), "bytes": _number}],
-        "*": lambda _: True,
+        "huge_pages?": [
+            {"exponent": lambda candidate: candidate in range(64) and _number(candidate), "bytes": _number}
+        ],
+        "*": _anything,
     },
     "stdio": dict.fromkeys(("0?", "1?", "2?"), _text),
     "given_streams?": [_text],
-    "opens?": {"*": lambda found: _number(found) and found in range(8)},
+    "opens?": {"*": lambda candidate: _number(candidate) and candidate in range(8)},
     "container?": {
         **dict.fromkeys(("runtime", "id", "name", "image", "image_digest", "pod", "namespace"), _text),
         "uid": _id,
-        "volumes": [{"source": _text, "destination": _text, "*": lambda _: True}],
+        "volumes": [{"source": _text, "destination": _text, "*": _anything}],
         "interfaces": {"*": [_text]},
-        "stdio": {"*": lambda found: type(found) is int and 0 <= found <= NULL},
+        "stdio": {"*": lambda candidate: type(candidate) is int and 0 <= candidate <= NULL},
         "needs": {"uids": [_id], "gids": [_id], "capabilities": _number},
-        "*": lambda _: True,
+        "*": _anything,
     },
     "gpu?": {
         "processes": [{"pid": _number, "thread": _number}],
@@ -206,13 +225,13 @@ _TREE: Shape = {
     "kernel_files?": [
         {
             "path": _text,
-            "kind": lambda found: found in list(KernelFileKind),
+            "kind": lambda candidate: candidate in list(KernelFileKind),
             **dict.fromkeys(("writes?", "folder?", "pinned?", "watch?", "denied?"), _flag),
             "group?": {
-                "version": lambda found: found in (1, 2),
+                "version": lambda candidate: candidate in (1, 2),
                 "controller": _text,
-                "up": lambda found: found == TOP or _number(found),
-                "name": lambda found: _text(found) and _path(f"/{found}") and str(found)[:1] != "/",
+                "up": lambda candidate: candidate == TOP or _number(candidate),
+                "name": _relative_path,
             },
         }
     ],
@@ -234,7 +253,7 @@ _TREE: Shape = {
     "nvlink_domain?": _text,
     "rdma_devices?": [_text],
     "rdma_rails?": [{"hca": _text, "ports": _id, "active": _id, "links": [_text]}],
-    "*": lambda _: True,
+    "*": _anything,
 }
 
 
@@ -261,25 +280,31 @@ def find_problem(metadata: Mapping[str, Any]) -> MetadataProblem | None:
     if not metadata["processes"]:
         return MetadataProblem("the tree's metadata lists no processes")
     gpu = metadata.get("gpu", {})
-    if {one["pid"] for one in gpu.get("arenas", ())} - {one["pid"] for one in gpu.get("processes", ())}:
+    pids_with_memory = {arena["pid"] for arena in gpu.get("arenas", ())}
+    pids_with_gpu = {process["pid"] for process in gpu.get("processes", ())}
+    if pids_with_memory - pids_with_gpu:
         return MetadataProblem("the tree's metadata lists GPU memory of a process that uses no GPU")
     return None
 
 
-def _check_shape(found: object, shape: Shape, where: str) -> MetadataProblem | None:
+def _check_shape(candidate: object, shape: Shape, where: str) -> MetadataProblem | None:
+    """Return the first way in which a JSON value differs from `shape`. `where` names it in the message."""
     if isinstance(shape, list):
-        if not isinstance(found, list):
+        if not isinstance(candidate, list):
             return MetadataProblem(f"{where} is no list")
-        faults = (_check_shape(element, shape[0], f"{where}[{index}]") for index, element in enumerate(found))
+        faults = (
+            _check_shape(element, shape[0], f"{where}[{index}]") for index, element in enumerate(candidate)
+        )
         return next(filter(None, faults), None)
     if not isinstance(shape, dict):
-        return None if shape(found) else MetadataProblem(f"{where} can't be {str(found)[:40]!r}")
-    if not isinstance(found, dict):
+        return None if shape(candidate) else MetadataProblem(f"{where} can't be {str(candidate)[:40]!r}")
+    if not isinstance(candidate, dict):
         return MetadataProblem(f"{where} is no object")
-    missing = [name for name in shape if name[-1] not in "?*" and name not in found]
+    required = [name for name in shape if not name.endswith(("?", "*"))]
+    missing = [name for name in required if name not in candidate]
     if missing:
         return MetadataProblem(f"{where} has no {missing[0]}")
-    for name, field_value in found.items():
+    for name, field_value in candidate.items():
         field_shape = shape.get(name) or shape.get(f"{name}?") or shape.get("*")
         if field_shape is None:
             return MetadataProblem(f"{where}.{name[:40]}", unknown=True)
