@@ -51,6 +51,8 @@ def causing_signal(error: BaseException | None) -> str | None:
             return str(error.fields["name"])
         if isinstance(error, KeyboardInterrupt):
             return signal.SIGINT.name
+        if error.__cause__ is error:  # a migration raises the error of a phase from itself
+            break
         error = error.__cause__
     return None
 

@@ -80,6 +80,13 @@ def test_the_signal_behind_an_error() -> None:
     ]
 
 
+@pytest.mark.timeout(10)
+def test_an_error_that_is_its_own_cause() -> None:
+    error = ValueError()
+    error.__cause__ = error
+    assert causing_signal(error) is None
+
+
 def test_a_recovery_says_who_interrupts_and_then_interrupts_the_cleanup() -> None:
     with interruptible():
         (number, patience), *_, (last, _) = recovery_signals(os.getpid(), 0.25)
