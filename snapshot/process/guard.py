@@ -256,11 +256,11 @@ class Guard:
         """
         if self.took_over():
             assert self._process is not None
-            with suppress(OSError):
+            evidence = []
+            with suppress(OSError):  # the status alone tells whether the job is harmed
                 evidence = self._log.read_text(errors="replace").splitlines()
-                error_class = JobHarmedError if self._process.returncode else GuardTookOverError
-                raise error_class(evidence=evidence)
-            raise GuardTookOverError()
+            error_class = JobHarmedError if self._process.returncode else GuardTookOverError
+            raise error_class(evidence=evidence)
 
     def record_resumed(self) -> None:
         """Record that the job runs again, so the guard has nothing left to do for it."""
