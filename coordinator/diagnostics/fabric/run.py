@@ -295,14 +295,14 @@ def probing(
 
 def turn_on(settings: Settings, nodes: Sequence[str], choice: str, dscp: int) -> tuple[str, dict[str, str]]:
     """Replace the run that is always on. Return what runs, and why nodes and NICs are left out."""
-    old_nodes, _ = _always_on(settings)
+    old_nodes, old_left_out = _always_on(settings)
     with _connected(settings, ALWAYS_ON, nodes) as run:
         # Record the nodes before they start, so that `turn_off` finds them if this command is killed.
         _record(settings, [*dict.fromkeys([*old_nodes, *nodes])], {})
         try:
             summary = run.start(choice, dscp, 0)
         except CwError:
-            _record(settings, old_nodes, {})
+            _record(settings, old_nodes, old_left_out)
             raise
     with _connected(settings, ALWAYS_ON, [node for node in old_nodes if node not in nodes]) as former:
         former.stop()
