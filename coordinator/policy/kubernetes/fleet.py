@@ -25,6 +25,7 @@ from cw_snapshot.coordinator.policy.kubernetes.expiry import abandon_overtaken, 
 from cw_snapshot.coordinator.policy.kubernetes.listing import labelled_namespaces, read_kubernetes
 from cw_snapshot.coordinator.policy.kubernetes.view import PUBLISH_SECONDS, judged_runs
 from cw_snapshot.coordinator.protocol.kubernetes_api import KubernetesApi
+from cw_snapshot.coordinator.records import audit
 from cw_snapshot.coordinator.records.kubernetes.documents import PodRunDocuments
 from cw_snapshot.coordinator.records.kubernetes.run_record import (
     LONGEST_TEXT,
@@ -149,6 +150,6 @@ class KubernetesFleet:
             return
         # An owner that the server's cache does not have yet would count as deleted.
         read_owner = cache(lambda path: self._api.get(path, dict, cached=False))
-        get_repository = cache(lambda: open_repository(self.settings))
+        get_repository = cache(lambda: audit.audit_deletions(self.settings, open_repository(self.settings)))
         for snapshot in expire_runs(self._documents, read_owner, get_repository, runtime.time()):
             self._log(f"snapshot {snapshot} has expired: nothing resumes its run")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -12,7 +13,7 @@ from cw_snapshot.coordinator.policy.config.parser import parse_policy, read_poli
 from cw_snapshot.coordinator.policy.config.rules import RunningJob, assign_rules
 from cw_snapshot.coordinator.policy.fleet.expiry import KEPT
 from cw_snapshot.coordinator.policy.fleet.reasons import KUBERNETES_TEXTS
-from cw_snapshot.coordinator.policy.kubernetes import expiry
+from cw_snapshot.coordinator.policy.kubernetes import expiry, fleet
 from cw_snapshot.coordinator.policy.kubernetes.listing import KubernetesFacts, runs_among
 from cw_snapshot.coordinator.policy.kubernetes.selection import record_by_policy
 from cw_snapshot.coordinator.policy.kubernetes.view import view_of_pods
@@ -26,6 +27,9 @@ from cw_snapshot.coordinator.records.kubernetes.run_record import (
     RunGeneration,
 )
 from cw_snapshot.coordinator.schedulers.kubernetes.unchanged.runs import member_of
+from cw_snapshot.storage.backends.urls import open_backend
+from cw_snapshot.storage.catalog.repository import Repository
+from cw_snapshot.storage.format.commit import SnapshotRef
 from tests.support.kubernetes.table_api import DEFAULT_POLICY, TableApi
 
 PROJECT = Path(__file__).parents[4]
@@ -115,6 +119,19 @@ def test_snapshots_expire_a_week_after_the_run_unless_pinned(tmp_path, monkeypat
     assert expired(10) == expired(10.9) == []
     assert expired(11.1) == expired(12) == [(record.job, "kubernetes:team")]
     assert documents.runs() == []
+
+
+def test_an_expired_snapshot_leaves_an_audit_line(tmp_path, monkeypatch):
+    def expire_runs(documents, read_owner, get_repository, now):
+        with get_repository().deleting(SnapshotRef("team.job", "20260102T000000Z-00000000")):
+            return []
+
+    monkeypatch.setattr(fleet, "open_repository", lambda _: Repository.init(open_backend(tmp_path)))
+    monkeypatch.setattr(fleet, "labelled_namespaces", lambda _: {"team"})
+    monkeypatch.setattr(fleet, "expire_runs", expire_runs)
+    settings = Settings(state_dir=tmp_path, audit_file=tmp_path / "audit")
+    fleet.KubernetesFleet._expire(mock.Mock(settings=settings))
+    assert "team.job" in settings.audit_file.read_text()
 
 
 def test_the_reference_has_every_reason():
