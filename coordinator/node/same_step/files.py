@@ -190,6 +190,7 @@ class RescueFolder:
                 last_line = json.loads(file.read(_MOST_PROGRESS_BYTES).splitlines()[-1])
                 lines[path] = {key: str(last_line[key]) for key in ("phase", "why")}
                 lines[path]["first_skipped"] = int(last_line["first_skipped"])
+                lines[path]["tolerant"] = bool(last_line.get("tolerant"))
         return lines
 
     def forget_progress(self) -> None:

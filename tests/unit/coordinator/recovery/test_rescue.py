@@ -223,3 +223,13 @@ def test_steps_after_the_mirrors_version_are_computed_again_and_not_lost():
     recovery._note_outcome(kept, [{"first_skipped": 6}])
     report = recovery.report
     assert (report.step, report.steps_lost, report.skipped_steps, report.computed_steps) == (9, 0, 4, 4)
+
+
+def test_a_proof_within_a_tolerance_is_reported_after_the_ranks_have_ended(tmp_path):
+    folder = node(tmp_path, "n1")
+    line = {"phase": "proven", "why": "", "first_skipped": 3, "tolerant": True}
+    folder.path.mkdir(parents=True, exist_ok=True)
+    (folder.path / "progress-0-1-0").write_text(json.dumps(line))
+    answer = {}
+    answers._add_tolerance(answer, [], list(folder.progress("*").values()))
+    assert answer == {"tolerant": True}
