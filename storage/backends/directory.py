@@ -172,15 +172,15 @@ class DirectoryBackend(Backend):
             raise
 
     def _store_once(self, name: str, data: Bytes, staged: _StagedFile, *, replace: bool) -> bool:
-        with ExitStack() as opened:
+        with ExitStack() as stack:
             # Opened once, so that the file goes into the directory whose readers it admits.
-            folder = self._open_root(required=True)
-            opened.callback(os.close, folder)
-            root = descriptor_path(folder)
+            root_descriptor = self._open_root(required=True)
+            stack.callback(os.close, root_descriptor)
+            root = descriptor_path(root_descriptor)
             readers = readers_of(root)
             staged.tries += 1
-            path = self._safe_path(name, root, make=True, sync=staged.tries > 1, readers=readers)
-            target = opened.enter_context(path)
+            safe_path = self._safe_path(name, root, make=True, sync=staged.tries > 1, readers=readers)
+            target = stack.enter_context(safe_path)
             temporary = target.with_name(staged.name)
             if not staged.complete:
                 self._write_file(temporary, data, readers)
@@ -228,9 +228,11 @@ class DirectoryBackend(Backend):
             os.link(temporary, target)
         except FileExistsError:
             # We, or a network file system, may repeat a call that had succeeded: then the link is ours.
-            ours = temporary.stat()
-            existing = _status(target)
-            return ours.st_nlink == 2 or (existing is not None and os.path.samestat(ours, existing))
+            staged_status = temporary.stat()
+            target_status = _status(target)
+            return staged_status.st_nlink == 2 or (
+                target_status is not None and os.path.samestat(staged_status, target_status)
+            )
         except OSError as error:
             if not self._lacks_links(error, staged):
                 raise
@@ -435,10 +437,10 @@ class DirectoryBackend(Backend):
         :param readers: who shall be able to read these directories. Existing ones are checked too: their
             maker may have been killed before it admitted anybody.
         """
-        *folders, last = name.split("/")
-        with ExitStack() as opened:
+        *folders, file_name = name.split("/")
+        with ExitStack() as stack:
             descriptor = os.open(root, _FOLDER) if root else self._open_root()
-            opened.callback(os.close, descriptor)
+            stack.callback(os.close, descriptor)
             for folder in folders:
                 parent = descriptor_path(descriptor)
                 if make and not os.path.lexists(parent / folder):
@@ -448,16 +450,16 @@ class DirectoryBackend(Backend):
                 elif sync:
                     _fsync_directory(parent)
                 descriptor = open_in(parent, folder, _FOLDER)
-                opened.callback(os.close, descriptor)
+                stack.callback(os.close, descriptor)
                 if readers:
                     readers.admit(descriptor)
-            yield descriptor_path(descriptor) / last
+            yield descriptor_path(descriptor) / file_name
 
     def _note_write(self, now: float) -> None:
         """Note the file system's time. The first time, do the cleanup that had to wait for it."""
-        first = self._state.written_at is None
+        is_first_write = self._state.written_at is None
         self._state.written_at = now
-        if first:
+        if is_first_write:
             for name in self._state.seen_staged.copy():
                 self._remove_if_stale(name)
             with suppress(OSError, StoreError):
@@ -489,17 +491,17 @@ class DirectoryBackend(Backend):
         try:
             yield
         except OSError as error:
-            kind: type[StoreError] = StoreUnreachableError
+            error_class: type[StoreError] = StoreUnreachableError
             if error.errno in _FULL:
-                kind = StoreFullError
+                error_class = StoreFullError
             elif error.errno == errno.EROFS:
-                kind = StoreReadOnlyError
+                error_class = StoreReadOnlyError
             elif error.errno in _REFUSED:
-                kind = StoreNotPermittedError
+                error_class = StoreNotPermittedError
             elif error.errno in _UNSUPPORTED:
-                kind = StoreUnsuitableError
+                error_class = StoreUnsuitableError
             path = self._root / name
-            raise kind(
+            raise error_class(
                 store=self.location,
                 what=error.strerror or type(error).__name__,
                 evidence=[f"{path}: errno {error.errno} ({errno.errorcode.get(error.errno or 0, '?')})"],
@@ -526,12 +528,12 @@ def _new_buffer(size: int) -> memoryview:
 
 def _read(descriptor: int, offset: int, data: memoryview) -> Bytes:
     """Fill `data` with the bytes at `offset`, in one system call if the kernel allows, and return it."""
-    done = 0
-    while done < len(data):
-        count = os.preadv(descriptor, [data[done:]], offset + done)
+    filled = 0
+    while filled < len(data):
+        count = os.preadv(descriptor, [data[filled:]], offset + filled)
         if not count:
             raise OSError(errno.EIO, "the file shrank while it was read")
-        done += count
+        filled += count
     return data
 
 

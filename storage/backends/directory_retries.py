@@ -60,17 +60,17 @@ class DirectoryRetries:
                     raise
                 now = time.monotonic()
                 waited = now - first_failures.setdefault(type(error), now)
-                left = self._limit(error, now) - waited
-                if left <= 0:
+                seconds_left = self._limit(error, now) - waited
+                if seconds_left <= 0:
                     if isinstance(error, ObjectUnreadableError):
                         self._last_unreadable = now
                     error.evidence.append(f"tried {tries} times in {waited:.0f} s")
                     raise
                 if tries == 1:
-                    _log.info("trying again for up to %.0f s: %s", left, error.message)
+                    _log.info("trying again for up to %.0f s: %s", seconds_left, error.message)
             note_retry()
-            end = now + min(left + _FIRST_WAIT, _jitter.uniform(wait / 2, wait))
-            while time.monotonic() < end and not stopped():
+            retry_at = now + min(seconds_left + _FIRST_WAIT, _jitter.uniform(wait / 2, wait))
+            while time.monotonic() < retry_at and not stopped():
                 time.sleep(min(wait / 2, _CANCEL_POLL))
             wait = min(2 * wait, _LONGEST_WAIT)
 

@@ -39,36 +39,36 @@ def retry_request(
         address or missing credentials are then more likely than an outage.
     :param stopped: whether the operation was cancelled.
     """
-    begun = time.monotonic()
+    started_at = time.monotonic()
     tries = 0
 
-    def tried() -> T:
+    def counted_try() -> T:
         nonlocal tries
         tries += 1
         return once()
 
-    def enough(_: object) -> bool:
+    def should_give_up(_: object) -> bool:
         limit = patience if has_answered() else min(_FIRST_CONTACT_TIMEOUT, patience)
-        return stopped() or time.monotonic() - begun >= limit.total_seconds()
+        return stopped() or time.monotonic() - started_at >= limit.total_seconds()
 
     def sleep(seconds: float) -> None:
         note_retry()
         end = time.monotonic() + seconds
-        left = seconds
-        while left > 0 and not stopped():
-            time.sleep(min(left, _CANCEL_POLL.total_seconds()))
-            left = end - time.monotonic()
+        seconds_left = seconds
+        while seconds_left > 0 and not stopped():
+            time.sleep(min(seconds_left, _CANCEL_POLL.total_seconds()))
+            seconds_left = end - time.monotonic()
 
-    again = tenacity.Retrying(
+    retrying = tenacity.Retrying(
         retry=tenacity.retry_if_exception(is_transient),
         wait=tenacity.wait_random_exponential(_SHORTEST_WAIT, _LONGEST_WAIT),
-        stop=enough,
+        stop=should_give_up,
         sleep=sleep,
         reraise=True,
     )
     try:
-        return again(tried)
+        return retrying(counted_try)
     except StoreError as error:
         if is_transient(error):
-            error.evidence.append(f"tried {tries} times in {time.monotonic() - begun:.0f} s")
+            error.evidence.append(f"tried {tries} times in {time.monotonic() - started_at:.0f} s")
         raise

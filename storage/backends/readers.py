@@ -29,18 +29,18 @@ class Readers:
     def admit(self, descriptor: int) -> None:
         """Let these readers read an open file or directory, as far as the kernel allows us to change it."""
         path = descriptor_path(descriptor)
-        seen = os.fstat(descriptor)
+        status = os.fstat(descriptor)
         bits = self.bits
-        if bits & stat.S_IRGRP and seen.st_gid != self.gid:
+        if bits & stat.S_IRGRP and status.st_gid != self.gid:
             try:
                 os.chown(path, -1, self.gid)
             except OSError:  # we are no member, and our own group was not meant
                 bits = stat.S_IRGRP | stat.S_IROTH if bits & stat.S_IROTH else 0
-        if stat.S_ISDIR(seen.st_mode):
+        if stat.S_ISDIR(status.st_mode):
             bits |= bits >> 2
-        if bits & ~seen.st_mode:
+        if bits & ~status.st_mode:
             with suppress(PermissionError):  # another writer's directory
-                path.chmod(stat.S_IMODE(seen.st_mode) | bits)
+                path.chmod(stat.S_IMODE(status.st_mode) | bits)
 
 
 def readers_of(root: Path) -> Readers | None:

@@ -66,8 +66,8 @@ class S3Address:
     @property
     def location(self) -> str:
         """The address without options, for messages."""
-        where = f"s3://{self.bucket}/{self.prefix}".rstrip("/")
-        return f"{where} at {self.endpoint}" if self.endpoint else where
+        url = f"s3://{self.bucket}/{self.prefix}".rstrip("/")
+        return f"{url} at {self.endpoint}" if self.endpoint else url
 
 
 def parse_s3(url: str) -> S3Address:
@@ -94,21 +94,21 @@ def _parse(url: str) -> S3Address:
     if not _BUCKET.fullmatch(parts.netloc):
         raise ValueError("its bucket name is invalid")
     prefix = parse_prefix(parts)
-    given = parse_options(parts.query, _OPTIONS)
-    _choice(given, "client", CLIENTS)
+    options = parse_options(parts.query, _OPTIONS)
+    _choice(options, "client", CLIENTS)
     return S3Address(
         bucket=parts.netloc,
         prefix=prefix,
-        endpoint=parse_endpoint(given["endpoint"]) if "endpoint" in given else None,
-        region=given.get("region"),
-        path_style=_choice(given, "path_style", ("true", "false")) == "true"
-        if "path_style" in given
+        endpoint=parse_endpoint(options["endpoint"]) if "endpoint" in options else None,
+        region=options.get("region"),
+        path_style=_choice(options, "path_style", ("true", "false")) == "true"
+        if "path_style" in options
         else None,
-        ca=given_path(given["ca"]) if "ca" in given else None,
-        checksum=_choice(given, "checksum", CHECKSUMS),
-        patience=parse_patience(given["patience"]) if "patience" in given else PATIENCE,
-        sse=_choice(given, "sse", _ENCRYPTIONS) if "sse" in given else None,
-        sse_kms_key_id=_kms_key(given),
+        ca=given_path(options["ca"]) if "ca" in options else None,
+        checksum=_choice(options, "checksum", CHECKSUMS),
+        patience=parse_patience(options["patience"]) if "patience" in options else PATIENCE,
+        sse=_choice(options, "sse", _ENCRYPTIONS) if "sse" in options else None,
+        sse_kms_key_id=_kms_key(options),
     )
 
 
@@ -123,19 +123,19 @@ def parse_prefix(parts: SplitResult) -> str:
 
 
 def parse_options(query: str, known: Sequence[str]) -> dict[str, str]:
-    given: dict[str, str] = {}
+    options: dict[str, str] = {}
     for name, value in parse_qsl(query, keep_blank_values=True):
         if name not in known:
             raise ValueError(f"there is no option {name[:20]!r}, only {', '.join(known)}")
-        if name in given or not value:
+        if name in options or not value:
             raise ValueError(f"{name} is given twice, or without a value")
-        given[name] = value
-    return given
+        options[name] = value
+    return options
 
 
-def _choice(given: dict[str, str], name: str, choices: Sequence[str]) -> str:
+def _choice(options: dict[str, str], name: str, choices: Sequence[str]) -> str:
     """Return the value of option `name`, which must be one of `choices`. The first choice is the default."""
-    value = given.get(name, choices[0])
+    value = options.get(name, choices[0])
     if value not in choices:
         raise ValueError(f"{name} must be one of {', '.join(sorted(choices))}, not {value[:20]!r}")
     return value
@@ -148,11 +148,11 @@ def parse_endpoint(value: str) -> str:
     return value.rstrip("/")
 
 
-def _kms_key(given: dict[str, str]) -> str | None:
-    key = given.get("sse_kms_key_id")
+def _kms_key(options: dict[str, str]) -> str | None:
+    key = options.get("sse_kms_key_id")
     if key is None:
         return None
-    if given.get("sse") not in _KMS_ENCRYPTIONS:
+    if options.get("sse") not in _KMS_ENCRYPTIONS:
         raise ValueError("sse_kms_key_id needs sse=aws:kms")
     if not _KMS_KEY.fullmatch(key):
         raise ValueError("sse_kms_key_id must be a key's id, ARN or alias, without spaces")

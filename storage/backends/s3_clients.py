@@ -37,10 +37,10 @@ _CONNECTIONS = 1024
 """How many idle connections a client keeps: as many as the settings `uploads` and `threads` allow requests.
 They are opened only when all others are busy, and one that the pool drops costs a handshake next time.
 """
-_REGION = "us-east-1"
+_DEFAULT_REGION = "us-east-1"
 _KEY_FILES = ("shared-credentials-file", "config-file")
 """The sources of keys that botocore reads only once. It renews those of roles and programs by itself."""
-_AWS = (".amazonaws.com", ".amazonaws.com.cn")
+_AWS_DOMAINS = (".amazonaws.com", ".amazonaws.com.cn")
 
 
 class S3Clients:
@@ -52,26 +52,28 @@ class S3Clients:
 
     def __init__(self, address: S3Address) -> None:
         self._address = address
-        core = botocore.session.get_session()
+        core_session = botocore.session.get_session()
         # In the session, so that a role is assumed in the bucket's region too.
-        core.set_config_variable("region", address.region or core.get_config_variable("region") or _REGION)
-        self._session = boto3.session.Session(botocore_session=core)
-        _find_credentials(core)
-        self._keys: Any = core.get_credentials()
-        self._key_sources = core.get_component("credential_provider")
+        core_session.set_config_variable(
+            "region", address.region or core_session.get_config_variable("region") or _DEFAULT_REGION
+        )
+        self._session = boto3.session.Session(botocore_session=core_session)
+        _find_credentials(core_session)
+        self._keys: Any = core_session.get_credentials()
+        self._key_sources = core_session.get_component("credential_provider")
         self._renewing = threading.Lock()
         self.renewals = 0
         """How often the keys' file had new keys."""
         path_style = address.path_style
         if path_style is None:
-            path_style = _path_style_of_profile(core)
+            path_style = _path_style_of_profile(core_session)
         self.virtual_by_profile = address.path_style is None and path_style is False
         """Whether it is the profile that puts the bucket into the host name."""
         self._path_style = path_style is not False
         self.general = self._client(CONNECT_TIMEOUT)
         """The client for all requests except uploads."""
         self._endpoint = urlsplit(self.general.meta.endpoint_url)  # may come from the environment
-        if path_style is None and (self._endpoint.hostname or "").endswith(_AWS):
+        if path_style is None and (self._endpoint.hostname or "").endswith(_AWS_DOMAINS):
             self._path_style = False
             self.general = self._client(CONNECT_TIMEOUT)
         self.reader = DirectClient(self.general)
@@ -80,9 +82,9 @@ class S3Clients:
     def uploader(self, checksum: str) -> DirectClient:
         """Create a client for uploads with this kind of checksum."""
         # As boto3 does by default: TLS and a checksum together make a signature of the body unnecessary.
-        signed = self._endpoint.scheme != "https" or checksum == "off"
+        signs_body = self._endpoint.scheme != "https" or checksum == "off"
         # urllib3 sends a body under the connect timeout (HTTPConnectionPool._make_request).
-        return DirectClient(self._client(IDLE_TIMEOUT, payload_signing_enabled=signed))
+        return DirectClient(self._client(IDLE_TIMEOUT, payload_signing_enabled=signs_body))
 
     @cached_property
     def google_creator(self) -> S3Client:
@@ -102,27 +104,27 @@ class S3Clients:
             return self.renewals
         # If the file is unusable, the caller reports the store's refusal.
         with self._renewing, suppress(BotoCoreError):
-            fresh = self._key_sources.get_provider(keys.method).load()
-            if fresh and fresh.get_frozen_credentials() != keys.get_frozen_credentials():
-                keys.access_key = fresh.access_key
-                keys.secret_key = fresh.secret_key
-                keys.token = fresh.token
+            new_keys = self._key_sources.get_provider(keys.method).load()
+            if new_keys and new_keys.get_frozen_credentials() != keys.get_frozen_credentials():
+                keys.access_key = new_keys.access_key
+                keys.secret_key = new_keys.secret_key
+                keys.token = new_keys.token
                 self.renewals += 1
         return self.renewals
 
-    def _client(self, connect: timedelta, **options: bool) -> S3Client:
+    def _client(self, connect_timeout: timedelta, **options: bool) -> S3Client:
         address = self._address
-        s3: Any = {"addressing_style": "path" if self._path_style else "virtual", **options}
+        s3_options: Any = {"addressing_style": "path" if self._path_style else "virtual", **options}
         client = self._session.client(
             "s3",
             endpoint_url=address.endpoint,
             verify=str(address.ca) if address.ca else None,
             config=Config(
-                connect_timeout=connect.total_seconds(),
+                connect_timeout=connect_timeout.total_seconds(),
                 read_timeout=IDLE_TIMEOUT.total_seconds(),
                 retries={"total_max_attempts": 1},
                 max_pool_connections=_CONNECTIONS,
-                s3=s3,
+                s3=s3_options,
                 request_checksum_calculation="when_required",  # see s3_upload.py
                 # What is read is checked by our own hashes, and some servers (rclone) send the checksum
                 # of the whole object with a part of it.

@@ -58,7 +58,7 @@ def authorization(
     method: str,
     path: str,
     headers: Mapping[str, str],
-    words: SignatureDialect = _AWS4,
+    dialect: SignatureDialect = _AWS4,
 ) -> str:
     """Return the `Authorization` header that signs a request without a query, by AWS's Signature Version 4.
 
@@ -67,11 +67,11 @@ def authorization(
     """
     names = sorted(headers)
     lines = [method, path, "", *(f"{name}:{headers[name]}" for name in names), "", ";".join(names)]
-    request = hashlib.sha256("\n".join([*lines, headers[words.payload_header]]).encode()).hexdigest()
-    date = headers[words.date_header]
-    scope = (date[:8], region, words.service, f"{words.version.lower()}_request")
-    algorithm = f"{words.version}-HMAC-SHA256"
-    signature = f"{words.version}{keys.secret_key}".encode()
+    request = hashlib.sha256("\n".join([*lines, headers[dialect.payload_header]]).encode()).hexdigest()
+    date = headers[dialect.date_header]
+    scope = (date[:8], region, dialect.service, f"{dialect.version.lower()}_request")
+    algorithm = f"{dialect.version}-HMAC-SHA256"
+    signature = f"{dialect.version}{keys.secret_key}".encode()
     for text in (*scope, "\n".join((algorithm, date, "/".join(scope), request))):
         signature = hmac.digest(signature, text.encode(), "sha256")
     credential = "/".join((keys.access_key, *scope))
@@ -152,23 +152,26 @@ class DirectClient:
         """
         self._examples.pop(request.method, None)
         url = urlsplit(request.url)
-        sent = {name.lower(): os.fsdecode(value) for name, value in request.headers.items()}
-        sent["host"] = url.netloc.lower().removesuffix(":443" if url.scheme == "https" else ":80")
-        found = _AUTHORIZATION.match(sent.get("authorization", ""))
+        sent_headers = {name.lower(): os.fsdecode(value) for name, value in request.headers.items()}
+        sent_headers["host"] = url.netloc.lower().removesuffix(":443" if url.scheme == "https" else ":80")
+        found = _AUTHORIZATION.match(sent_headers.get("authorization", ""))
         if not (found and self._session and self._credentials and url.path.endswith(f"/{key}")):
             return
-        signed = {name: sent.get(name, "") for name in found[2].split(";")}
+        signed_headers = {name: sent_headers.get(name, "") for name in found[2].split(";")}
         known = {"host", "content-length", _DATE, _PAYLOAD, _TOKEN, *_HEADERS.values()}
-        if not {_DATE, _PAYLOAD} <= signed.keys() <= known:
+        if not {_DATE, _PAYLOAD} <= signed_headers.keys() <= known:
             return
         keys = self._credentials.get_frozen_credentials()
-        if authorization(keys, found[1], request.method, url.path, signed) == sent["authorization"]:
+        if (
+            authorization(keys, found[1], request.method, url.path, signed_headers)
+            == sent_headers["authorization"]
+        ):
             self._examples[request.method] = _Example(
                 origin=f"{url.scheme}://{url.netloc}",
-                host=sent["host"],
+                host=sent_headers["host"],
                 folder=url.path.removesuffix(key),
                 region=found[1],
-                signs_body=sent[_PAYLOAD] != _UNSIGNED,
+                signs_body=sent_headers[_PAYLOAD] != _UNSIGNED,
                 unsigned={
                     name: request.headers[name]
                     for name in ("User-Agent", "Expect")
@@ -181,13 +184,17 @@ class DirectClient:
         body = arguments.get("Body")
         data = b"" if body is None else body.view
         path = example.folder + arguments["Key"]
-        signed = {_HEADERS[name]: arguments[name] for name in arguments.keys() - {"Bucket", "Key", "Body"}}
-        signed[_PAYLOAD] = hashlib.sha256(data).hexdigest() if example.signs_body else _UNSIGNED
-        signed[_DATE] = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+        signed_headers = {
+            _HEADERS[name]: arguments[name] for name in arguments.keys() - {"Bucket", "Key", "Body"}
+        }
+        signed_headers[_PAYLOAD] = hashlib.sha256(data).hexdigest() if example.signs_body else _UNSIGNED
+        signed_headers[_DATE] = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
         if keys.token:
-            signed[_TOKEN] = keys.token
-        signature = authorization(keys, example.region, method, path, {**signed, "host": example.host})
-        headers: Any = {**signed, **example.unsigned, "Authorization": signature}
+            signed_headers[_TOKEN] = keys.token
+        signature = authorization(
+            keys, example.region, method, path, {**signed_headers, "host": example.host}
+        )
+        headers: Any = {**signed_headers, **example.unsigned, "Authorization": signature}
         if data:
             headers["Content-Length"] = str(len(data))
         return self._session.send(

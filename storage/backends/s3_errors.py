@@ -200,7 +200,7 @@ def translate_error(error: Exception, *, store: str, bucket: str, asked: str) ->
     region = error.response.get("ResponseMetadata", {}).get("HTTPHeaders", {}).get("x-amz-bucket-region")
     if region:
         evidence.append(f"the bucket's region is {region[:40]}")
-    kinds = {
+    codes_by_class = {
         StoreKeysError: _KEYS,
         StoreFullError: _FULL,
         StoreDeniedError: _DENIED,
@@ -209,10 +209,10 @@ def translate_error(error: Exception, *, store: str, bucket: str, asked: str) ->
         KmsKeyError: _UNUSABLE_KMS_KEY,
         StoreUnreachableError: _RETRYABLE,
     }
-    for sign in (code, str(status)):  # servers invent codes; then the status decides
-        for kind, signs in kinds.items():
-            if sign in signs:
-                return kind(store=store, what=what, evidence=evidence)
+    for code_or_status in (code, str(status)):  # servers invent codes; then the status decides
+        for error_class, codes in codes_by_class.items():
+            if code_or_status in codes:
+                return error_class(store=store, what=what, evidence=evidence)
     if code in UNSUPPORTED or status == 501:
         return StoreError(store=store, what=what, evidence=evidence)
     if status >= 500:

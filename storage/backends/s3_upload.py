@@ -34,7 +34,7 @@ class UploadBody(io.RawIOBase):
 
     def __init__(self, data: Bytes) -> None:
         self.view = memoryview(data).cast("B")
-        self._at = 0
+        self._position = 0
 
     def readable(self) -> bool:
         return True
@@ -43,10 +43,10 @@ class UploadBody(io.RawIOBase):
         return True
 
     def read(self, size: int | None = -1) -> Any:
-        part = self.view[self._at :]
+        part = self.view[self._position :]
         if size is not None and size >= 0:
             part = part[:size]
-        self._at += len(part)
+        self._position += len(part)
         return part
 
     def readinto(self, buffer: Any) -> int:
@@ -58,8 +58,10 @@ class UploadBody(io.RawIOBase):
         return len(part)
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        self._at = offset + {io.SEEK_SET: 0, io.SEEK_CUR: self._at, io.SEEK_END: len(self.view)}[whence]
-        return self._at
+        self._position = (
+            offset + {io.SEEK_SET: 0, io.SEEK_CUR: self._position, io.SEEK_END: len(self.view)}[whence]
+        )
+        return self._position
 
 
 def checksum_arguments(kind: str, data: Bytes) -> dict[str, str]:

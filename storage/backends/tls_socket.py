@@ -46,17 +46,17 @@ def _libraries() -> tuple[ctypes.CDLL, ctypes.CDLL] | None:
         return None
     path = installed_native_folder() / "libcwstorage.so"
     try:
-        ours, openssl = ctypes.CDLL(str(path)), ctypes.CDLL(_ssl.__file__)
+        native, openssl = ctypes.CDLL(str(path)), ctypes.CDLL(_ssl.__file__)
         pointer = ctypes.c_void_p
         number = ctypes.c_int
-        ours.cw_tls_records.argtypes = (
+        native.cw_tls_records.argtypes = (
             pointer, pointer, number, ctypes.c_short, pointer, ctypes.c_size_t, number,
         )  # fmt: skip
-        ours.cw_tls_records.restype = ctypes.c_ssize_t
+        native.cw_tls_records.restype = ctypes.c_ssize_t
         openssl.SSL_get_fd.argtypes = (pointer,)
     except (OSError, AttributeError):  # a static Python hides its OpenSSL
         return None
-    return (ours, openssl) if sys.implementation.name == "cpython" else None
+    return (native, openssl) if sys.implementation.name == "cpython" else None
 
 
 class BulkTlsSocket(ssl.SSLSocket):
@@ -67,9 +67,11 @@ class BulkTlsSocket(ssl.SSLSocket):
     _sslobj: Any
 
     def sendall(self, data: Any, flags: int = 0) -> None:
-        left = memoryview(data).cast("B")
-        while left:
-            left = left[self._records("SSL_write", select.POLLOUT, left) or self.send(left[:_BLOCK], flags) :]
+        unsent = memoryview(data).cast("B")
+        while unsent:
+            unsent = unsent[
+                self._records("SSL_write", select.POLLOUT, unsent) or self.send(unsent[:_BLOCK], flags) :
+            ]
 
     def recv_into(self, buffer: Any, nbytes: int | None = None, flags: int = 0) -> int:
         room = memoryview(buffer).cast("B")[: nbytes or None]
@@ -81,7 +83,7 @@ class BulkTlsSocket(ssl.SSLSocket):
         """
         if len(data) < _LARGE or self._sslobj is None or not (libraries := _libraries()):
             return 0
-        ours, openssl = libraries
+        native, openssl = libraries
         # `ssl` does not publish OpenSSL's handle. We believe it only between its two known neighbours.
         fields = _SocketFields.from_address(id(self._sslobj) + object.__basicsize__)
         if (fields.socket, fields.context) != (id(weakref.ref(self)), id(self.context)):
@@ -89,9 +91,9 @@ class BulkTlsSocket(ssl.SSLSocket):
         if openssl.SSL_get_fd(fields.ssl) != self.fileno():
             return 0
         address = np.frombuffer(data, np.uint8).ctypes.data
-        done: int = ours.cw_tls_records(
+        count: int = native.cw_tls_records(
             getattr(openssl, function), fields.ssl, self.fileno(), event, address, len(data), _SLICE_MS
         )
-        if done < 0:
-            raise OSError(-done, os.strerror(-done))
-        return done
+        if count < 0:
+            raise OSError(-count, os.strerror(-count))
+        return count

@@ -83,8 +83,8 @@ def _has_other_files(folder: Path) -> bool:
     config = folder / layout.CONFIG
     if not folder.is_dir() or config.exists():
         return False
-    found = any(not name.name.startswith(_ALLOWED_ENTRIES) for name in folder.iterdir())
-    return found and not config.exists()  # another process may have created the repository meanwhile
+    has_others = any(not entry.name.startswith(_ALLOWED_ENTRIES) for entry in folder.iterdir())
+    return has_others and not config.exists()  # another process may have created the repository meanwhile
 
 
 def open_backend(url: str | Path, *, create: bool = False, known_to_work: bool = False) -> Backend:

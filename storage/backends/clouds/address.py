@@ -40,9 +40,9 @@ class CloudAddress:
     @property
     def location(self) -> str:
         """The address without options, for messages."""
-        where = f"{self.scheme}://{self.bucket}/{self.prefix}".rstrip("/")
+        url = f"{self.scheme}://{self.bucket}/{self.prefix}".rstrip("/")
         server = self.endpoint or self.account
-        return f"{where} at {server}" if server else where
+        return f"{url} at {server}" if server else url
 
 
 def parse_cloud(url: str) -> CloudAddress:
@@ -60,17 +60,19 @@ def _parse(url: str) -> CloudAddress:
     parts = urlsplit(url)
     if not _BUCKET[parts.scheme].fullmatch(parts.netloc):
         raise ValueError(f"it must be {_FORM[parts.scheme]}, with a valid name in lower case and no keys")
-    given = s3_address.parse_options(parts.query, _OPTIONS[parts.scheme])
-    if "account" in given and not ACCOUNT.fullmatch(given["account"]):
+    options = s3_address.parse_options(parts.query, _OPTIONS[parts.scheme])
+    if "account" in options and not ACCOUNT.fullmatch(options["account"]):
         raise ValueError("account must be 3 to 24 digits and letters in lower case")
-    if "?" in given.get("endpoint", ""):
+    if "?" in options.get("endpoint", ""):
         raise ValueError("endpoint must have no query; give a signature in AZURE_STORAGE_SAS_TOKEN")
     return CloudAddress(
         scheme=parts.scheme,
         bucket=parts.netloc,
         prefix=s3_address.parse_prefix(parts),
-        account=given.get("account"),
-        endpoint=s3_address.parse_endpoint(given["endpoint"]) if "endpoint" in given else None,
-        ca=given_path(given["ca"]) if "ca" in given else None,
-        patience=s3_address.parse_patience(given["patience"]) if "patience" in given else s3_address.PATIENCE,
+        account=options.get("account"),
+        endpoint=s3_address.parse_endpoint(options["endpoint"]) if "endpoint" in options else None,
+        ca=given_path(options["ca"]) if "ca" in options else None,
+        patience=s3_address.parse_patience(options["patience"])
+        if "patience" in options
+        else s3_address.PATIENCE,
     )

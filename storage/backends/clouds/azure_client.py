@@ -131,9 +131,9 @@ class AzureClient:
                 raise CloudIdentityError(store=store, what=summary(error)) from error
             if status < 300:
                 raise kind_of_broken_request(error)(store=store, what=summary(error)) from error
-            kind = _BY_CODE.get(code) or kind_of_status(status)
+            error_class = _BY_CODE.get(code) or kind_of_status(status)
             reason = summary(str(error).partition("\n")[0])  # the other lines may quote a signature
-            raise kind(store=store, what=f"{code or status} {reason}") from error
+            raise error_class(store=store, what=f"{code or status} {reason}") from error
         except OSError as error:  # the file of `ca=` or of a token is missing
             raise StoreError(store=store, what=summary(error)) from error
 
@@ -180,20 +180,20 @@ def connect(address: CloudAddress) -> CloudClient:
 
 
 def _endpoint_and_credential(address: CloudAddress) -> tuple[str, Any]:
-    text = os.environ.get("AZURE_STORAGE_CONNECTION_STRING", "").strip()
-    if text:
-        given = BlobServiceClient.from_connection_string(text)
+    connection_string = os.environ.get("AZURE_STORAGE_CONNECTION_STRING", "").strip()
+    if connection_string:
+        service = BlobServiceClient.from_connection_string(connection_string)
         # It may be meant for a job's data, and must not lead us to another account than the address names.
-        if address.account in (None, given.account_name):
-            endpoint, _, signature = given.url.partition("?")
-            return address.endpoint or endpoint, signature or given.credential
-    named = os.environ.get("AZURE_STORAGE_ACCOUNT", "")
-    account = address.account or named
+        if address.account in (None, service.account_name):
+            endpoint, _, signature = service.url.partition("?")
+            return address.endpoint or endpoint, signature or service.credential
+    environment_account = os.environ.get("AZURE_STORAGE_ACCOUNT", "")
+    account = address.account or environment_account
     if not ACCOUNT.fullmatch(account):
         what = "it needs a storage account's name, as `?account=NAME` or in AZURE_STORAGE_ACCOUNT"
         raise UnsupportedUrlError(url=address.location, what=what)
     endpoint = address.endpoint or f"https://{account}.blob.core.windows.net"
-    keys = _keys(account) if named in ("", account) else None
+    keys = _keys(account) if environment_account in ("", account) else None
     return endpoint, keys or DefaultAzureCredential(logger=_REQUEST_LOG)
 
 

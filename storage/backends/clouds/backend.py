@@ -114,10 +114,10 @@ class CloudBackend(Backend):
 
     def list(self, prefix: str) -> Iterator[StoredObject]:
         check_prefix(prefix)
-        begin = self._address.prefix + prefix
+        key_prefix = self._address.prefix + prefix
         token: str | None = None
         while True:
-            page, token = self._request(f"list {begin}", lambda client: client.page(begin, token))  # noqa: B023  # called at once
+            page, token = self._request(f"list {key_prefix}", lambda client: client.page(key_prefix, token))  # noqa: B023  # called at once
             for stored in page:
                 name = stored.name.removeprefix(self._address.prefix)
                 if is_name(name):  # a console's folders are objects whose names end with /
@@ -158,8 +158,8 @@ class CloudBackend(Backend):
             shared.pid = os.getpid()
         return client
 
-    def _request(self, asked: str, send: Callable[[CloudClient], T]) -> T:
-        def once() -> T:
+    def _request(self, description: str, send: Callable[[CloudClient], T]) -> T:
+        def try_once() -> T:
             client = self._client()
             try:
                 return send(client)
@@ -170,18 +170,18 @@ class CloudBackend(Backend):
 
         try:
             try:
-                result = self._retry(once)
+                answer = self._retry(try_once)
             except CloudKeysError:  # a token was revoked, or a file of keys was renewed
-                result = self._retry(once)
+                answer = self._retry(try_once)
         except StoreError as error:
-            error.evidence.insert(0, asked)
+            error.evidence.insert(0, description)
             raise
         self._shared.has_answered = True
-        return result
+        return answer
 
-    def _retry(self, once: Callable[[], T]) -> T:
+    def _retry(self, try_once: Callable[[], T]) -> T:
         return retry_request(
-            once,
+            try_once,
             self._address.patience,
             is_transient=is_transient,
             has_answered=lambda: self._shared.has_answered,

@@ -50,7 +50,7 @@ class _MultipartBody:
 
     def __init__(self, key: str, data: Bytes) -> None:
         view = memoryview(data).cast("B")
-        pieces = [view[at : at + _PIECE] for at in range(0, len(view), _PIECE)]
+        pieces = [view[offset : offset + _PIECE] for offset in range(0, len(view), _PIECE)]
         checksum = 0
         for piece in pieces:
             checksum = google_crc32c.extend(checksum, bytes(piece))
@@ -114,8 +114,8 @@ class GoogleClient:
         )
         page = self._document(body)
         objects = [
-            StoredObject(item["name"], int(item["size"]), _seconds(item["timeCreated"]))
-            for item in page.get("items", ())
+            StoredObject(entry["name"], int(entry["size"]), _seconds(entry["timeCreated"]))
+            for entry in page.get("items", ())
         ]
         return objects, page.get("nextPageToken")
 

@@ -28,7 +28,7 @@ def is_from_google(answer: Any) -> bool:
 def only_if_absent(keys: Any, request: Any, **_: object) -> None:
     """Add the condition to a PUT that boto3 is about to send, and sign it again."""
     url = urlsplit(request.url)
-    signed = {
+    signed_headers = {
         "host": url.netloc,
         _GOOG4.date_header: os.fsdecode(request.headers["x-amz-date"]),
         _GOOG4.payload_header: os.fsdecode(request.headers["x-amz-content-sha256"]),
@@ -37,6 +37,8 @@ def only_if_absent(keys: Any, request: Any, **_: object) -> None:
     for name in list(request.headers):
         if name.lower().startswith("x-amz-"):
             del request.headers[name]
-    request.headers.update(signed)
-    frozen = keys.get_frozen_credentials()
-    request.headers["Authorization"] = authorization(frozen, "auto", "PUT", url.path, signed, _GOOG4)
+    request.headers.update(signed_headers)
+    credentials = keys.get_frozen_credentials()
+    request.headers["Authorization"] = authorization(
+        credentials, "auto", "PUT", url.path, signed_headers, _GOOG4
+    )
