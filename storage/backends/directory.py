@@ -55,7 +55,7 @@ _STAGED = ".cw-staged"
 _FULL = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _REFUSED = {errno.EACCES, errno.EPERM}
 _ABSENT = {errno.ENOENT, errno.ENOTDIR}
-_FOLDER = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
+_FOLDER_FLAGS = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 _LOCK = ".lock"
 _UNSUPPORTED = {errno.ENOSYS, errno.EOPNOTSUPP}
 _NO_LINKS = _UNSUPPORTED | {errno.EPERM, errno.EACCES, errno.EXDEV, errno.EMLINK, errno.EINVAL}
@@ -91,8 +91,10 @@ class _FileSystemState:
 
 @dataclass(slots=True)
 class _StagedFile:
-    """How far the write of one object has come. A later try goes on with the same file, because only that
-    can tell whether an existing object is ours: a rival's may have the same bytes.
+    """How far the write of one object has come.
+
+    A retry goes on with the same temporary file. Only that file's inode can tell whether an existing object
+    is ours, since another writer's object may have the same bytes.
     """
 
     name: str
@@ -151,8 +153,9 @@ class DirectoryBackend(Backend):
     def _store(self, name: str, data: Bytes, *, replace: bool) -> bool:
         """Write a temporary file, and give it the object's name. Return whether it got that name.
 
-        A job that stores checkpoints may be restored in the middle of this, after its earlier incarnation has
-        renamed the file. It then finds the file gone, or a new one without the start, and writes it again.
+        A job that stores checkpoints may be restored in the middle of this call, after its earlier
+        incarnation has renamed the temporary file. The restored job then finds the file missing, or without
+        its first bytes, and writes it again.
         """
         check_name(name)
         staged = _StagedFile(_temporary_name())
@@ -173,11 +176,12 @@ class DirectoryBackend(Backend):
 
     def _store_once(self, name: str, data: Bytes, staged: _StagedFile, *, replace: bool) -> bool:
         with ExitStack() as stack:
-            # Opened once, so that the file goes into the directory whose readers it admits.
+            # The root is opened once, so that we write into the same directory whose readers we look up.
             root_descriptor = self._open_root(required=True)
             stack.callback(os.close, root_descriptor)
             root = descriptor_path(root_descriptor)
             readers = readers_of(root)
+
             staged.tries += 1
             safe_path = self._safe_path(name, root, make=True, sync=staged.tries > 1, readers=readers)
             target = stack.enter_context(safe_path)
@@ -185,6 +189,7 @@ class DirectoryBackend(Backend):
             if not staged.complete:
                 self._write_file(temporary, data, readers)
                 staged.complete = True
+
             if replace:
                 temporary.replace(target)
                 _fsync_directory(target.parent)
@@ -221,7 +226,8 @@ class DirectoryBackend(Backend):
     def _link(self, staged: _StagedFile, target: Path) -> bool:
         """Give a staged file the name `target` if that is free. Return whether it has the name now."""
         temporary = target.with_name(staged.name)
-        if staged.maybe_renamed and not _status(temporary):
+        # An earlier try's rename may have taken effect although it reported an error.
+        if staged.maybe_renamed and not _lstat_if_present(temporary):
             target.lstat()  # if the server has lost both names, the object is written again
             return True
         try:
@@ -229,15 +235,15 @@ class DirectoryBackend(Backend):
         except FileExistsError:
             # We, or a network file system, may repeat a call that had succeeded: then the link is ours.
             staged_status = temporary.stat()
-            target_status = _status(target)
-            return staged_status.st_nlink == 2 or (
-                target_status is not None and os.path.samestat(staged_status, target_status)
-            )
+            target_status = _lstat_if_present(target)
+            if staged_status.st_nlink == 2:
+                return True
+            return target_status is not None and os.path.samestat(staged_status, target_status)
         except OSError as error:
             if not self._lacks_links(error, staged):
                 raise
             with self._locked():
-                if _status(target):
+                if _lstat_if_present(target):
                     return target.samefile(temporary)
                 staged.maybe_renamed = True
                 temporary.replace(target)
@@ -374,7 +380,7 @@ class DirectoryBackend(Backend):
             path = f"{self._root}/{name}"
             try:
                 status: os.stat_result | None = os.lstat(path)
-            except OSError:  # the careful way costs several times as much
+            except OSError:  # only now use the safe path with retries, which costs several times as much
                 status = self._retry(name, partial(self._if_present, name, Path.lstat))
             if status is None:  # deleted since
                 continue
@@ -382,7 +388,8 @@ class DirectoryBackend(Backend):
                 yield StoredObject(name, status.st_size, status.st_mtime)
             elif stat.S_ISDIR(status.st_mode):
                 yield from self._walk(f"{name}/")
-                # Only an old one: a folder in use is empty while an older release stages a file for it.
+                # Remove an empty folder of hints only if it is old. A folder in use is also empty, while an
+                # older release stages a file for it elsewhere.
                 if name.startswith(HINTS) and self._is_stale(status):
                     with suppress(OSError, StoreError):
                         self._if_present(name, Path.rmdir)
@@ -408,7 +415,7 @@ class DirectoryBackend(Backend):
         nothing about its objects, so it is a failure even where it is not `required`.
         """
         try:
-            descriptor = os.open(self._root, _FOLDER)
+            descriptor = os.open(self._root, _FOLDER_FLAGS)
         except OSError as error:
             expected = required or self._retries.answered
             if expected and error.errno in _ABSENT:
@@ -439,7 +446,7 @@ class DirectoryBackend(Backend):
         """
         *folders, file_name = name.split("/")
         with ExitStack() as stack:
-            descriptor = os.open(root, _FOLDER) if root else self._open_root()
+            descriptor = os.open(root, _FOLDER_FLAGS) if root else self._open_root()
             stack.callback(os.close, descriptor)
             for folder in folders:
                 parent = descriptor_path(descriptor)
@@ -449,7 +456,7 @@ class DirectoryBackend(Backend):
                     _fsync_directory(parent)
                 elif sync:
                     _fsync_directory(parent)
-                descriptor = open_in(parent, folder, _FOLDER)
+                descriptor = open_in(parent, folder, _FOLDER_FLAGS)
                 stack.callback(os.close, descriptor)
                 if readers:
                     readers.admit(descriptor)
@@ -509,11 +516,13 @@ class DirectoryBackend(Backend):
 
 
 def _temporary_name() -> str:
-    """No release lists a hidden name. A restore knows these files by it (snapshot/files/kinds.py)."""
+    """Return a new name for a temporary file. It is hidden, so no release lists it as an object. A restore
+    recognizes these files by their names (snapshot/files/kinds.py).
+    """
     return f".{os.getpid()}-{secrets.token_hex(8)}{_STAGED}"
 
 
-def _status(path: Path) -> os.stat_result | None:
+def _lstat_if_present(path: Path) -> os.stat_result | None:
     """Return None only if there is no such file. `Path.exists` also hides errors, depending on the Python."""
     try:
         return path.lstat()

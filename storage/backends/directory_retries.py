@@ -56,9 +56,11 @@ class DirectoryRetries:
             try:
                 return request()
             except (StoreUnreachableError, ObjectUnreadableError) as error:
-                if getattr(error.__cause__, "errno", None) not in TRANSIENT or stopped():
+                cause_errno = getattr(error.__cause__, "errno", None)
+                if cause_errno not in TRANSIENT or stopped():
                     raise
                 now = time.monotonic()
+                # Each kind of error has its own limit, which counts from that kind's first failure.
                 waited = now - first_failures.setdefault(type(error), now)
                 seconds_left = self._limit(error, now) - waited
                 if seconds_left <= 0:

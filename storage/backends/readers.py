@@ -34,11 +34,13 @@ class Readers:
         if bits & stat.S_IRGRP and status.st_gid != self.gid:
             try:
                 os.chown(path, -1, self.gid)
-            except OSError:  # we are no member, and our own group was not meant
+            except OSError:
+                # We are no member of that group. Our own group may read only if everybody may.
                 bits = stat.S_IRGRP | stat.S_IROTH if bits & stat.S_IROTH else 0
         if stat.S_ISDIR(status.st_mode):
-            bits |= bits >> 2
-        if bits & ~status.st_mode:
+            bits |= bits >> 2  # add the x bit to each r bit, so that readers can enter the directory
+        missing_bits = bits & ~status.st_mode
+        if missing_bits:
             with suppress(PermissionError):  # another writer's directory
                 path.chmod(stat.S_IMODE(status.st_mode) | bits)
 
@@ -57,6 +59,11 @@ def readers_of(root: Path) -> Readers | None:
         return None
     if os.geteuid() == 0:
         folder = root.stat()
-        if config.st_uid or folder.st_uid or folder.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
+        # A config's owner chooses its group and mode, and so would choose who reads root's images.
+        if config.st_uid != 0:
+            return None
+        # Whoever owns the directory, or may write to it, can put another file in the config's place.
+        others_may_write = folder.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+        if folder.st_uid != 0 or others_may_write:
             return None
     return Readers(config.st_gid, bits)

@@ -134,12 +134,12 @@ class S3Backend(Backend):
     # --- Backend ----------------------------------------------------------------------------
 
     def put(self, name: str, data: Bytes) -> None:
-        self._key(name)
+        check_name(name)
         self._negotiate_checksum()
         self._retry(lambda: self._put(name, data))
 
     def put_if_absent(self, name: str, data: Bytes) -> bool:
-        self._key(name)
+        check_name(name)
         self._negotiate_checksum()
         tries = 0
 
@@ -171,41 +171,42 @@ class S3Backend(Backend):
         return WHOLE_PACK
 
     def _get_exactly(self, name: str, offset: int, length: int | None, buffer: memoryview | None) -> Bytes:
-        self._key(name)
-        found: Bytes | None = None
+        check_name(name)
+        data: Bytes | None = None
         if length != 0:
-            found = self._retry(lambda: self._get(name, offset, length, buffer))
-        if found is None:  # there is nothing at `offset`, or nothing was asked for
+            data = self._retry(lambda: self._get(name, offset, length, buffer))
+        if data is None:  # there is nothing at `offset`, or nothing was asked for
             size = self.head(name)
             if size is None:
                 raise ObjectMissingError(name=name, store=self.location)
-            found = b"" if offset <= size else None
-        if found is None or (length is not None and len(found) != length):
+            data = b"" if offset <= size else None
+        if data is None or length not in (None, len(data)):
             raise ObjectTooShortError(name=name, store=self.location, end=offset + (length or 0))
-        return found
+        return data
 
     def list(self, prefix: str) -> Iterator[StoredObject]:
         check_prefix(prefix)
-        begin = self.address.prefix + prefix
-        more: dict[str, str] = {}
+        key_prefix = self.address.prefix + prefix
+        continuation: dict[str, str] = {}
         while True:
-            page = self._retry(lambda: self._list_page(begin, more))  # noqa: B023  # called at once
-            for found in page.get("Contents", ()):
-                name = found["Key"].removeprefix(self.address.prefix)
+            page = self._retry(lambda: self._list_page(key_prefix, continuation))  # noqa: B023  # called at once
+            for entry in page.get("Contents", ()):
+                name = entry["Key"].removeprefix(self.address.prefix)
                 if is_name(name):  # some servers list folders, as names that end with /
-                    yield StoredObject(name, found["Size"], found["LastModified"].timestamp())
+                    yield StoredObject(name, entry["Size"], entry["LastModified"].timestamp())
             if not page["IsTruncated"]:
                 return
-            more = {"ContinuationToken": page["NextContinuationToken"]}
+            continuation = {"ContinuationToken": page["NextContinuationToken"]}
 
     def head(self, name: str) -> int | None:
         key = self._key(name)
+
+        def ask_size() -> int:
+            answer = self._request("head", name, self._clients.reader.head_object, Key=key)
+            return self._size(answer, name)
+
         try:
-            return self._retry(
-                lambda: self._size(
-                    self._request("head", name, self._clients.reader.head_object, Key=key), name
-                )
-            )
+            return self._retry(ask_size)
         except StoreError as error:
             if code_of(error.__cause__) in ABSENT:
                 return None
@@ -253,9 +254,10 @@ class S3Backend(Backend):
         with self._server.lock:
             if self._server.writable:
                 return False
-            wanted = self.address.checksum
+            configured = self.address.checksum
             refusals: list[StoreError] = []
-            for checksum in _AUTO_CHECKSUMS if wanted == "auto" else (wanted,):
+            candidates = _AUTO_CHECKSUMS if configured == "auto" else (configured,)
+            for checksum in candidates:
                 with self._translating_errors("connect"):
                     self._server.uploader = self._clients.uploader(checksum)
                     self._server.checksum = checksum
@@ -275,10 +277,10 @@ class S3Backend(Backend):
         name = f"{PROBES}{secrets.token_hex(8)}"
         data = secrets.token_bytes(4096)
         self._retry(lambda: self._put(name, data))
-        kept = self._retry(lambda: self._get(name, 0, None))
+        read_back = self._retry(lambda: self._get(name, 0, None))
         with suppress(StoreNotPermittedError):  # append-only keys
             self.delete(name)
-        if kept != data:
+        if read_back != data:
             what = "the S3 server does not return the bytes that were stored"
             raise StoreError(store=self.location, what=what, evidence=[name])
 
@@ -297,40 +299,50 @@ class S3Backend(Backend):
 
     def _put(self, name: str, data: Bytes, **conditions: str) -> None:
         assert self._server.uploader, "the checksum is negotiated before the first write"
-        more = checksum_arguments(self._server.checksum, data) | encryption_arguments(self.address)
-        more |= conditions
+        arguments = checksum_arguments(self._server.checksum, data) | encryption_arguments(self.address)
+        arguments |= conditions
         self._request(
-            "put", name, self._server.uploader.put_object, Key=self._key(name), Body=UploadBody(data), **more
+            "put",
+            name,
+            self._server.uploader.put_object,
+            Key=self._key(name),
+            Body=UploadBody(data),
+            **arguments,
         )
 
     def _get(
         self, name: str, offset: int, length: int | None, buffer: memoryview | None = None
     ) -> Bytes | None:
         """Send one GET. Return None if the object does not exist or ends before `offset`."""
-        part = {}
+        range_argument = {}
         if offset or length is not None:
-            part["Range"] = f"bytes={offset}-{'' if length is None else offset + length - 1}"
+            last_byte = "" if length is None else offset + length - 1
+            range_argument["Range"] = f"bytes={offset}-{last_byte}"
         try:
-            answer = self._request("get", name, self._clients.reader.get_object, Key=self._key(name), **part)
+            answer = self._request(
+                "get", name, self._clients.reader.get_object, Key=self._key(name), **range_argument
+            )
         except StoreError as error:
             if code_of(error.__cause__) in ABSENT | BEYOND_END:
                 return None
             raise
         with self._translating_errors(f"get {name}"):
-            found = _read_body(answer["Body"], answer.get("ContentLength", 0), length, buffer)
-        if len(found) != self._size(answer, name):
+            data = _read_body(answer["Body"], answer.get("ContentLength", 0), length, buffer)
+        if len(data) != self._size(answer, name):
             raise self._truncated_response(name)
         if "ContentRange" not in answer:  # some servers don't know ranges
-            found = found[offset:][:length]
-        return found
+            data = data[offset:][:length]
+        return data
 
-    def _list_page(self, begin: str, more: dict[str, str]) -> Any:
+    def _list_page(self, key_prefix: str, continuation: dict[str, str]) -> Any:
         """Fetch one page of a listing. A response that was cut off must not pass as empty: a prune could then
         delete data that is needed.
         """
-        page = self._request("list", begin, self.client.list_objects_v2, Prefix=begin, **more)
+        page = self._request(
+            "list", key_prefix, self.client.list_objects_v2, Prefix=key_prefix, **continuation
+        )
         if "IsTruncated" not in page:
-            raise self._truncated_response(begin)
+            raise self._truncated_response(key_prefix)
         return page
 
     def _size(self, answer: Any, name: str) -> int:
@@ -344,26 +356,26 @@ class S3Backend(Backend):
     def _truncated_response(self, name: str) -> StoreUnreachableError:
         return StoreUnreachableError(store=self.location, what="the answer broke off", evidence=[name])
 
-    def _request(self, verb: str, name: str, call: Callable[..., Any], **what: Any) -> Any:
+    def _request(self, verb: str, name: str, call: Callable[..., Any], **arguments: Any) -> Any:
         """Send one request. It is repeated only if it was refused, and the keys' file has new keys."""
         renewals = self._clients.renewals
         try:
-            return self._send(verb, name, call, **what)
+            return self._send(verb, name, call, **arguments)
         except StoreError as error:
             # The answer to a HEAD has no body, so ExpiredToken is a bare 400 there.
             refused = isinstance(error, StoreNotPermittedError) or code_of(error.__cause__) == "400"
             if not refused or self._clients.read_keys_again() == renewals:
                 raise
-        if "Body" in what:
-            what["Body"].seek(0)
-        return self._send(verb, name, call, **what)
+        if "Body" in arguments:
+            arguments["Body"].seek(0)
+        return self._send(verb, name, call, **arguments)
 
-    def _send(self, verb: str, name: str, call: Callable[..., Any], **what: Any) -> Any:
+    def _send(self, verb: str, name: str, call: Callable[..., Any], **arguments: Any) -> Any:
         try:
             with self._translating_errors(f"{verb} {name}"):
-                answer = call(Bucket=self.address.bucket, **what)
+                answer = call(Bucket=self.address.bucket, **arguments)
         except StoreError as error:
-            # The profile may be meant for another store, and this one may lack such names.
+            # The profile may be meant for another store, and this store may have no host names for buckets.
             if self._clients.virtual_by_profile and not self._server.answers:
                 error.evidence.append(_VIRTUAL_BY_PROFILE)
             raise
@@ -373,13 +385,13 @@ class S3Backend(Backend):
         return answer
 
     @contextmanager
-    def _translating_errors(self, asked: str) -> Iterator[None]:
+    def _translating_errors(self, description: str) -> Iterator[None]:
         """Translate the client's errors into ours, keeping the original as the cause."""
         try:
             yield
         except CLIENT_ERRORS as error:
             raise translate_error(
-                error, store=self.location, bucket=self.address.bucket, asked=asked
+                error, store=self.location, bucket=self.address.bucket, asked=description
             ) from error
         except RuntimeError as error:
             if "still expired" not in str(error):  # botocore has no class for keys that it can't renew
@@ -388,12 +400,12 @@ class S3Backend(Backend):
                 store=self.location, what="they have expired", evidence=[str(error)]
             ) from error
 
-    def _retry(self, once: Callable[[], T]) -> T:
-        """Call `once`, which sends one request, until the store answers or the time for retries (`patience=`
-        in the S3 address) runs out.
+    def _retry(self, try_once: Callable[[], T]) -> T:
+        """Call `try_once`, which sends one request, until the store answers or the time for retries
+        (`patience=` in the S3 address) runs out.
         """
         return retry_request(
-            once,
+            try_once,
             self.address.patience,
             is_transient=is_transient,
             has_answered=lambda: self._server.answers,
@@ -405,21 +417,29 @@ class S3Backend(Backend):
         return self.address.prefix + name
 
 
-def _read_body(body: Any, size: int, asked: int | None, buffer: memoryview | None) -> Bytes:
+def _read_body(body: Any, size: int, requested_size: int | None, buffer: memoryview | None) -> Bytes:
     """Read the body of a response that announces `size` bytes. The result is shorter if it broke off.
 
-    A large range goes straight into `buffer`, or else into an array, which gets huge pages. `read` would
-    fault in small pages, and then copy and free them under the GIL.
+    A large range goes straight into `buffer`, or else into a numpy array, which gets huge pages.
+    `body.read` would fault in small pages, and then copy and free them under the GIL.
     """
     raw: Any = getattr(body, "_raw_stream", None)
-    if size != asked or size < _LARGE_BODY or not (hasattr(raw, "_error_catcher") and hasattr(raw, "_fp")):
+    is_large_range = size == requested_size and size >= _LARGE_BODY
+    if not is_large_range:
         return bytes(body.read())
+    # These attributes are private to urllib3, so another version may lack them.
+    if not (hasattr(raw, "_error_catcher") and hasattr(raw, "_fp")):
+        return bytes(body.read())
+
     data = buffer or np.empty(size, np.uint8).data
-    at = 0
+    filled = 0
     with raw._error_catcher():  # translates errors, and returns the connection to its pool
-        while at < size and (got := raw._fp.readinto(data[at:])):
-            at += got
-    return data[:at]
+        while filled < size:
+            count = raw._fp.readinto(data[filled:])
+            if not count:
+                break
+            filled += count
+    return data[:filled]
 
 
 def open_s3(url: str, *, known_to_work: bool = False) -> S3Backend:

@@ -32,13 +32,14 @@ from cw_snapshot.storage.errors import UnsupportedUrlError
 CHECKSUMS = ("auto", "crc64nvme", "crc32", "off")
 CLIENTS = ("auto", "boto3", "obstore")
 PATIENCE = timedelta(minutes=5)
+_MAX_PATIENCE_DIGITS = 6
 _KMS_ENCRYPTIONS = ("aws:kms", "aws:kms:dsse")
 _ENCRYPTIONS = ("AES256", *_KMS_ENCRYPTIONS)
 _OPTIONS = (
     "endpoint", "region", "path_style", "ca", "checksum", "client", "patience", "sse", "sse_kms_key_id",
 )  # fmt: skip
 _KMS_KEY = re.compile(r"[!-~]{1,2048}")
-"""It becomes a header, so it has no spaces or control characters."""
+"""The form of `sse_kms_key_id`. It becomes an HTTP header, so it has no spaces or control characters."""
 _BUCKET = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{2,62}", re.ASCII)
 """The bucket names that AWS allows now or allowed before 2018
 (https://docs.aws.amazon.com/AmazonS3/latest/userguide/bucketnamingrules.html).
@@ -83,8 +84,12 @@ def parse_s3(url: str) -> S3Address:
 
 def without_secrets(url: str) -> str:
     """Return an invalid address without the parts in which somebody may have put keys."""
-    shown = url.partition("?")[0].partition("#")[0]
-    return f"{url.partition(':')[0]}://...@{shown.rpartition('@')[2]}" if "@" in shown else shown
+    without_query = url.partition("?")[0].partition("#")[0]
+    if "@" not in without_query:
+        return without_query
+    scheme = url.partition(":")[0]
+    after_keys = without_query.rpartition("@")[2]
+    return f"{scheme}://...@{after_keys}"
 
 
 def _parse(url: str) -> S3Address:
@@ -95,15 +100,13 @@ def _parse(url: str) -> S3Address:
         raise ValueError("its bucket name is invalid")
     prefix = parse_prefix(parts)
     options = parse_options(parts.query, _OPTIONS)
-    _choice(options, "client", CLIENTS)
+    _choice(options, "client", CLIENTS)  # only checked: the option has no effect
     return S3Address(
         bucket=parts.netloc,
         prefix=prefix,
         endpoint=parse_endpoint(options["endpoint"]) if "endpoint" in options else None,
         region=options.get("region"),
-        path_style=_choice(options, "path_style", ("true", "false")) == "true"
-        if "path_style" in options
-        else None,
+        path_style=_path_style(options),
         ca=given_path(options["ca"]) if "ca" in options else None,
         checksum=_choice(options, "checksum", CHECKSUMS),
         patience=parse_patience(options["patience"]) if "patience" in options else PATIENCE,
@@ -119,7 +122,7 @@ def parse_prefix(parts: SplitResult) -> str:
         raise ValueError("its prefix needs parts of letters, digits, dot, hyphen and underscore")
     if parts.fragment:
         raise ValueError("it has a #")
-    return prefix and f"{prefix}/"
+    return f"{prefix}/" if prefix else ""
 
 
 def parse_options(query: str, known: Sequence[str]) -> dict[str, str]:
@@ -141,9 +144,16 @@ def _choice(options: dict[str, str], name: str, choices: Sequence[str]) -> str:
     return value
 
 
+def _path_style(options: dict[str, str]) -> bool | None:
+    if "path_style" not in options:
+        return None
+    return _choice(options, "path_style", ("true", "false")) == "true"
+
+
 def parse_endpoint(value: str) -> str:
     parts = urlsplit(value)
-    if parts.scheme not in ("http", "https") or not parts.hostname or "@" in parts.netloc:
+    is_http_url = parts.scheme in ("http", "https") and parts.hostname
+    if not is_http_url or "@" in parts.netloc:
         raise ValueError("endpoint must be http://HOST:PORT or https://HOST:PORT, without keys")
     return value.rstrip("/")
 
@@ -160,6 +170,7 @@ def _kms_key(options: dict[str, str]) -> str | None:
 
 
 def parse_patience(value: str) -> timedelta:
-    if not value.isascii() or not value.isdigit() or len(value) > 6:
+    is_number = value.isascii() and value.isdigit()
+    if not is_number or len(value) > _MAX_PATIENCE_DIGITS:
         raise ValueError(f"patience must be a whole number of seconds, not {value[:20]!r}")
     return timedelta(seconds=int(value))

@@ -64,6 +64,7 @@ class S3Clients:
         self._renewing = threading.Lock()
         self.renewals = 0
         """How often the keys' file had new keys."""
+
         path_style = address.path_style
         if path_style is None:
             path_style = _path_style_of_profile(core_session)
@@ -73,6 +74,8 @@ class S3Clients:
         self.general = self._client(CONNECT_TIMEOUT)
         """The client for all requests except uploads."""
         self._endpoint = urlsplit(self.general.meta.endpoint_url)  # may come from the environment
+        # AWS gets the bucket in the host name by default. Only a client tells which endpoint is in effect, so
+        # the client is created a second time.
         if path_style is None and (self._endpoint.hostname or "").endswith(_AWS_DOMAINS):
             self._path_style = False
             self.general = self._client(CONNECT_TIMEOUT)
@@ -162,7 +165,7 @@ def _skip_headers(_: object, answer: BinaryIO) -> None:
     """Read and discard the headers of an HTTP "100 Continue" response. This replaces botocore's own loop
     (1.45), which spins forever if the connection ends.
     """
-    while (line := answer.readline()) != b"\r\n":
+    for line in iter(answer.readline, b"\r\n"):
         if not line:
             raise ConnectionAbortedError("the answer broke off")
 

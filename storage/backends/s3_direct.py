@@ -41,7 +41,7 @@ _AUTHORIZATION = re.compile(r"AWS4-HMAC-SHA256 Credential=.*/([^/]+)/s3/aws4_req
 
 @dataclass(frozen=True, slots=True)
 class SignatureDialect:
-    """The words in which Google's version 4 of signatures differs from AWS's."""
+    """The names in which Google's version 4 of signatures differs from AWS's."""
 
     version: str
     service: str
@@ -66,16 +66,25 @@ def authorization(
     :param headers: those to sign, with names in lower case.
     """
     names = sorted(headers)
-    lines = [method, path, "", *(f"{name}:{headers[name]}" for name in names), "", ";".join(names)]
-    request = hashlib.sha256("\n".join([*lines, headers[dialect.payload_header]]).encode()).hexdigest()
-    date = headers[dialect.date_header]
-    scope = (date[:8], region, dialect.service, f"{dialect.version.lower()}_request")
+    signed_names = ";".join(names)
+    header_lines = [f"{name}:{headers[name]}" for name in names]
+    payload_hash = headers[dialect.payload_header]
+    canonical_request = "\n".join([method, path, "", *header_lines, "", signed_names, payload_hash])
+    request_hash = hashlib.sha256(canonical_request.encode()).hexdigest()
+
+    timestamp = headers[dialect.date_header]
+    day = timestamp[:8]  # YYYYMMDD
+    scope = (day, region, dialect.service, f"{dialect.version.lower()}_request")
     algorithm = f"{dialect.version}-HMAC-SHA256"
-    signature = f"{dialect.version}{keys.secret_key}".encode()
-    for text in (*scope, "\n".join((algorithm, date, "/".join(scope), request))):
-        signature = hmac.digest(signature, text.encode(), "sha256")
+    string_to_sign = "\n".join((algorithm, timestamp, "/".join(scope), request_hash))
+
+    signing_key = f"{dialect.version}{keys.secret_key}".encode()
+    for part in scope:
+        signing_key = hmac.digest(signing_key, part.encode(), "sha256")
+    signature = hmac.digest(signing_key, string_to_sign.encode(), "sha256")
+
     credential = "/".join((keys.access_key, *scope))
-    return f"{algorithm} Credential={credential}, SignedHeaders={lines[-1]}, Signature={signature.hex()}"
+    return f"{algorithm} Credential={credential}, SignedHeaders={signed_names}, Signature={signature.hex()}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +102,8 @@ class _Example:
 
 
 class _Exchange(threading.local):
+    """What `DirectClient._call` and its hook in boto3, `_before_send`, pass to each other."""
+
     request: Any = None
     """The last request that boto3 prepared in this thread."""
     answer: Any = None
@@ -124,11 +135,13 @@ class DirectClient:
         exchange = self._exchange
         body = arguments.get("Body")
         example = self._examples.get(method)
-        if example and (body is None or body.view):
+        has_empty_body = body is not None and not body.view
+        if example and not has_empty_body:
             response = self._send(example, method, arguments)
             result = _plain_result(method, response)
             if result is not None:
                 return result
+            # Let boto3 interpret this answer: `_before_send` hands it over, so nothing is sent twice.
             exchange.answer = response
             if body is not None:
                 body.seek(0)
@@ -153,31 +166,38 @@ class DirectClient:
         self._examples.pop(request.method, None)
         url = urlsplit(request.url)
         sent_headers = {name.lower(): os.fsdecode(value) for name, value in request.headers.items()}
-        sent_headers["host"] = url.netloc.lower().removesuffix(":443" if url.scheme == "https" else ":80")
-        found = _AUTHORIZATION.match(sent_headers.get("authorization", ""))
-        if not (found and self._session and self._credentials and url.path.endswith(f"/{key}")):
+        default_port = ":443" if url.scheme == "https" else ":80"
+        sent_headers["host"] = url.netloc.lower().removesuffix(default_port)
+
+        signature_v4 = _AUTHORIZATION.match(sent_headers.get("authorization", ""))
+        if not signature_v4:
             return
-        signed_headers = {name: sent_headers.get(name, "") for name in found[2].split(";")}
-        known = {"host", "content-length", _DATE, _PAYLOAD, _TOKEN, *_HEADERS.values()}
-        if not {_DATE, _PAYLOAD} <= signed_headers.keys() <= known:
+        if not (self._session and self._credentials):
+            return
+        # `_send` builds a path by appending the key.
+        if not url.path.endswith(f"/{key}"):
+            return
+
+        region, signed_names = signature_v4.groups()
+        signed_headers = {name: sent_headers.get(name, "") for name in signed_names.split(";")}
+        known_names = {"host", "content-length", _DATE, _PAYLOAD, _TOKEN, *_HEADERS.values()}
+        if not {_DATE, _PAYLOAD} <= signed_headers.keys() <= known_names:
             return
         keys = self._credentials.get_frozen_credentials()
-        if (
-            authorization(keys, found[1], request.method, url.path, signed_headers)
-            == sent_headers["authorization"]
-        ):
-            self._examples[request.method] = _Example(
-                origin=f"{url.scheme}://{url.netloc}",
-                host=sent_headers["host"],
-                folder=url.path.removesuffix(key),
-                region=found[1],
-                signs_body=sent_headers[_PAYLOAD] != _UNSIGNED,
-                unsigned={
-                    name: request.headers[name]
-                    for name in ("User-Agent", "Expect")
-                    if name in request.headers
-                },
-            )
+        our_signature = authorization(keys, region, request.method, url.path, signed_headers)
+        if our_signature != sent_headers["authorization"]:
+            return
+
+        self._examples[request.method] = _Example(
+            origin=f"{url.scheme}://{url.netloc}",
+            host=sent_headers["host"],
+            folder=url.path.removesuffix(key),
+            region=region,
+            signs_body=sent_headers[_PAYLOAD] != _UNSIGNED,
+            unsigned={
+                name: request.headers[name] for name in ("User-Agent", "Expect") if name in request.headers
+            },
+        )
 
     def _send(self, example: _Example, method: str, arguments: Mapping[str, Any]) -> Any:
         keys = self._credentials.get_frozen_credentials()

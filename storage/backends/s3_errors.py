@@ -155,6 +155,7 @@ def fix_for_refused_upload(error: StoreError, address: S3Address) -> str:
             f"{error.fix} `sse=` and `sse_kms_key_id=` in the address must be what the bucket's policy "
             "demands, and a KMS key needs kms:GenerateDataKey and kms:Decrypt."
         )
+    # A subclass knows its cause, and has a more exact fix than the guesses below.
     if type(error) is not StoreError:
         return error.fix
     fixes = []
@@ -172,7 +173,9 @@ def fix_for_refused_upload(error: StoreError, address: S3Address) -> str:
 
 def code_of(error: BaseException | None) -> str:
     """Return the S3 error code of `error`, or "" if the server did not answer."""
-    return str(error.response.get("Error", {}).get("Code", "")) if isinstance(error, boto.ClientError) else ""
+    if not isinstance(error, boto.ClientError):
+        return ""
+    return str(error.response.get("Error", {}).get("Code", ""))
 
 
 def translate_error(error: Exception, *, store: str, bucket: str, asked: str) -> StoreError:
@@ -189,6 +192,7 @@ def translate_error(error: Exception, *, store: str, bucket: str, asked: str) ->
         return StoreUnreachableError(store=store, what=_reason(error), evidence=evidence)
     if not isinstance(error, boto.ClientError):
         return StoreError(store=store, what=_one_line(error), evidence=evidence)
+
     code = code_of(error)
     status = int(error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
     message = str(error.response.get("Error", {}).get("Message", "")).strip()
@@ -200,6 +204,7 @@ def translate_error(error: Exception, *, store: str, bucket: str, asked: str) ->
     region = error.response.get("ResponseMetadata", {}).get("HTTPHeaders", {}).get("x-amz-bucket-region")
     if region:
         evidence.append(f"the bucket's region is {region[:40]}")
+
     codes_by_class = {
         StoreKeysError: _KEYS,
         StoreFullError: _FULL,
@@ -232,4 +237,5 @@ def _reason(error: Exception) -> str:
         cause = inner
         inner = getattr(cause, "reason", None) or cause.__cause__ or cause.__context__
     text = " ".join(str(cause).split())
-    return (text.rpartition(">: ")[2] or text)[:300] or type(error).__name__
+    message = text.rpartition(">: ")[2] or text  # urllib3 puts the connection's repr first
+    return message[:300] or type(error).__name__

@@ -40,10 +40,16 @@ def open_in(folder: Path, name: str, flags: int) -> int:
         # With O_DIRECTORY a link gives ENOTDIR (fs/namei.c).
         if error.errno not in (errno.ELOOP, errno.ENOTDIR) or not path.is_symlink():
             raise
-    link = path.lstat()
-    around = folder.stat()
-    if {link.st_uid, around.st_uid} - {0, os.getuid()} or around.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-        raise StoreLinkError(path=folder.resolve() / name, uid=link.st_uid)
+
+    link_status = path.lstat()
+    folder_status = folder.stat()
+    trusted_uids = (0, os.getuid())
+    is_foreign_link = link_status.st_uid not in trusted_uids
+    # Whoever owns the folder, or may write to it, could replace the link between this check and the open.
+    others_may_write = folder_status.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
+    is_replaceable = folder_status.st_uid not in trusted_uids or others_may_write
+    if is_foreign_link or is_replaceable:
+        raise StoreLinkError(path=folder.resolve() / name, uid=link_status.st_uid)
     return os.open(path, flags | os.O_CLOEXEC)
 
 

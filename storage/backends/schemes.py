@@ -18,5 +18,8 @@ def scheme_of(url: str | None) -> str:
 
 def is_mistyped_bucket(text: str) -> bool:
     """Return whether a repository's address is like `gs:/bucket`, and no such folder exists."""
-    begins = text.lower().startswith(("s3:", "gs:", "az:", "s3//", "gs//", "az//"))
-    return begins and text[2:5] != "://" and not os.path.isdir(text)  # noqa: PTH112  # this never raises
+    begins_like_bucket = text.lower().startswith(("s3:", "gs:", "az:", "s3//", "gs//", "az//"))
+    is_url = text[2:5] == "://"
+    if not begins_like_bucket or is_url:
+        return False
+    return not os.path.isdir(text)  # noqa: PTH112  # this never raises

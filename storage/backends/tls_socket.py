@@ -2,9 +2,10 @@
 
 The `ssl` module takes the GIL after each record of 16 KiB that it reads, 61,000 times for a gigabyte,
 and after each block that it writes. Here a loop in C calls the same OpenSSL functions on the same connection.
-Handshakes, certificates, timeouts and the errors of TLS stay with `ssl`. On a Python whose objects are laid
-out differently, all the work does. So it does if CW_SNAPSHOT_PLAIN_TLS is set, since the loop needs a pointer
-from a private struct of CPython.
+Handshakes, certificates, timeouts and the errors of TLS stay with `ssl`.
+
+The loop needs a pointer from a private struct of CPython. So `ssl` does all the work on a Python whose
+objects are laid out differently, or if CW_SNAPSHOT_PLAIN_TLS is set.
 """
 
 from __future__ import annotations
@@ -46,7 +47,8 @@ def _libraries() -> tuple[ctypes.CDLL, ctypes.CDLL] | None:
         return None
     path = installed_native_folder() / "libcwstorage.so"
     try:
-        native, openssl = ctypes.CDLL(str(path)), ctypes.CDLL(_ssl.__file__)
+        native = ctypes.CDLL(str(path))
+        openssl = ctypes.CDLL(_ssl.__file__)
         pointer = ctypes.c_void_p
         number = ctypes.c_int
         native.cw_tls_records.argtypes = (
@@ -69,9 +71,10 @@ class BulkTlsSocket(ssl.SSLSocket):
     def sendall(self, data: Any, flags: int = 0) -> None:
         unsent = memoryview(data).cast("B")
         while unsent:
-            unsent = unsent[
-                self._records("SSL_write", select.POLLOUT, unsent) or self.send(unsent[:_BLOCK], flags) :
-            ]
+            count = self._records("SSL_write", select.POLLOUT, unsent)
+            if not count:
+                count = self.send(unsent[:_BLOCK], flags)
+            unsent = unsent[count:]
 
     def recv_into(self, buffer: Any, nbytes: int | None = None, flags: int = 0) -> int:
         room = memoryview(buffer).cast("B")[: nbytes or None]
@@ -81,19 +84,25 @@ class BulkTlsSocket(ssl.SSLSocket):
         """Send or receive as much of `data` as one slice of time allows, and return the number of bytes.
         After 0 the caller turns to `ssl`, which waits, or reports what is wrong.
         """
-        if len(data) < _LARGE or self._sslobj is None or not (libraries := _libraries()):
+        if len(data) < _LARGE or self._sslobj is None:
+            return 0
+        libraries = _libraries()
+        if not libraries:
             return 0
         native, openssl = libraries
-        # `ssl` does not publish OpenSSL's handle. We believe it only between its two known neighbours.
+
+        # `ssl` does not publish OpenSSL's handle, so we read it from the object's memory. We trust it only
+        # if the fields before and after it have the values that we expect.
         fields = _SocketFields.from_address(id(self._sslobj) + object.__basicsize__)
         if (fields.socket, fields.context) != (id(weakref.ref(self)), id(self.context)):
             return 0
         if openssl.SSL_get_fd(fields.ssl) != self.fileno():
             return 0
+
         address = np.frombuffer(data, np.uint8).ctypes.data
         count: int = native.cw_tls_records(
             getattr(openssl, function), fields.ssl, self.fileno(), event, address, len(data), _SLICE_MS
         )
-        if count < 0:
+        if count < 0:  # a negated errno
             raise OSError(-count, os.strerror(-count))
         return count

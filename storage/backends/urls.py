@@ -106,7 +106,8 @@ def open_backend(url: str | Path, *, create: bool = False, known_to_work: bool =
             raise UnsupportedUrlError(url=text, what=str(error)) from error
         if is_mistyped_bucket(text):  # snapshots in such a folder would die with their node
             what = f"write {text[:2]}:// for a bucket, or begin a folder's path with /"
-            raise UnsupportedUrlError(url=text.partition("?")[0].rpartition("@")[2], what=what)
+            without_secrets = text.partition("?")[0].rpartition("@")[2]
+            raise UnsupportedUrlError(url=without_secrets, what=what)
         if create and _has_other_files(folder):
             raise UnsupportedUrlError(url=text, what="the folder holds other files")
         return DirectoryBackend(folder, create=create, known_to_work=known_to_work)

@@ -65,14 +65,19 @@ def _parse(url: str) -> CloudAddress:
         raise ValueError("account must be 3 to 24 digits and letters in lower case")
     if "?" in options.get("endpoint", ""):
         raise ValueError("endpoint must have no query; give a signature in AZURE_STORAGE_SAS_TOKEN")
+
+    prefix = s3_address.parse_prefix(parts)
+    endpoint = s3_address.parse_endpoint(options["endpoint"]) if "endpoint" in options else None
+    ca = given_path(options["ca"]) if "ca" in options else None
+    patience = s3_address.PATIENCE
+    if "patience" in options:
+        patience = s3_address.parse_patience(options["patience"])
     return CloudAddress(
         scheme=parts.scheme,
         bucket=parts.netloc,
-        prefix=s3_address.parse_prefix(parts),
+        prefix=prefix,
         account=options.get("account"),
-        endpoint=s3_address.parse_endpoint(options["endpoint"]) if "endpoint" in options else None,
-        ca=given_path(options["ca"]) if "ca" in options else None,
-        patience=s3_address.parse_patience(options["patience"])
-        if "patience" in options
-        else s3_address.PATIENCE,
+        endpoint=endpoint,
+        ca=ca,
+        patience=patience,
     )

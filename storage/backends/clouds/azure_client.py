@@ -121,6 +121,7 @@ class AzureClient:
             yield
         except (AzureError, DeserializationError, RequestException) as error:
             code = getattr(error, "error_code", None) or ""
+            # The SDK gives the codes that it knows as members of an enum.
             code = getattr(code, "value", code)
             status = getattr(error, "status_code", None) or 0
             if code in expected:
@@ -129,7 +130,7 @@ class AzureClient:
                 raise BucketNotFoundError(store=store, bucket=self._address.bucket) from error
             if isinstance(error, ClientAuthenticationError) and not code:
                 raise CloudIdentityError(store=store, what=summary(error)) from error
-            if status < 300:
+            if status < 300:  # the server reported no failure, so the request or its answer broke off
                 raise kind_of_broken_request(error)(store=store, what=summary(error)) from error
             error_class = _BY_CODE.get(code) or kind_of_status(status)
             reason = summary(str(error).partition("\n")[0])  # the other lines may quote a signature
@@ -144,6 +145,7 @@ def _is_folder(blob: BlobProperties) -> bool:
 
 
 def _refuse_cut_answer(answer: Response, **_: object) -> None:
+    """Raise if an answer's headers are incomplete, which means that the connection broke off within them."""
     is_read = answer.request.method in ("GET", "HEAD") and answer.status_code < 300
     whole_size = answer.headers.get("Content-Range", "").partition("/")[2]
     lacks_range = answer.status_code == 206 and not whole_size.isdigit()
@@ -183,16 +185,19 @@ def _endpoint_and_credential(address: CloudAddress) -> tuple[str, Any]:
     connection_string = os.environ.get("AZURE_STORAGE_CONNECTION_STRING", "").strip()
     if connection_string:
         service = BlobServiceClient.from_connection_string(connection_string)
-        # It may be meant for a job's data, and must not lead us to another account than the address names.
+        # The connection string may be meant for a job's data. It must not lead us to another account than
+        # the one in the address.
         if address.account in (None, service.account_name):
             endpoint, _, signature = service.url.partition("?")
             return address.endpoint or endpoint, signature or service.credential
+
     environment_account = os.environ.get("AZURE_STORAGE_ACCOUNT", "")
     account = address.account or environment_account
     if not ACCOUNT.fullmatch(account):
         what = "it needs a storage account's name, as `?account=NAME` or in AZURE_STORAGE_ACCOUNT"
         raise UnsupportedUrlError(url=address.location, what=what)
     endpoint = address.endpoint or f"https://{account}.blob.core.windows.net"
+    # The environment's keys are not used if it says that they belong to another account.
     keys = _keys(account) if environment_account in ("", account) else None
     return endpoint, keys or DefaultAzureCredential(logger=_REQUEST_LOG)
 

@@ -1,4 +1,4 @@
-"""The backend for Google Cloud Storage and Azure Blob Storage, with the patience of that for S3.
+"""The backend for Google Cloud Storage and Azure Blob Storage. It retries as long as the S3 backend does.
 
 Each object is stored with a single request, so nothing half-written can be seen or left behind.
 """
@@ -103,6 +103,8 @@ class CloudBackend(Backend):
         if length != 0:
             data = self._request(f"get {name}", lambda client: client.download(key, offset, length))
         if data is None:
+            # Nothing was downloaded. The size tells a missing object from a range that is empty or beyond the
+            # end.
             size = self.head(name)
             created_since = length != 0 and offset < (size or 0)
             if size is None or created_since:
@@ -159,6 +161,8 @@ class CloudBackend(Backend):
         return client
 
     def _request(self, description: str, send: Callable[[CloudClient], T]) -> T:
+        """Call `send` with the client, with retries. An error gets `description` as its first evidence."""
+
         def try_once() -> T:
             client = self._client()
             try:

@@ -12,6 +12,7 @@ import threading
 from base64 import b64encode
 from collections.abc import Collection, Iterator
 from datetime import datetime
+from http import HTTPStatus
 from typing import Any
 from urllib.parse import quote
 
@@ -85,23 +86,25 @@ class GoogleClient:
         query = {"uploadType": "multipart", "ifGenerationMatch": None if replace else "0"}
         body = _MultipartBody(key, data)
         headers = {"Content-Type": body.content_type}
-        expected = () if replace else (412,)
+        expected = () if replace else (HTTPStatus.PRECONDITION_FAILED,)  # the object exists
         status, _ = self._send("POST", f"/upload{self._bucket}/o", query, expected, headers, body)
-        return status != 412
+        return status != HTTPStatus.PRECONDITION_FAILED
 
     def download(self, key: str, offset: int, length: int | None) -> bytes | None:
         headers = {"Accept-Encoding": "identity"}
         if offset or length is not None:
-            headers["Range"] = f"bytes={offset}-{'' if length is None else offset + length - 1}"
+            last_byte = "" if length is None else offset + length - 1
+            headers["Range"] = f"bytes={offset}-{last_byte}"
         path = f"/download{self._path(key)}"
-        status, data = self._send("GET", path, {"alt": "media"}, (404, 416), headers)
-        if status == 200:  # the whole object, even if we asked for less
+        expected = (HTTPStatus.NOT_FOUND, HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE)
+        status, data = self._send("GET", path, {"alt": "media"}, expected, headers)
+        if status == HTTPStatus.OK:  # the whole object, even if we asked for less
             return data[offset:][:length] if offset <= len(data) else None
-        return data if status == 206 and data else None
+        return data if status == HTTPStatus.PARTIAL_CONTENT and data else None
 
     def size(self, key: str) -> int | None:
-        status, body = self._send("GET", self._path(key), {"fields": "kind,size"}, (404,))
-        if status != 404:
+        status, body = self._send("GET", self._path(key), {"fields": "kind,size"}, (HTTPStatus.NOT_FOUND,))
+        if status != HTTPStatus.NOT_FOUND:
             return int(self._document(body)["size"])
         if not self._bucket_exists:  # a missing bucket has the same status, but no listing
             self.page(f"{key}/", None)
@@ -120,7 +123,7 @@ class GoogleClient:
         return objects, page.get("nextPageToken")
 
     def delete(self, key: str) -> None:
-        self._send("DELETE", self._path(key), {}, (404,))
+        self._send("DELETE", self._path(key), {}, (HTTPStatus.NOT_FOUND,))
 
     def keeps_deleted(self) -> bool:
         _, body = self._send("GET", self._bucket, {})
@@ -173,16 +176,18 @@ class GoogleClient:
             raise kind_of_broken_request(error)(store=address.location, what=summary(error)) from error
         except OSError as error:  # the file of `ca=` is missing
             raise StoreError(store=address.location, what=summary(error)) from error
+
         status = answer.status_code
         if status in expected:
             return status, body
-        if status == 404:
+        if status == HTTPStatus.NOT_FOUND:
             raise BucketNotFoundError(store=address.location, bucket=address.bucket)
         if status >= 300:
             raise kind_of_status(status)(
                 store=address.location, what=f"status {status} {_reason(body)}".strip()
             )
-        if "alt" in query and not announces_end(answer.headers):  # JSON shows by itself whether it is whole
+        is_download = "alt" in query  # other answers are JSON, which shows by itself whether it is whole
+        if is_download and not announces_end(answer.headers):
             raise StoreUnreachableError(store=address.location, what="the answer broke off")
         self._bucket_exists = True
         return status, body

@@ -2,7 +2,7 @@
 
 It ignores `If-None-Match` on a PUT, and has `x-goog-if-generation-match: 0` instead. It also refuses requests
 with both `x-amz-` and `x-goog-` headers (https://github.com/carrierwaveuploader/carrierwave/pull/2356). So
-such a PUT is signed in Google's words, with the same HMAC key.
+such a PUT is signed with Google's header names (GOOG4), and with the same HMAC key.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from urllib.parse import urlsplit
 from cw_snapshot.storage.backends.s3_direct import SignatureDialect, authorization
 
 NOT_UNDERSTOOD = frozenset({"SignatureDoesNotMatch", "MalformedSecurityHeader", "ExcessHeaderValues"})
-"""How such a PUT fails behind a gateway that signs in AWS's words. The store is then used as one without
-conditional writes, which the repository detects.
+"""The error codes of such a PUT behind a gateway that signs with AWS's header names. The store is then used
+as one without conditional writes, which the repository detects.
 """
 _GOOG4 = SignatureDialect("GOOG4", "storage", "x-goog-date", "x-goog-content-sha256")
 
